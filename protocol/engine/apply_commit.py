@@ -84,7 +84,7 @@ class CommitApplier:
         self._inbox = incoming
         self._restorer = restoring
         self._recent_commits = ends
-        self._arrived = arrived
+        self._on_new_head = arrived
         self._transport = core.transport
         self._me = core.me
         self._manifest = core.manifest
@@ -111,26 +111,31 @@ class CommitApplier:
         way = await self._island_update.prepare(body, stake)
         self._context.moving = True
         try:
-            # ``me`` also matches an earlier incarnation of this peer, whose contribution included the residual that it
-            # saved.
             applied = await self._transport.offload(
-                self._context.replica.apply, body, commit_id, chunks, me=number_of(self._me, body.seal), rule=way.rule,
-                frozen=stake.frozen if not isinstance(stake.frozen, Encoded) else None, local=way.local,
-                shift=way.shift, checked=checked,
-            )  # fmt: skip
+                self._context.replica.apply,
+                body,
+                commit_id,
+                chunks,
+                # This also matches an earlier incarnation, whose contribution included the residual that it saved.
+                me=number_of(self._me, body.seal),
+                rule=way.rule,
+                frozen=stake.frozen if not isinstance(stake.frozen, Encoded) else None,
+                local=way.local,
+                shift=way.shift,
+                checked=checked,
+            )
             self._note_members(body, stake.me)
             self._name_outsized(body, checked)
-            more = await self._island_update.finish(commit_id, body, stake, way, applied)
+            island_fields = await self._island_update.finish(commit_id, body, stake, way, applied)
         finally:
             self._context.moving = False
-        self._log_commit(commit_id, commit, seconds, stake.me is not None, more)
+        self._log_commit(commit_id, commit, seconds, island_fields, took_part=stake.me is not None)
         self._context.link.applied(body)
         self._recent_commits.add(commit)
         self._flights.pass_head(self._context.head)
-        await self._arrived()
-        if has_passed(body, self._manifest.state.checkpoint_every, self._manifest) or (
-            chunks and self._context.finished
-        ):
+        await self._on_new_head()
+        is_last = bool(chunks) and self._context.finished
+        if has_passed(body, self._manifest.state.checkpoint_every, self._manifest) or is_last:
             self._checkpoint_saver.begin()
 
     async def _check(self, commit_id: bytes, commit: Commit, chunks: list[bytes]) -> list[Averaged] | None:
@@ -138,7 +143,8 @@ class CommitApplier:
 
         An invalid commit is rejected permanently.
         """
-        body, offload = commit.body, self._transport.offload
+        body = commit.body
+        offload = self._transport.offload
         try:
             check_child(body, self._context.replica.position, self._manifest, self._layout)
             checked = await offload(check_all, body, chunks, self._layout, self._context.codec, self._manifest.merging)
@@ -154,20 +160,22 @@ class CommitApplier:
                 # The state rebuilt from disk does not match the commit either, so the commit is wrong.
                 await self._spurn(commit_id, commit, "it attests a state that is not its parent's")
             return None
-        if body.seal.rank != (expected := self._context.replica.rank):
+        expected = self._context.replica.rank
+        if body.seal.rank != expected:
             await self._spurn(commit_id, commit, f"its rank is {body.seal.rank}, expected {expected}")
             return None
         return checked
 
     async def recall(self) -> None:
         """Conclude from the last logged commits what the previous process knew: the order, the batch and our link."""
-        head, store = self._context.head, self._context.store
+        head = self._context.head
+        store = self._context.store
         own: Member | None = None
         for entry in await self._transport.offload(store.chain, head.id, max(head.height - RECENT + 1, 1)):
             commit = await self._transport.offload(store.commit, entry.id)
             if commit is not None and commit.body.seal.run == self._manifest.run_id:
-                self._election.note_slow(commit.body.seal)
-                self._election.rosters.divide(commit.body)
+                self._election.note_roster(commit.body.seal)
+                self._context.rosters.divide(commit.body)
                 own = next((member for member in commit.body.seal.members if member.peer == self._me), own)
         if own is not None and self._manifest.round.pace == "majority":
             self._context.rates.recall(own.upload, own.download)
@@ -176,8 +184,8 @@ class CommitApplier:
         """Update the records of the commit's members, and pass this peer's new leases to the island."""
         self._election.committed(PeerId(body.seal.coordinator))
         self._election.outvoted(body.seal)
-        self._election.note_slow(body.seal)
-        self._election.rosters.divide(body)
+        self._election.note_roster(body.seal)
+        self._context.rosters.divide(body)
         for member in body.seal.members:
             if member.weight:
                 self._trigger.contributed(PeerId(member.peer))
@@ -210,31 +218,56 @@ class CommitApplier:
         if self._island is not None:
             await self._island_control.thaw(body.fragment)
 
-    def _log_commit(self, commit_id: bytes, commit: Commit, seconds: float, member: bool, more: dict[str, Any]) -> None:
+    def _log_commit(
+        self, commit_id: bytes, commit: Commit, seconds: float, island_fields: dict[str, Any], *, took_part: bool
+    ) -> None:
         body = commit.body
         names = [member.peer for member in body.seal.members]
         shares = contributed(body.seal, body.chunks, self._layout)
+        fields = island_fields | self._optional_fields(body, names)
+        self._events(
+            "commit",
+            round=body.seal.round,
+            fragment=body.fragment,
+            outer_step=body.outer_step,
+            height=body.height,
+            id=commit_id.hex(),
+            parent=body.parent.hex(),
+            members=names,
+            contributors=dict(zip(names, shares, strict=True)),
+            tokens=body.tokens,
+            weight=body.weight,
+            seconds=seconds,
+            lone=len(names) == 1,
+            votes=len(commit.votes),
+            cursor=leased_at(cursor_after(body)),
+            took_part=took_part,
+            averaged=bool(body.chunks),
+            **fields,
+        )
+
+    def _optional_fields(self, body: Body, names: list[str]) -> dict[str, Any]:
+        """Return the fields of the ``commit`` event that only some runs or rounds have."""
+        fields: dict[str, Any] = {}
         if self._manifest.round.robust:
-            more = more | {"clipped": clipped_of(body)}
-        if self._manifest.protocol >= 5 and (counted := counted_of(body, self._manifest).get(self._me)):
-            more = more | {"counted": counted.share, "limit": counted.limit}
+            fields["clipped"] = clipped_of(body)
+        if self._manifest.protocol >= 5:
+            counted = counted_of(body, self._manifest).get(self._me)
+            if counted is not None:
+                fields["counted"] = counted.share
+                fields["limit"] = counted.limit
         if self._manifest.batch and self._island is not None:
-            more = more | {"batch": round(self._election.rosters.batch, 2)}
+            fields["batch"] = round(self._context.rosters.batch, 2)
         if body.seal.slow:
-            more = more | {"slow": [names[member] for member in body.seal.slow]}
+            fields["slow"] = [names[member] for member in body.seal.slow]
         if body.seal.helpers:
             reduced = shares_of(body.seal.parts)
-            more = more | {"helpers": {one.peer: reduced[n] for n, one in enumerate(body.seal.helpers, len(names))}}
+            # As reducers, helpers are numbered after the members.
+            helpers = enumerate(body.seal.helpers, len(names))
+            fields["helpers"] = {helper.peer: reduced[number] for number, helper in helpers}
         if self._manifest.outer.group_scaling:
-            more = more | {"group_share": float(group_share(body, self._manifest))}
-        self._events(
-            "commit", round=body.seal.round, fragment=body.fragment, outer_step=body.outer_step, height=body.height,
-            id=commit_id.hex(), parent=body.parent.hex(), members=names,
-            contributors=dict(zip(names, shares, strict=True)),
-            tokens=body.tokens, weight=body.weight, seconds=seconds, lone=len(names) == 1,
-            votes=len(commit.votes), cursor=leased_at(cursor_after(body)), took_part=member,
-            averaged=bool(body.chunks), **more,
-        )  # fmt: skip
+            fields["group_share"] = float(group_share(body, self._manifest))
+        return fields
 
     async def follow(self, commit_id: bytes, commit: Commit) -> None:
         """Fetch and apply a commit on our head whose round we were not in, or had aborted."""
@@ -247,52 +280,66 @@ class CommitApplier:
             return
         started = self._transport.now()
         try:
-            wire = self._layout.wire(body.fragment, body.seal.rank)
-            size = encoded_size(wire, self._manifest.codec.format, body.seal.members)
-            rate = self._context.rates.download or ASSUMED
-            # With more peers than fit in a group, each member serves more of them at once. The factor is capped,
-            # because identities are free and must not make us wait much longer for a fake commit.
-            crowd = min(max((len(self._directory.known) + 1) / self._manifest.round.max_group, 1.0), CROWD)
-            delays = self._donors(body.seal, seconds := transfer_seconds(size, 2, rate))
-            async with asyncio.timeout(
-                waits.FETCH(self._context.silence) + 4 * crowd * seconds + max(delays.values(), default=0)
-            ):
-                chunks = await self._context.fetcher.chunks(body, list(delays), self._flights.recent, delays)
+            chunks = await self._fetch_averages(body)
         except (TransportError, TimeoutError) as error:
             # Any peer at that head has the chunks, so ordinary catching up will get them.
             self._events("warning", message=f"round {body.round}: could not fetch a chunk of the commit: {error}")
-            if fault_of(error) is not Fault.LOCAL and not (isinstance(error, Declined) and error.retry):
+            were_busy = isinstance(error, Declined) and error.retry
+            if fault_of(error) is not Fault.LOCAL and not were_busy:
                 self._inbox.miss(commit_id, commit)
             return
         self._inbox.found(commit)
         await self.apply_late(commit_id, commit, chunks, self._transport.now() - started)
 
-    def _donors(self, seal: Seal, seconds: float) -> dict[PeerId, float]:
+    async def _fetch_averages(self, body: Body) -> list[bytes]:
+        """Download a commit's averaged chunks. Raises TransportError or TimeoutError."""
+        wire = self._layout.wire(body.fragment, body.seal.rank)
+        size = encoded_size(wire, self._manifest.codec.format, body.seal.members)
+        ideal_seconds = transfer_seconds(size, 2, self._context.rates.download or ASSUMED)
+        # With more peers than fit in a group, each member serves more of them at once. The factor is capped, because
+        # identities are free and must not make us wait much longer for a fake commit.
+        groups = (len(self._directory.known) + 1) / self._manifest.round.max_group
+        crowding = min(max(groups, 1.0), CROWD)
+        delays = self._donors(body.seal, ideal_seconds)
+        timeout = waits.FETCH(self._context.silence) + 4 * crowding * ideal_seconds + max(delays.values(), default=0)
+        async with asyncio.timeout(timeout):
+            return await self._context.fetcher.chunks(body, list(delays), self._flights.recent, delays)
+
+    def _donors(self, seal: Seal, ideal_seconds: float) -> dict[PeerId, float]:
         """Return the peers to ask for a commit's averages, each with the seconds to wait before that.
 
-        Those that need no circuit come first. In a crowd, a few neighbours outside the round pass the averages on, and
-        only a few members are called through the relay. Slow uplinks come last, because the download ends only with
-        the last chunk. ``seconds`` is its ideal time.
+        They are asked in this order:
+
+        1. The roster's peers that need no circuit.
+        2. In a crowd, a few neighbours outside the round, who pass the averages on.
+        3. The roster's peers behind the relay, and in a crowd only a few of them.
+        4. The members with slow uplinks, because the download ends only with the last chunk.
         """
-        core, peers = self._context, [PeerId(peer) for peer in seal.peers if peer != self._me]
-        direct = [peer for peer in peers if core.is_direct(peer)]
-        relayed, neighbours = [peer for peer in peers if peer not in direct], list[PeerId]()
-        if core.is_crowded:
+        context = self._context
+        roster = [PeerId(peer) for peer in seal.peers if peer != self._me]
+        direct = [peer for peer in roster if context.is_direct(peer)]
+        relayed = [peer for peer in roster if peer not in direct]
+        neighbours: list[PeerId] = []
+        if context.is_crowded:
             # The same peers are chosen every time, so that their connections are reused.
             nearness = partial(rank, self._manifest.run_id, self._me.encode())
-            others = [peer for peer in self._directory.candidates() if peer not in peers]
-            neighbours = sorted((peer for peer in others if not self._directory.hidden(peer)), key=nearness)[
-                :NEIGHBOURS
-            ]
-            relayed = sorted(relayed, key=lambda peer: (core.messenger.failing(peer), nearness(peer)))[:NEIGHBOURS]
-        wait = seconds + waits.LATENCY(core.silence)
+            outside = [peer for peer in self._directory.candidates() if peer not in roster]
+            reachable = [peer for peer in outside if not self._directory.hidden(peer)]
+            neighbours = sorted(reachable, key=nearness)[:NEIGHBOURS]
+            relayed = sorted(relayed, key=lambda peer: (context.messenger.failing(peer), nearness(peer)))[:NEIGHBOURS]
+        one_download = ideal_seconds + waits.LATENCY(context.silence)
         slow = _slow_uplinks(seal)
         # A helper has only the averages that it has made, until it has fetched the others itself.
-        sources = direct if core.is_crowded else [peer for peer in direct if number_of(peer, seal) is not None]
-        has_direct = any(not core.messenger.failing(peer) and peer not in slow for peer in sources)
-        last = (1 + RETRIES * bool(neighbours)) * wait if has_direct else 0.0
-        delays = dict.fromkeys(direct, 0.0) | dict.fromkeys(neighbours, wait) | dict.fromkeys(relayed, last)
-        return {peer: last + 2 * wait if peer in slow else delay for peer, delay in delays.items()}
+        sources = direct if context.is_crowded else [peer for peer in direct if number_of(peer, seal) is not None]
+        relay_delay = 0.0
+        if any(not context.messenger.failing(peer) and peer not in slow for peer in sources):
+            attempts = 1 + RETRIES if neighbours else 1
+            relay_delay = attempts * one_download
+        delays = dict.fromkeys(direct, 0.0)
+        delays |= dict.fromkeys(neighbours, one_download)
+        delays |= dict.fromkeys(relayed, relay_delay)
+        slow_delay = relay_delay + 2 * one_download
+        return {peer: slow_delay if peer in slow else delay for peer, delay in delays.items()}
 
     async def apply_late(self, commit_id: bytes, commit: Commit, chunks: list[bytes], seconds: float) -> None:
         """Apply a commit on our head outside its round.
@@ -304,14 +351,17 @@ class CommitApplier:
         me = place_in(body, self._me, self._context.nonce)
         limbo = self._flights.limbo_of(hash_of(body.seal))
         frozen = limbo.theta if limbo is not None else None
+        held = limbo.brought if limbo is not None else None
+        # Without the frozen weights, the averaged work cannot be told from what was trained since.
         lost = averages(body, me) and frozen is None
         if lost:
             self._events("warning", message="progress since an aborted round that was committed after all is dropped")
         elif self._progress_saver.was_handed_over(body) and self._island is not None:
             self._events("warning", message="the inner steps that were saved have been averaged; they are dropped")
             self._island.revoke()  # Some of the leased samples are in that average too.
-            lost, self._progress_saver.carried = True, False
-        stake = Stake(me, None if lost else frozen, limbo.brought if limbo is not None else None, lost)
+            self._progress_saver.carried = False
+            lost = True
+        stake = Stake(me, None if lost else frozen, held, lost)
         await self.apply(commit_id, commit, chunks, stake, seconds)
 
 

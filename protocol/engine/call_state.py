@@ -9,7 +9,7 @@ from atoll.protocol.averaging.roster_builder import Calling
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.rules.commits import check_seal
 from atoll.protocol.wire.control_messages import Call, Sealed
-from atoll.protocol.wire.messages import hash_of, seal_bytes
+from atoll.protocol.wire.messages import Seal, hash_of, seal_bytes
 from atoll.protocol.wire.transport import PeerId
 
 from .conduct.penalties import Role
@@ -50,7 +50,8 @@ class CallState:
 
     def begin_call(self, calling: Calling) -> None:
         """Record that this peer has started matchmaking as coordinator."""
-        self.calling, self.whose = calling, self._context.me
+        self.calling = calling
+        self.whose = self._context.me
 
     def end_call(self) -> None:
         """Stop accepting answers to this peer's invitation."""
@@ -58,12 +59,16 @@ class CallState:
 
     def enter(self, coordinator: PeerId, call: Call) -> None:
         """Record that this peer accepted an invitation and now waits for the sealed roster."""
-        self.whose, self.awaited, self.failed, self.given_up = coordinator, call, False, False
+        self.whose = coordinator
+        self.awaited = call
+        self.failed = False
+        self.given_up = False
         self.sealed = asyncio.get_running_loop().create_future()
 
     def wait_no_more(self) -> None:
         """Stop waiting for a sealed roster."""
-        self.sealed = self.awaited = None
+        self.sealed = None
+        self.awaited = None
 
     def be_free(self) -> None:
         """Mark this peer as free to join or coordinate another round."""
@@ -74,44 +79,45 @@ class CallState:
 
     def take_invitation(self) -> Invitation | None:
         """Remove and return the pending invitation."""
-        invitation, self.invitation = self.invitation, None
+        invitation = self.invitation
+        self.invitation = None
         return invitation
 
     def release(self, peer: PeerId, call: bytes) -> None:
-        """Handle a coordinator's message that it releases this peer from an invitation."""
-        if self.awaited is not None and self.awaited.call == call and peer == self.whose:
-            self.given_up |= self._fail()
+        """Handle a coordinator's message that it releases this peer from the invitation with the nonce ``call``."""
+        if self._awaits(peer, call) and self._is_waiting():
+            self.given_up = True
+            self._fail()
         invitation = self.invitation
-        if invitation is not None and (invitation.coordinator, invitation.call.call) == (peer, call):
+        if invitation is not None and invitation.coordinator == peer and invitation.call.call == call:
             self.invitation = None
 
     def taken_back(self, peer: PeerId, call: bytes) -> None:
-        """Handle a coordinator that cannot run the round it invited to. It moves back in the leader order for this
-        base."""
-        if self.awaited is not None and self.awaited.call == call and peer == self.whose:
+        """Handle a coordinator that cannot run the round that it has called. It moves back in the leader order."""
+        if self._awaits(peer, call):
             self._election.void(peer)
             self._fail()
 
+    def _awaits(self, coordinator: PeerId, nonce: bytes) -> bool:
+        """Return whether this is the invitation that this peer has accepted."""
+        return self.awaited is not None and self.awaited.call == nonce and coordinator == self.whose
+
+    def _is_waiting(self) -> bool:
+        return self.sealed is not None and not self.sealed.done()
+
     def offer_seal(self, sender: PeerId, sealed: Sealed) -> None:
         """Validate and accept a sealed roster if it is the awaited one. Another member may have forwarded it."""
-        call, seal = self.awaited, sealed.seal
-        if call is None or self.whose != seal.coordinator or seal.nonce != call.call:
-            return
+        call = self.awaited
+        seal = sealed.seal
         coordinator = PeerId(seal.coordinator)
+        if call is None or not self._awaits(coordinator, seal.nonce):
+            return
         if not self._context.signer.verify(coordinator, seal_bytes(hash_of(seal)), sealed.signature):
             # Keep waiting, because the coordinator's genuine seal may still arrive.
             self._refuse(sender, "a seal whose signature does not verify")
             return
         try:
-            check_seal(seal, self._context.manifest, self._context.layout)
-            if (seal.round, seal.leases, seal.fragment) != (call.round, call.leases, call.fragment):
-                raise PeerMisbehaved("a seal that does not match the invitation")
-            if len({part.reducer for part in seal.parts}) < len(seal.parts):
-                # Each partition needs a stream from every member, so honest members could exceed the reducer's stream
-                # quota.
-                raise PeerMisbehaved("a seal that gives one reducer several parts")
-            if seal.rank != self._context.replica.rank:
-                raise PeerMisbehaved(f"a seal with rank {seal.rank}, expected {self._context.replica.rank}")
+            self._check_seal(seal, call)
         except PeerMisbehaved as error:
             self._refuse(coordinator, str(error))
             self._context.penalties.impose(coordinator, Role.COORDINATOR, "it has sealed an invalid roster")
@@ -120,12 +126,22 @@ class CallState:
             return
         self.resolve(sealed)
 
-    def _fail(self) -> bool:
-        """End the wait and blame the coordinator. Return False if the wait had already ended."""
-        waited = self.sealed is not None and not self.sealed.done()
-        self.failed |= waited
-        self.resolve(None)
-        return waited
+    def _check_seal(self, seal: Seal, call: Call) -> None:
+        """Raise :class:`PeerMisbehaved` unless a seal is sound, and is the one that the invitation announced."""
+        check_seal(seal, self._context.manifest, self._context.layout)
+        if (seal.round, seal.leases, seal.fragment) != (call.round, call.leases, call.fragment):
+            raise PeerMisbehaved("a seal that does not match the invitation")
+        if len({part.reducer for part in seal.parts}) < len(seal.parts):
+            # Each partition needs a stream from every member, so honest members could exceed the reducer's quota.
+            raise PeerMisbehaved("a seal that gives one reducer several parts")
+        if seal.rank != self._context.replica.rank:
+            raise PeerMisbehaved(f"a seal with rank {seal.rank}, expected {self._context.replica.rank}")
+
+    def _fail(self) -> None:
+        """End the wait and blame the coordinator, unless the wait has already ended."""
+        if self._is_waiting():
+            self.failed = True
+            self.resolve(None)
 
     def resolve(self, sealed: Sealed | None) -> None:
         """End the wait for a sealed roster. None means that none will come."""

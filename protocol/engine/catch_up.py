@@ -1,4 +1,9 @@
-"""Catching up: moves a peer from its own head to a better head that other peers have."""
+"""Catching up: moves a peer from its own head to a better head that other peers have.
+
+:meth:`CatchUp.look` turns the others' claims into a verified sync plan, in the background. The main loop then passes
+that plan to :meth:`CatchUp.catch_up`. If our head lies on the plan, its commits are applied one by one. Otherwise the
+peer switches to the plan's chain. See docs/spec/protocol.md, Following, catching up, changing the head.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +80,7 @@ class CatchUp:
         self._applier = applying
         self._recent_commits = ends
         self._runner = rounds
-        self._arrived = arrived
+        self._on_new_head = arrived
         self._transport = core.transport
         self._layout = core.layout
         self._store = core.store
@@ -87,32 +92,38 @@ class CatchUp:
         self._events = core.events
         self._silence = core.silence
         self._wake = core.agenda.wake
-        self._tried = b""
+        self._tried_commit_id = b""
         """The last commit that :meth:`_own_round` chose to apply before a fast-forward."""
-        self._above: dict[bytes, Body] = {}
+        self._bodies_ahead: dict[bytes, Body] = {}
         """The bodies between our head and the target head, by commit id, newest first. They are kept after a failed
         attempt, because the next sync plan may start further along the chain."""
-        self._waits = False
+        self._were_donors_busy = False
         """Whether the last attempt found all serving peers busy, and that has already been logged."""
-        self._patience: asyncio.Timeout | None = None
+        self._download_timeout: asyncio.Timeout | None = None
         """The timeout around the current download, which :meth:`stop` uses to interrupt it."""
 
     def stop(self) -> None:
         """Interrupt the current download because this peer is leaving. Data already received stays on disk."""
-        if self._patience is not None and not self._patience.expired():  # This method may be called twice.
-            self._patience.reschedule(asyncio.get_running_loop().time())
+        if (
+            self._download_timeout is not None and not self._download_timeout.expired()
+        ):  # This method may be called twice.
+            self._download_timeout.reschedule(asyncio.get_running_loop().time())
+
+    # --- verifying claims
 
     def look(self) -> None:
         """Start a background task that verifies the better heads that peers claim."""
-        ahead = sorted(
-            self._head_tracker.ahead, key=lambda peer: (self._messenger.failing(peer), -self._messenger.heard(peer))
-        )
-        if len(ahead) > MAX_DONORS:
+
+        def sort_key(peer: PeerId) -> tuple[bool, float]:
+            return self._messenger.failing(peer), -self._messenger.heard(peer)
+
+        claimants = sorted(self._head_tracker.ahead, key=sort_key)
+        if len(claimants) > MAX_DONORS:
             # Pick half at random. Otherwise only the most talkative peers are asked, and they could serve old heads for
             # ever.
             half = MAX_DONORS // 2
-            ahead = [*ahead[:half], *self._transport.random.sample(ahead[half:], MAX_DONORS - half)]
-        self._head_tracker.look(self._context.tasks.spawn(self._look_into(ahead)))
+            claimants = claimants[:half] + self._transport.random.sample(claimants[half:], MAX_DONORS - half)
+        self._head_tracker.look(self._context.tasks.spawn(self._look_into(claimants)))
 
     async def _look_into(self, claimants: list[PeerId]) -> None:
         """Ask the peers that claim a better head for a verifiable sync plan.
@@ -121,49 +132,54 @@ class CatchUp:
         """
         try:
             starts = await self._transport.offload(self._store.restorable)
-            # The state in memory is a valid starting point, even if the disk had no room for the commits that led to
-            # it.
+            # The state in memory is a valid start too, even if the disk had no room for the commits that led to it.
             starts = {**starts, self._context.head.id: self._context.head}
             plan = await self._fetcher.plan(claimants, self._context.head, starts, self._store.download_cost)
-            if plan is not None and self._head_tracker.split.postpones(plan, holders := _having(plan, plan.base)):
-                self._disbelieve(holders, longer=False)
-                plan, claimants = None, []  # The other claims have not been judged, so they remain.
-            if plan is not None and plan.base == plan.head:
-                await self._guide.take(plan.lineage)  # The chain is already on this disk.
+            if plan is not None:
+                holders = _having(plan, plan.base)
+                if self._head_tracker.split.postpones(plan, holders):
+                    self._disbelieve(holders, longer=False)
+                    plan = None
+                    claimants = []  # The other claims have not been judged, so they remain.
+                elif plan.base == plan.head:
+                    await self._guide.take(plan.lineage)  # The chain is already on this disk.
             self._head_tracker.show(plan)
         except (TransportError, *REFUSED) as error:
             self._events("warning", message=f"cannot catch up yet: {error}")
             if error.fault is Fault.LOCAL:
                 claimants = []  # The failure was local, so it says nothing about these peers.
                 await asyncio.sleep(self._silence)
-        for peer in claimants:
-            if peer not in self._fetcher.mute:
-                self._head_tracker.answered(peer)
-        if self._head_tracker.plan is None:
-            for peer in claimants:
-                if peer in self._head_tracker.claimed and not better(
-                    self._head_tracker.claimed[peer], self._context.head
-                ):
-                    # The peer's head is plausible, but it could not prove that the head descends from the anchor.
-                    self._guide.doubt(peer)
-                    self._head_tracker.ahead.pop(peer, None)
-                else:
-                    # A peer that is heard but ignores the request does not count as unreachable.
-                    away = self._messenger.silent_for(peer, float("-inf")) > self._silence
-                    self._head_tracker.disbelieve(peer, mute=away and peer in self._fetcher.mute)
-        else:
-            # A plan was found. Back off from peers that were slow or offered an invalid one, so that they cannot delay
-            # every attempt.
-            self._disbelieve(list(self._fetcher.vain))
+        self._judge(claimants)
         self._head_tracker.looked()
         self._wake.set()
 
+    def _judge(self, claimants: list[PeerId]) -> None:
+        """Back off from the peers whose claims the search for a plan has not confirmed."""
+        for peer in claimants:
+            if peer not in self._fetcher.mute:
+                self._head_tracker.answered(peer)
+        if self._head_tracker.plan is not None:
+            # Blame only the peers that were slow or offered an invalid plan, so that they cannot delay every attempt.
+            self._disbelieve(list(self._fetcher.vain))
+            return
+        for peer in claimants:
+            claimed = self._head_tracker.claimed.get(peer)
+            if claimed is not None and not better(claimed, self._context.head):
+                # The peer's head is plausible, but it could not prove that the head descends from the anchor.
+                self._guide.doubt(peer)
+                self._head_tracker.ahead.pop(peer, None)
+            else:
+                # A peer that is heard but ignores the request does not count as unreachable.
+                is_silent = self._messenger.silent_for(peer, float("-inf")) > self._silence
+                self._head_tracker.disbelieve(peer, mute=is_silent and peer in self._fetcher.mute)
+
     def found_on_disk(self, head: Head) -> None:
-        """Switch to a head on our own disk if it is better, for example when the organiser anchors a chain that we
-        left."""
+        """Switch to a head on our own disk if it is better, as when the organiser anchors a chain that we left."""
         if self._guide.surpasses(head, b"", self._context.head):
             self._head_tracker.show(Plan(head, head, None, [], []))
             self._wake.set()
+
+    # --- following a plan
 
     async def catch_up(self, plan: Plan) -> None:
         """Fetch what lies between our head and the plan's verified better head, and switch to it."""
@@ -172,77 +188,94 @@ class CatchUp:
         self._head_tracker.attempted()
 
     async def _follow(self, plan: Plan) -> None:
-        before = self._context.state
+        state_before = self._context.state
         if not self._guide.surpasses(plan.head, plan.anchored, self._context.head):
             self._head_tracker.look_again()  # The plan may have proved that our own head descends from the anchor.
             return
-        if (false := self._false_step(plan)) is not None:
-            self._refute(plan, false)
-            self._disbelieve(_having(plan, false.position.head))
+        invalid = self._invalid_step(plan)
+        if invalid is not None:
+            self._refute(plan, invalid)
+            self._disbelieve(_having(plan, invalid.position.head))
             return
-        steps = await self._transport.offload(self._leading_on, plan) or self._own_round(plan)
+        steps = await self._transport.offload(self._steps_from_our_head, plan) or self._own_round(plan)
         if steps is None:
             await self._runner.ground("a better head than its base is known")
         self._context.set_state("joining")
         await self._checkpoint_saver.done()
         try:
             if steps is None:
-                await self._go_over(plan)
+                await self._switch_chain(plan)
             else:
                 await self._guide.take(plan.lineage)
-                await self._walk(plan, steps)
+                await self._apply_in_order(plan, steps)
         except (TransportError, *REFUSED) as error:
             if self._context.stopping:
                 return
-            waits = isinstance(error, Declined) and error.retry
-            if not (waits and self._waits):  # Warn only once, because with many joiners the wait can take hours.
-                self._events("warning", message=f"cannot catch up yet: {error}")
-            self._waits = waits
-            if (false := self._false_step(plan)) is not None:
-                self._refute(plan, false)
+            self._warn_of_failure(error)
+            invalid = self._invalid_step(plan)
+            if invalid is not None:
+                self._refute(plan, invalid)
             if error.fault is not Fault.HOSTILE:
                 self._trigger.in_company()
             if error.fault is Fault.LOCAL:
                 await asyncio.sleep(self._silence)
         else:
-            self._waits = False
-            self._trigger.in_company()  # Other peers are at the new head.
-            if self._context.head == plan.head:
-                for peer in _having(plan, plan.base):
-                    if peer not in self._fetcher.vain:
-                        self._head_tracker.believe(peer)
+            self._note_success(plan)
         finally:
             self._context.moving = False
-        if self._context.state == "joining":
+        if self._context.state != "joining":
+            return
+        if self._island is None:
+            self._context.set_state("observing")
+        elif state_before in ("joining", "finished"):
             # The main loop checks next whether the run has finished on the new chain too.
-            trains = "training" if before in ("joining", "finished") else before
-            self._context.set_state("observing" if self._island is None else trains)
+            self._context.set_state("training")
+        else:
+            self._context.set_state(state_before)
 
-    def _false_step(self, plan: Plan) -> Step | None:
+    def _warn_of_failure(self, error: Exception) -> None:
+        are_donors_busy = isinstance(error, Declined) and error.retry
+        # Warn of busy peers only once, because with many joiners the wait can take hours.
+        if not (are_donors_busy and self._were_donors_busy):
+            self._events("warning", message=f"cannot catch up yet: {error}")
+        self._were_donors_busy = are_donors_busy
+
+    def _note_success(self, plan: Plan) -> None:
+        self._were_donors_busy = False
+        self._trigger.in_company()  # Other peers are at the new head.
+        if self._context.head == plan.head:
+            for peer in _having(plan, plan.base):
+                if peer not in self._fetcher.vain:
+                    self._head_tracker.believe(peer)
+
+    def _invalid_step(self, plan: Plan) -> Step | None:
         """Return the plan's first commit that is known to be invalid, if any."""
         return next((step for step in plan.steps if self._inbox.spurned(step.position.head.id)), None)
 
-    def _refute(self, plan: Plan, false: Step) -> None:
+    def _refute(self, plan: Plan, invalid: Step) -> None:
         """Stop waiting for an invalid commit and its descendants, whose state nobody can have.
 
         The commits before it that are already on disk may be all that is left of the run. A peer without an outer step
         therefore continues from them.
         """
-        for step in plan.steps[plan.steps.index(false) :]:
+        for step in plan.steps[plan.steps.index(invalid) :]:
             self._fetcher.refuted(step.position.head)
-        if self._context.head.outer_step == self._context.genesis.outer_step < (kept := self._store.best()).outer_step:
-            self.found_on_disk(kept)
+        first_step = self._context.genesis.outer_step
+        if self._context.head.outer_step == first_step:
+            on_disk = self._store.best()
+            if on_disk.outer_step > first_step:
+                self.found_on_disk(on_disk)
 
-    def _leading_on(self, plan: Plan) -> list[Step] | None:
+    def _steps_from_our_head(self, plan: Plan) -> list[Step] | None:
         """Return the commits from our head to the plan's head, or None if ours is not an ancestor. Reads the disk.
 
         The plan may start elsewhere: this peer may have applied some of its commits meanwhile, or the disk may hold
         commits that were never applied.
         """
         own = self._context.head
-        for at, step in enumerate(plan.steps):
+        for index, step in enumerate(plan.steps):
             if step.commit.body.parent == own.id:
-                return plan.steps[at:]
+                return plan.steps[index:]
         entries = self._store.chain(plan.base.id, own.height + 1) if plan.checkpoint is None else []
         commits = [(self._store.commit(entry.id), entry.position) for entry in entries]
         steps = [Step(commit, position) for commit, position in commits if commit is not None]
@@ -257,37 +290,38 @@ class CatchUp:
         fast-forward. Each commit is tried once.
         """
         step = next((step for step in plan.leapt if step.commit.body.parent == self._context.head.id), None)
-        if step is None or step.position.head.id == self._tried:
+        if step is None or step.position.head.id == self._tried_commit_id:
             return None
         if not averages(step.commit.body, place_in(step.commit.body, self._context.me, self._context.nonce)):
             return None
-        self._tried = step.position.head.id
+        self._tried_commit_id = step.position.head.id
         return [step]
 
-    async def _bring(self, donors: Sequence[PeerId], work: Coroutine[Any, Any, T]) -> T:
+    async def _download(self, donors: Sequence[PeerId], work: Coroutine[Any, Any, T]) -> T:
         """Run one download of a sync plan, unless this peer is leaving.
 
         If it fails, back off from ``donors``, the peers that claimed to have the data. The backoff grows each time,
         unless more of a checkpoint arrived, since a bad link delivers it piece by piece. A peer that waits for its
         first state does not back off from busy peers if it has no other source, because it has nothing else to do.
         """
-        blobs = self._fetcher.blobs
+        blobs_before = self._fetcher.blobs
         try:
-            async with asyncio.timeout(0 if self._context.stopping else None) as self._patience:
+            async with asyncio.timeout(0 if self._context.stopping else None) as self._download_timeout:
                 return await work
         except TimeoutError:
             if not self._context.stopping:
                 raise
             raise TransportError("this peer is leaving") from None
         except TransportError as error:
-            busy = isinstance(error, Declined) and error.retry
-            is_idle = self._context.head == self._context.genesis and self._head_tracker.owes()
-            waits = busy and is_idle and not self._head_tracker.ahead.keys() - set(donors)
-            if error.fault is not Fault.LOCAL and not waits:
-                self._disbelieve(donors, longer=self._fetcher.blobs == blobs)
+            are_busy = isinstance(error, Declined) and error.retry
+            awaits_first_state = self._context.head == self._context.genesis and self._head_tracker.owes()
+            other_sources = self._head_tracker.ahead.keys() - set(donors)
+            keeps_asking = are_busy and awaits_first_state and not other_sources
+            if error.fault is not Fault.LOCAL and not keeps_asking:
+                self._disbelieve(donors, longer=self._fetcher.blobs == blobs_before)
             raise
         finally:
-            self._patience = None
+            self._download_timeout = None
 
     def _disbelieve(self, peers: Sequence[PeerId], *, longer: bool = True) -> None:
         for peer in peers:
@@ -296,7 +330,7 @@ class CatchUp:
     async def _fetch(self, plan: Plan, step: Step) -> list[bytes]:
         """Get the chunks of one commit, from the disk or from other peers."""
         donors = _having(plan, step.position.head)
-        return await self._bring(donors, self._fetcher.chunks(step.commit.body, plan.donors, self._store.chunk))
+        return await self._download(donors, self._fetcher.chunks(step.commit.body, plan.donors, self._store.chunk))
 
     async def _fetched(self, plan: Plan, steps: Sequence[Step]) -> AsyncGenerator[tuple[Step, list[bytes]]]:
         """Yield each commit with its chunks, prefetching the next while one is applied.
@@ -304,20 +338,21 @@ class CatchUp:
         Fetching and applying in sequence could take as long as a round, and the peer would never catch up.
         """
         loop = asyncio.get_running_loop()
-        ahead: asyncio.Task[list[bytes]] | None = None
+        prefetch: asyncio.Task[list[bytes]] | None = None
         try:
-            for at, step in enumerate(steps):
-                chunks = await (ahead or self._fetch(plan, step))
-                ahead = loop.create_task(self._fetch(plan, steps[at + 1])) if at + 1 < len(steps) else None
+            for index, step in enumerate(steps):
+                chunks = await (prefetch or self._fetch(plan, step))
+                is_last = index + 1 == len(steps)
+                prefetch = None if is_last else loop.create_task(self._fetch(plan, steps[index + 1]))
                 yield step, chunks
         finally:
-            if ahead is not None:
-                ahead.cancel()
-                await asyncio.gather(ahead, return_exceptions=True)
+            if prefetch is not None:
+                prefetch.cancel()
+                await asyncio.gather(prefetch, return_exceptions=True)
                 # A failed task's traceback refers to this frame and its callers, which may hold a whole replica.
-                ahead = None
+                prefetch = None
 
-    async def _walk(self, plan: Plan, steps: list[Step]) -> None:
+    async def _apply_in_order(self, plan: Plan, steps: list[Step]) -> None:
         """Fetch and apply commits in order while they build on our head.
 
         Each is logged only when it is applied, because only then is it known to match the state.
@@ -326,29 +361,33 @@ class CatchUp:
             async for step, chunks in fetched:
                 if step.commit.body.parent != self._context.head.id:
                     return
-                await self._take(step, chunks)
+                await self._apply_step(step, chunks)
                 if self._inbox.spurned(step.position.head.id):
                     self._disbelieve(_having(plan, step.position.head))
                     raise PeerMisbehaved(f"the commit of round {step.commit.body.round} is invalid")
                 if self._context.head.id != step.position.head.id:
                     return  # The commit was not applied, so the prefetched one does not build on our head.
 
-    async def _take(self, step: Step, chunks: list[bytes]) -> None:
+    async def _apply_step(self, step: Step, chunks: list[bytes]) -> None:
         """Apply a commit on our head, finishing its round if that is still in flight here."""
         commit = step.commit
         flight = self._flights.of(hash_of(commit.body.seal))
         if flight is None:
-            if (rival := self._inbox.rival(commit)) is not None:
+            rival = self._inbox.rival(commit)
+            if rival is not None:
                 await self._runner.ground("another roster committed on the same base", [rival])
             await self._applier.apply_late(step.position.head.id, commit, chunks, 0.0)
         else:
             if flight.task is not None:
                 flight.task.cancel()
                 await asyncio.wait([flight.task])
-            flight.commit, flight.void = commit, None
+            flight.commit = commit
+            flight.void = None
             await self._runner.land(flight, chunks)
 
-    async def _go_over(self, plan: Plan) -> None:
+    # --- switching to another chain
+
+    async def _switch_chain(self, plan: Plan) -> None:
         """Build the state of another head next to our own, and then switch to it.
 
         This leaves a fork, or fast-forwards over commits that peers no longer keep. Nothing is discarded until the new
@@ -357,55 +396,79 @@ class CatchUp:
         as lost.
         """
         base = await self._transport.offload(self._last_with_effect)
-        self._above = await self._transport.offload(way_down, plan, base.head, self._above, self._store.commit)
+        self._bodies_ahead = await self._transport.offload(
+            way_down, plan, base.head, self._bodies_ahead, self._store.commit
+        )
+        replica = await self._build_state(plan)
+        await self._guide.take(plan.lineage)
+        progress = Progress()
+        if self._island is not None:
+            progress = self._island.progress()
+            try:
+                await self._island_control.freeze()
+            except ResourceError as error:
+                self._events("warning", message=f"the island did not freeze: {error}")
+        old_head = self._context.head
+        old_params = self._context.replica.params
+        skipped = await self._survivable_commits(base) if self._island is not None else None
+        keeps_progress = skipped is not None
+        self._context.moving = True
+        self._context.replica.adopt(replica.state, replica.position, replica.rank, residual=keeps_progress)
+        self._recent_commits.clear()
+        self._head_tracker.split.switched()
+        self._bodies_ahead = {}
+        await self._save_head(plan.head)
+        await self._log_switch(plan, old_head, progress, keeps_progress=keeps_progress)
+        if skipped is not None:
+            await self._island_update.leap(old_params, skipped)
+        elif self._island is not None:
+            self._island.revoke()
+            self._progress_saver.carried = False
+            await self._island_control.reload()
+        del old_params  # RAM must not hold both states when the new one is moved there.
+        await self._restorer.settle()
+        self._flights.leave(self._context.head)
+        await self._on_new_head()
+
+    async def _build_state(self, plan: Plan) -> Replica:
+        """Return a separate replica at the plan's head, from its checkpoint or our disk and its commits."""
         if plan.checkpoint is not None:
-            start = plan.checkpoint
-            await self._bring(start.donors, self._fetcher.download(start, self._store))
+            await self._download(plan.checkpoint.donors, self._fetcher.download(plan.checkpoint, self._store))
         replica = await self._restorer.rebuild(plan.base)
         if replica is None or replica.position.head != plan.base:
             raise StateError(f"the state of round {plan.base.round} could not be loaded; fetching it again")
         async with aclosing(self._fetched(plan, plan.steps)) as fetched:
             async for step, chunks in fetched:
                 await self._extend(replica, plan, step, chunks)
-        await self._guide.take(plan.lineage)
-        progress = self._island.progress() if self._island is not None else Progress()
-        if self._island is not None:
-            try:
-                await self._island_control.freeze()
-            except ResourceError as error:
-                self._events("warning", message=f"the island did not freeze: {error}")
-        before, params = self._context.head, self._context.replica.params
-        leapt = await self._kept_over(base) if self._island is not None else None
-        self._context.moving = True
-        self._context.replica.adopt(replica.state, replica.position, replica.rank, residual=leapt is not None)
-        self._recent_commits.clear()
-        self._head_tracker.split.switched()
-        self._above = {}
+        return replica
+
+    async def _save_head(self, head: Head) -> None:
         try:
             # Record the head only if the disk can restore it, or a restart would wait for a state that it never had.
-            if plan.head.id in await self._transport.offload(self._store.restorable):
-                await self._transport.offload(self._store.see, plan.head)
+            if head.id in await self._transport.offload(self._store.restorable):
+                await self._transport.offload(self._store.see, head)
         except REFUSED as error:
             self._events("warning", message=f"the head was not saved: {error}")
-        chain = [self._context.head, *plan.path, *(entry.head for entry in self._store.chain(self._context.head.id, 0))]
+
+    async def _log_switch(self, plan: Plan, old_head: Head, progress: Progress, *, keeps_progress: bool) -> None:
+        """Log the ``resync`` event, with the commits and the uncommitted ``progress`` that the switch has lost."""
+        head = self._context.head
+        chain = [head, *plan.path, *(entry.head for entry in self._store.chain(head.id, 0))]
         lost = await self._transport.offload(
-            lost_between, before, chain, self._store.commit, self._context.me, self._layout
+            lost_between, old_head, chain, self._store.commit, self._context.me, self._layout
         )
         self._events(
-            "resync", round=self._context.head.round, outer_step=self._context.head.outer_step, left=before.id.hex(),
-            left_round=before.round, lost_tokens=0 if leapt is not None else self._island_control.accounts.unmerged(progress),
-            lost_commits=lost.commits, lost_averaged=lost.tokens, lost_more=lost.more, kept=leapt is not None,
-        )  # fmt: skip
-        if leapt is not None:
-            await self._island_update.leap(params, leapt)
-        elif self._island is not None:
-            self._island.revoke()
-            self._progress_saver.carried = False
-            await self._island_control.reload()
-        del params
-        await self._restorer.settle()
-        self._flights.leave(self._context.head)
-        await self._arrived()
+            "resync",
+            round=head.round,
+            outer_step=head.outer_step,
+            left=old_head.id.hex(),
+            left_round=old_head.round,
+            lost_tokens=0 if keeps_progress else self._island_control.accounts.unmerged(progress),
+            lost_commits=lost.commits,
+            lost_averaged=lost.tokens,
+            lost_more=lost.more,
+            kept=keeps_progress,
+        )
 
     async def _extend(self, replica: Replica, plan: Plan, step: Step, chunks: list[bytes]) -> None:
         """Apply one commit of a plan to the state that is being built next to our own."""
@@ -413,9 +476,9 @@ class CatchUp:
         try:
             await self._restorer.extend(replica, commit_id, step.commit, chunks)
         except PeerMisbehaved as error:
-            own = plan.checkpoint is None and replica.position.head == plan.base
-            if own and await self._transport.offload(self._store.checkpoints.taken, plan.base.id):
-                await self._give_up(plan.base)
+            is_on_stored_base = plan.checkpoint is None and replica.position.head == plan.base
+            if is_on_stored_base and await self._transport.offload(self._store.checkpoints.taken, plan.base.id):
+                await self._discard_checkpoint(plan.base)
             body = step.commit.body
             self._context.refuse(PeerId(body.seal.coordinator), f"the commit of round {body.round}: {error}")
             self._inbox.spurn(commit_id)
@@ -428,14 +491,15 @@ class CatchUp:
         entries = self._store.chain(own.head.id, max(own.head.height - RECENT, 1))
         return last_with_effect(own, self._context.me, [entry.position for entry in entries], self._store.commit)
 
-    async def _kept_over(self, base: Position) -> list[Body] | None:
+    async def _survivable_commits(self, base: Position) -> list[Body] | None:
         """Return the commits from ``base`` to the new head if our progress can survive them, and take their leases.
 
         It survives if no commit averaged any of it and its samples were not leased to another peer. The result is None
         if that is untrue or unknown.
         """
         assert self._island is not None
-        replica, bodies = self._context.replica, list(self._above.values())[::-1]
+        replica = self._context.replica
+        bodies = list(reversed(self._bodies_ahead.values()))
         if not bodies or bodies[0].parent != base.head.id:
             return None
         try:
@@ -456,7 +520,7 @@ class CatchUp:
             self._island.lease([lease.span for lease in body.leases if lease.member == me])
         return bodies
 
-    async def _give_up(self, base: Head) -> None:
+    async def _discard_checkpoint(self, base: Head) -> None:
         """Discard a downloaded checkpoint that a commit on the better chain contradicts.
 
         Another commit attested the checkpoint, and this peer cannot tell which of the two is wrong, so it downloads the
@@ -465,9 +529,10 @@ class CatchUp:
         Raises:
             StateError: Always, to end this attempt.
         """
-        if (held := self._store.checkpoints.get(base.id)) is not None:
+        checkpoint = self._store.checkpoints.get(base.id)
+        if checkpoint is not None:
             reason = "a later commit attests another state for this checkpoint"
-            await self._transport.offload(self._store.checkpoints.drop, held, reason)
+            await self._transport.offload(self._store.checkpoints.drop, checkpoint, reason)
         raise StateError(f"the state of round {base.round} differs on the better chain; fetching it again")
 
 

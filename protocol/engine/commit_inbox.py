@@ -42,10 +42,11 @@ class CommitInbox:
         """Ids of commits that are invalid despite a majority of signatures."""
         self._missed: deque[bytes] = deque(maxlen=64)
         """Ids of commits whose chunks could not be fetched from their members."""
-        distrust = waits.FIRST_DISTRUST(core.silence), waits.LONGEST_DISTRUST(core.silence)
-        self._owing = PutOff(core.transport.now, *distrust)
+        first_pause = waits.FIRST_DISTRUST(core.silence)
+        longest_pause = waits.LONGEST_DISTRUST(core.silence)
+        self._signers_of_missed = PutOff(core.transport.now, first_pause, longest_pause)
         """Backoff for the signers of such commits. A commit signed only by them does not abort our round."""
-        self._false = PutOff(core.transport.now, *distrust)
+        self._signers_of_invalid = PutOff(core.transport.now, first_pause, longest_pause)
         """The same backoff for the signers of invalid commits."""
 
     def offer(self, peer: PeerId, commit: Commit) -> None:
@@ -62,35 +63,45 @@ class CommitInbox:
         if body.parent != own.id and not better(Head(commit_id, body.height, body.weight, 0, 0), own):
             return
         roster = hash_of(body.seal)
-        if (verified := self._verified(commit_id, roster)) is not None:
+        verified = self._verified(commit_id, roster)
+        if verified is not None:
             commit = verified  # Three members broadcast each commit, so verify it only once.
         else:
             verify_commit(commit, self._manifest, self._layout, self._signer)
         head = Head(commit_id, body.height, body.weight, body.round, body.outer_step)
         self._head_tracker.learn(peer, head)
         self._context.link.saw(body)
-        if (flight := self._flights.of(roster)) is not None:
+        flight = self._flights.of(roster)
+        if flight is not None:
             flight.round.committed(commit)
             return
-        if self._is_empty(commit_id, commit):
+        if self._is_worthless(commit_id, commit):
             return  # If the commit is real, some peer has it as its head and we will catch up from there.
-        if all(commit_id != known for known, _ in self.commits):
-            if body.parent != own.id:
-                if self._flights.ahead(body, own) and not self._told_ahead(body):
-                    self.commits.append((commit_id, commit))  # The commits before it should arrive soon.
-                return
+        if self._has(commit_id):
+            return
+        if body.parent == own.id:
             self.commits.append((commit_id, commit))
-            rival = self.rival(commit)
-            if rival is not None and self._waits(commit, rival):
-                return
-            calling, awaited = self._call_state.calling, self._call_state.awaited
-            if calling is not None and self.takes(commit, calling.base, calling.fragment):
-                calling.changed.set()
-            if rival is not None:
-                rival.end("another roster committed on the same base")
-            if awaited is not None and self.takes(commit, awaited.base, awaited.fragment):
-                self._call_state.resolve(None)
-            self._wake.set()
+            self._end_what_it_displaces(commit)
+        elif self._flights.ahead(body, own) and not self._has_twin(body):
+            self.commits.append((commit_id, commit))  # The commits before it should arrive soon.
+
+    def _end_what_it_displaces(self, commit: Commit) -> None:
+        """End the matchmaking and the round whose slot a commit on our head takes, unless it must wait for them."""
+        rival = self.rival(commit)
+        if rival is not None and self._must_wait_for(commit, rival):
+            return
+        calling = self._call_state.calling
+        if calling is not None and self.takes(commit, calling.base, calling.fragment):
+            calling.changed.set()
+        if rival is not None:
+            rival.end("another roster committed on the same base")
+        awaited = self._call_state.awaited
+        if awaited is not None and self.takes(commit, awaited.base, awaited.fragment):
+            self._call_state.resolve(None)
+        self._wake.set()
+
+    def _has(self, commit_id: bytes) -> bool:
+        return any(known == commit_id for known, _ in self.commits)
 
     def _verified(self, commit_id: bytes, roster: bytes) -> Commit | None:
         """Return this commit if it has already been verified, in the inbox or in a round in flight."""
@@ -101,21 +112,20 @@ class CommitInbox:
                 return commit
         return next((commit for known, commit in self.commits if known == commit_id), None)
 
-    def _told_ahead(self, body: Body) -> bool:
+    def _has_twin(self, body: Body) -> bool:
         """Return whether the inbox already holds a commit with the same height and coordinator.
 
         This limits the commits that one identity can fabricate to the number that it could really have led.
         """
-        said = body.height, body.seal.coordinator
-        return any((known.body.height, known.body.seal.coordinator) == said for _, known in self.commits)
+        bodies = (commit.body for _, commit in self.commits)
+        return any(known.height == body.height and known.seal.coordinator == body.seal.coordinator for known in bodies)
 
-    def _keep(self, kept: Callable[[bytes, Body], bool]) -> None:
-        """Keep only the commits for which ``kept`` returns True."""
-        rest = [(commit_id, commit) for commit_id, commit in self.commits if kept(commit_id, commit.body)]
-        self.commits = deque(rest, maxlen=self.commits.maxlen)
+    def _keep_only(self, is_wanted: Callable[[bytes, Commit], bool]) -> None:
+        wanted = [(commit_id, commit) for commit_id, commit in self.commits if is_wanted(commit_id, commit)]
+        self.commits = deque(wanted, maxlen=self.commits.maxlen)
 
     def _forget(self, commit_id: bytes) -> None:
-        self._keep(lambda known, _: known != commit_id)
+        self._keep_only(lambda known, _: known != commit_id)
 
     def spurn(self, commit_id: bytes) -> None:
         """Reject a commit permanently."""
@@ -125,34 +135,32 @@ class CommitInbox:
     def refute(self, commit_id: bytes, commit: Commit) -> None:
         """Reject a commit permanently and back off from its signers, who knew that it was invalid."""
         self.spurn(commit_id)
-        self._put_off(commit, self._false)
+        self._distrust_signers(commit, self._signers_of_invalid)
 
     def spurned(self, commit_id: bytes) -> bool:
         """Return whether a commit has been rejected permanently."""
         return commit_id in self._spurned
 
     def miss(self, commit_id: bytes, commit: Commit) -> None:
-        """Record that a commit's chunks could not be fetched. Catching up can still get them from a peer at that
-        head."""
+        """Record that a commit's chunks could not be fetched. Catching up can still get them later."""
         self._missed.append(commit_id)
-        self._put_off(commit, self._owing)
+        self._distrust_signers(commit, self._signers_of_missed)
 
-    def _put_off(self, commit: Commit, whom: PutOff) -> None:
+    def _distrust_signers(self, commit: Commit, backoff: PutOff) -> None:
         """Back off from a commit's signers, and drop the commits that only distrusted peers have signed."""
         for signer in _signers(commit):
             if signer in self._directory.known:
                 # Unknown identities are not tracked, because anybody can create any number of them.
-                whom.add(signer)
+                backoff.add(signer)
         # The same commit, or a similar one, may have arrived again meanwhile.
-        rest = [kept for kept in self.commits if not self._is_empty(*kept)]
-        self.commits = deque(rest, maxlen=self.commits.maxlen)
+        self._keep_only(lambda known_id, known: not self._is_worthless(known_id, known))
 
     def found(self, commit: Commit) -> None:
         """Record that a commit's chunks were fetched, which clears its signers' backoff for missing chunks."""
         for signer in _signers(commit):
-            self._owing.discard(signer)
+            self._signers_of_missed.discard(signer)
 
-    def _is_empty(self, commit_id: bytes, commit: Commit) -> bool:
+    def _is_worthless(self, commit_id: bytes, commit: Commit) -> bool:
         """Return whether a commit is not worth fetching, because none of its signers is credible.
 
         A signer is not credible if it signed an invalid commit, failed to serve another commit's chunks, or has never
@@ -160,14 +168,18 @@ class CommitInbox:
         """
         if commit_id in self._missed or commit_id in self._spurned:
             return True
-        signers = _signers(commit)
-        owing = self._owing if commit.body.chunks else ()
-        heard = [peer for peer in signers if peer == self._context.me or self._messenger.heard(peer) > float("-inf")]
-        return all(peer in self._false or peer in owing for peer in heard)
+        return not any(self._is_credible(signer, commit) for signer in _signers(commit))
+
+    def _is_credible(self, signer: PeerId, commit: Commit) -> bool:
+        was_ever_heard = signer == self._context.me or self._messenger.heard(signer) > float("-inf")
+        if not was_ever_heard or signer in self._signers_of_invalid:
+            return False
+        # A commit that only grants leases has no chunks that could be withheld.
+        return not commit.body.chunks or signer not in self._signers_of_missed
 
     def forget(self, peer: PeerId) -> None:
-        self._owing.discard(peer)
-        self._false.discard(peer)
+        self._signers_of_missed.discard(peer)
+        self._signers_of_invalid.discard(peer)
 
     def again(self, commit_id: bytes, commit: Commit) -> None:
         """Put a commit back at the front of the inbox."""
@@ -175,9 +187,8 @@ class CommitInbox:
 
     def new_head(self) -> None:
         """Drop the commits that neither build on the new head nor lie shortly ahead of it."""
-        self._keep(
-            lambda _, body: body.parent == self._context.head.id or self._flights.ahead(body, self._context.head)
-        )
+        head = self._context.head
+        self._keep_only(lambda _, commit: commit.body.parent == head.id or self._flights.ahead(commit.body, head))
 
     def rosters(self) -> set[bytes]:
         """Return the roster ids of the commits in the inbox."""
@@ -188,18 +199,21 @@ class CommitInbox:
 
         ``flight`` is that round, if it is already running. A commit that is held back for it does not count.
         """
-        return any(
-            self.takes(commit, base, fragment) and not (flight is not None and self._waits(commit, flight))
-            for _, commit in self.commits
-        )
+        for _, commit in self.commits:
+            if self.takes(commit, base, fragment) and (flight is None or not self._must_wait_for(commit, flight)):
+                return True
+        return False
 
-    def _waits(self, commit: Commit, rival: Flight) -> bool:
+    def _must_wait_for(self, commit: Commit, rival: Flight) -> bool:
         """Return whether a commit should wait for our group's round, whose commit will be the better head.
 
         A single-peer commit always waits. A lease-only commit waits if our round averages something.
         """
-        alone, leases = len(commit.body.seal.members) == 1, not commit.body.chunks
-        return len(rival.round.members) > 1 and (alone or (leases and bool(rival.round.seal.parts)))
+        if len(rival.round.members) <= 1:
+            return False
+        is_single_peer = len(commit.body.seal.members) == 1
+        is_lease_only = not commit.body.chunks
+        return is_single_peer or (is_lease_only and bool(rival.round.seal.parts))
 
     def takes(self, commit: Commit, base: Head, fragment: int | None) -> bool:
         """Return whether a commit on our head takes the outer-step slot of the round for ``base`` and ``fragment``."""
@@ -223,10 +237,11 @@ class CommitInbox:
         for commit_id, commit in self.commits:
             if commit.body.parent != self._context.head.id:
                 continue
-            if (rival := self.rival(commit)) is None:
+            rival = self.rival(commit)
+            if rival is None:
                 self._forget(commit_id)
                 return commit_id, commit
-            if not self._waits(commit, rival):
+            if not self._must_wait_for(commit, rival):
                 rival.end("another roster committed on the same base")
         return None
 
@@ -250,13 +265,14 @@ class CommitInbox:
             votes = [Vote(member, signature) for member, signature in sorted(known.items())]
         if len(votes) < votes_needed(body.seal, self._manifest):
             return False
-        if all(commit_id != known_id for known_id, _ in self.commits):
+        if not self._has(commit_id):
             commit = Commit(body, votes)
             verify_commit(commit, self._manifest, self._layout, self._signer)
-            if self._is_empty(commit_id, commit):
+            if self._is_worthless(commit_id, commit):
                 return False
             self.commits.append((commit_id, commit))
-            self._messenger.post_all(dict.fromkeys([*self._context.audience(), *_signers(commit)]), Committed(commit))
+            recipients = dict.fromkeys([*self._context.audience(), *_signers(commit)])
+            self._messenger.post_all(recipients, Committed(commit))
         self._wake.set()
         return True
 

@@ -39,8 +39,8 @@ from .link_report import LinkReport
 from .past_rosters import PastRosters
 
 CROWD = 16
-"""If a peer knows more others than this, and than fit in a group, it no longer sends anything to all of them."""
-IN_CONTACT = waits.IN_CONTACT.times  # The released name.
+"""A peer is in a crowd if it knows more others than this, and more than fit in a group. It then no longer sends
+anything to all of them."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -63,6 +63,7 @@ class Context:
     guide: Guide
     fetcher: Fetcher
     flights: Flights
+    """This peer's rounds that have been sealed and have not ended."""
     rates: Rates
     tasks: Tasks
     agenda: Agenda
@@ -89,15 +90,16 @@ class Context:
         self.genesis = self.manifest.start.head
         """The head before the chain's first commit."""
         self.silence = self.manifest.round.silence
+        """The failure timeout in seconds."""
         self.link = LinkReport(self.me, self.manifest, self.rates, self.events, self.transport.now, self.relay_of)
         self.rosters = PastRosters(self)
         self.penalties = Penalties(self.transport.now, self._round_seconds)
         self._outer_steps = self.manifest.outer_steps
-        self._reasoned = False, False
+        self._logged_reason = (False, False)
         """Whether the last ``state`` event had a reason, and whether that reason was a missing quorum."""
         self.replica = None  # type: ignore[assignment]
         self.base_since = self.transport.now()
-        """The time at which this peer reached its head."""
+        """The time at which this peer reached its head, which is the base of the next round."""
         self.period = Period(self.transport.now)
 
     @property
@@ -127,8 +129,8 @@ class Context:
     @property
     def fragment(self) -> int:
         """The fragment of the next round."""
-        at = self.flights.next(self.head)
-        return self.layout.due(self.head.outer_step if at is None else at)
+        slot = self.flights.next(self.head)
+        return self.layout.due(self.head.outer_step if slot is None else slot)
 
     @property
     def encoder(self) -> Encoder | None:
@@ -139,17 +141,21 @@ class Context:
         """The resource that the island is waiting for, or an empty string. See ``Island.lacks``."""
         if self.island is None:
             return ""
-        return SEAT if is_unseated(self.me, self.rosters.members, self.directory, self.manifest) else self.island.lacks
+        if is_unseated(self.me, self.rosters.members, self.directory, self.manifest):
+            return SEAT
+        return self.island.lacks
 
     @property
     def standby(self) -> str:
         """Why this peer should stand by, or an empty string."""
-        members, seats = self.rosters.members, self.manifest.round.max_group
+        members = self.rosters.members
         if self.finished or self.state == "joining":
             return ""
         if self.rosters.yielding == self.me and may_yield(members, self.head.outer_step, self.directory, self.manifest):
             return YIELDED
-        return FULL.format(seats) if self.lacks == SEAT else ""
+        if self.lacks == SEAT:
+            return FULL.format(self.manifest.round.max_group)
+        return ""
 
     def elapsed(self) -> float:
         """Return the seconds since this peer saw the last outer step, or since it started."""
@@ -164,19 +170,19 @@ class Context:
         return len(self.directory.known) > max(CROWD, self.manifest.round.max_group)
 
     def audience(self) -> list[PeerId]:
-        """Return the peers to tell of a commit.
-
-        In a crowd, these are the peers in contact, which are all that train if this one is among the first candidates,
-        and the peers that do not train and need no circuit.
-        """
+        """Return the peers to tell of a commit. Outside a crowd, those are all known peers."""
         if not self.is_crowded:
             return list(self.directory.known)
         since = self.transport.now() - waits.IN_CONTACT(self.silence)
         candidates = set(self.directory.candidates())
-        return [
-            peer for peer in self.directory.known
-            if self.messenger.heard(peer) > since or (peer not in candidates and self.is_direct(peer))
-        ]  # fmt: skip
+        audience: list[PeerId] = []
+        for peer in self.directory.known:
+            # The first candidates get everybody's reports, so they are in contact with all peers that train.
+            is_in_contact = self.messenger.heard(peer) > since
+            # Peers that do not train send no reports. They are told if that needs no circuit.
+            if is_in_contact or (peer not in candidates and self.is_direct(peer)):
+                audience.append(peer)
+        return audience
 
     def is_direct(self, peer: PeerId) -> bool:
         """Return whether a connection with a peer never needs a circuit."""
@@ -210,8 +216,18 @@ class Context:
         The rates that others report are ignored, or a peer that lies about a round could choose how long it is
         believed.
         """
-        count, upload, download = self.manifest.round.max_group, self.rates.upload, self.rates.download
-        members = [Member("?", bytes(16), 1, 0, 0, upload, download, True)] * count
+        count = self.manifest.round.max_group
+        like_us = Member(
+            peer="?",
+            nonce=bytes(16),
+            weight=1,
+            steps=0,
+            want=0,
+            upload=self.rates.upload,
+            download=self.rates.download,
+            reachable=True,
+        )
+        members = [like_us] * count
         size = encoded_size(self.layout.wire(self.fragment, self.replica.rank), self.manifest.codec.format, members)
         return 4 * transfer_seconds(size, count, slowest_link(members))
 
@@ -221,15 +237,20 @@ class Context:
         A ``state`` event is logged only if the state changes, a reason appears or disappears, or the reason changes to
         or from a missing quorum.
         """
-        changed, reasoned = state != self.state, (bool(reason), is_missing(reason))
-        if changed or reasoned != self._reasoned:
-            self.state, self._reasoned = state, reasoned
-            self.events("state", state=state, **({"reason": reason} if reason else {}))
-        if changed:
+        has_changed = state != self.state
+        kind_of_reason = (bool(reason), is_missing(reason))
+        if has_changed or kind_of_reason != self._logged_reason:
+            self.state = state
+            self._logged_reason = kind_of_reason
+            fields = {"reason": reason} if reason else {}
+            self.events("state", state=state, **fields)
+        if has_changed:
             self.directory.publish_soon()
 
     def refuse(self, peer: PeerId, reason: str, fault: Fault = Fault.HOSTILE) -> None:
         self.events.refuse(peer, reason, fault)
 
 
-Core = Context  # The released name.
+# The released names.
+Core = Context
+IN_CONTACT = waits.IN_CONTACT.times

@@ -1,6 +1,8 @@
 """The coordinator's side of matchmaking: invite peers, collect answers and seal the roster.
 
-See docs/spec/protocol.md, Call and seal.
+Start at :meth:`Coordinator.call`. A peer takes part in the round if it is invited (``_choose`` and ``_invite``), and
+enters in time (``_collect``). The coordinator may still give the call up, and then releases the peers that have
+entered. See docs/spec/protocol.md, Call and seal.
 """
 
 from __future__ import annotations
@@ -8,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import ResourceError
@@ -33,7 +34,8 @@ from .round_runner import RoundRunner
 from .round_trigger import Due, RoundTrigger
 
 CAUTION = 1.1
-"""A coordinator wants this many times the work without which members would object."""
+"""The coordinator's margin on :data:`.conduct.roster_review.EARLY`. Members hold a roster with less than 50 % of a
+round's work against it, so it wants 55 %."""
 
 
 class Coordinator:
@@ -68,13 +70,155 @@ class Coordinator:
         self._manifest = core.manifest
         self._layout = core.layout
         self._messenger = core.messenger
+        self._directory = core.directory
+        self._rosters = core.rosters
         self._penalties = core.penalties
         self._silence = core.silence
         self._refuse = core.refuse
-        self._waited_for: asyncio.Task[None] | None = None
+        self._awaited_head_check: asyncio.Task[None] | None = None
         """The last check of better heads that one of our matchmakings waited for."""
-        self._taken_back = b""
+        self._withdrawn_nonce = b""
         """The nonce of our last invitation that we withdrew."""
+
+    async def call(self, due: Due) -> None:
+        """Invite peers, collect their answers, seal the roster and take part in the round."""
+        began = self._transport.now()
+        idle_candidates = self._trigger.idle_before(self._me)
+        live = self._peer_progress.live()
+        live.pop(self._me, None)
+        chosen = self._choose(due, live, began)
+        calling, call = self._invite(chosen, live, leases=due is Due.LEASES)
+        self._trigger.rest(began)
+        keep_alives = asyncio.get_running_loop().create_task(self._send_keep_alives(calling))
+        must_withdraw = False
+        try:
+            own_entry, snapshot = await self._island_control.enter(call)
+            must_withdraw = True
+            await self._collect(calling, call, own_entry, live, began)
+            await self._await_helpers(calling, began)
+            self._call_state.end_call()
+            if self._gives_way(calling, over=True):
+                return
+            if self._is_unwanted(calling):
+                self._take_back(calling)
+                return
+            # Blame them only now. If we had yielded, that would show that another peer did send invitations.
+            self._election.pass_over(idle_candidates)
+            if await self._may_seal(calling, call, own_entry, chosen):
+                sealed = self._seal(calling, own_entry)
+                keep_alives.cancel()
+                must_withdraw = False  # From here on, the round resumes the island.
+                await self._runner.run(sealed, snapshot)
+        except ResourceError as error:
+            self._take_back(calling)
+            await self._trigger.stand_back(error)
+        finally:
+            keep_alives.cancel()
+            self._call_state.end_call()
+            # After a seal, nobody is left in ``entered``.
+            self._messenger.post_all(calling.entered, Release(calling.nonce))
+            if must_withdraw:
+                await self._island_control.withdraw(call)
+            self._call_state.be_free()
+
+    # --- whom to invite
+
+    def _choose(self, due: Due, live: dict[PeerId, Report], now: float) -> list[PeerId]:
+        """Return the live peers whose turn it is, as many as fit in a group with us."""
+        seats = self._manifest.round.max_group - 1
+        in_turn = self._rosters.in_turn(live, self._context.fragment)
+        # Peers without samples are last in turn, but get samples only in a round. They therefore move up, unless the
+        # run makes the peers that do not fit stand by.
+        if not self._manifest.has_seats:
+            if due is Due.LEASES:
+                in_turn = self._needy_first(in_turn, live, now)
+            elif len(in_turn) > seats:
+                in_turn = self._with_newcomers(in_turn, live, now)
+        chosen = in_turn[:seats]
+        if due is Due.LEASES:
+            reports = {peer: live[peer] for peer in chosen}
+            reports[self._me] = self._peer_progress.own()
+            for peer, report in reports.items():
+                if not report.leased:
+                    self._trigger.called_for(peer, now)
+        return chosen
+
+    def _needy_first(self, in_turn: list[PeerId], live: dict[PeerId, Report], now: float) -> list[PeerId]:
+        """Move the peers without samples to the front, and among them those that have not just been given a lease."""
+
+        def sort_key(peer: PeerId) -> tuple[bool, bool]:
+            has_samples = live[peer].leased > 0
+            is_backed_off = not self._trigger.may_call_for(peer, now)
+            return has_samples, is_backed_off
+
+        return sorted(in_turn, key=sort_key)
+
+    def _with_newcomers(self, in_turn: list[PeerId], live: dict[PeerId, Report], now: float) -> list[PeerId]:
+        """Move a few peers without samples to the front, when more peers are live than fit in a group.
+
+        Seats normally go to peers with tokens, but a peer gets samples only by being in a round. An eighth
+        of the seats, and at least one, therefore goes to randomly chosen peers without samples that would otherwise be
+        left out. If there is only one seat, they get it in half of the rounds.
+        """
+        seats = self._manifest.round.max_group - 1
+        random = self._transport.random
+        left_out = in_turn[seats:]
+        newcomers = [peer for peer in left_out if not live[peer].leased and self._trigger.may_call_for(peer, now)]
+        reserved = max(seats // 8, 1)
+        if seats <= 1 and random.random() >= 0.5:
+            reserved = 0
+        drawn = random.sample(newcomers, min(reserved, len(newcomers)))
+        for peer in drawn:
+            self._trigger.called_for(peer, now)
+        return drawn + [peer for peer in in_turn if peer not in drawn]
+
+    def _invite(self, chosen: list[PeerId], live: dict[PeerId, Report], *, leases: bool) -> tuple[Calling, Call]:
+        """Invite the chosen peers, and offer the remaining seats to peers that have not reported.
+
+        Returns:
+            The record in which the answers are collected, and the invitation.
+        """
+        head = self._context.head
+        unreported = [
+            peer for peer in self._directory.candidates() if peer not in live and not self._messenger.failing(peer)
+        ]
+        invited = [*chosen, *unreported][: self._manifest.round.max_group - 1]
+        fragment = self._layout.due(head.outer_step) if leases else self._context.fragment
+        calling = Calling(
+            nonce=self._transport.nonce(),
+            round=self._context.next_round,
+            base=head,
+            expected=self._expected_among(invited, live),
+            leases=leases,
+            fragment=fragment,
+            seen=Shown(self._manifest, self._layout, self._signer),
+        )
+        self._call_state.begin_call(calling)
+        call = Call(calling.nonce, calling.round, fragment, head, leases)
+        self._messenger.post_all(invited, call)
+        if self._manifest.round.helpers and not leases:
+            self._invite_helpers(calling, call)
+        return calling, call
+
+    def _expected_among(self, invited: list[PeerId], live: dict[PeerId, Report]) -> set[PeerId]:
+        """Return the invited peers whose answers we wait for: the live ones, and the last roster's members at our head.
+
+        Members that have passed us over send us no reports, so only their answers can tell us.
+        """
+        members = {member.peer for member in self._rosters.members}
+        return {peer for peer in invited if peer in live or (peer in members and self._head_tracker.is_here(peer))}
+
+    def _invite_helpers(self, calling: Calling, call: Call) -> None:
+        offered = self._directory.helpers()
+        if not offered:
+            return
+        self._transport.random.shuffle(offered)
+        unfit = self._runner.unfit()
+        helpers = self._runner.ratings.choose(peer for peer in offered if peer not in unfit)
+        calling.helpers = dict.fromkeys(helpers)
+        self._messenger.post_all(calling.helpers, call)
+
+    # --- the answers
 
     def answered(self, peer: PeerId, message: Enter | Busy | Refuse) -> None:
         """Handle a peer's answer to our current invitation or to an earlier one."""
@@ -82,24 +226,15 @@ class Coordinator:
         if not isinstance(message, Busy):
             self._penalties.excuse(peer, Role.MEMBER)
         if calling is None or calling.nonce != message.call:
+            # That call is over, so a peer that joins it now must not wait for a seal.
             if isinstance(message, Enter):
-                if message.call == self._taken_back:
+                if message.call == self._withdrawn_nonce:
                     self._messenger.post(peer, Refuse(message.call, self._context.head))
                 self._messenger.post(peer, Release(message.call))
             return
         match message:
             case Enter():
-                most = 0 if calling.leases else self._manifest.round.weight_cap
-                if message.member.peer != peer or message.member.weight > most:
-                    self._refuse(peer, f"it joins with weight {message.member.weight}, but the limit is {most}")
-                    self._messenger.post(peer, Release(message.call))
-                    calling.answer(peer)
-                elif not self._manifest.admits_member(message.member):
-                    self._refuse(peer, "it joins without a valid seat")
-                    self._messenger.post(peer, Release(message.call))
-                    calling.answer(peer)
-                else:
-                    calling.enter(peer, message)
+                self._admit(calling, peer, message)
             case Busy():
                 calling.busy[peer] = PeerId(message.coordinator)
                 calling.changed.set()
@@ -111,6 +246,20 @@ class Coordinator:
                     calling.refused.add(peer)
                 calling.answer(peer)
 
+    def _admit(self, calling: Calling, peer: PeerId, message: Enter) -> None:
+        """Add a peer to the roster, or release it if its entry is invalid."""
+        entry = message.member
+        max_weight = 0 if calling.leases else self._manifest.round.weight_cap
+        if entry.peer != peer or entry.weight > max_weight:
+            self._refuse(peer, f"it joins with weight {entry.weight}, but the limit is {max_weight}")
+        elif not self._manifest.admits_member(entry):
+            self._refuse(peer, "it joins without a valid seat")
+        else:
+            calling.enter(peer, message)
+            return
+        self._messenger.post(peer, Release(message.call))
+        calling.answer(peer)
+
     def assisted(self, peer: PeerId, message: Assist) -> None:
         """Handle a helper's answer to our current invitation."""
         calling = self._call_state.calling
@@ -118,139 +267,27 @@ class Coordinator:
             calling.helpers[peer] = message.rate
             calling.changed.set()
 
-    async def call(self, due: Due) -> None:
-        """Invite peers, collect their answers, seal the roster and take part in the round."""
-        now = self._transport.now()
-        idle = self._trigger.idle_before(self._me)
-        live = self._peer_progress.live()
-        live.pop(self._me, None)
-        chosen = self._choose(due, live, now)
-        calling, call = self._invite(chosen, live, leases=due is Due.LEASES)
-        own: tuple[Member, Snapshot] | None = None
-        self._trigger.rest(now)
-        speaking = asyncio.get_running_loop().create_task(self._speak(calling))
-        try:
-            own = await self._island_control.enter(call)
-            await self._collect(calling, call, own[0], live, now)
-            await self._await_helpers(calling, now)
-            self._call_state.end_call()
-            if self._gives_way(calling, over=True):
-                return
-            if self._is_unwanted(calling):
-                self._take_back(calling)
-                return
-            # Only now, because if we had yielded, that would show that another peer did send invitations.
-            self._election.pass_over(idle)
-            if await self._may_seal(calling, call, own[0], chosen):
-                sealed = self._seal(calling, own[0])
-                speaking.cancel()
-                snapshot, own = own[1], None
-                await self._runner.run(sealed, snapshot)
-        except ResourceError as error:
-            self._take_back(calling)
-            await self._trigger.stand_back(error)
-        finally:
-            speaking.cancel()
-            self._call_state.end_call()
-            self._messenger.post_all(calling.entered, Release(calling.nonce))
-            if own is not None:
-                await self._island_control.withdraw(call)
-            self._call_state.be_free()
-
-    def _is_unwanted(self, calling: Calling) -> bool:
-        """Return whether over a quarter of the peers at our head have refused our first invitation on this base.
-
-        They have penalised us, or expect an earlier candidate, and would lose the round. Nobody tells us otherwise.
-        The same goes for peers that we hear and that do not answer, because our messages may not reach them. If another
-        call has failed on this base, the fault is more likely theirs.
-        """
-        missing = set(calling.refused)
-        if not self._election.voids:
-            missing |= calling.unanswered
-        return 4 * len(missing) > len(calling.expected) + 1 and self._me not in self._election.voids
-
-    def _take_back(self, calling: Calling) -> None:
-        """Move back in the order, and say so. The others would keep waiting for a peer that is alive and first."""
-        self._election.void(self._me)
-        self._taken_back = calling.nonce
-        self._messenger.post_all(calling.entered, Refuse(calling.nonce, self._context.head))
-
-    def _choose(self, due: Due, live: dict[PeerId, Report], now: float) -> list[PeerId]:
-        """Return the live peers whose turn it is, as many as fit in a group with us."""
-        max_group = self._manifest.round.max_group
-        chosen = self._election.rosters.in_turn(live, self._context.fragment)
-        if due is Due.LEASES and not self._manifest.has_seats:
-            chosen.sort(key=lambda peer: (live[peer].leased > 0, not self._trigger.may_call_for(peer, now)))
-        elif len(chosen) >= max_group and not self._manifest.has_seats:
-            chosen = self._with_newcomers(chosen, live, now)
-        chosen = chosen[: max_group - 1]
-        if due is Due.LEASES:
-            for peer, report in [*((peer, live[peer]) for peer in chosen), (self._me, self._peer_progress.own())]:
-                if not report.leased:
-                    self._trigger.called_for(peer, now)
-        return chosen
-
-    def _invite(self, chosen: list[PeerId], live: dict[PeerId, Report], *, leases: bool) -> tuple[Calling, Call]:
-        """Invite the chosen peers, and offer the remaining seats to peers that have not reported."""
-        spare = [p for p in self._context.directory.candidates() if p not in live and not self._messenger.failing(p)]
-        fragment = self._layout.due(self._context.head.outer_step) if leases else self._context.fragment
-        nonce, head = self._transport.nonce(), self._context.head
-        seen = Shown(self._manifest, self._layout, self._signer)
-        invited = [*chosen, *spare][: self._manifest.round.max_group - 1]
-        # Peers that have passed us over send us no reports, so only their answers can tell us.
-        members = {member.peer for member in self._context.rosters.members}
-        expected = {peer for peer in invited if peer in live or (peer in members and self._head_tracker.is_here(peer))}
-        calling = Calling(nonce, self._context.next_round, head, expected, leases, fragment=fragment, seen=seen)
-        self._call_state.begin_call(calling)
-        call = Call(nonce, calling.round, fragment, head, leases)
-        self._messenger.post_all(invited, call)
-        if self._manifest.round.helpers and not leases and (offered := self._context.directory.helpers()):
-            self._transport.random.shuffle(offered)
-            unfit = self._runner.unfit()
-            calling.helpers = dict.fromkeys(self._runner.ratings.choose(p for p in offered if p not in unfit))
-            self._messenger.post_all(calling.helpers, call)
-        return calling, call
-
-    async def _await_helpers(self, calling: Calling, began: float) -> None:
-        """Wait briefly for the helpers that have not answered yet. No round needs them."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(max(began + waits.BRIEF(self._silence) - self._transport.now(), 0)):
-                while any(rate is None and not self._messenger.failing(p) for p, rate in calling.helpers.items()):
-                    calling.changed.clear()
-                    await calling.changed.wait()
-
     async def _collect(
-        self, calling: Calling, call: Call, own: Member, live: dict[PeerId, Report], began: float
+        self, calling: Calling, call: Call, own_entry: Member, live: dict[PeerId, Report], began: float
     ) -> None:
-        """Wait until the awaited peers have answered, their time is up, or the call has become pointless."""
-        frozen = self._transport.now()
-        # On a large island one sequence can take longer than the failure timeout, and a peer answers only after it.
-        slowest = max((report.step_time for report in live.values()), default=0.0)
-        window = began + min(self._silence + 2 * slowest, waits.LONGEST_CALL(self._silence))
-        # Freezing a large model takes longer, both here and at the invited peers.
-        window = (
-            began + waits.LEASE_CALL(self._silence)
-            if call.leases
-            else max(window, frozen + waits.REPEAT(self._silence))
-        )
-        repeat_at = frozen + waits.QUICK_POLL(self._silence)
-        while not calling.complete() and self._transport.now() < window and not self._context.stopping:
+        """Wait until the expected peers have answered, their time is up, or the call has become pointless."""
+        frozen_at = self._transport.now()
+        slowest_step = max((report.step_time for report in live.values()), default=0.0)
+        deadline = self._answer_deadline(call, began, frozen_at, slowest_step)
+        repeat_at = frozen_at + waits.QUICK_POLL(self._silence)
+        while not calling.complete() and self._transport.now() < deadline and not self._context.stopping:
             calling.changed.clear()
             await self._runner.land_beside()
             if self._inbox.overtakes(call.base, call.fragment) or self._gives_way(calling):
                 return
+            # Stop waiting for some peers, by counting them as having answered.
             for peer in calling.expected - calling.answered:
-                # Silence counts from the peer's last message, which may predate the invitation.
-                dead = self._messenger.silent_for(peer, float("-inf")) > self._silence
-                if dead or self._messenger.failing(peer):
+                if self._is_gone(peer):
                     calling.answer(peer)
-                # A slow peer's answer may be stuck behind the traffic of the last round, and that of a penalised one
-                # may never come. The round needs neither once it has a quorum.
-                step_time = live[peer].step_time if peer in live else slowest
-                is_late = self._transport.now() - frozen > waits.BRIEF(self._silence) + step_time
-                is_doubtful = peer in self._election.slow or self._penalties.has(peer, Role.MEMBER)
-                is_doubtful = is_doubtful or peer not in live
-                if is_late and is_doubtful and self._is_quorum(calling, own):
+                step_time = live[peer].step_time if peer in live else slowest_step
+                is_late = self._transport.now() - frozen_at > waits.BRIEF(self._silence) + step_time
+                may_never_answer = self._may_never_answer(peer, live)
+                if is_late and may_never_answer and self._is_quorum(calling, own_entry):
                     calling.answer(peer)
                 # A penalised coordinator that is honest releases its members as soon as the others refuse it.
                 if is_late and peer in calling.busy and self._penalties.has(calling.busy[peer], Role.COORDINATOR):
@@ -259,102 +296,53 @@ class Coordinator:
                 async with asyncio.timeout(max(repeat_at - self._transport.now(), 0)):
                     await calling.changed.wait()
             except TimeoutError:
+                # Invite the busy peers again, in case their other coordinator has released them.
                 repeat_at = self._transport.now() + waits.QUICK_POLL(self._silence)
                 self._messenger.post_all(list(calling.busy), call)
+        self._blame_unanswered(calling, heard_after=(began + deadline) / 2)
+
+    def _answer_deadline(self, call: Call, began: float, frozen_at: float, slowest_step: float) -> float:
+        """Return the time until which answers are awaited. Our own island was frozen at ``frozen_at``."""
+        if call.leases:
+            return began + waits.LEASE_CALL(self._silence)
+        # On a large island one sequence can take longer than the failure timeout, and a peer answers only after it.
+        deadline = began + min(self._silence + 2 * slowest_step, waits.LONGEST_CALL(self._silence))
+        # Freezing a large model takes longer, both here and at the invited peers.
+        return max(deadline, frozen_at + waits.REPEAT(self._silence))
+
+    def _is_gone(self, peer: PeerId) -> bool:
+        # Silence counts from the peer's last message, which may predate the invitation.
+        return self._messenger.silent_for(peer, float("-inf")) > self._silence or self._messenger.failing(peer)
+
+    def _may_never_answer(self, peer: PeerId, live: dict[PeerId, Report]) -> bool:
+        """Return whether a peer is awaited only briefly once the round has a quorum.
+
+        A slow peer's answer may be stuck behind the traffic of the last round, and a penalised peer has ignored
+        invitations before. A peer that sends us no reports may have passed us over.
+        """
+        return peer in self._election.slow or self._penalties.has(peer, Role.MEMBER) or peer not in live
+
+    def _blame_unanswered(self, calling: Calling, heard_after: float) -> None:
+        """Stop relying on the peers that were heard late in the call, but have not answered it.
+
+        They are still invited, but are not awaited for a while. A peer that fell silent may be suspended or cut off,
+        which is no fault.
+        """
         for peer in calling.expected - calling.answered - calling.busy.keys():
-            # A peer that is heard but does not answer is still invited, but is not awaited for a while. One that fell
-            # silent may be suspended or cut off, which is no fault.
-            if self._messenger.heard(peer) > (began + window) / 2 and peer not in self._election.slow:
+            if self._messenger.heard(peer) > heard_after and peer not in self._election.slow:
                 self._penalties.miss(peer, Role.MEMBER, "it has ignored an invitation")
                 calling.unanswered.add(peer)
 
-    async def _may_seal(self, calling: Calling, call: Call, own: Member, chosen: list[PeerId]) -> bool:
-        """Act on what the answers have shown, and return whether the peers that joined should have their round."""
+    async def _await_helpers(self, calling: Calling, began: float) -> None:
+        """Wait briefly for the helpers that have not answered yet. No round needs them."""
+        seconds_left = max(began + waits.BRIEF(self._silence) - self._transport.now(), 0)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds_left):
+                while any(rate is None and not self._messenger.failing(peer) for peer, rate in calling.helpers.items()):
+                    calling.changed.clear()
+                    await calling.changed.wait()
 
-        def is_outdated() -> bool:
-            return self._inbox.overtakes(call.base, call.fragment) or self._context.stopping
-
-        self._election.note_busy(calling)
-        calling.seen.add(self._context.flights.seen())
-        if any(self._inbox.merge(ballot) for ballot in calling.seen.ballots()):
-            return False
-        if not self._is_quorum(calling, own) or is_outdated():
-            # Peers that report tokens and then bring none must not keep their seats in the next call.
-            for peer in chosen:
-                if peer not in calling.entered or not (call.leases or calling.entered[peer].weight):
-                    self._election.rosters.had_turn(peer, call.fragment)
-            self._election.void(self._me)
-            return False
-        if self._would_be_rejected(calling.members(own, self._manifest)):
-            return False
-        return not (await self._left_behind(len(calling.entered) + 1) or is_outdated())
-
-    def _seal(self, calling: Calling, own: Member) -> Sealed:
-        """Sign the roster, send it to its members, and release the peers that it leaves out."""
-        members = calling.members(own, self._manifest, leases=calling.leases)
-        seal = make_seal(
-            calling, own, coordinator=self._me, manifest=self._manifest, layout=self._layout,
-            unfit=self._runner.unfit(), leases=calling.leases, rank=self._context.replica.rank,
-            is_relayed=self._is_relayed, slack=self._trigger.slack(), relay=self._context.relay_of(members),
-            helpers=self._runner.ratings.believe(calling.helpers, members),
-        )  # fmt: skip
-        sealed = Sealed(seal, self._signer.sign(seal_bytes(hash_of(seal))))
-        inside = list(map(PeerId, seal.peers))
-        self._messenger.post_all(inside, sealed)
-        for peer in calling.entered:
-            if peer not in inside:
-                self._messenger.post(peer, Release(calling.nonce))
-        calling.entered.clear()
-        return sealed
-
-    def _would_be_rejected(self, members: list[Member]) -> bool:
-        """Return whether members would object to a roster. They see it a little differently, so this is stricter."""
-        live, peers = self._peer_progress.live(), (PeerId(member.peer) for member in members)
-        is_anyone_busy = any(peer in live and not live[peer].ready and live[peer].eta < PAUSED for peer in peers)
-        is_too_soon = is_anyone_busy and is_early(self._context, members, CAUTION * EARLY)
-        return (is_too_soon or is_narrow(self._context, members)) and not self._trigger.is_overdue()
-
-    def _is_quorum(self, calling: Calling, own: Member) -> bool:
-        """Return whether the peers that have joined make a valid roster with us."""
-        members = calling.members(own, self._manifest)
-        return len(members) >= self._manifest.round.quorum and not lacks_contributors(members, self._manifest)
-
-    async def _left_behind(self, here: int) -> bool:
-        """Return whether the run has moved on without the ``here`` peers that joined, so their round would only fork.
-
-        Some peers first learn of a better head from the answers to their invitation. A claim counts only if a sync plan
-        for it is found within half the failure timeout.
-        """
-        if self._head_tracker.plan is None and len(self._head_tracker.ahead) >= here:
-            if self._head_tracker.looking is None:
-                self._catch_up.look()
-            looking = self._head_tracker.looking
-            if looking is not None and looking is not self._waited_for:
-                self._waited_for = looking  # Wait only once per check, so that a slow peer cannot delay every round.
-                await asyncio.wait([looking], timeout=waits.BETTER_HEAD(self._silence))
-        return self._head_tracker.plan is not None
-
-    def _with_newcomers(self, chosen: list[PeerId], live: dict[PeerId, Report], now: float) -> list[PeerId]:
-        """Reserve seats for peers without samples when more peers are live than fit in a group.
-
-        Seats normally go to peers with tokens, but a peer gets samples only by being in a round. An eighth
-        of the seats, and at least one, therefore goes to randomly chosen peers without samples that would otherwise be
-        left out. If there is only one seat, they get it in half of the rounds.
-        """
-        most, random = self._manifest.round.max_group - 1, self._transport.random
-        idle = [peer for peer in chosen[most:] if not live[peer].leased and self._trigger.may_call_for(peer, now)]
-        places = max(most // 8, 1) if most > 1 or random.random() < 0.5 else 0
-        first = random.sample(idle, min(places, len(idle)))
-        for peer in first:
-            self._trigger.called_for(peer, now)
-        rest = [peer for peer in chosen if peer not in first]
-        return [*first, *rest]
-
-    def _gives_way(self, calling: Calling, *, over: bool = False) -> bool:
-        """Return whether we should yield to a coordinator earlier in order, which invited us or which others report."""
-        return self._call_state.invitation is not None or self._election.gives_way(calling, over=over)
-
-    async def _speak(self, calling: Calling) -> None:
+    async def _send_keep_alives(self, calling: Calling) -> None:
         """Send keep-alives to the peers that joined, until the roster is sealed.
 
         They may hear nothing else from us, because their reports may go to other candidates, and our own inner step or
@@ -364,10 +352,130 @@ class Coordinator:
             await asyncio.sleep(waits.KEEP_ALIVE(self._silence))
             self._messenger.post_all(calling.entered, Heard(self._context.head, self._context.last_round))
 
+    # --- whether to seal
+
+    def _gives_way(self, calling: Calling, *, over: bool = False) -> bool:
+        """Return whether we should yield to an earlier candidate, which has invited us or the peers that we invited.
+
+        ``over`` says that all answers are in.
+        """
+        return self._call_state.invitation is not None or self._election.gives_way(calling, over=over)
+
+    def _is_unwanted(self, calling: Calling) -> bool:
+        """Return whether over a quarter of the peers at our head have refused our first invitation on this base.
+
+        They have penalised us, or expect an earlier candidate, and would lose the round. Penalties are private, so
+        only their refusals tell us.
+        """
+        if self._me in self._election.voids:
+            return False
+        missing = set(calling.refused)
+        # Our messages may not reach the peers that we hear and that do not answer. If another call has failed on this
+        # base, the fault is more likely theirs.
+        if not self._election.voids:
+            missing |= calling.unanswered
+        peers_with_us = len(calling.expected) + 1
+        return 4 * len(missing) > peers_with_us
+
+    def _take_back(self, calling: Calling) -> None:
+        """Move back in the order, and say so. The others would keep waiting for a peer that is alive and first."""
+        self._election.void(self._me)
+        self._withdrawn_nonce = calling.nonce
+        self._messenger.post_all(calling.entered, Refuse(calling.nonce, self._context.head))
+
+    async def _may_seal(self, calling: Calling, call: Call, own_entry: Member, chosen: list[PeerId]) -> bool:
+        """Act on what the answers have shown, and return whether the peers that joined should have their round."""
+        self._election.note_busy(calling)
+        # The votes that the peers have kept from an aborted round may add up to a commit on this base.
+        calling.seen.add(self._context.flights.seen())
+        if any(self._inbox.merge(ballot) for ballot in calling.seen.ballots()):
+            return False
+        if not self._is_quorum(calling, own_entry) or self._is_outdated(call):
+            self._note_failed_call(calling, call, chosen)
+            return False
+        if self._would_be_rejected(calling.members(own_entry, self._manifest)):
+            return False
+        if await self._is_left_behind(roster_size=len(calling.entered) + 1):
+            return False
+        return not self._is_outdated(call)  # A commit may have arrived during that wait.
+
+    def _is_quorum(self, calling: Calling, own_entry: Member) -> bool:
+        """Return whether the peers that have joined make a valid roster with us."""
+        members = calling.members(own_entry, self._manifest)
+        return len(members) >= self._manifest.round.quorum and not lacks_contributors(members, self._manifest)
+
+    def _is_outdated(self, call: Call) -> bool:
+        """Return whether another commit has taken this round's slot, or this peer is leaving."""
+        return self._inbox.overtakes(call.base, call.fragment) or self._context.stopping
+
+    def _note_failed_call(self, calling: Calling, call: Call, chosen: list[PeerId]) -> None:
+        """Move this peer back in the leader order, and those that brought nothing to the end of the line for seats."""
+        for peer in chosen:
+            entry = calling.entered.get(peer)
+            # Peers that report tokens and then bring none must not keep their seats in the next call.
+            if entry is None or (not entry.weight and not call.leases):
+                self._rosters.had_turn(peer, call.fragment)
+        self._election.void(self._me)
+
+    def _would_be_rejected(self, members: list[Member]) -> bool:
+        """Return whether members would object to a roster. They see it a little differently, so this is stricter."""
+        live = self._peer_progress.live()
+        reports = [live[PeerId(member.peer)] for member in members if member.peer in live]
+        # Only a member that is still working on its part objects to an early roster.
+        is_anyone_working = any(not report.ready and report.eta < PAUSED for report in reports)
+        is_too_early = is_anyone_working and is_early(self._context, members, CAUTION * EARLY)
+        is_objectionable = is_too_early or is_narrow(self._context, members)
+        return is_objectionable and not self._trigger.is_overdue()
+
+    async def _is_left_behind(self, roster_size: int) -> bool:
+        """Return whether the run has moved on without the peers that joined, so that their round would only fork it.
+
+        Some peers first learn of a better head from the answers to their invitation. We wait for its proof if at least
+        as many peers claim one as the roster has. A claim counts only if a sync plan for it is found within half the
+        failure timeout.
+        """
+        if self._head_tracker.plan is None and len(self._head_tracker.ahead) >= roster_size:
+            if self._head_tracker.looking is None:
+                self._catch_up.look()
+            head_check = self._head_tracker.looking
+            # Wait only once per check, so that a slow peer cannot delay every round.
+            if head_check is not None and head_check is not self._awaited_head_check:
+                self._awaited_head_check = head_check
+                await asyncio.wait([head_check], timeout=waits.BETTER_HEAD(self._silence))
+        return self._head_tracker.plan is not None
+
+    # --- the seal
+
+    def _seal(self, calling: Calling, own_entry: Member) -> Sealed:
+        """Sign the roster, send it to its members, and release the peers that it leaves out."""
+        members = calling.members(own_entry, self._manifest, leases=calling.leases)
+        seal = make_seal(
+            calling,
+            own_entry,
+            coordinator=self._me,
+            manifest=self._manifest,
+            layout=self._layout,
+            unfit=self._runner.unfit(),
+            leases=calling.leases,
+            rank=self._context.replica.rank,
+            is_relayed=self._is_relayed,
+            slack=self._trigger.slack(),
+            relay=self._context.relay_of(members),
+            helpers=self._runner.ratings.believe(calling.helpers, members),
+        )
+        sealed = Sealed(seal, self._signer.sign(seal_bytes(hash_of(seal))))
+        included = [PeerId(peer) for peer in seal.peers]
+        self._messenger.post_all(included, sealed)
+        for peer in calling.entered:
+            if peer not in included:
+                self._messenger.post(peer, Release(calling.nonce))
+        calling.entered.clear()
+        return sealed
+
     def _is_relayed(self, peer: PeerId) -> bool:
         if peer == self._me:
-            return has_relay(self._context.transport.addresses())
-        return self._context.directory.relayed(peer)
+            return has_relay(self._transport.addresses())
+        return self._directory.relayed(peer)
 
 
 Coordinating = Coordinator  # The released name.

@@ -32,7 +32,7 @@ class HeadTracker:
         """The claims worth verifying: heads that are better than ours, or that descend from the organiser's anchor."""
         self.doubts = PutOff(core.transport.now, core.silence, waits.LONGEST_DOUBT(core.silence))
         """Backoff for peers that claimed a head that could not be fetched."""
-        self._mute: dict[PeerId, bool] = {}
+        self._unresponsive: dict[PeerId, bool] = {}
         """The backed-off peers that did not answer at all, which does not disprove their claims. The value says whether
         the peer has had its early retry since it last answered."""
         self.owed = GENESIS
@@ -53,9 +53,10 @@ class HeadTracker:
         if self._context.replica is None:
             return
         self.ahead = {
-            peer: head for peer, head in self.claimed.items()
+            peer: head
+            for peer, head in self.claimed.items()
             if self._guide.worth(peer, head, self._context.head) and peer not in self.doubts
-        }  # fmt: skip
+        }
         self._guide.say(self._context.head)
         self._wake.set()
 
@@ -65,23 +66,20 @@ class HeadTracker:
         return head is not None and self._flights.knows(head, self._context.head)
 
     def told(self, peer: PeerId, record: Record) -> None:
-        """Take the head and anchor from a peer's record.
-
-        Records lag behind, so a better head that the peer reported directly takes precedence. Only records carry anchor
-        information.
-        """
+        """Take the head and anchor from a peer's record."""
         self._guide.told(peer, record.anchor, record.anchored)
-        known = self.claimed.get(peer)
-        if known is None or better(record.head, known):
-            known = record.head
-        elif not record.anchored:
-            return
-        self.learn(peer, known)
+        claimed = self.claimed.get(peer)
+        # Records lag behind, so a better head that the peer reported directly takes precedence.
+        if claimed is None or better(record.head, claimed):
+            self.learn(peer, record.head)
+        elif record.anchored:
+            self.learn(peer, claimed)  # Only records tell of anchors, so the old claim may now be worth verifying.
 
     def learn(self, peer: PeerId, head: Head) -> None:
         """Record the head that a peer claims."""
         own = self._context.head
-        if self.claimed.get(peer) == own != head:
+        has_left_our_head = self.claimed.get(peer) == own and head != own
+        if has_left_our_head:
             self._wake.set()  # The peer may have been ahead of us in the leader order.
         self.claimed[peer] = head
         if peer in self.doubts:
@@ -100,14 +98,12 @@ class HeadTracker:
         now = self._context.transport.now()
         self.better_since = self.better_since or now
         # Wait longer if one of our rounds in flight may be about to produce the next commit.
-        coming = self._flights.at(self._context.head.outer_step) is not None
-        return self._reached(
-            self.better_since + (waits.COMING_COMMIT(self._silence) if coming else waits.BRIEF(self._silence))
-        )
+        is_commit_coming = self._flights.at(self._context.head.outer_step) is not None
+        patience = waits.COMING_COMMIT if is_commit_coming else waits.BRIEF
+        return self._reached(self.better_since + patience(self._silence))
 
     def disbelieve(self, peer: PeerId, *, mute: bool = False, longer: bool = True) -> None:
-        """Ignore a peer's claims for an exponentially growing time, because it did not deliver the head that it
-        claimed.
+        """Ignore a peer's claims for an exponentially growing time, because it did not deliver the head it claimed.
 
         Args:
             peer: The peer to back off from.
@@ -119,24 +115,24 @@ class HeadTracker:
         self.ahead.pop(peer, None)
         self.doubts.add(peer, longer=longer)
         if not mute:
-            self._mute.pop(peer, None)
+            self._unresponsive.pop(peer, None)
         elif peer in self._context.directory.known:
-            self._mute.setdefault(peer, False)
+            self._unresponsive.setdefault(peer, False)
 
     def spoke(self, peer: PeerId) -> None:
         """Lift the backoff of an unresponsive peer that has sent a message. It gets only one such early retry."""
-        if self._mute.get(peer) is False:
-            self._mute[peer] = True
+        if self._unresponsive.get(peer) is False:
+            self._unresponsive[peer] = True
             self.doubts.lift(peer)
 
     def believe(self, peer: PeerId) -> None:
         """Clear a peer's backoff, because a head that it claimed was verified and reached."""
-        self._mute.pop(peer, None)
+        self._unresponsive.pop(peer, None)
         self.doubts.discard(peer)
 
     def answered(self, peer: PeerId) -> None:
         """Record that a peer answered the request for its head."""
-        self._mute.pop(peer, None)
+        self._unresponsive.pop(peer, None)
 
     def owes(self) -> bool:
         """Return whether this peer must regain a lost state before it joins a round.
@@ -146,7 +142,9 @@ class HeadTracker:
         """
         if self.owed != GENESIS and self._context.store.prefers(self.owed, self._context.head):
             return True
-        return self._lacks_shown_state() and (self._context.fetcher.is_progress_proven or not self._gives_up())
+        if not self._lacks_shown_state():
+            return False
+        return self._context.fetcher.is_progress_proven or not self._gives_up()
 
     def _lacks_shown_state(self) -> bool:
         return bool(self._context.fetcher.shown) and self._context.head.outer_step == self._context.genesis.outer_step
@@ -193,14 +191,15 @@ class HeadTracker:
 
     def set_out(self) -> None:
         """Clear the sync plan, because catching up with it starts now."""
-        self.better_since = self.plan = None
+        self.better_since = None
+        self.plan = None
 
     def new_head(self) -> None:
         """Reset the catch-up timer after our head has changed."""
         self.better_since = None
 
     def forget(self, peer: PeerId) -> None:
-        for table in (self.claimed, self.ahead, self._mute):
+        for table in (self.claimed, self.ahead, self._unresponsive):
             table.pop(peer, None)
         self.doubts.discard(peer)
 

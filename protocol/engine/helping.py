@@ -33,7 +33,9 @@ class HelperRound(Round):
 
     def __init__(self, around: Surroundings, seal: Seal, signature: bytes, roster_id: bytes, rate: float) -> None:
         super().__init__(around, seal, signature, roster_id, None)
-        self._rate, self._sent_by = rate, self.started
+        self._rate = rate
+        self._sent_by = self.started
+        """The time by which the bytes so far are sent at that rate."""
         self._throttle = self._keep_rate if rate else None
 
     async def _keep_rate(self, size: int) -> None:
@@ -73,80 +75,103 @@ class Helping:
         surround: Returns the services for the round of a seal and its roster id.
     """
 
-    def __init__(self, core: Context, checks: Checks, surround: Callable[[Seal, bytes], Surroundings]) -> None:
-        self._context = core
+    def __init__(self, context: Context, checks: Checks, surround: Callable[[Seal, bytes], Surroundings]) -> None:
+        self._context = context
         self._checks = checks
         self._surround = surround
-        self._manifest = core.manifest
+        self._manifest = context.manifest
         self._rounds: dict[bytes, HelperRound] = {}
         self._answered: dict[PeerId, bytes] = {}
         """The last call of each coordinator that got an offer, until its seal arrives."""
         self._has_warned = False
-        self.is_offered = core.island is None and core.transport.caps.is_helper and core.manifest.round.helpers
-        self._rate = core.transport.caps.helping / core.manifest.whole.stages.count
+        self.is_offered = context.island is None and context.transport.caps.is_helper and context.manifest.round.helpers
+        """Whether this peer is a helper."""
+        self._rate = context.transport.caps.helping / context.manifest.whole.stages.count
+        """The bytes per second that it offers. Each stage of a run gets an equal part of its link."""
 
     def called(self, peer: PeerId, call: Call) -> None:
         """Answer an invitation with an offer, or decline it."""
-        core = self._context
-        is_due = call.fragment < core.layout.fragments and not call.leases
-        is_due = is_due and place(call.base, call.fragment, core.layout) >= core.head.outer_step
-        if is_due and core.reachable and not core.stopping and self._has_place() and self._has_room(call.fragment):
+        if self._can_help(call):
             self._answered[peer] = call.call
-            core.messenger.post(peer, Assist(call.call, self._rate))
+            self._context.messenger.post(peer, Assist(call.call, self._rate))
         else:
-            core.messenger.post(peer, Refuse(call.call, core.head))
+            self._context.messenger.post(peer, Refuse(call.call, self._context.head))
 
-    def _has_place(self) -> bool:
+    def _can_help(self, call: Call) -> bool:
+        context = self._context
+        if call.leases or call.fragment >= context.layout.fragments:
+            return False
+        if place(call.base, call.fragment, context.layout) < context.head.outer_step:
+            return False  # A commit has already taken that slot.
+        return (
+            context.reachable
+            and not context.stopping
+            and self._can_take_another_round()
+            and self._has_room_for_evidence(call.fragment)
+        )
+
+    def _can_take_another_round(self) -> bool:
         running = sum(not current.outcome.done() for current in self._rounds.values())
         return running < self._manifest.round.in_flight + SPARE_ROUNDS
 
-    def _has_room(self, fragment: int) -> bool:
+    def _has_room_for_evidence(self, fragment: int) -> bool:
         """Return whether the evidence of a whole fragment fits. Without it, this peer would fail the checks."""
-        core, rules = self._context, self._manifest.round
-        group = (
-            min(len(core.directory.candidates()), rules.max_group) * rules.in_flight * self._manifest.whole.stages.count
-        )
-        size = group * core.codec.encoded_size(core.layout.wire(fragment).parameters) if rules.is_checked else 0
+        context = self._context
+        rules = self._manifest.round
+        members = min(len(context.directory.candidates()), rules.max_group)
+        contributions = members * rules.in_flight * self._manifest.whole.stages.count
+        size = 0
+        if rules.is_checked:
+            size = contributions * context.codec.encoded_size(context.layout.wire(fragment).parameters)
         has_room = self._checks.evidence.has_room(size)
-        if not (has_room or self._has_warned):
+        if not has_room and not self._has_warned:
             message = f"this peer does not help with the rounds; that needs {human_bytes(size)} more free disk space"
-            core.events("warning", message=message)
+            context.events("warning", message=message)
         self._has_warned = not has_room
         return has_room
 
     def offer_seal(self, sealed: Sealed) -> None:
         """Start the round of a seal that follows an offer. Raises :class:`PeerMisbehaved` if it is invalid."""
-        core, seal, coordinator = self._context, sealed.seal, PeerId(sealed.seal.coordinator)
-        if self._answered.get(coordinator) != seal.nonce or all(helper.peer != core.me for helper in seal.helpers):
+        context = self._context
+        seal = sealed.seal
+        coordinator = PeerId(seal.coordinator)
+        if self._answered.get(coordinator) != seal.nonce or all(helper.peer != context.me for helper in seal.helpers):
             return
         roster_id = hash_of(seal)
-        if not core.signer.verify(coordinator, seal_bytes(roster_id), sealed.signature):
+        if not context.signer.verify(coordinator, seal_bytes(roster_id), sealed.signature):
             raise PeerMisbehaved("a seal whose signature does not verify")
         del self._answered[coordinator]
-        check_seal(seal, self._manifest, core.layout)
+        check_seal(seal, self._manifest, context.layout)
         if len({part.reducer for part in seal.parts}) < len(seal.parts):
             raise PeerMisbehaved("a seal that gives one reducer several parts")
-        if self._has_place():
+        if self._can_take_another_round():
             current = HelperRound(self._surround(seal, roster_id), seal, sealed.signature, roster_id, self._rate)
-            self._rounds[roster_id] = core.flights.helped[roster_id] = current
-            core.tasks.spawn(self._run(current))
+            self._rounds[roster_id] = current
+            context.flights.helped[roster_id] = current
+            context.tasks.spawn(self._run(current))
 
     async def _run(self, current: HelperRound) -> None:
-        core, seal = self._context, current.seal
+        context = self._context
+        seal = current.seal
         try:
             with contextlib.suppress(RoundVoid):
                 await current.run()
                 share = sum(part.count for part in seal.parts if part.reducer == current.me) / len(current.chunks)
                 sent, received = current.carried
-                core.events(
-                    "helped", round=seal.round, members=len(seal.members), share=share, bytes_sent=sent,
+                context.events(
+                    "helped",
+                    round=seal.round,
+                    members=len(seal.members),
+                    share=share,
+                    bytes_sent=sent,
                     bytes_received=received,
-                )  # fmt: skip
+                )
                 # The averages stay until this peer has logged the commit, which saves it their download.
-                while core.head.outer_step <= current.place and core.transport.now() < current.ends:  # noqa: ASYNC110
-                    await asyncio.sleep(waits.POLL(core.silence))
+                while context.head.outer_step <= current.place and context.transport.now() < current.ends:  # noqa: ASYNC110
+                    await asyncio.sleep(waits.POLL(context.silence))
         finally:
-            del self._rounds[current.roster_id], core.flights.helped[current.roster_id]
+            del self._rounds[current.roster_id]
+            del context.flights.helped[current.roster_id]
             current.release()
 
     def committed(self, commit: Commit) -> None:

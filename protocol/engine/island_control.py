@@ -1,4 +1,12 @@
-"""Controls a peer's island: freezing it, resuming it, and counting its uncommitted work."""
+"""Controls a peer's island: freezing it, resuming it, and counting its uncommitted work.
+
+:meth:`IslandControl.enter` makes this peer's entry in a roster. Its *weight* is the tokens that it has trained since
+its last contribution, up to ``round.weight_cap``, and decides how much it counts in the average. The entry also asks
+for the samples of its next lease.
+
+Without overlap, the island is *frozen* from then until the round ends. With overlap, its weights are copied, and it
+trains *ahead* of the round. See docs/spec/protocol.md, Call and seal.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +36,8 @@ LEASED_AHEAD = 4
 """The intervals between rounds that a lease should last. It arrives with the commit, which may take one of them, and
 must last until the next commit, even if this peer misses a round or the rounds grow longer."""
 LEASES_HELD = 4
-"""The largest leases that a peer may collect over several commits. Where rounds are shorter than the failure timeout,
-one of them does not last through a round that a fault holds up."""
+"""The most samples that a peer may hold, as a multiple of ``round.max_lease``. It collects them over several commits.
+Where rounds are shorter than the failure timeout, one lease does not last through a round that a fault holds up."""
 ENDLESS = 10**6
 """A number of inner steps that no round lasts."""
 
@@ -45,9 +53,11 @@ class IslandControl:
         self._island = core.island
         self._flights = core.flights
         self._events = core.events
-        rules, outer = core.manifest.round, core.manifest.outer
+        rules = core.manifest.round
+        outer = core.manifest.outer
         momentum = outer.momentum if outer.optimizer == "nesterov" else 0.0
         self.rule = Overlap(Merge(rules.merge), lr=outer.lr, mu=momentum, alpha=rules.mix, share=rules.eager)
+        """How a commit is merged with the steps that were taken during its round."""
         self.accounts = Accounts(core.layout, rules.inner_steps)
         """The uncommitted work of each fragment."""
         self.frozen = True
@@ -66,22 +76,28 @@ class IslandControl:
         self._life = core.island.life if core.island is not None else 0
         """The incarnation of the island that ``accounts`` refers to."""
 
+    # --- starting
+
     async def begin(self, theta: Floats | None) -> None:
         """Start training from the saved local weights ``theta``, or from the global weights if it is None."""
         assert self._island is not None
-        encoding = self._context.encoder is not None and await self._begin_encoding(self._context.encoder, theta)
-        if not encoding:
-            saved = theta if self._context.encoder is None else None
-            copy_into(self._island.local, self._context.replica.params if saved is None else saved)
+        is_on_device = False
+        if self._context.encoder is not None:
+            is_on_device = await self._begin_encoding(self._context.encoder, theta)
+        if not is_on_device:
+            if theta is not None and self._context.encoder is None:
+                copy_into(self._island.local, theta)
+            else:
+                copy_into(self._island.local, self._context.replica.params)
         self.frozen = False
         self.accounts.inner_steps = self._manifest.inner_steps(self._context.replica.rank)
         outer_step = self._context.head.outer_step
         if theta is not None:
             ahead = self.may_step()
-            await self._island.resume(reload=not encoding, spent=0.0, outer_step=outer_step, ahead=ahead)
+            await self._island.resume(reload=not is_on_device, spent=0.0, outer_step=outer_step, ahead=ahead)
         else:
             self.accounts.clear(self._context.fragment)
-            await self._island.resume(reload=not encoding, spent=1.0, outer_step=outer_step)
+            await self._island.resume(reload=not is_on_device, spent=1.0, outer_step=outer_step)
 
     async def _begin_encoding(self, encoder: Encoder, theta: Floats | None) -> bool:
         """Load the starting state into the on-device encoder.
@@ -101,22 +117,25 @@ class IslandControl:
         return True
 
     def note_life(self) -> None:
-        """Reset the accounts if an island with an encoder died and restarted from the global weights.
-
-        The new incarnation may have no encoder, in which case the replica needs its own residual.
-        """
+        """Reset the accounts if an island with an encoder died and restarted from the global weights."""
         if self._island is None or self._island.life == self._life:
             return
         self._life = self._island.life
         self.accounts.clear(self._context.fragment)
-        if self.lossy and self._context.encoder is None and self._context.replica.residual is None:
-            self._context.replica.residual = self._context.store.vectors.zeros(self._layout.parameters, "residual")
+        self.provide_residual()  # The new incarnation may have no encoder.
+
+    def provide_residual(self) -> None:
+        """Give the replica its own residual, if one is needed and no on-device encoder keeps it any more."""
+        context = self._context
+        if self.lossy and context.encoder is None and context.replica.residual is None:
+            context.replica.residual = context.store.vectors.zeros(self._layout.parameters, "residual")
 
     def complain(self, message: str) -> None:
-        """Warn of an island failure, unless the island is waiting for a resource, which the peer's state already
-        shows."""
+        """Warn of an island failure, unless the peer's state already shows that the island waits for a resource."""
         if not self._context.lacks:
             self._events("warning", message=message)
+
+    # --- this peer's entry in a roster
 
     async def enter(self, call: Call) -> tuple[Member, Snapshot]:
         """Freeze this peer's contribution and return its roster entry. A lease-only round needs no freeze.
@@ -124,121 +143,144 @@ class IslandControl:
         Raises:
             ResourceError: The island is dead or hung.
         """
-        assert self._island is not None
-        weight, is_held_back = 0, False
         self.encoded = None
         if call.leases:
             snapshot = self.counted()
+            weight = 0
         else:
-            snapshot = await self._set_out(call)
-            self.note_life()
-            is_held_back = self._has_just_begun(snapshot, call.fragment)
-            weight = 0 if is_held_back else self._stated(snapshot, call.fragment)[0]
-        share = self._shorten(snapshot, call.fragment) if weight else 1.0
-        if weight and not await self._sendable(call.fragment, share):
+            snapshot, weight = await self._prepare_contribution(call)
+            if self.frozen and self._overlaps(call):
+                await self._resume_ahead(call.fragment)
+        want = self._samples_wanted(call, snapshot)
+        total = self.accounts.total(snapshot, call.fragment)
+        self._flights.entering = Entering(Brought(snapshot, total), self.ahead, self.frozen)
+        _, steps = self._stated_work(snapshot, call.fragment)
+        entry = Member(
+            peer=self._context.me,
+            nonce=self._context.nonce,
+            weight=weight,
+            steps=steps,
+            want=want,
+            upload=self._context.rates.upload,
+            download=self._context.rates.download,
+            reachable=self._context.reachable,
+        )
+        return entry, snapshot
+
+    async def _prepare_contribution(self, call: Call) -> tuple[Snapshot, int]:
+        """Fix the weights that the round will average. Return the island's counters then, and our weight in tokens."""
+        fragment = call.fragment
+        snapshot = await self._take_snapshot(call)
+        self.note_life()
+        if self._has_just_begun(snapshot, fragment):
+            return snapshot, 0
+        weight, _ = self._stated_work(snapshot, fragment)
+        if not weight:
+            if self.accounts.snapshot(snapshot, fragment).steps:
+                # Steps without tokens changed nothing. Drop them so that they do not trigger another round, and reset
+                # the local weights, which may be the cause.
+                await self.reload(residual=True)
+                snapshot = await self._take_snapshot(call)
+            return snapshot, 0
+        share = self._shorten(snapshot, fragment)
+        if not await self._make_sendable(fragment, share):
             reason = "the local weights are not finite or too large; they are dropped together with their tokens"
             self._events("warning", message=reason)
             await self.reload()
-            snapshot, weight = await self._set_out(call), 0
-        elif not (weight or call.leases or is_held_back) and self.accounts.snapshot(snapshot, call.fragment).steps:
-            # These steps changed nothing. Drop them so that they do not trigger another round, and reset the local
-            # weights, which may be the cause.
-            await self.reload(residual=True)
-            snapshot = await self._set_out(call)
-        if not call.leases and self.frozen and self._overlaps(call):
-            await self._depart(call.fragment)
-        brought = self.accounts.snapshot(snapshot, call.fragment)
-        target = self._lease_for(brought)
-        if call.leases and brought.leased:
-            target = 0  # A peer that still has samples asks for more in the next regular round.
-        want = max(target - brought.leased - self._flights.wanted(), 0)
-        total = self.accounts.total(snapshot, call.fragment)
-        self._flights.entering = Entering(Brought(snapshot, total), self.ahead, self.frozen)
-        member = Member(
-            peer=self._context.me, nonce=self._context.nonce, weight=weight,
-            steps=self._stated(snapshot, call.fragment)[1], want=want, upload=self._context.rates.upload,
-            download=self._context.rates.download, reachable=self._context.reachable,
-        )  # fmt: skip
-        return member, snapshot
+            return await self._take_snapshot(call), 0
+        return snapshot, weight
 
     def _has_just_begun(self, snapshot: Snapshot, fragment: int) -> bool:
         """Return whether this peer keeps its first few steps for the next round.
 
         They would lower the median steps and tokens of the roster, to which the others' work is scaled down.
         """
-        brought = self.accounts.snapshot(snapshot, fragment)
-        if not brought.leased or self._context.winding_up:
+        work = self.accounts.snapshot(snapshot, fragment)
+        if not work.leased or self._context.winding_up:
             return False  # It will take no more steps, and a quorum may be waiting for these.
-        return brought.tokens > 0 and brought.steps < self._context.rosters.fewest_steps
+        return work.tokens > 0 and work.steps < self._context.rosters.fewest_steps
 
-    def _lease_for(self, brought: Snapshot) -> int:
-        """Return how many sample units this peer wants to hold, given its work since the fragment's last round."""
+    def _stated_work(self, snapshot: Snapshot, fragment: int) -> tuple[int, int]:
+        """Return the tokens and steps that this peer declares for its frozen contribution to a fragment."""
+        work = self.accounts.snapshot(snapshot, fragment)
+        # Work that has missed rounds may be discounted (``round.stale``). After that, ``round.weight_cap`` applies.
+        tokens, steps = self._manifest.stale.stated(work.tokens, work.steps, self.accounts.age(fragment))
+        return self._manifest.merging.stated(tokens, steps)
+
+    def counted(self) -> Snapshot:
+        """Return the island's current counters."""
         assert self._island is not None
-        rules, batch, now = self._manifest.round, self._context.rosters.batch, self._island.progress()
-        usual = brought.units if brought.units or brought.leased else rules.first_lease / 2
-        target = max(2 * usual, rules.first_lease // 2)
+        progress = self._island.progress()
+        return Snapshot(progress.steps, progress.tokens, progress.units, progress.leased)
+
+    # --- the next lease
+
+    def _samples_wanted(self, call: Call, snapshot: Snapshot) -> int:
+        """Return the sample units to ask for, besides those that we hold and that rounds in flight will grant."""
+        work = self.accounts.snapshot(snapshot, call.fragment)
+        target = self._lease_target(work)
+        if call.leases and work.leased:
+            target = 0  # A peer that still has samples asks for more in the next regular round.
+        return max(target - work.leased - self._flights.wanted(), 0)
+
+    def _lease_target(self, work: Snapshot) -> int:
+        """Return how many sample units this peer wants to hold, given its ``work`` since the fragment's last round.
+
+        That is normally twice what it has used: a peer that used 100 units and has 30 left asks for 170.
+        """
+        assert self._island is not None
+        rules = self._manifest.round
+        batch = self._context.rosters.batch
+        step_time = self._island.progress().step_time
+        is_newcomer = not work.units and not work.leased
+        used = rules.first_lease / 2 if is_newcomer else work.units
+        target = max(2 * used, rules.first_lease // 2)
         if self._manifest.trains_through:
-            interval = usual / rules.fragments
-            stall = batch * waits.STALLED_ROUND(rules.silence) / now.step_time if now.step_time else 0.0
-            target = max(target, LEASED_AHEAD * interval, 2 * interval + stall)
-        if brought.tokens:  # Samples beyond the budget would be trained in vain, or be missing from their epoch.
-            target = min(target, self._tokens_left() * brought.units / brought.tokens)
-        most = LEASES_HELD * rules.max_lease if self._manifest.is_elastic else rules.max_lease
-        return min(math.ceil(max(target, 2 * batch)), most)
+            # Training goes on during rounds, so the lease must also outlast a round that a fault holds up.
+            per_interval = used / rules.fragments
+            per_stalled_round = batch * waits.STALLED_ROUND(rules.silence) / step_time if step_time else 0.0
+            target = max(target, LEASED_AHEAD * per_interval, 2 * per_interval + per_stalled_round)
+        if work.tokens:
+            # Samples beyond the budget would be trained in vain, or be missing from their epoch.
+            units_left = self._tokens_left() * work.units / work.tokens
+            target = min(target, units_left)
+        at_least_two_steps = math.ceil(max(target, 2 * batch))
+        limit = LEASES_HELD * rules.max_lease if self._manifest.is_elastic else rules.max_lease
+        return min(at_least_two_steps, limit)
 
     def _tokens_left(self) -> float:
         """Return this peer's share of the tokens that the run has yet to train."""
         assert self._island is not None
         return self._context.rosters.tokens_left() - self.accounts.unmerged(self._island.progress())
 
-    def _steps_ahead(self) -> int:
-        """Return how many inner steps the island may take while the round that it is entering is in flight."""
-        assert self._island is not None
-        if not self._manifest.trains_through:
-            return self._manifest.round.overlap
-        done = self.accounts.progress(self._island.progress(), self._context.fragment)
-        if not done.tokens:
-            return ENDLESS
-        # Only the end of the run stops it, because steps beyond the budget would be wasted.
-        return math.ceil(min(max(self._tokens_left() * done.steps / done.tokens, 1), ENDLESS))
-
-    def counted(self) -> Snapshot:
-        """Return the island's current counters."""
-        assert self._island is not None
-        now = self._island.progress()
-        return Snapshot(now.steps, now.tokens, now.units, now.leased)
-
-    def _stated(self, snapshot: Snapshot, fragment: int) -> tuple[int, int]:
-        """Return the tokens and steps that this peer declares for its frozen contribution to a fragment."""
-        brought = self.accounts.snapshot(snapshot, fragment)
-        age = self.accounts.age(fragment)
-        return self._manifest.merging.stated(*self._manifest.stale.stated(brought.tokens, brought.steps, age))
+    # --- work that has missed rounds
 
     def grow_old(self, body: Body, share: float) -> int:
-        """Age our progress after a commit averaged ``share`` of it, and return the tokens that are now too old to
-        keep."""
+        """Age our progress after a commit averaged ``share`` of it, and return the tokens that are too old to keep."""
         if self._island is None or not body.chunks or body.outer_step >= self._manifest.outer_steps:
             return 0
         tokens = self.accounts.progress(self._island.progress(), body.fragment).tokens
-        age = self.accounts.grow_old(body.fragment, tokens > 0 and share < HALF)
+        age = self.accounts.grow_old(body.fragment, missed=tokens > 0 and share < HALF)
         if not self._manifest.stale.drops(age):
             return 0
-        self.accounts.grow_old(body.fragment, False)
+        self.accounts.grow_old(body.fragment, missed=False)  # The work that follows starts at age 0.
         return tokens
 
     def _share(self, steps: int, fragment: int) -> float:
         """Return the share to which the pseudo-gradient of ``steps`` stale steps must be scaled down."""
-        if any(void.theta is not None and void.round.seal.fragment == fragment for void in self._context.flights.limbo):
-            # The in-doubt round may still commit, and then its whole contribution is removed from the local weights.
-            return 1.0
+        for in_doubt in self._context.flights.limbo:
+            if in_doubt.theta is not None and in_doubt.round.seal.fragment == fragment:
+                # That round may still commit, and then its whole contribution is removed from the local weights.
+                return 1.0
         rule = replace(self._manifest.stale, inner_steps=self.accounts.inner_steps)
-        length, since = self.accounts.length(steps, fragment)
+        length, steps_since_commit = self.accounts.length(steps, fragment)
+        share = rule.share(self.accounts.age(fragment), length, steps_since_commit)
         # Under every rule, chunks that waited must not make a contribution longer than the steps that it states.
-        return min(rule.share(self.accounts.age(fragment), length, since), steps / length if length else 1.0)
+        limit = steps / length if length else 1.0
+        return min(share, limit)
 
     def _shorten(self, snapshot: Snapshot, fragment: int) -> float:
-        """Record and return the share to which the frozen contribution is scaled down. It is 1 unless training is
-        paused."""
+        """Record and return the share to which the contribution is scaled down. Only a frozen island's can be."""
         if not self.frozen:
             return 1.0
         steps = self.accounts.snapshot(snapshot, fragment).steps
@@ -247,49 +289,64 @@ class IslandControl:
             self.accounts.shorten(steps, fragment, share)
         return share
 
-    async def _sendable(self, fragment: int, share: float) -> bool:
+    async def _make_sendable(self, fragment: int, share: float) -> bool:
         """Scale the contribution down to ``share`` and return whether it can be encoded.
 
         An on-device encoder also encodes it now.
         """
         encoder = self._context.encoder
-        if encoder is None:
-            if share < 1:
-                assert self._island is not None
-                self.rewritten = True
-                for part in self._layout.fragment(fragment).stretches():
-                    theta, params = self._island.local[part], self._context.replica.params[part]
-                    await self._transport.offload(shorten, theta, params, share)
-            return await self._transport.offload(self._context.replica.sendable, self._local(), fragment)
-        self.encoded = await encoder.encode(fragment, share)
-        return self.encoded is not None
+        if encoder is not None:
+            self.encoded = await encoder.encode(fragment, share)
+            return self.encoded is not None
+        if share < 1:
+            assert self._island is not None
+            self.rewritten = True
+            for part in self._layout.fragment(fragment).stretches():
+                params = self._context.replica.params[part]
+                await self._transport.offload(shorten, self._island.local[part], params, share)
+        return await self._transport.offload(self._context.replica.sendable, self._local(), fragment)
+
+    # --- freezing, and training ahead
 
     async def freeze(self) -> Snapshot:
         """Pause the island. Raises ResourceError if it is dead or hung."""
         assert self._island is not None
-        self.frozen, began = True, self._transport.now()
+        self.frozen = True
+        began = self._transport.now()
         snapshot = await self._island.freeze()
         self.took = self._transport.now() - began
         return snapshot
 
-    async def _set_out(self, call: Call) -> Snapshot:
-        """Freeze or snapshot the weights that a round will average.
+    async def _take_snapshot(self, call: Call) -> Snapshot:
+        """Freeze or copy the weights that a round will average.
 
         With overlap, training continues at once. If it must continue from different weights, or the contribution must
-        be scaled down first, the island is frozen here and :meth:`_depart` resumes it.
+        be scaled down first, the island is frozen here and :meth:`_resume_ahead` resumes it.
         """
-        island, fragment = self._island, call.fragment
-        assert island is not None
-        late = self._share(self.accounts.progress(island.progress(), fragment).steps, fragment) < 1
-        if late or self.rule.departs or not self._overlaps(call):
+        assert self._island is not None
+        steps = self.accounts.progress(self._island.progress(), call.fragment).steps
+        must_shorten = self._share(steps, call.fragment) < 1
+        if must_shorten or self.rule.departs or not self._overlaps(call):
             return await self.freeze()
-        self.frozen, began = True, self._transport.now()
-        snapshot = await island.snapshot(
-            self._steps_ahead(), self._layout.fragment(fragment).stretches(), self._flights.until()
-        )  # fmt: skip
+        self.frozen = True  # It stays so if the island fails.
+        began = self._transport.now()
+        stretches = self._layout.fragment(call.fragment).stretches()
+        snapshot = await self._island.snapshot(self._steps_ahead(), stretches, self._flights.until())
         self.took = self._transport.now() - began
-        self.frozen, self.ahead = False, True
+        self.go_on(ahead=True)
         return snapshot
+
+    def _steps_ahead(self) -> int:
+        """Return how many inner steps the island may take while the round that it is entering is in flight."""
+        assert self._island is not None
+        if not self._manifest.trains_through:
+            return self._manifest.round.overlap
+        work = self.accounts.progress(self._island.progress(), self._context.fragment)
+        if not work.tokens:
+            return ENDLESS
+        # Only the end of the run stops it, because steps beyond the budget would be wasted.
+        steps_left = self._tokens_left() * work.steps / work.tokens
+        return math.ceil(min(max(steps_left, 1), ENDLESS))
 
     def _overlaps(self, call: Call) -> bool:
         """Return whether this peer keeps training while the round of this invitation is in flight."""
@@ -298,34 +355,39 @@ class IslandControl:
         # Steps taken during the last rounds would never be averaged.
         return place(call.base, call.fragment, self._layout) + 1 < self._manifest.regular_steps
 
-    async def _depart(self, fragment: int) -> None:
+    async def _resume_ahead(self, fragment: int) -> None:
         """Copy a frozen island's weights for the round, and resume training from where the overlap rule says."""
-        island, encoder = self._island, self._context.encoder
+        island = self._island
+        encoder = self._context.encoder
         assert island is not None
         assert island.frozen is not None
         if encoder is not None:
-            wanted = [self.encoded, *(limbo.theta for limbo in self._flights.limbo)]
-            encoder.hold([one for one in wanted if isinstance(one, Encoded)])
+            needed = [self.encoded, *(limbo.theta for limbo in self._flights.limbo)]
+            encoder.hold([theta for theta in needed if isinstance(theta, Encoded)])
         else:
             for part in self._layout.fragment(fragment).stretches():
                 await self._transport.offload(np.copyto, island.frozen[part], island.local[part])
             if self.rule.departs:
                 start = self._context.replica.start
                 await self._transport.offload(start, self.rule, island.frozen, island.local, fragment)
-        reload = self.take_rewritten() or self.rule.departs
         await island.resume(
-            reload=reload, spent=0.0, outer_step=self._context.head.outer_step, ahead=self._steps_ahead(),
+            reload=self.take_rewritten() or self.rule.departs,
+            spent=0.0,
+            outer_step=self._context.head.outer_step,
+            ahead=self._steps_ahead(),
             until=self._flights.until(),
-        )  # fmt: skip
-        self.frozen, self.ahead = False, True
+        )
+        self.go_on(ahead=True)
 
     def go_on(self, *, ahead: bool) -> None:
-        """Record that a commit resumed the island. ``ahead`` says whether it is still training ahead of a round."""
-        self.frozen, self.ahead = False, ahead
+        """Record that the island has resumed. ``ahead`` says whether it is training ahead of a round."""
+        self.frozen = False
+        self.ahead = ahead
 
     def take_rewritten(self) -> bool:
         """Return and clear the flag that says the island must reload ``local``."""
-        rewritten, self.rewritten = self.rewritten, False
+        rewritten = self.rewritten
+        self.rewritten = False
         return rewritten
 
     def run_ahead(self, ahead: bool) -> None:
@@ -343,6 +405,8 @@ class IslandControl:
             return self._island.frozen
         return self._island.local
 
+    # --- resuming
+
     async def reload(self, *, residual: bool = False) -> None:
         """Reset the local weights to the global weights, dropping all uncommitted progress.
 
@@ -358,38 +422,36 @@ class IslandControl:
         if self._context.replica.residual is not None and not residual:
             self._context.replica.residual.fill(0)
         self._flights.ground()
-        self.frozen = self.ahead = self.rewritten = False
+        self.go_on(ahead=False)
+        self.rewritten = False
         self.encoded = None
         self.accounts.clear(self._context.fragment)
         await self._island.resume(reload=True, spent=1.0, outer_step=self._context.head.outer_step)
 
     async def thaw(self, fragment: int) -> None:
-        """Resume normal training after a freeze, or after training ahead of a round of ``fragment`` that averaged
-        nothing."""
-        assert self._island is not None
+        """Resume normal training after a freeze, or after a round of ``fragment`` that averaged nothing."""
+        island = self._island
+        assert island is not None
         until = self._flights.until()
+        outer_step = self._context.head.outer_step
         if self.frozen:
             reload = self.take_rewritten()
-            self.frozen = self.ahead = False
-            await self._island.resume(
-                reload=reload, spent=0.0, outer_step=self._context.head.outer_step, ahead=self.may_step(), until=until
-            )  # fmt: skip
+            self.go_on(ahead=False)
+            await island.resume(reload=reload, spent=0.0, outer_step=outer_step, ahead=self.may_step(), until=until)
         elif self.ahead:
             self.ahead = False
             if self.rule.departs:
-                assert self._island.frozen is not None
-                runs = await self._transport.offload(
-                    self._context.replica.abort, self.rule, self._island.frozen, fragment
-                )
+                # The overlap rule moved the local weights in expectation of a commit, so move them back.
+                assert island.frozen is not None
+                runs = await self._transport.offload(self._context.replica.abort, self.rule, island.frozen, fragment)
                 await self.move(runs, spent=0.0, of=None)
             else:
-                await self._island.resume(
-                    reload=False, spent=0.0, outer_step=self._context.head.outer_step, until=until
-                )
+                await island.resume(reload=False, spent=0.0, outer_step=outer_step, until=until)
 
     async def withdraw(self, call: Call) -> None:
         """Resume training after an accepted invitation led to no round."""
-        entering, self._flights.entering = self._flights.entering, None
+        entering = self._flights.entering
+        self._flights.entering = None
         if entering is not None and entering.grounded:
             self.ahead = False
         await self.thaw(call.fragment)
@@ -403,8 +465,9 @@ class IslandControl:
         if not self._context.winding_up:
             return None
         assert self._island is not None
-        counted = self._island.progress() if tokens is None else Progress(tokens=tokens)
-        return 0 if self.accounts.progress(counted, self._context.fragment).tokens else None
+        progress = self._island.progress() if tokens is None else Progress(tokens=tokens)
+        has_work = self.accounts.progress(progress, self._context.fragment).tokens != 0
+        return 0 if has_work else None
 
     async def move(self, runs: list[Run], *, spent: float, of: Snapshot | None) -> Snapshot | None:
         """Apply the shift in ``frozen`` to an island that is training, and return its counters at that moment.
@@ -414,10 +477,9 @@ class IslandControl:
         assert self._island is not None
         self.ahead = False
         until = self._flights.until()
+        outer_step = self._context.head.outer_step
         try:
-            moved = await self._island.move(
-                runs, spent=spent, outer_step=self._context.head.outer_step, of=of, until=until
-            )  # fmt: skip
+            moved = await self._island.move(runs, spent=spent, outer_step=outer_step, of=of, until=until)
         except ResourceError as error:
             self.frozen = True
             self._events("warning", message=f"{error}; the inner steps since the last commit are lost")

@@ -68,8 +68,12 @@ class Way:
 
 
 class IslandUpdate:
-    """Passes commits to the island. Without overlap the island is frozen meanwhile, and with overlap it keeps
-    training."""
+    """Passes commits to the island, which is frozen meanwhile, or with overlap keeps training.
+
+    :meth:`prepare` runs before the replica takes the outer step, and :meth:`finish` after it. The island then subtracts
+    the share ``spent`` from its counters of steps and tokens. That is a share of the counters ``of`` the freeze if it
+    has trained on since, and of all its counters if ``of`` is None.
+    """
 
     def __init__(self, core: Context, training: IslandControl) -> None:
         self._context = core
@@ -77,55 +81,68 @@ class IslandUpdate:
         self._layout = core.layout
         self._island = core.island
         self._flights = core.flights
-        self._untold = b"", b""
-        """The last lease-only commit, which an on-device encoder is not told of, and the commit id that it knows
-        instead."""
+        self._untold_id = b""
+        """The id of the last lease-only commit, which an on-device encoder is not told of."""
+        self._told_id = b""
+        """The commit id that the encoder knows instead."""
 
     def told_of(self, head: bytes) -> bytes:
-        """Return the id by which an on-device encoder knows ``head``: the last commit with chunks, or its starting
-        commit."""
-        return self._untold[1] if self._untold[0] == head else head
+        """Return the id by which an on-device encoder knows ``head``: that of the last commit that it was told of."""
+        return self._told_id if head == self._untold_id else head
 
     async def prepare(self, body: Body, stake: Stake) -> Way:
         """Decide how a commit will reach the island, and freeze the island if its weights will be written directly."""
-        island, training = self._island, self._island_control
-        training.note_life()
+        island = self._island
+        control = self._island_control
+        control.note_life()
         encoder = self._context.encoder
-        moving = island is not None and bool(body.chunks) and not training.frozen
-        share = 1.0 if stake.lost else 0.0
-        if stake.me is not None and not stake.lost:
-            share = contributed(body.seal, body.chunks, self._layout)[stake.me]
-        waiting = 0.0
-        if self._context.manifest.round.pace == "majority" and stake.frozen is not None and stake.me is not None:
-            is_taken = share > 0 or (stake.me in body.seal.slow and body.seal.members[stake.me].weight > 0)
-            waiting = 1.0 - share if is_taken else 0.0
-        dropped = training.grow_old(body, 1.0 if waiting else share)
-        here = encoder is None and island is not None and (island.frozen is None or stake.lost or bool(dropped))
-        if moving and (here or body.outer_step >= self._context.manifest.regular_steps):
+        moving = island is not None and bool(body.chunks) and not control.frozen
+        share = self._averaged_share(body, stake)
+        waiting = self._waiting_share(body, stake, share)
+        dropped = control.grow_old(body, 1.0 if waiting else share)
+        is_reset = stake.lost or bool(dropped)
+        is_written_directly = encoder is None and island is not None and (island.frozen is None or is_reset)
+        if moving and (is_written_directly or body.outer_step >= self._context.manifest.regular_steps):
             moving = False  # The island must not train while its weights are written.
             try:
-                await training.freeze()
+                await control.freeze()
             except ResourceError as error:
-                training.complain(f"the island did not freeze: {error}")
-        local = shift = None
-        if island is not None and encoder is None and moving:
-            shift = island.frozen
-        elif island is not None and encoder is None and not (stake.lost or dropped):
-            local = island.local
-        return Way(encoder, moving, dropped, training.rule if training.ahead else CARRY, local, shift, waiting)
+                control.complain(f"the island did not freeze: {error}")
+        local: Floats | None = None
+        shift: Floats | None = None
+        if island is not None and encoder is None:
+            if moving:
+                shift = island.frozen
+            elif not is_reset:
+                local = island.local
+        rule = control.rule if control.ahead else CARRY
+        return Way(encoder, moving, dropped, rule, local, shift, waiting)
+
+    def _averaged_share(self, body: Body, stake: Stake) -> float:
+        """Return the share of the fragment in which a commit has averaged this peer's work. Lost work counts as all."""
+        if stake.lost:
+            return 1.0
+        if stake.me is None:
+            return 0.0
+        return contributed(body.seal, body.chunks, self._layout)[stake.me]
+
+    def _waiting_share(self, body: Body, stake: Stake, averaged_share: float) -> float:
+        """Return :attr:`Way.waiting`. It is 0.75 for a slow member whose portion was a quarter of the chunks."""
+        if self._context.manifest.round.pace != "majority" or stake.frozen is None or stake.me is None:
+            return 0.0
+        is_slow_contributor = stake.me in body.seal.slow and body.seal.members[stake.me].weight > 0
+        return 1.0 - averaged_share if averaged_share > 0 or is_slow_contributor else 0.0
 
     async def finish(self, commit_id: bytes, body: Body, stake: Stake, way: Way, applied: Applied) -> dict[str, Any]:
-        """Resume the island after the replica has applied a commit, and return extra fields for the ``commit``
-        event."""
+        """Resume the island after the replica has applied a commit. Return further fields for the ``commit`` event."""
         if self._island is None:
             return {}
         if way.encoder is not None:
-            return await self._tell(way.encoder, commit_id, body, stake, way)
-        return await self._go_on(self._island, body, stake, way, applied)
+            return await self._finish_on_device(way.encoder, commit_id, body, stake, way)
+        return await self._finish_on_host(self._island, body, stake, way, applied)
 
     def outlives(self, bodies: Sequence[Body]) -> bool:
-        """Age our uncommitted progress by commits that missed it, and return whether it is still young enough to
-        keep."""
+        """Age our uncommitted progress by commits that missed it, and return whether it is young enough to keep."""
         return not any(self._island_control.grow_old(body, 0.0) for body in bodies)
 
     async def leap(self, before: Floats, bodies: Sequence[Body]) -> None:
@@ -137,139 +154,193 @@ class IslandUpdate:
             before: The global weights before the fast-forward.
             bodies: The skipped commits. None of them averaged a contribution of this peer.
         """
-        island, training, replica = self._island, self._island_control, self._context.replica
-        assert island is not None
-        now = training.counted()
+        assert self._island is not None
+        control = self._island_control
+        replica = self._context.replica
+        counters = control.counted()
         for body in bodies:
-            training.accounts.commit(body.fragment, 0.0, now, None, leases=not body.chunks)
+            control.accounts.commit(body.fragment, 0.0, counters, None, leases=not body.chunks)
         encoder = self._context.encoder
         if encoder is None:
-            await self._context.transport.offload(_moved_along, island.local, before, replica.params)
-            training.rewritten = True
-            await training.thaw(self._context.fragment)
+            await self._context.transport.offload(_moved_along, self._island.local, before, replica.params)
+            control.rewritten = True
+            await control.thaw(self._context.fragment)
             return
-        ahead, head = training.may_step(), self._context.head
+        ahead = control.may_step()
+        head = self._context.head
         try:
             for fragment in range(self._layout.fragments):
-                others = range(self._layout.fragment(fragment).count)
-                outcome = Outcome(fragment, head.id, [], others, None, False, False, CARRY)
+                # To the encoder, this is a commit that has averaged every chunk without this peer.
+                all_chunks = range(self._layout.fragment(fragment).count)
+                outcome = Outcome(fragment, head.id, [], all_chunks, None, False, False, CARRY)
                 await encoder.commit(
                     outcome, replica.params, spent=0.0, of=None, outer_step=head.outer_step, ahead=ahead
-                )  # fmt: skip
+                )
         except ResourceError as error:
-            training.complain(f"{error}; the inner steps since the last commit are lost")
-            await training.reload()
+            await self._start_afresh(error)
         else:
-            training.go_on(ahead=False)
+            control.go_on(ahead=False)
 
-    async def _go_on(self, island: Island, body: Body, stake: Stake, way: Way, applied: Applied) -> dict[str, Any]:
-        training, replica, held = self._island_control, self._context.replica, stake.held
-        more: dict[str, Any] = {}
-        # Progress since the freeze counts towards the next round, except that the overwrite rule drops it for this
-        # fragment.
-        overwrite, part = way.rule.merge is Merge.OVERWRITE, self._layout.fragment(body.fragment)
-        paused = stake.frozen is island.local or (overwrite and self._layout.fragments == 1)
-        of, total = (None, None) if paused or held is None else (held.of, held.total)
-        snapshot, spent = stake.of, 1.0 if way.waiting else applied.share
-        if stake.lost or way.dropped:
-            for span in map(part.span, range(part.count)):
-                island.local[span] = replica.params[span]
-                release(replica.params[span])
-            spent, of, total = 1.0, None, None
+    async def _start_afresh(self, error: ResourceError) -> None:
+        """Reset an island that has failed during a commit to the global weights."""
+        self._island_control.complain(f"{error}; the inner steps since the last commit are lost")
+        await self._island_control.reload()
+
+    async def _finish_on_host(
+        self, island: Island, body: Body, stake: Stake, way: Way, applied: Applied
+    ) -> dict[str, Any]:
+        """Pass a commit to an island whose local weights, or their shift, the replica has computed."""
+        control = self._island_control
+        fields: dict[str, Any] = {}
+        overwrite = way.rule.merge is Merge.OVERWRITE
+        at_freeze = stake.of
+        averaged_share = 1.0 if way.waiting else applied.share
+        is_reset = stake.lost or bool(way.dropped)
+        spent = 1.0 if is_reset else averaged_share
+        # Progress since the freeze counts towards the next round. There is none if the island was paused, and the
+        # overwrite rule drops it for this fragment.
+        has_no_later_work = stake.frozen is island.local or (overwrite and self._layout.fragments == 1)
+        of: Snapshot | None = None
+        total: tuple[int, int, int] | None = None
+        if stake.held is not None and not (has_no_later_work or is_reset):
+            of = stake.held.of
+            total = stake.held.total
+        if is_reset:
+            self._reset_fragment(island, body.fragment)
         if way.dropped:
-            training.run_ahead(False)
-            more["stale_tokens"] = round(way.dropped * part.parameters / self._layout.parameters)
+            control.run_ahead(False)
+            fields["stale_tokens"] = self._stale_tokens(body, way)
         if way.moving:
-            moved = await training.move(applied.runs, spent=spent, of=of)
+            moved = await control.move(applied.runs, spent=spent, of=of)
             if moved is not None:
-                training.accounts.commit(
+                control.accounts.commit(
                     body.fragment, spent, moved, of, overwrite=overwrite, total=total, waiting=way.waiting
                 )
-                if overwrite and snapshot is not None:
-                    share = (1.0 if way.waiting else applied.share) * (part.parameters / self._layout.parameters)
-                    more["lost_tokens"] = round(max(moved.tokens - snapshot.tokens, 0) * share)
-            more["stopped"] = moved.stopped if moved is not None else 0.0
-        elif training.frozen and not self._context.finished:  # Training does not resume after the last round.
-            now = training.counted()
-            training.accounts.commit(
-                body.fragment, spent, now, of, overwrite=overwrite, total=total, leases=not body.chunks,
+                if overwrite and at_freeze is not None:
+                    fields["lost_tokens"] = self._overwritten_tokens(body, at_freeze, moved, averaged_share)
+            fields["stopped"] = moved.stopped if moved is not None else 0.0
+        elif control.frozen and not self._context.finished:  # Training does not resume after the last round.
+            counters = control.counted()
+            control.accounts.commit(
+                body.fragment,
+                spent,
+                counters,
+                of,
+                overwrite=overwrite,
+                total=total,
+                leases=not body.chunks,
                 waiting=way.waiting,
-            )  # fmt: skip
-            training.go_on(ahead=training.ahead)
-            ahead = training.may_step(left(now.tokens, spent, of.tokens if of is not None else None))
-            reload = training.take_rewritten() or bool(body.chunks)
+            )
+            control.go_on(ahead=control.ahead)
+            ahead = self._step_limit(counters, spent, of)
+            reload = control.take_rewritten() or bool(body.chunks)
             await island.resume(
-                reload=reload, spent=spent, outer_step=body.outer_step, of=of, ahead=ahead,
-                until=self._flights.until(),
-            )  # fmt: skip
-            self._flights.lower(now, spent, of)
-        elif training.ahead:
-            await training.thaw(body.fragment)  # The commit only granted leases, so nothing was averaged.
-        return more
+                reload=reload, spent=spent, outer_step=body.outer_step, of=of, ahead=ahead, until=self._flights.until()
+            )
+            self._flights.lower(counters, spent, of)
+        elif control.ahead:
+            await control.thaw(body.fragment)  # The commit only granted leases, so nothing was averaged.
+        return fields
 
-    async def _tell(self, encoder: Encoder, commit_id: bytes, body: Body, stake: Stake, way: Way) -> dict[str, Any]:
-        """Pass a commit to an island with an on-device encoder."""
-        island, training, part = self._island, self._island_control, self._layout.fragment(body.fragment)
-        assert island is not None
-        if not body.chunks or self._context.finished:
-            # The commit only granted leases, or it was the last one and training is over.
-            if not body.chunks:
-                self._untold = commit_id, self.told_of(body.parent)
-                await training.thaw(body.fragment)
+    def _reset_fragment(self, island: Island, fragment: int) -> None:
+        """Set the local weights of a fragment to the global weights."""
+        params = self._context.replica.params
+        part = self._layout.fragment(fragment)
+        for chunk in range(part.count):
+            span = part.span(chunk)
+            island.local[span] = params[span]
+            release(params[span])
+
+    async def _finish_on_device(
+        self, encoder: Encoder, commit_id: bytes, body: Body, stake: Stake, way: Way
+    ) -> dict[str, Any]:
+        """Pass a commit to an island with an on-device encoder, which updates its local weights itself."""
+        assert self._island is not None
+        control = self._island_control
+        if not body.chunks:  # The commit only granted leases.
+            self._told_id = self.told_of(body.parent)
+            self._untold_id = commit_id
+            await control.thaw(body.fragment)
             return {}
-        snapshot, rule = stake.of, way.rule
-        brought = stake.frozen if isinstance(stake.frozen, Encoded) else None
-        if brought is not None and brought.life != island.life:
-            brought = None  # The commit includes the contribution, but the restarted island's weights no longer do.
-        mine, others = averaged(body, number_of(self._context.me, body.seal))
-        waiting = way.waiting if brought is not None else 0.0
-        share = 1.0 if waiting else share_of(mine, part) if brought is not None else 0.0
-        overwrite, moving = rule.merge is Merge.OVERWRITE, not training.frozen
-        paused = training.frozen and brought is not None and brought is training.encoded
-        spent, of = share, snapshot
-        if stake.lost or way.dropped or paused or (overwrite and self._layout.fragments == 1):
-            of = None
-        if stake.lost or way.dropped:
-            spent = 1.0
-        ahead = None
+        if self._context.finished:
+            return {}
+
+        # What the commit has averaged of the island's weights
+        at_freeze = stake.of
+        contribution = stake.frozen if isinstance(stake.frozen, Encoded) else None
+        if contribution is not None and contribution.life != self._island.life:
+            contribution = None  # The commit includes it, but the restarted island's weights no longer do.
+        own_chunks, other_chunks = averaged(body, number_of(self._context.me, body.seal))
+        waiting = 0.0
+        averaged_share = 0.0
+        if contribution is not None:
+            waiting = way.waiting
+            averaged_share = 1.0 if waiting else share_of(own_chunks, self._layout.fragment(body.fragment))
+
+        # What that takes from its counters
+        overwrite = way.rule.merge is Merge.OVERWRITE
+        moving = not control.frozen
+        was_paused = control.frozen and contribution is not None and contribution is control.encoded
+        has_no_later_work = was_paused or (overwrite and self._layout.fragments == 1)
+        is_reset = stake.lost or bool(way.dropped)
+        spent = 1.0 if is_reset else averaged_share
+        of = None if has_no_later_work or is_reset else at_freeze
+        ahead: int | None = None
         if not moving:  # The island is frozen, so its counters do not change.
-            now = training.counted()
-            training.accounts.commit(body.fragment, spent, now, of, overwrite=overwrite, waiting=waiting)
-            ahead = training.may_step(left(now.tokens, spent, of.tokens if of is not None else None))
-        outcome = Outcome(body.fragment, commit_id, mine, others, brought, stake.lost, bool(way.dropped), rule)
+            counters = control.counted()
+            control.accounts.commit(body.fragment, spent, counters, of, overwrite=overwrite, waiting=waiting)
+            ahead = self._step_limit(counters, spent, of)
+
+        outcome = Outcome(
+            body.fragment, commit_id, own_chunks, other_chunks, contribution, stake.lost, bool(way.dropped), way.rule
+        )
         try:
-            moved, known = await encoder.commit(
+            moved, has_kept_later_work = await encoder.commit(
                 outcome, self._context.replica.params, spent=spent, of=of, outer_step=body.outer_step, ahead=ahead
             )
         except ResourceError as error:
-            training.complain(f"{error}; the inner steps since the last commit are lost")
-            await training.reload()
+            await self._start_afresh(error)
             return {"stopped": 0.0} if moving else {}
-        training.go_on(ahead=False)
-        if not known:
+        control.go_on(ahead=False)
+        if not has_kept_later_work:
             message = (
                 "there was not enough memory to separate the averaged progress from later training; the "
                 "inner steps since the last commit are lost"
             )
             self._context.events("warning", message=message)
-            spent, of, waiting = 1.0, None, 0.0
-        if moving:
-            training.accounts.commit(body.fragment, spent, moved, of, overwrite=overwrite, waiting=waiting)
-        elif not known:
-            training.accounts.clear(self._context.fragment)
-        more: dict[str, Any] = {"stopped": moved.stopped} if moving else {}
+            if moving:
+                control.accounts.commit(body.fragment, 1.0, moved, None, overwrite=overwrite, waiting=0.0)
+            else:
+                control.accounts.clear(self._context.fragment)
+        elif moving:
+            control.accounts.commit(body.fragment, spent, moved, of, overwrite=overwrite, waiting=waiting)
+
+        fields: dict[str, Any] = {"stopped": moved.stopped} if moving else {}
         if way.dropped:
-            more["stale_tokens"] = round(way.dropped * part.parameters / self._layout.parameters)
-        if overwrite and moving and snapshot is not None:
-            share *= part.parameters / self._layout.parameters
-            more["lost_tokens"] = round(max(moved.tokens - snapshot.tokens, 0) * share)
-        return more
+            fields["stale_tokens"] = self._stale_tokens(body, way)
+        if overwrite and moving and at_freeze is not None:
+            fields["lost_tokens"] = self._overwritten_tokens(body, at_freeze, moved, averaged_share)
+        return fields
+
+    def _step_limit(self, counters: Snapshot, spent: float, of: Snapshot | None) -> int | None:
+        """Return :meth:`.IslandControl.may_step` for the tokens that a frozen island has left after a commit."""
+        tokens_at_freeze = of.tokens if of is not None else None
+        return self._island_control.may_step(left(counters.tokens, spent, tokens_at_freeze))
+
+    def _stale_tokens(self, body: Body, way: Way) -> int:
+        """Return the tokens that were too old to keep, counted by the fragment's share of the model."""
+        return round(way.dropped * self._layout.fragment(body.fragment).parameters / self._layout.parameters)
+
+    def _overwritten_tokens(self, body: Body, at_freeze: Snapshot, now: Snapshot, averaged_share: float) -> int:
+        """Return the tokens since the freeze that the overwrite rule drops, counted by their share of the model."""
+        fragment_share = self._layout.fragment(body.fragment).parameters / self._layout.parameters
+        return round(max(now.tokens - at_freeze.tokens, 0) * (averaged_share * fragment_share))
 
 
 def _moved_along(theta: Floats, before: Floats, now: Floats) -> None:
     """Add the change in the global weights, ``now - before``, to the local weights in place."""
-    for at in range(0, len(theta), STRETCH):
-        part = slice(at, at + STRETCH)
+    for start in range(0, len(theta), STRETCH):
+        part = slice(start, start + STRETCH)
         theta[part] += now[part] - before[part]
         release(theta[part], now[part], before[part])
 

@@ -1,10 +1,17 @@
-"""Leader election: the order in which candidates coordinate the next round, as one peer sees it."""
+"""Leader election: the order in which candidates coordinate the next round, as one peer sees it.
+
+There is no vote. Each peer sorts the candidates by a hash of the head and their ids, so peers at the same head mostly
+agree, and the order changes with every commit. The first candidate calls the round. Slow peers and those behind NAT
+come later, and so do those that have failed as coordinators. Peers may disagree about that, so the order excludes
+nobody: a peer that has waited for long accepts any invitation. See docs/spec/protocol.md, Who leads.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from itertools import takewhile
 from statistics import median_high
+from typing import NamedTuple
 
 from atoll.protocol.averaging.roster_builder import Calling
 from atoll.protocol.base import waits
@@ -25,6 +32,13 @@ LED_RECENTLY = 64
 calls first could choose the members of every round."""
 
 
+class _BusyClaim(NamedTuple):
+    """A peer's claim that it has joined another coordinator."""
+
+    since: float
+    coordinator: PeerId
+
+
 class LeaderElection:
     """Orders the candidates for coordinator, and notes who has failed in that role."""
 
@@ -38,58 +52,74 @@ class LeaderElection:
         self._flights = core.flights
         self._silence = core.silence
         self._penalties = core.penalties
-        self.voids: dict[PeerId, int] = {}
-        """Per peer, the rounds that it coordinated on this base and that were aborted."""
-        self._held: dict[PeerId, float] = {}
-        """Per coordinator, the seconds that we waited for seals that never came, since its last commit."""
-        self._busy: dict[PeerId, tuple[float, PeerId]] = {}
-        """The peers that claim to be busy on this base, each with the time of its first claim and the coordinator
-        named."""
-        self.callers: dict[PeerId, None] = {}
-        """The peers that have sent invitations on this base and have not given up."""
+        self.rosters = core.rosters
         self.ready_since: float | None = None
         """The time since which this peer has reported that it is ready."""
+
+        # What has happened on this base
+        self.voids: dict[PeerId, int] = {}
+        """Per peer, its calls and rounds on this base that led to no commit."""
+        self.callers: dict[PeerId, None] = {}
+        """The peers that have sent invitations on this base and have not given up."""
+        self._busy_claims: dict[PeerId, _BusyClaim] = {}
+        """The peers that have answered our invitations on this base with ``Busy``."""
+
+        # What the committed rosters have shown
         self.slow: set[PeerId] = set()
         """The peers that were slow members in the last round that averaged with them."""
         self._demoted: set[PeerId] = set()
-        """Those of them whose own stated links are slow, if another member can be called, perhaps through a relay."""
-        self._stated: dict[str, bool] = {}
-        """Whether each member of the last committed roster is reachable."""
-        self._deadline = 0.0
+        """The slow peers that go last in the order."""
+        self._last_roster: dict[str, bool] = {}
+        """The members of the last committed roster, and whether each is reachable."""
+        self._last_deadline = 0.0
         """The seconds that were allowed for the last committed round that averaged."""
-        self.rosters = core.rosters
-        self._led: dict[PeerId, int] = {}
+
+        # The conduct of coordinators
+        self._led_at_height: dict[PeerId, int] = {}
         """Per coordinator, the height of its last commit."""
+        self._waited_in_vain: dict[PeerId, float] = {}
+        """Per coordinator, the seconds that we waited for seals that never came, since its last commit."""
         self.liars: Collection[PeerId] = ()
         """The peers that are passed over for good."""
+
+        # Caches
         self._ranks: dict[PeerId, bytes] = {}
-        self._ranked: tuple[list[PeerId] | None, bool, list[PeerId]] = (None, True, [])
-        """A cache of the order: the directory's candidates, our own reachability, and the sorted result."""
+        self._sorted: list[PeerId] = []
+        """All candidates by :meth:`_sort_key`, before those that have failed are moved back."""
+        self._sorted_candidates: list[PeerId] | None = None
+        """The directory's list from which that order was made."""
+        self._sorted_as_reachable = True
+        """Our own reachability at that time."""
+
+    # --- the order
 
     def ordered(self) -> list[PeerId]:
         """Return all candidates, including this peer, in leader order. The caller must not modify the list."""
-        candidates, reachable = self._directory.candidates(), self._reachable
-        if candidates is not self._ranked[0] or reachable is not self._ranked[1]:
-            self._ranked = (candidates, reachable, sorted([*candidates, self._me], key=self._place))
-        away = [*self._messenger.unreachable(), *self._penalties.of(Role.COORDINATOR), *self.liars]
-        return put_back(self._ranked[2], self.voids, away)
+        candidates = self._directory.candidates()
+        is_reachable = self._is_known_as_reachable()
+        if candidates is not self._sorted_candidates or is_reachable is not self._sorted_as_reachable:
+            self._sorted = sorted([*candidates, self._me], key=self._sort_key)
+            self._sorted_candidates = candidates
+            self._sorted_as_reachable = is_reachable
+        last = [*self._messenger.unreachable(), *self._penalties.of(Role.COORDINATOR), *self.liars]
+        return put_back(self._sorted, self.voids, last)
+
+    def earlier(self, a: PeerId, b: PeerId) -> bool:
+        """Return whether candidate ``a`` comes before ``b`` on this base."""
+        return (self.voids.get(a, 0), *self._sort_key(a)) < (self.voids.get(b, 0), *self._sort_key(b))
 
     def contacts(self, count: int) -> list[PeerId]:
-        """Return all other candidates, or in a crowd the first ``count`` with and without this peer's penalties."""
-        ordered = self.ordered()
-        peers = [*ordered[:count], *self._ranked[2][:count]] if self._context.is_crowded else ordered
+        """Return all other candidates, or in a crowd only the first ``count``.
+
+        Other peers do not share our penalties, so the first ``count`` of the order without them are included too.
+        """
+        peers = self.ordered()
+        if self._context.is_crowded:
+            peers = [*peers[:count], *self._sorted[:count]]
         return [peer for peer in dict.fromkeys(peers) if peer != self._me]
 
-    @property
-    def _reachable(self) -> bool:
-        """Whether this peer is reachable as far as others know.
-
-        Using a newer value would give us a different order from theirs, and two peers could wait for each other.
-        """
-        return self._context.reachable is (self._transport.now() >= self._context.told_at)
-
-    def _place(self, peer: PeerId) -> tuple[bool, bool, bytes]:
-        """Return a peer's sort key.
+    def _sort_key(self, peer: PeerId) -> tuple[bool, bool, bytes]:
+        """Return a peer's place in the order, apart from its failures.
 
         A slow link would need long to send the roster to everybody, so it comes last if the others can do without it.
         Otherwise unreachable peers come last, because they need a relay to connect to each other.
@@ -97,144 +127,167 @@ class LeaderElection:
         return peer in self._demoted, not self._can_be_dialled(peer), self._rank(peer)
 
     def _can_be_dialled(self, peer: PeerId) -> bool:
-        """Return what the last roster says, because all peers read the same one. Their records differ in age."""
-        if peer in self._stated:
-            return self._stated[peer]
+        # The last roster decides if it can, because all peers read the same one. Their records differ in age.
+        if peer in self._last_roster:
+            return self._last_roster[peer]
         known = self._directory.known.get(peer)
-        return known.record.reachable if known is not None and known.record is not None else self._reachable
+        if known is not None and known.record is not None:
+            return known.record.reachable
+        return self._is_known_as_reachable()
+
+    def _is_known_as_reachable(self) -> bool:
+        """Return whether this peer is reachable as far as others know.
+
+        Using a newer value would give us a different order from theirs, and two peers could wait for each other.
+        """
+        if self._transport.now() >= self._context.told_at:
+            return self._context.reachable
+        return not self._context.reachable  # It has just changed, and the others still have the old record.
 
     def _rank(self, peer: PeerId) -> bytes:
-        known = self._ranks.get(peer)
-        if known is None:
-            base = self._context.head.id
-            if self._flights.several:
-                # Heads differ briefly while rounds overlap, so rank by slot to keep the order the same everywhere.
-                at = self._flights.next(self._context.head)
-                base = (self._context.head.outer_step if at is None else at).to_bytes(32, "big")
-            known = self._ranks[peer] = rank(self._context.manifest.run_id, base, peer)
-        return known
+        """Return the hash that shuffles the candidates anew for each round."""
+        peer_rank = self._ranks.get(peer)
+        if peer_rank is None:
+            peer_rank = rank(self._context.manifest.run_id, self._rank_seed(), peer)
+            self._ranks[peer] = peer_rank
+        return peer_rank
 
-    def void(self, coordinator: PeerId) -> None:
-        """Record that a round coordinated by this peer on the current base was aborted."""
-        self.voids[coordinator] = self.voids.get(coordinator, 0) + 1
-
-    def committed(self, coordinator: PeerId) -> None:
-        """Record that a coordinator's round was committed. Those who said that they were busy with it were right."""
-        self._led[coordinator] = self._context.head.height
-        self._held.pop(coordinator, None)
-        for peer, (_, named) in self._busy.items():
-            if named == coordinator:
-                self._penalties.excuse(peer, Role.MEMBER)
-
-    def outvoted(self, seal: Seal) -> None:
-        """Forgive a coordinator whose round most peers have joined without us. Refusing it costs only our own work."""
-        is_absent = all(member.peer != self._me for member in seal.members)
-        if is_absent and 2 * len(seal.members) > len(self._directory.candidates()) + 1:
-            self._penalties.excuse(PeerId(seal.coordinator), Role.COORDINATOR)
-
-    def note_slow(self, seal: Seal) -> None:
-        """Remember which members of a committed roster were slow, and pass it on to :attr:`rosters`."""
-        self.rosters.note(seal)
-        self._stated = {member.peer: member.reachable for member in seal.members}
-        if seal.parts:
-            self._deadline = seal.deadline
-            peers = [PeerId(member.peer) for member in seal.members]
-            self.slow = self.slow.difference(peers) | {peers[member] for member in seal.slow}
-            relayed = self._context.relay_of(seal.members).reserved
-            awaited = (member for member in seal.members if member.peer not in self.slow)
-            can_spare_them = any(member.reachable or member.peer in relayed for member in awaited)
-            # A coordinator could otherwise move its rivals to the end by listing them as slow.
-            links = links_of(seal.members)
-            upload, download = (SLOWER * median_high(rates) for rates in zip(*links, strict=True))
-            slower = {peers[n] for n in seal.slow if links[n].upload < upload or links[n].download < download}
-            self._demoted = (self._demoted & self.slow).difference(peers) | slower if can_spare_them else set()
+    def _rank_seed(self) -> bytes:
+        head = self._context.head
+        if not self._flights.several:
+            return head.id
+        # Heads differ briefly while rounds overlap, so rank by slot to keep the order the same everywhere.
+        slot = self._flights.next(head)
+        if slot is None:
+            slot = head.outer_step
+        return slot.to_bytes(32, "big")
 
     def lags(self, peer: PeerId) -> bool:
         """Return whether a peer is probably still downloading what led to our head, and is not to be waited for."""
         if self._context.manifest.round.pace != "majority" or self._head_tracker.is_here(peer):
             return False
+        if peer in self.slow:
+            return True
         known = self._directory.known.get(peer)
-        return peer in self.slow or (known is not None and known.record is not None and known.record.state == "joining")
+        return known is not None and known.record is not None and known.record.state == "joining"
 
-    def next_place(self) -> None:
-        """Discard the cached order, because the next round is for another outer-step slot."""
-        self._ranks.clear()
-        self._ranked = (None, True, [])
-
-    def new_head(self) -> None:
-        """Reset the per-base state after the head has changed."""
-        self.voids.clear()
-        self.callers.clear()
-        self._busy.clear()
-        self.next_place()
-
-    def forget(self, peer: PeerId) -> None:
-        self._ranks.pop(peer, None)
-        self.slow.discard(peer)
-        self.rosters.forget(peer)
-        self._led.pop(peer, None)
-        self._penalties.forget(peer)
-        self._held.pop(peer, None)
-
-    def held(self, coordinator: PeerId, seconds: float) -> None:
-        """Record time spent waiting for a live coordinator that did not seal.
-
-        An honest coordinator gives up occasionally, within two failure timeouts. One that does so repeatedly would keep
-        this peer out of all rounds, so it is penalised.
-        """
-        self.callers.pop(coordinator, None)
-        spent = self._held[coordinator] = self._held.get(coordinator, 0.0) + seconds
-        if spent > waits.SEAL(self._silence):
-            del self._held[coordinator]
-            self._penalties.impose(coordinator, Role.COORDINATOR, "it has kept members waiting for a seal")
-
-    def sealed(self, coordinator: PeerId, *, due: bool) -> None:
-        """Record that a coordinator sealed a roster with this peer, and whether the round was due."""
-        if not due:
-            self._penalties.impose(coordinator, Role.COORDINATOR, "it has sealed a round before it was due")
-
-    def _jumps_queue(self, caller: PeerId) -> bool:
-        """Return whether a recent coordinator invites us although a candidate ahead of it is alive and at our head."""
-        if self._context.manifest.round.contributors == 1:
-            return False  # The members of such a run cannot outvote anybody, so it matters little who is left out.
-        if self._led.get(caller, -LED_RECENTLY) + LED_RECENTLY <= self._context.head.height:
-            return False
-        ahead = takewhile(lambda peer: peer != caller, self.ordered())
-        return any(peer == self._me or self._should_call(peer) for peer in ahead if peer not in self.slow)
-
-    def _should_call(self, peer: PeerId) -> bool:
-        return self._is_present(peer) and not self._penalties.has(peer, Role.CANDIDATE)
-
-    def _is_present(self, peer: PeerId) -> bool:
-        return self._head_tracker.is_here(peer) and self._messenger.silent_for(peer, 0.0) <= self._silence
-
-    def neglected(self, coordinator: PeerId, seconds: float) -> None:
-        """Penalise a coordinator that did nothing for its round for ``seconds``, which a slow link can make many."""
-        self._penalties.impose(coordinator, Role.COORDINATOR, "it has neglected its round", wasted=seconds)
+    # --- whose invitation a member accepts
 
     def may_call(self, peer: PeerId, *, training: bool) -> bool:
         """Return whether we accept an invitation from ``peer`` now. ``training`` says whether we still have samples.
 
         Nobody is excluded for good: a peer that has waited long accepts any invitation.
         """
+        if self._is_passed_over(peer):
+            return self.waited_long()
         # Whoever gets samples from a round has nothing to lose by joining it out of turn.
-        return not (self._is_passed_over(peer) or (training and self._jumps_queue(peer))) or self.waited_long()
+        if training and self._jumps_queue(peer):
+            return self.waited_long()
+        return True
 
     def _is_passed_over(self, peer: PeerId) -> bool:
         return peer in self.liars or self._penalties.has(peer, Role.COORDINATOR)
 
-    def waited_long(self) -> bool:
-        """Return whether this peer has been ready for so long that the expected coordinator must have failed.
+    def _jumps_queue(self, caller: PeerId) -> bool:
+        """Return whether a recent coordinator invites us although a candidate ahead of it is alive and at our head."""
+        if self._context.manifest.round.contributors == 1:
+            return False  # The members of such a run cannot outvote anybody, so it matters little who is left out.
+        led_at = self._led_at_height.get(caller)
+        if led_at is None or self._context.head.height - led_at >= LED_RECENTLY:
+            return False
+        ahead = takewhile(lambda peer: peer != caller, self.ordered())
+        return any(peer == self._me or self._is_expected_to_call(peer) for peer in ahead if peer not in self.slow)
 
-        Time during which a round may be running without room for this peer does not count.
-        """
+    def _is_expected_to_call(self, peer: PeerId) -> bool:
+        return self._is_present(peer) and not self._penalties.has(peer, Role.CANDIDATE)
+
+    def _is_present(self, peer: PeerId) -> bool:
+        return self._head_tracker.is_here(peer) and self._messenger.silent_for(peer, 0.0) <= self._silence
+
+    def waited_long(self) -> bool:
+        """Return whether this peer has been ready for so long that the expected coordinator must have failed."""
         return self.ready_for() > waits.OVERLOOKED(self._silence)
 
     def ready_for(self) -> float:
-        """Return the seconds for which this peer has been ready for a round on this base."""
+        """Return the seconds for which this peer has been ready for a round on this base.
+
+        Time during which a round may be running without room for this peer does not count.
+        """
         if self.ready_since is None:
             return 0.0
         return self._transport.now() - max(self.ready_since, self._context.base_since, self._context.elsewhere_until)
+
+    # --- when a coordinator yields to another
+
+    def gives_way(self, calling: Calling, *, over: bool = False) -> bool:
+        """Return whether we should yield, because invited peers report having joined a coordinator earlier in order.
+
+        Args:
+            calling: Our matchmaking.
+            over: Whether all answers are in.
+        """
+        now = self._transport.now()
+        if over and self._is_other_round_under_way(calling):
+            return True
+        # Yielding to a coordinator whose invitation we refuse would leave the round to the few who accept it.
+        busy_with_earlier = {
+            peer: coordinator
+            for peer, coordinator in calling.busy.items()
+            if self.earlier(coordinator, self._me) and not self._is_passed_over(coordinator)
+        }
+        if over and len(busy_with_earlier) > len(calling.entered) + 1:
+            return True  # Our roster would be the smaller of two.
+        is_any_believed = False
+        for peer, coordinator in busy_with_earlier.items():
+            if self._judge_busy_claim(calling, peer, coordinator, now):
+                is_any_believed = True
+        return is_any_believed
+
+    def _judge_busy_claim(self, calling: Calling, peer: PeerId, coordinator: PeerId, now: float) -> bool:
+        """Record that ``peer`` claims to have joined ``coordinator``, and return whether we still believe it.
+
+        Anybody can claim that and name any coordinator. A claim therefore counts only if it names a known peer that has
+        not joined us, and only for one failure timeout per base. By then that coordinator's invitation or commit should
+        have arrived.
+        """
+        if coordinator in calling.entered or coordinator not in self._directory.known:
+            return False
+        first_claim = self._busy_claims.get(peer)
+        since = now if first_claim is None else first_claim.since
+        since = max(since, self._messenger.epoch)  # The time before a stall of our own process does not count.
+        self._busy_claims[peer] = _BusyClaim(since, coordinator)
+        if self._penalties.has(peer, Role.MEMBER):
+            return False
+        if now - since > self._silence:
+            self._penalties.miss(peer, Role.MEMBER, BUSY)
+            return False
+        return True
+
+    def _is_other_round_under_way(self, calling: Calling) -> bool:
+        """Return whether most members of the last roster are busy with one other round, which may still commit.
+
+        On slow links that round can take many failure timeouts, and a rival on the same base would only fork the run.
+        """
+        if self._transport.now() >= self._context.base_since + self._last_deadline:
+            return False
+        not_coordinating = {self._me, *calling.entered, *calling.refused}
+        for coordinator in dict.fromkeys(calling.busy.values()):
+            if coordinator in not_coordinating or self._is_passed_over(coordinator):
+                continue
+            in_its_round = {peer for peer, named in calling.busy.items() if named == coordinator}
+            in_its_round.add(coordinator)  # Its own answer may be stuck behind its uploads.
+            if 2 * len(in_its_round & self._last_roster.keys()) > len(self._last_roster):
+                return True
+        return False
+
+    def note_busy(self, calling: Calling) -> None:
+        """Stop waiting for the peers that were busy with another round until our matchmaking ended."""
+        for peer, coordinator in calling.busy.items():
+            if peer in calling.expected and peer not in calling.answered:
+                self._busy_claims.setdefault(peer, _BusyClaim(self._transport.now(), coordinator))
+                self._penalties.miss(peer, Role.MEMBER, BUSY)
+
+    # --- the failures of candidates and coordinators
 
     def idle_before(self, coordinator: PeerId) -> list[PeerId]:
         """Return the live candidates ahead of ``coordinator`` that are to blame for a long wait on this base.
@@ -243,13 +296,15 @@ class LeaderElection:
         """
         if not self.waited_long():
             return []
-        found = []
-        for peer in takewhile(lambda peer: peer not in (coordinator, self._me), self.ordered()):
+        idle: list[PeerId] = []
+        for peer in self.ordered():
+            if peer in (coordinator, self._me):
+                break
             if self._is_present(peer) and peer not in self.callers and peer not in self.slow:
-                found.append(peer)
-                if self._should_call(peer):
+                idle.append(peer)
+                if self._is_expected_to_call(peer):
                     break
-        return found
+        return idle
 
     def pass_over(self, idle: list[PeerId]) -> None:
         """Penalise the candidates that let a due round wait, unless they invite us before the next commit."""
@@ -257,70 +312,107 @@ class LeaderElection:
             if peer not in self.callers:
                 self._penalties.miss(peer, Role.CANDIDATE, "it has not called a round in its turn")
 
-    def earlier(self, a: PeerId, b: PeerId) -> bool:
-        """Return whether candidate ``a`` comes before ``b`` on this base."""
-        return (self.voids.get(a, 0), *self._place(a)) < (self.voids.get(b, 0), *self._place(b))
+    def void(self, coordinator: PeerId) -> None:
+        """Move a coordinator back in the order for this base, because its call or its round led to no commit."""
+        self.voids[coordinator] = self.voids.get(coordinator, 0) + 1
 
-    def note_busy(self, calling: Calling) -> None:
-        """Stop waiting for the peers that were busy with another round until our matchmaking ended."""
-        for peer, named in calling.busy.items():
-            if peer in calling.expected and peer not in calling.answered:
-                self._busy.setdefault(peer, (self._transport.now(), named))
-                self._penalties.miss(peer, Role.MEMBER, BUSY)
+    def held(self, coordinator: PeerId, seconds: float) -> None:
+        """Record time spent waiting for a live coordinator that did not seal.
 
-    def _is_under_way(self, calling: Calling) -> bool:
-        """Return whether most members of the last roster are busy with one other round, which may still commit.
-
-        On slow links that round can take many failure timeouts, and a rival on the same base would only fork the run.
+        An honest coordinator gives up occasionally, within two failure timeouts. One that does so repeatedly would keep
+        this peer out of all rounds, so it is penalised.
         """
-        if self._transport.now() >= self._context.base_since + self._deadline:
-            return False
-        for other in dict.fromkeys(calling.busy.values()):
-            # That coordinator's own answer may be stuck behind its uploads.
-            inside = {other, *(peer for peer, named in calling.busy.items() if named == other)}
-            is_credible = other not in {self._me, *calling.entered, *calling.refused} and not self._is_passed_over(
-                other
-            )
-            if is_credible and 2 * len(inside & self._stated.keys()) > len(self._stated):
-                return True
-        return False
+        self.callers.pop(coordinator, None)
+        total = self._waited_in_vain.get(coordinator, 0.0) + seconds
+        self._waited_in_vain[coordinator] = total
+        if total > waits.SEAL(self._silence):
+            del self._waited_in_vain[coordinator]
+            self._penalties.impose(coordinator, Role.COORDINATOR, "it has kept members waiting for a seal")
 
-    def gives_way(self, calling: Calling, *, over: bool = False) -> bool:
-        """Return whether we should yield, because invited peers report having joined a coordinator earlier in order.
+    def sealed(self, coordinator: PeerId, *, due: bool) -> None:
+        """Penalise a coordinator that has sealed a roster with this peer, unless the round was ``due``."""
+        if not due:
+            self._penalties.impose(coordinator, Role.COORDINATOR, "it has sealed a round before it was due")
 
-        Anybody can claim that and name any coordinator. A claim therefore counts only if it names a known peer that has
-        not joined us, and only for one failure timeout per base. By then that coordinator's invitation or commit should
-        have arrived.
+    def neglected(self, coordinator: PeerId, seconds: float) -> None:
+        """Penalise a coordinator that did nothing for its round for ``seconds``, which a slow link can make many."""
+        self._penalties.impose(coordinator, Role.COORDINATOR, "it has neglected its round", wasted=seconds)
 
-        Args:
-            calling: Our matchmaking.
-            over: Whether all answers are in. We then always yield if more peers are busy than have joined, because our
-                roster would be the smaller of two.
-        """
-        now = self._transport.now()
-        if over and self._is_under_way(calling):
-            return True
-        # Yielding to a coordinator whose invitation we refuse would leave the round to the few who accept it.
-        earlier = {
-            peer: other
-            for peer, other in calling.busy.items()
-            if self.earlier(other, self._me) and not self._is_passed_over(other)
-        }
-        if over and len(earlier) > len(calling.entered) + 1:
-            return True
-        believed = False
-        for peer, other in earlier.items():
-            if other in calling.entered or other not in self._directory.known:
-                continue
-            since = max(self._busy.get(peer, (now, other))[0], self._messenger.epoch)
-            self._busy[peer] = since, other
-            if self._penalties.has(peer, Role.MEMBER):
-                continue
-            if now - since > self._silence:
-                self._penalties.miss(peer, Role.MEMBER, BUSY)
-            else:
-                believed = True
-        return believed
+    # --- what a commit shows
+
+    def committed(self, coordinator: PeerId) -> None:
+        """Record that a coordinator's round was committed. Those who said that they were busy with it were right."""
+        self._led_at_height[coordinator] = self._context.head.height
+        self._waited_in_vain.pop(coordinator, None)
+        for peer, claim in self._busy_claims.items():
+            if claim.coordinator == coordinator:
+                self._penalties.excuse(peer, Role.MEMBER)
+
+    def outvoted(self, seal: Seal) -> None:
+        """Forgive a coordinator whose round most peers have joined without us. Refusing it costs only our own work."""
+        if any(member.peer == self._me for member in seal.members):
+            return
+        candidates_with_us = len(self._directory.candidates()) + 1
+        if 2 * len(seal.members) > candidates_with_us:
+            self._penalties.excuse(PeerId(seal.coordinator), Role.COORDINATOR)
+
+    def note_roster(self, seal: Seal) -> None:
+        """Remember which members of a committed roster are reachable or slow, and pass it on to :attr:`rosters`."""
+        self.rosters.note(seal)
+        self._last_roster = {member.peer: member.reachable for member in seal.members}
+        if not seal.parts:
+            return  # A round that only grants leases shows nothing about links.
+        self._last_deadline = seal.deadline
+        # The roster replaces what we knew about its members. Other peers stay as they were.
+        peers = [PeerId(member.peer) for member in seal.members]
+        self.slow = self.slow.difference(peers) | {peers[number] for number in seal.slow}
+        if self._can_spare_slow_members(seal):
+            self._demoted = (self._demoted & self.slow).difference(peers) | _slow_by_own_word(seal)
+        else:
+            self._demoted = set()
+
+    def _can_spare_slow_members(self, seal: Seal) -> bool:
+        """Return whether a member that is not slow can be called, perhaps through a relay, and so can coordinate."""
+        relayed = self._context.relay_of(seal.members).reserved
+        fast = [member for member in seal.members if member.peer not in self.slow]
+        return any(member.reachable or member.peer in relayed for member in fast)
+
+    # --- forgetting
+
+    def next_place(self) -> None:
+        """Discard the cached order, because the next round is for another outer-step slot."""
+        self._ranks.clear()
+        self._sorted_candidates = None
+
+    def new_head(self) -> None:
+        """Reset the per-base state after the head has changed."""
+        self.voids.clear()
+        self.callers.clear()
+        self._busy_claims.clear()
+        self.next_place()
+
+    def forget(self, peer: PeerId) -> None:
+        self._ranks.pop(peer, None)
+        self.slow.discard(peer)
+        self.rosters.forget(peer)
+        self._led_at_height.pop(peer, None)
+        self._penalties.forget(peer)
+        self._waited_in_vain.pop(peer, None)
+
+
+def _slow_by_own_word(seal: Seal) -> set[PeerId]:
+    """Return the slow members of a roster whose own stated rates are clearly below the median.
+
+    The coordinator's word is not enough, or it could move its rivals to the end by listing them as slow.
+    """
+    links = links_of(seal.members)
+    min_upload = SLOWER * median_high(link.upload for link in links)
+    min_download = SLOWER * median_high(link.download for link in links)
+    return {
+        PeerId(seal.members[number].peer)
+        for number in seal.slow
+        if links[number].upload < min_upload or links[number].download < min_download
+    }
 
 
 Succession = LeaderElection  # The released name.

@@ -6,6 +6,7 @@ import math
 import statistics
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from atoll.protocol.base import waits
 from atoll.protocol.base.refusal_log import Events
@@ -25,56 +26,85 @@ SLOWER = 2 / 3
 STATE_BYTES = 8
 """The bytes of a checkpoint for each parameter: the weights and the outer momentum."""
 CHOKED = 2.0
-"""A download shows nothing if the uplink needs more than the inverse of this share of the free time for messages."""
+"""An uplink is choked if its control messages need more than ``1 / CHOKED`` of the time between two rounds' transfers,
+such as 6 s of 10 s. Downloads then wait for their requests, so their rate says nothing about the downlink."""
+
+
+class _SeenRound(NamedTuple):
+    """A round of the run that this peer has learned of."""
+
+    number: int
+    """Counts the rounds from an arbitrary start, including those that this peer has not seen."""
+    at: float
+
+
+class _Download(NamedTuple):
+    """The download in progress."""
+
+    began: float
+    first_bytes: int
+    """The bytes that it had when it was first noted."""
+    total_bytes: int
 
 
 class LinkReport:
     """Follows the commits and downloads of the peer ``me``, and logs the ``link`` event after each."""
 
     def __init__(
-        self, me: str, manifest: Manifest, rates: Rates, events: Events, now: Callable[[], float],
+        self,
+        me: str,
+        manifest: Manifest,
+        rates: Rates,
+        events: Events,
+        now: Callable[[], float],
         relay_of: Callable[[Sequence[Member]], Relay] = lambda members: Relay(),
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._relay_of = relay_of
         self._me = me
         self._manifest = manifest
         self._rates = rates
         self._events = events
         self._now = now
-        self._seen: deque[tuple[int, float]] = deque(maxlen=RECENT + 1)
-        """The newest rounds of the run, each with its number and the time at which this peer first learned of it."""
-        self._newest = 0, 0
-        """The outer step and the height of the last of them."""
+        self._seen: deque[_SeenRound] = deque(maxlen=RECENT + 1)
+        """The newest rounds of the run."""
+        self._outer_step = 0
+        """The outer step of the last of them."""
+        self._height = 0
         self._steps_per_round = 1.0
         """The outer steps by which the last of them has advanced the run."""
         self._seal: Seal | None = None
         """The roster of the newest of them."""
         self._shares: deque[float] = deque(maxlen=RECENT)
+        """The share of this peer's contribution that each of its last rounds has averaged."""
         self._is_slow = False
-        self._fetch: tuple[float, int, int] | None = None
-        """The start time of the current download, the bytes that it had then, and its total bytes."""
-        self._fetched = 0.0
-        """The rate of the last download, or 0 if this peer has been in a round since."""
+        self._download: _Download | None = None
+        self._fetch_rate = 0.0
+        """The bytes per second of the last download, or 0 if this peer has been in a round since."""
         self._told_at = -math.inf
 
     def saw(self, body: Body) -> None:
         """Record that a verified commit exists. This peer may be far from applying it."""
-        step, height = self._newest
-        if body.chunks and body.outer_step > step:
-            # A commit may skip outer steps, and one that only grants leases takes none.
-            rounds = max(min(body.outer_step - step, body.height - height), 1)
-            self._seen.append((rounds + (self._seen[-1][0] if self._seen else 0), self._now()))
-            self._steps_per_round = (body.outer_step - step) / rounds if step else 1.0
-            self._newest = body.outer_step, body.height
-            self._seal = body.seal
+        steps = body.outer_step - self._outer_step
+        if not body.chunks or steps <= 0:
+            return
+        # A commit may skip outer steps, and one that only grants leases takes none. Both counts can thus be too high.
+        rounds = max(min(steps, body.height - self._height), 1)
+        last_number = self._seen[-1].number if self._seen else 0
+        self._seen.append(_SeenRound(last_number + rounds, self._now()))
+        self._steps_per_round = steps / rounds if self._outer_step else 1.0
+        self._outer_step = body.outer_step
+        self._height = body.height
+        self._seal = body.seal
 
     def applied(self, body: Body) -> None:
         """Record that this peer has applied a commit."""
         if not body.chunks:
             return
-        if (me := number_of(self._me, body.seal)) is not None:
+        me = number_of(self._me, body.seal)
+        if me is not None:
             self.saw(body)  # Other commits may be old ones, which are replayed faster than they were made.
-            self._is_slow, self._fetched = me in body.seal.slow, 0.0
+            self._is_slow = me in body.seal.slow
+            self._fetch_rate = 0.0
             if body.seal.members[me].weight:
                 self._shares.append(contributed(body.seal, body.chunks, self._manifest.layout)[me])
             elif self._is_slow and not self._shares:  # A newcomer has sent nothing yet, and its portion tells best.
@@ -85,66 +115,103 @@ class LinkReport:
 
     def fetching(self, done: int, total: int) -> None:
         """Record that a download of averages or of a checkpoint has ``done`` of ``total`` bytes."""
-        now, silence = self._now(), self._manifest.round.silence
-        if self._fetch is None or self._fetch[2] != total or done <= self._fetch[1]:
-            self._fetch = now, done, total
-        began, first, _ = self._fetch
-        if done >= total:
-            self._fetch = None
-        if now - began > waits.LATENCY(silence):  # A shorter time is mostly latency.
-            self._fetched = (done - first) / (now - began)
+        now = self._now()
+        silence = self._manifest.round.silence
+        download = self._download
+        if download is None or download.total_bytes != total or done <= download.first_bytes:
+            download = _Download(now, done, total)
+        is_complete = done >= total
+        self._download = None if is_complete else download
+        seconds = now - download.began
+        if seconds > waits.LATENCY(silence):  # A shorter time is mostly latency.
+            self._fetch_rate = (done - download.first_bytes) / seconds
             if now - self._told_at > waits.PROGRESS_NOTE(silence):
                 self._tell()
-        elif done >= total:
-            self._fetched = 0.0
+        elif is_complete:
+            self._fetch_rate = 0.0
+
+    def _tell(self) -> None:
+        """Log the ``link`` event. All rates are in bytes per second."""
+        seal = self._seal
+        if seal is None:
+            return
+        self._told_at = self._now()
+
+        # What the newest round has asked of the links
+        rounds_seen = self._seen[-1].number - self._seen[0].number
+        period = (self._seen[-1].at - self._seen[0].at) / rounds_seen if rounds_seen > 0 else 0.0
+        wire = self._manifest.layout.wire(seal.fragment, seal.rank)
+        load = Load.of(wire, self._manifest.codec.format, seal.members)
+        links = links_of(seal.members)
+        awaited = [member for member in range(len(links)) if member not in seal.slow]
+        routes = Routes.of(seal.members, self._relay_of(seal.members), seal.helpers)
+        transfer_seconds = max(busy_seconds(links, load, awaited, shares_of(seal.parts), routes).values())
+
+        # Whether our downlink keeps up
+        keep_up_rate = self._rate_to_keep_up(load, period, transfer_seconds)
+        known_limit = self._known_download_limit()
+        is_choked = self._is_choked(seal, load, keep_up_rate)
+        is_behind = rounds_seen > 1 and 0 < known_limit < keep_up_rate and not is_choked
+        share = 0.0 if is_behind and self._fetch_rate else statistics.fmean(self._shares or [1.0])
+
+        # The rates that would suffice
+        spare = seal.spare or SPARE * period
+        needed_upload = sufficient_upload(load, transfer_seconds, spare) if transfer_seconds else 0.0
+        # Receipts come down while a portion goes up, so a slower download would hold the upload back.
+        needed_download = self._advised_download(max(keep_up_rate, needed_upload), load, period)
+        if self._is_slow and self._rates.upload < needed_upload and keep_up_rate <= known_limit:
+            # It has joined and keeps up, so only its upload is at fault.
+            needed_download = min(needed_download, known_limit)
+
+        download = self._fetch_rate or self._rates.download
+        self._events(
+            "link",
+            share=share,
+            slow=self._is_slow,
+            upload=self._rates.upload,
+            download=0.0 if is_choked else download,
+            needed_upload=acceptable(HEADROOM * needed_upload),
+            needed_download=0.0 if is_choked else acceptable(needed_download),
+            behind=is_behind,
+            relayed=routes.relay.share if routes.relay.peer else None,
+            pacer=_pacer(seal, {member: min(links[member]) for member in awaited}, transfer_seconds, period),
+        )
+
+    def _rate_to_keep_up(self, load: Load, period: float, transfer_seconds: float) -> float:
+        """Return the download rate that brings each round's averages in time, or 0 if the period is unknown."""
+        free_seconds = period
+        if self._manifest.round.in_flight <= 1:
+            # With one round at a time, a peer must have the averages before the next call.
+            free_seconds = max(period - transfer_seconds, period / 4)
+        return load.average / free_seconds if free_seconds else 0.0
+
+    def _known_download_limit(self) -> float:
+        """Return the most that our downlink carries, or 0. The rate of a member that keeps up is only a lower bound."""
+        if self._fetch_rate:
+            return self._fetch_rate
+        return self._rates.download if self._is_slow else 0.0
+
+    def _is_choked(self, seal: Seal, load: Load, keep_up_rate: float) -> bool:
+        """Return whether our uplink is too slow even for control messages (:data:`CHOKED`)."""
+        # Requests and votes, which carry the roster, must go up before averages come down.
+        control_bytes = size_of(seal) * (len(seal.parts) + len(seal.members))
+        return self._is_slow and 0 < self._rates.upload < keep_up_rate * control_bytes / load.average * CHOKED
 
     def _advised_download(self, in_rounds: float, load: Load, period: float) -> float:
         """Return the download rate to advise, given the one that a member needs. 0 means that it is unknown."""
         if not period:
             return 0.0
         state = self._manifest.state
-        rounds = max(state.checkpoint_every / self._steps_per_round, 1)
-        return advised_download(in_rounds, load.average / period, STATE_BYTES * state.parameters, rounds * period)
+        rounds_per_checkpoint = max(state.checkpoint_every / self._steps_per_round, 1)
+        state_bytes = STATE_BYTES * state.parameters
+        return advised_download(in_rounds, load.average / period, state_bytes, rounds_per_checkpoint * period)
 
-    def _tell(self) -> None:
-        if (seal := self._seal) is None:
-            return
-        self._told_at = self._now()
-        manifest, (first, began), (last, ended) = self._manifest, self._seen[0], self._seen[-1]
-        period = (ended - began) / (last - first) if last > first else 0.0
-        load = Load.of(manifest.layout.wire(seal.fragment, seal.rank), manifest.codec.format, seal.members)
-        links = links_of(seal.members)
-        awaited = [member for member in range(len(links)) if member not in seal.slow]
-        routes = Routes.of(seal.members, self._relay_of(seal.members), seal.helpers)
-        seconds = max(busy_seconds(links, load, awaited, shares_of(seal.parts), routes).values())
-        # A peer must have a round's averages before the next call, unless several rounds are in flight.
-        free = period if manifest.round.in_flight > 1 else max(period - seconds, period / 4)
-        needed = load.average / free if free else 0.0
-        # The rate of a member that keeps up is only a lower bound.
-        limit = self._fetched or (self._rates.download if self._is_slow else 0.0)
-        # Requests and votes, which carry the roster, must go up before averages come down.
-        talk = size_of(seal) * (len(seal.parts) + len(seal.members))
-        is_choked = self._is_slow and 0 < self._rates.upload < needed * talk / load.average * CHOKED
-        is_behind = last - first > 1 and 0 < limit < needed and not is_choked
-        rates = {member: min(links[member]) for member in awaited}
-        pacer = min(rates, key=rates.__getitem__)
-        is_notable = seconds > NOTABLE * period > 0 and rates[pacer] < SLOWER * statistics.median_high(rates.values())
-        share = 0.0 if is_behind and self._fetched else statistics.fmean(self._shares or [1.0])
-        spare = seal.spare or SPARE * period
-        upload = sufficient_upload(load, seconds, spare) if seconds else 0.0
-        # Receipts come down while a portion goes up, so a slower download would hold the upload back.
-        download = self._advised_download(max(needed, upload), load, period)
-        if self._is_slow and self._rates.upload < upload and needed <= limit:
-            download = min(download, limit)  # It has joined and keeps up, so only its upload is at fault.
-        self._events(
-            "link",
-            share=share,
-            slow=self._is_slow,
-            upload=self._rates.upload,
-            download=0.0 if is_choked else self._fetched or self._rates.download,
-            needed_upload=acceptable(HEADROOM * upload),
-            needed_download=0.0 if is_choked else acceptable(download),
-            behind=is_behind,
-            relayed=routes.relay.share if routes.relay.peer else None,
-            pacer=seal.members[pacer].peer if is_notable and seal.members[pacer].upload else None,
-        )
+
+def _pacer(seal: Seal, rates: dict[int, float], transfer_seconds: float, period: float) -> str | None:
+    """Return the member whose link sets the pace of the rounds, if any. ``rates`` has those that a round waits for."""
+    slowest = min(rates, key=lambda member: rates[member])
+    transfers_matter = period > 0 and transfer_seconds > NOTABLE * period
+    stands_out = rates[slowest] < SLOWER * statistics.median_high(rates.values())
+    if transfers_matter and stands_out and seal.members[slowest].upload:
+        return seal.members[slowest].peer
+    return None

@@ -1,4 +1,14 @@
-"""What a peer concludes from committed rosters: allowances, turns, its share of the batch and the next round's size."""
+"""What a peer concludes from committed rosters: turns, allowances, its share of the batch and the next round's size.
+
+Reports are unverified, so the trigger and the coordinator correct them by what the commits have shown:
+
+- Who gets a seat when more peers are live than fit in a group: :meth:`PastRosters.in_turn`.
+- How many of a peer's reported tokens make a round due: :meth:`PastRosters.counted` and :meth:`PastRosters.arriving`.
+- How many samples this peer takes in a step: :meth:`PastRosters.divide`.
+- How many tokens the next round needs, so that the run keeps to its budget: :attr:`PastRosters.schedule`.
+
+Each peer does this for itself, and nothing depends on the peers agreeing. See docs/spec/protocol.md, The batch.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +16,6 @@ import math
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import replace
-from operator import attrgetter
 from statistics import median_high, median_low
 from typing import Protocol
 
@@ -28,16 +37,18 @@ from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.messages import Body, Member, Seal
 from atoll.protocol.wire.transport import PeerId, Transport
 
-SURPLUS, SURPLUS_ROUNDS = 1.5, 3
-"""A node tells its user once it has trained this multiple of its allowance in so many rounds in a row."""
-OVERSHOOT = 0.03
-"""The share of the budget by which a run may exceed it without a warning."""
+from .advice.uncounted_work import OVERSHOOT as OVERSHOOT
+from .advice.uncounted_work import SURPLUS as SURPLUS
+from .advice.uncounted_work import SURPLUS_ROUNDS as SURPLUS_ROUNDS
+from .advice.uncounted_work import UncountedWorkAdvice
+
 RECENT = 4
+"""The number of commits whose contributors are remembered, and that a restarted peer reads again."""
 GROWTH = 4
 """The largest factor by which one commit raises a node's batch. Its trainer must not seem to hang."""
 
 
-class _Core(Protocol):
+class _Context(Protocol):
     """What is needed of the peer's :class:`.context.Context`, which holds the rosters."""
 
     manifest: Manifest
@@ -51,90 +62,161 @@ class _Core(Protocol):
 class PastRosters:
     """Knows each peer's allowance and last turn, so that reported tokens neither start rounds nor win seats."""
 
-    def __init__(self, core: _Core) -> None:
-        self._context = core
-        self._manifest = core.manifest
-        self._rules = core.manifest.round
-        self._speeds: dict[PeerId, int] = {}
-        self._turns: dict[PeerId, dict[int, float]] = {}
-        """Per peer and fragment, when it last contributed or was invited by us."""
-        self._surplus_rounds = 0
-        self.fewest_steps = 0.0
-        """The steps below which this peer contributes nothing to the next round, because it has only just begun."""
+    def __init__(self, context: _Context) -> None:
+        self._context = context
+        self._manifest = context.manifest
+        self._rules = context.manifest.round
+        self._advice = UncountedWorkAdvice(context.manifest, context.events)
+
+        # Who takes part
         self.members: list[Member] = []
         """The last committed roster."""
         self.contributors: deque[set[str]] = deque(maxlen=RECENT)
         """The members with weight in each of the last rosters that had any."""
-        self.batch = core.manifest.batch / max(self._rules.nodes, 1)
-        """This peer's sample units in a step, or 0 if the run does not divide its batch."""
-        self.share = 0.0
-        """This peer's expected share of a round's tokens, or 0 if it is unknown."""
-        self._work: dict[str, Work] = {}
-        """Each member's work in the last commit that averaged."""
-        self._paces: dict[str, float] = {}
-        """Each peer's speed in its last whole round, relative to the others."""
-        self._slow: list[str] = []
-        """The slow members of that commit."""
+        self._turns: dict[PeerId, dict[int, float]] = {}
+        """Per peer and fragment, when it last contributed, or brought nothing to a failed call of ours."""
         self.yielding = ""
         """The member that should give its seat to a node that stands by, if the last commit has ended a rotation."""
-        self._doubted: deque[dict[str, float]] = deque(maxlen=ROUNDS)
+        self.fewest_steps = 0.0
+        """The steps below which this peer contributes nothing to the next round, because it has only just begun."""
+
+        # How much each member counts
+        self._allowances: dict[PeerId, int] = {}
+        """Per peer, the multiple of the median member's tokens that counts for it."""
+        self._work: dict[str, Work] = {}
+        """Each member's work in the last commit that averaged."""
+        self._slow: list[str] = []
+        """The slow members of that commit."""
+        self._clipped: deque[dict[str, float]] = deque(maxlen=ROUNDS)
+        """For each of the last commits, the share of each member's contribution that was clipped away."""
         self._suspects: set[str] = set()
-        """How much of each member's work the last commits have rejected, and those who have lost too much."""
+        """The members that have lost so much to clipping that their tokens are not believed."""
         self._disbelieved = 0.0
-        """In a run whose chain counts all tokens, those of suspects that this process has seen."""
+        """The tokens that the chain counts and this process does not: those of suspects, and beyond allowances."""
 
-    @property
-    def schedule(self) -> Schedule:
-        """The run's schedule, with the tokens that the next round needs."""
-        schedule = self._manifest.schedule
-        return replace(schedule, every=schedule.every * self._stretch()) if self._rules.by == "tokens" else schedule
+        # This peer's part of the batch
+        self._speeds: dict[str, float] = {}
+        """Each peer's speed in its last whole round, relative to the others. The median peer starts at 1."""
+        self.share = 0.0
+        """This peer's expected share of a round's tokens, or 0 if it is unknown."""
+        self.batch = context.manifest.batch / max(self._rules.nodes, 1)
+        """This peer's sample units in a step, or 0 if the run does not divide its batch."""
 
-    def _stretch(self) -> float:
-        if self._manifest.protocol < 5 or self._context.replica is None:
-            return 1.0  # Older runs keep the size of their rounds.
-        position = self._context.replica.position
-        return stretch_of(position.head.outer_step, position.tokens - self._disbelieved, self._manifest)
+    # --- who takes part
 
     def note(self, seal: Seal) -> None:
-        """Take note of a committed roster."""
-        self.members, speed_of = seal.members, self._manifest.merging.speed_of
-        if speed_of is None:
+        """Remember the members of a committed roster, and in a run with allowances also their allowances and turns."""
+        self.members = seal.members
+        allowance_of = self._manifest.merging.speed_of
+        if allowance_of is None:
             return
         self.fewest_steps = self._fewest_steps_after(seal)
-        if seal.parts:
-            self.contributors.append({member.peer for member in seal.members if member.weight})
-        elif not self.contributors and (training := {member.peer for member in seal.members if member.steps}):
-            self.contributors.append(training)  # The first round with work should not omit most peers either.
+        self._note_contributors(seal)
         for member in seal.members:
-            self._speeds[PeerId(member.peer)] = token_speed(member, self._manifest)
+            self._allowances[PeerId(member.peer)] = token_speed(member, self._manifest)
             if member.weight:
                 self.had_turn(PeerId(member.peer), seal.fragment)
                 if member.peer == self._context.me:
-                    size = attrgetter("steps" if self._rules.nodes else "weight")
-                    usual = median_high(size(other) for other in seal.members if other.weight)
-                    self._warn_of_surplus(size(member) / max(usual, 1), speed_of(member))
+                    self._advice.note_own_work(member, seal, allowance_of(member))
+
+    def _note_contributors(self, seal: Seal) -> None:
+        if seal.parts:
+            self.contributors.append({member.peer for member in seal.members if member.weight})
+        elif not self.contributors:
+            # So far there were only rounds for leases. The first round with work should not omit most peers either.
+            training = {member.peer for member in seal.members if member.steps}
+            if training:
+                self.contributors.append(training)
 
     def _fewest_steps_after(self, seal: Seal) -> float:
         """Return a quarter of the others' steps if this peer had none in a roster, and they can do without it."""
         rules = self._rules
-        is_new = any(member.peer == self._context.me and not member.steps for member in seal.members)
-        training = [member.steps for member in seal.members if member.steps > rules.inner_steps]
-        if not (is_new and self._manifest.is_elastic and len(training) >= rules.quorum):
+        has_just_begun = any(member.peer == self._context.me and not member.steps for member in seal.members)
+        if not has_just_begun or not self._manifest.is_elastic:
             return 0.0
-        # After a round for leases, the others still have the steps that they stated in it.
-        return (median_low(training) if seal.leases else rules.inner_steps) / 4
+        others_steps = [member.steps for member in seal.members if member.steps > rules.inner_steps]
+        if len(others_steps) < rules.quorum:
+            return 0.0
+        if seal.leases:
+            # After a round for leases, the others still have the steps that they stated in it.
+            return median_low(others_steps) / 4
+        return rules.inner_steps / 4
+
+    def had_turn(self, peer: PeerId, fragment: int) -> None:
+        """Send a peer to the end of the line for the seats in a fragment's rounds."""
+        self._turns.setdefault(peer, {})[fragment] = self._context.transport.now()
+
+    def in_turn(self, live: Mapping[PeerId, Report], fragment: int) -> list[PeerId]:
+        """Return the live peers in the order in which they get the seats of the next round."""
+        if self._manifest.has_seats:
+            # The peers that do not fit stand by, so the members of the last roster keep their seats.
+            seated = {member.peer for member in self.members}
+            return sorted(live, key=lambda peer: (peer not in seated, -live[peer].tokens))
+        if not self._rules.is_guarded:
+            return sorted(live, key=lambda peer: -live[peer].tokens)
+
+        # Anybody can report many tokens. With allowances, the longest waiting of the peers with tokens goes first.
+        def sort_key(peer: PeerId) -> tuple[bool, float, int]:
+            tokens = live[peer].tokens
+            last_turn = self._turns.get(peer, {}).get(fragment, float("-inf"))
+            return tokens == 0, last_turn, -tokens
+
+        return sorted(live, key=sort_key)
+
+    # --- how much of a report makes a round due
+
+    def counted(self, reports: Mapping[PeerId, Report]) -> list[Report]:
+        """Return the reports, in order, with each peer's tokens limited to its allowance times the median tokens.
+
+        With allowances of 2, reports of 100, 100 and 900 tokens count as 100, 100 and 200.
+        """
+        if not self._rules.is_guarded or self._rules.by != "tokens":
+            return list(reports.values())
+        default_allowance = max(self._rules.allowance, OPEN_SPEED if self._rules.nodes else 1)
+        allowances = [self._allowances.get(peer, default_allowance) for peer in reports]
+        believed = [self._believed_tokens(peer, report) for peer, report in reports.items()]
+        counted: list[Report] = []
+        for report, tokens in zip(reports.values(), counted_within(believed, allowances), strict=True):
+            if tokens == report.tokens:
+                counted.append(report)
+            else:
+                # Its further training adds nothing, so the schedule treats it like a peer without samples.
+                counted.append(msgspec.structs.replace(report, tokens=tokens, leased=0))
+        return counted
+
+    def _believed_tokens(self, peer: PeerId, report: Report) -> int:
+        """Return a report's tokens. A suspect has at most one, so that it still counts as a peer with tokens."""
+        return min(report.tokens, 1) if peer in self._suspects else report.tokens
+
+    def arriving(self, peer: PeerId, report: Report) -> Report:
+        """Return a report with only the tokens that the peer's link is expected to deliver.
+
+        If a quarter of a slow member's last contribution arrived, a report of 800 tokens counts as 200.
+        """
+        if peer not in self._slow or not report.tokens:
+            return report
+        tokens = round(report.tokens * self._work[peer].arrived)
+        return msgspec.structs.replace(report, tokens=max(tokens, 1))
+
+    # --- this peer's share of the batch
 
     def divide(self, body: Body) -> None:
         """Size this peer's part of the next round by the commit that it has just applied."""
-        manifest, members = self._manifest, body.seal.members
-        if manifest.protocol < 5 or not (manifest.batch or self._rules.by == "tokens"):
+        manifest = self._manifest
+        is_by_tokens = self._rules.by == "tokens"
+        if manifest.protocol < 5 or not (manifest.batch or is_by_tokens):
             return
         self.yielding = ""
         if body.chunks:
             self._note_work(body)
-        if self._rules.by == "tokens" and body.outer_step == manifest.outer_steps:
-            self._warn_of_overshoot(body.tokens)
-        self._resize([one.peer for one in members if one.weight or one.want or not body.chunks])
+        if is_by_tokens and body.outer_step == manifest.outer_steps:
+            self._advice.note_end(body.tokens, self._disbelieved)
+        trainers = body.seal.members
+        if body.chunks:
+            # A member that brought nothing and asks for no samples is not training. In a round for leases, this is
+            # true of every member that has samples, so there it shows nothing.
+            trainers = [member for member in trainers if member.weight or member.want]
+        self._resize_batch(trainers)
 
     def anticipate(self, seal: Seal) -> None:
         """Size this peer's part by the first roster with work, without waiting for its commit.
@@ -142,83 +224,106 @@ class PastRosters:
         Until then all nodes have equal batches, so the fast ones take more steps than their allowance covers. That
         first round is also the longest, because no link has been measured.
         """
-        if self._paces or not (self._manifest.trains_through and seal.parts):
+        if self._speeds or not (self._manifest.trains_through and seal.parts):
             return
-        tokens = {member.peer: member.weight for member in seal.members if member.weight}
-        # The members have started at different times. Their steps since the last roster all cover the same time.
-        earlier = {member.peer: member.steps for member in self.members}
-        since = {one.peer: one.steps - earlier[one.peer] for one in seal.members if one.peer in tokens.keys() & earlier}
-        if 2 * median_high(since.values() or [0]) >= self._rules.inner_steps:
-            tokens = {peer: steps for peer, steps in since.items() if steps > 0}
-        self._note_paces(tokens)
-        self._resize([member.peer for member in seal.members])
+        self._note_speeds(self._first_work_in(seal))
+        self._resize_batch(seal.members)
 
-    def _resize(self, trainers: list[str]) -> None:
-        """Give this peer its share of the batch, if the run divides it."""
-        manifest = self._manifest
-        if not manifest.batch or self._context.island is None:
+    def _first_work_in(self, seal: Seal) -> dict[str, int]:
+        """Return a measure of each member's speed, from the first roster with work."""
+        contributors = [member for member in seal.members if member.weight]
+        # The members have started at different times, but their steps since the last roster all cover the same time.
+        steps_before = {member.peer: member.steps for member in self.members}
+        steps_since = {
+            member.peer: member.steps - steps_before[member.peer]
+            for member in contributors
+            if member.peer in steps_before
+        }
+        covers_half_a_round = 2 * median_high(steps_since.values() or [0]) >= self._rules.inner_steps
+        if covers_half_a_round:
+            return {peer: steps for peer, steps in steps_since.items() if steps > 0}
+        return {member.peer: member.weight for member in contributors}
+
+    def _resize_batch(self, trainers: list[Member]) -> None:
+        """Give this peer its share of the batch, if the run divides it.
+
+        Shares follow speeds, so that all nodes take a step in the same time. Of a batch of 64, nodes with the speeds
+        1, 1 and 2 take 16, 16 and 32.
+        """
+        me = self._context.me
+        island = self._context.island
+        if not self._manifest.batch or island is None:
             return
-        trusted = (peer for peer in trainers if peer not in self._suspects or peer == self._context.me)
-        paces = {peer: self._paces.get(peer, 0.0) for peer in trusted}
-        self.share = share_of(self._context.me, paces, {peer: self._work[peer].arrived for peer in self._slow})
-        stretch = self._stretch() if self._rules.by == "steps" else 1.0  # Such rounds can change only by their batch.
-        self.batch = min(max(self.share * stretch * manifest.batch, 1), GROWTH * self.batch)
-        self._context.island.set_batch(self.batch)
+        trusted = [member.peer for member in trainers if member.peer == me or member.peer not in self._suspects]
+        speeds = {peer: self._speeds.get(peer, 0.0) for peer in trusted}
+        delivered = {peer: self._work[peer].arrived for peer in self._slow}
+        self.share = share_of(me, speeds, delivered)
+        # A round by steps has a fixed number of them, so only its batch can bring the run back to its budget.
+        stretch = self._stretch() if self._rules.by == "steps" else 1.0
+        wanted = max(self.share * stretch * self._manifest.batch, 1)
+        self.batch = min(wanted, GROWTH * self.batch)
+        island.set_batch(self.batch)
 
     def _note_work(self, body: Body) -> None:
-        manifest, members = self._manifest, body.seal.members
-        before = {peer for peer, work in self._work.items() if work.allowed}
-        if not self._paces:
-            before = {member.peer for member in members}
-        self._work = {member.peer: work for member, work in zip(members, work_of(body, manifest), strict=True)}
-        self._note_paces({peer: work.allowed for peer, work in self._work.items() if work.allowed and peer in before})
+        """Record what each member's work has counted for in a commit that averaged."""
+        manifest = self._manifest
+        members = body.seal.members
+        work = dict(zip((member.peer for member in members), work_of(body, manifest), strict=True))
+        self._note_speeds(self._whole_rounds_in(work))
+        self._work = work
         self._slow = [members[number].peer for number in body.seal.slow if members[number].weight]
-        self._doubted.append(doubted_in(body, manifest))
-        self._suspects = suspects_of(self._doubted)
+        self._clipped.append(doubted_in(body, manifest))
+        self._suspects = suspects_of(self._clipped)
         if has_passed(body, ROTATION * self._rules.fragments, manifest):
-            self.yielding = min(self._work, key=lambda peer: self._work[peer].counted)
-        if manifest.budget.by == "steps":
-            averaged = zip(members, averaged_of(body.seal, body.chunks, manifest.layout), strict=True)
-            self._disbelieve(sum(tokens * (1 - self._believed(one)) for one, tokens in averaged if one.weight))
+            self.yielding = min(work, key=lambda peer: work[peer].counted)
+        if manifest.budget.by == "steps":  # A budget by tokens leaves such work out of the chain's own count.
+            self._disbelieve(body)
 
-    def _note_paces(self, tokens: Mapping[str, int]) -> None:
-        """Take the speeds from the tokens of the members that have trained for exactly one round.
+    def _whole_rounds_in(self, work: dict[str, Work]) -> dict[str, int]:
+        """Return the allowed tokens of the members that have trained for exactly one round.
 
-        A peer that has just started or has missed a round has trained for another time, so it keeps its last speed.
+        Those also contributed to the previous commit. A peer that has just started or has missed a round has trained
+        for another time, so it keeps its last speed.
         """
-        if not tokens:
+        tokens = {peer: done.allowed for peer, done in work.items() if done.allowed}
+        if not self._speeds:
+            return tokens  # No speed is known yet, so there is none to keep.
+        in_previous = {peer for peer, done in self._work.items() if done.allowed}
+        return {peer: count for peer, count in tokens.items() if peer in in_previous}
+
+    def _note_speeds(self, work: Mapping[str, int]) -> None:
+        """Take the peers' speeds from the tokens or steps that they have trained in the same time."""
+        if not work:
             return
         # The scale is that of the speeds known so far, which stays the same whoever is missing from this round.
-        scale = median_high(self._paces.get(peer, 1.0) for peer in tokens) / median_high(tokens.values())
-        self._paces |= {peer: count * scale for peer, count in tokens.items()}
+        known_median = median_high(self._speeds.get(peer, 1.0) for peer in work)
+        scale = known_median / median_high(work.values())
+        self._speeds |= {peer: count * scale for peer, count in work.items()}
 
-    def _believed(self, member: Member) -> float:
-        """Return the share of a member's stated tokens that is believed."""
-        return 0.0 if member.peer in self._suspects else self._work[member.peer].allowed / member.weight
+    # --- the budget
 
-    def _disbelieve(self, tokens: float) -> None:
-        """Take tokens out of the budget's count, and say so once when they can make the run overshoot it."""
-        limit = OVERSHOOT * self._manifest.round_tokens * self._manifest.budget.rounds
-        if self._disbelieved < limit <= self._disbelieved + tokens:
-            self._context.events(
-                "warning",
-                message=f"the run may train over {OVERSHOOT:.0%} more tokens than its budget, and repeat some "
-                "data, because the work of members that are clipped or exceed their allowance does not count. "
-                "`atoll status` and the run's page show who they are",
-            )
-        self._disbelieved += tokens
+    @property
+    def schedule(self) -> Schedule:
+        """The run's schedule, with the tokens that the next round needs."""
+        schedule = self._manifest.schedule
+        if self._rules.by != "tokens":
+            return schedule
+        return replace(schedule, every=schedule.every * self._stretch())
 
-    def _warn_of_overshoot(self, tokens: int) -> None:
-        """Say so if even the shortest rounds have not kept a run that ends with ``tokens`` within its budget."""
-        start, rules, rounds = self._manifest.start, self._rules, self._manifest.budget.rounds
-        planned = rounds - start.head.outer_step / rules.fragments
-        excess = (tokens - start.tokens - self._disbelieved) / rules.every - planned
-        if excess > max(OVERSHOOT * rounds, 1 / rules.inner_steps):
-            self._context.events(
-                "warning",
-                message=f"the run has trained {excess / rounds:.0%} more tokens than its budget, probably because "
-                "nodes keep training while a round forms. Raise round.inner_steps to make rounds longer",
-            )
+    def _stretch(self) -> float:
+        """Return the next round's size as a multiple of the planned one: below 1 if the run is over its budget."""
+        if self._manifest.protocol < 5 or self._context.replica is None:
+            return 1.0  # Older runs keep the size of their rounds.
+        position = self._context.replica.position
+        return stretch_of(position.head.outer_step, position.tokens - self._disbelieved, self._manifest)
+
+    @property
+    def can_wait(self) -> bool:
+        """Whether a round may be longer than planned, because the run can still come back to its budget."""
+        if self._manifest.is_elastic:
+            return True  # Its commit can skip outer steps.
+        shortest_round = STRETCH[0]
+        return self._rules.nodes > 0 and self._stretch() > shortest_round
 
     def tokens_left(self) -> float:
         """Return this peer's share of the tokens that the chain has yet to count, or infinity if that is unknown."""
@@ -227,69 +332,20 @@ class PastRosters:
         position = self._context.replica.position
         return self.share * tokens_left(position.head.outer_step, position.tokens, self._manifest)
 
-    def had_turn(self, peer: PeerId, fragment: int) -> None:
-        self._turns.setdefault(peer, {})[fragment] = self._context.transport.now()
+    def _disbelieve(self, body: Body) -> None:
+        """Take the tokens of a commit that are not believed out of the budget's count."""
+        averaged = zip(body.seal.members, averaged_of(body.seal, body.chunks, self._manifest.layout), strict=True)
+        disbelieved = sum(tokens * (1 - self._believed_share(member)) for member, tokens in averaged if member.weight)
+        self._advice.note_disbelieved(self._disbelieved, self._disbelieved + disbelieved)
+        self._disbelieved += disbelieved
 
-    def in_turn(self, live: Mapping[PeerId, Report], fragment: int) -> list[PeerId]:
-        """Return the live peers in the order in which they get seats: those with tokens first, the longest waiting
-        first among them. A run without allowances goes by tokens alone. Where the others stand by, seats are kept."""
-        seated = {member.peer for member in self.members}
-
-        def place(peer: PeerId) -> tuple[bool, float, int]:
-            if self._manifest.has_seats:
-                return peer not in seated, 0.0, -live[peer].tokens
-            turn = self._turns.get(peer, {}).get(fragment, float("-inf")) if self._rules.is_guarded else 0.0
-            return not live[peer].tokens, turn, -live[peer].tokens
-
-        return sorted(live, key=place)
-
-    def counted(self, reports: Mapping[PeerId, Report]) -> list[Report]:
-        """Return the reports with only the tokens that count. A peer beyond its allowance cannot add to them."""
-        if not self._rules.is_guarded or self._rules.by != "tokens":
-            return list(reports.values())
-        usual = max(self._rules.allowance, OPEN_SPEED if self._rules.nodes else 1)
-        speeds = [self._speeds.get(peer, usual) for peer in reports]
-        tokens = [min(one.tokens, 1) if peer in self._suspects else one.tokens for peer, one in reports.items()]
-        counts = counted_within(tokens, speeds)
-        return [
-            report if tokens == report.tokens else msgspec.structs.replace(report, tokens=tokens, leased=0)
-            for report, tokens in zip(reports.values(), counts, strict=True)
-        ]
-
-    def arriving(self, peer: PeerId, report: Report) -> Report:
-        """Return a report with only the tokens that the peer's link is expected to deliver."""
-        if peer not in self._slow or not report.tokens:
-            return report
-        return msgspec.structs.replace(report, tokens=max(round(report.tokens * self._work[peer].arrived), 1))
-
-    @property
-    def can_wait(self) -> bool:
-        """Whether a round may be longer than planned, because the run can still come back to its budget."""
-        return self._manifest.is_elastic or (self._rules.nodes > 0 and self._stretch() > STRETCH[0])
+    def _believed_share(self, member: Member) -> float:
+        """Return the share of a member's stated tokens that is believed."""
+        if member.peer in self._suspects:
+            return 0.0
+        return self._work[member.peer].allowed / member.weight
 
     def forget(self, peer: PeerId) -> None:
-        self._speeds.pop(peer, None)
+        self._allowances.pop(peer, None)
         self._turns.pop(peer, None)
-        self._paces.pop(peer, None)
-
-    def _warn_of_surplus(self, times: float, speed: int) -> None:
-        commits = SURPLUS_ROUNDS * self._rules.fragments
-        if self._surplus_rounds == commits:
-            return
-        self._surplus_rounds = self._surplus_rounds + 1 if times >= SURPLUS * speed else 0
-        if self._surplus_rounds < commits:
-            return
-        wanted = min(round(times), self._manifest.most_speed)
-        if speed == self._manifest.most_speed:
-            remedy = "No run allows more; with several GPUs, run one node on each"
-        elif self._context.manifest.access.admit == "ticket":
-            remedy = f"Ask the organiser for an invitation from `atoll ticket issue --speed {wanted}`"
-        else:
-            remedy = f"An organiser who trusts all peers can raise it with `atoll run set round.allowance={wanted}`"
-        if self._rules.nodes:  # It also happens if most members cannot take a round's steps even with a batch of one.
-            remedy += ". If this is a loop of your own, take `run.batch_size` samples in each step instead"
-        self._context.events(
-            "warning",
-            message=f"this node trains {times:.1f} times as much as the median member, but its allowance is "
-            f"{speed}, so its updates are scaled down. {remedy}",
-        )
+        self._speeds.pop(peer, None)

@@ -3,7 +3,7 @@
 It implements docs/spec/protocol.md, A round, on any transport, store and island. A single task, :meth:`Peer._main`,
 makes all decisions about the peer's state, one at a time. Message handlers only record information and wake that task.
 Each concern has its own component, and all share a :class:`.context.Context`. A component receives the lower components
-that it needs, and reaches higher ones only through callbacks.
+that it needs, and reaches higher ones only through callbacks. This module only connects the components and drives them.
 """
 
 from __future__ import annotations
@@ -145,9 +145,10 @@ class Peer:
         self._linger = linger
         self._on_head = on_head
         self._silence = manifest.round.silence
-        self._transfer_told = float("-inf")
+        self._transfer_logged_at = float("-inf")
         self._resumed_at = float("-inf")
         """The time at which this process resumed from a stored state."""
+        self._finished_at: float | None = None
         nonce = transport.nonce() + with_pass(signer.box_pass, transport.admission.seat)
         agenda = Agenda(transport.now)
         self._wake = agenda.wake
@@ -159,24 +160,48 @@ class Peer:
         def warn(message: str) -> None:
             self._events("warning", message=message)
 
+        # The services of the lower packages
         self.messenger = Messenger(
-            transport, self._receive, silence=self._silence, admits=self._admits, refused=self._refuse,
-            limit=message_limit(self.layout.count), lost=self._wake.set,
-        )  # fmt: skip
+            transport,
+            self._receive,
+            silence=self._silence,
+            admits=self._admits,
+            refused=self._refuse,
+            limit=message_limit(self.layout.count),
+            lost=self._wake.set,
+        )
         self.directory = Directory(
-            transport, signer, manifest, record=self._record, refused=self._refuse, changed=self._wake.set,
-            told=self._told, forgotten=self._forget,
-        )  # fmt: skip
+            transport,
+            signer,
+            manifest,
+            record=self._record,
+            refused=self._refuse,
+            changed=self._wake.set,
+            told=self._on_record,
+            forgotten=self._forget,
+        )
         self.donor = Donor(
-            transport, store, admits=lambda peer: self._admits(peer) or peer == manifest.owner,
-            busy=lambda: self._flights.busy, recent=self._flights.recent, member=self._flights.has,
-            refused=self._refuse, warn=warn,
-        )  # fmt: skip
+            transport,
+            store,
+            admits=lambda peer: self._admits(peer) or peer == manifest.owner,
+            busy=lambda: self._flights.busy,
+            recent=self._flights.recent,
+            member=self._flights.has,
+            refused=self._refuse,
+            warn=warn,
+        )
         self.guide = Guide(
-            transport, signer, manifest, store, events=self._events, others=lambda: list(self.directory.known),
-            changed=lambda: self._head_tracker.look_again(), found=lambda head: self._catch_up.found_on_disk(head),
-            publish=self.directory.publish_anew, refused=self._refuse,
-        )  # fmt: skip
+            transport,
+            signer,
+            manifest,
+            store,
+            events=self._events,
+            others=lambda: list(self.directory.known),
+            changed=lambda: self._head_tracker.look_again(),
+            found=lambda head: self._catch_up.found_on_disk(head),
+            publish=self.directory.publish_anew,
+            refused=self._refuse,
+        )
         self.clock = ClockWatch(
             transport, lonely=self.directory.lonely, corrected=self.directory.anew, admits=self._admits, warn=warn
         )
@@ -186,62 +211,134 @@ class Peer:
             self.layout,
             signer,
             report=self._refuse,
-            progress=self._transferred,
+            progress=self._on_transfer,
             guide=self.guide,
             joins=lambda: self.head == self._context.genesis,
         )
         self._prober = Prober(
-            transport, rates, room=self._room, partners=self._partners,
-            known=lambda peer: self._admits(peer) and peer in self.directory.known, refused=self._refuse,
+            transport,
+            rates,
+            room=self._seconds_free,
+            partners=self._partners,
+            known=lambda peer: self._admits(peer) and peer in self.directory.known,
+            refused=self._refuse,
             events=self._events,
-        )  # fmt: skip
+        )
         self._hold_ups = HoldUps(
-            transport.now, self._held_up, every=waits.POLL(self._silence), most=waits.STALL(self._silence)
-        )  # fmt: skip
+            transport.now, self._on_stall, every=waits.POLL(self._silence), most=waits.STALL(self._silence)
+        )
         self._tasks = Tasks()
         self._is_at_chore = False
         self._chore: Callable[[], Awaitable[None]] | None = None
-        self._context = core = Context(
-            transport=transport, signer=signer, manifest=manifest, layout=self.layout,
-            codec=get_codec(manifest.codec.format), store=store, island=island, reachable=reachable,
-            events=self._events, nonce=nonce, messenger=self.messenger, directory=self.directory, guide=self.guide,
+        self._context = Context(
+            transport=transport,
+            signer=signer,
+            manifest=manifest,
+            layout=self.layout,
+            codec=get_codec(manifest.codec.format),
+            store=store,
+            island=island,
+            reachable=reachable,
+            events=self._events,
+            nonce=nonce,
+            messenger=self.messenger,
+            directory=self.directory,
+            guide=self.guide,
             fetcher=self.fetcher,
-            flights=self._flights, rates=rates, tasks=self._tasks, agenda=agenda, witnesses=witnesses,
-        )  # fmt: skip
+            flights=self._flights,
+            rates=rates,
+            tasks=self._tasks,
+            agenda=agenda,
+            witnesses=witnesses,
+        )
         self._agenda = agenda
-        self._head_tracker = heads = HeadTracker(core)
-        self._election = succession = LeaderElection(core, heads)
-        self._island_control = training = IslandControl(core)
-        self._peer_progress = reports = PeerProgress(core, training)
-        self._trigger = timing = RoundTrigger(core, heads, succession, reports, training)
-        self._reporter = reporting = ProgressReporter(core, heads, reports, succession, timing)
-        self._progress_saver = keeping = ProgressSaver(core, training, timing, every=keep_every)
-        self._call_state = engagement = CallState(core, succession)
-        self._inbox = incoming = CommitInbox(core, heads, engagement)
-        self._restorer = restoring = StateRestorer(core, heads, theta0)
-        self.donor.initial = InitialOffer(transport, restoring.fresh, store.reaches_start)
-        self._recent_commits = ends = RecentCommits(core)
-        handing = IslandUpdate(core, training)
-        self._checkpoint_saver = saving = CheckpointSaver(core, handing, in_use=self.donor.in_use)
-        self._applier = applying = CommitApplier(
-            core, training, handing, saving, keeping, succession, timing, incoming, restoring, ends,
+
+        # The engine's components, each of which needs only those before it
+        context = self._context
+        self._head_tracker = HeadTracker(context)
+        self._election = LeaderElection(context, self._head_tracker)
+        self._island_control = IslandControl(context)
+        self._peer_progress = PeerProgress(context, self._island_control)
+        self._trigger = RoundTrigger(
+            context, self._head_tracker, self._election, self._peer_progress, self._island_control
+        )
+        self._reporter = ProgressReporter(
+            context, self._head_tracker, self._peer_progress, self._election, self._trigger
+        )
+        self._progress_saver = ProgressSaver(context, self._island_control, self._trigger, every=keep_every)
+        self._call_state = CallState(context, self._election)
+        self._inbox = CommitInbox(context, self._head_tracker, self._call_state)
+        self._restorer = StateRestorer(context, self._head_tracker, theta0)
+        self.donor.initial = InitialOffer(transport, self._restorer.fresh, store.reaches_start)
+        self._recent_commits = RecentCommits(context)
+        island_update = IslandUpdate(context, self._island_control)
+        self._checkpoint_saver = CheckpointSaver(context, island_update, in_use=self.donor.in_use)
+        self._applier = CommitApplier(
+            context,
+            self._island_control,
+            island_update,
+            self._checkpoint_saver,
+            self._progress_saver,
+            self._election,
+            self._trigger,
+            self._inbox,
+            self._restorer,
+            self._recent_commits,
             arrived=self._new_head,
-        )  # fmt: skip
-        self._runner = rounds = RoundRunner(
-            core, training, heads, succession, reports, timing, reporting, engagement, incoming, applying, ends,
+        )
+        self._runner = RoundRunner(
+            context,
+            self._island_control,
+            self._head_tracker,
+            self._election,
+            self._peer_progress,
+            self._trigger,
+            self._reporter,
+            self._call_state,
+            self._inbox,
+            self._applier,
+            self._recent_commits,
             landed=self._prober.poke,
-        )  # fmt: skip
+        )
         self.on_proof: Callable[[bytes], None] = lambda proof: None
         """Called with this peer's first proof that a reducer has lied (:mod:`atoll.protocol.averaging.proofs`)."""
-        rounds.checks.on_proof = lambda proof: self.on_proof(proof)
-        self._member = RoundMember(core, heads, succession, timing, training, engagement, rounds)
+        self._runner.checks.on_proof = lambda proof: self.on_proof(proof)
+        self._member = RoundMember(
+            context,
+            self._head_tracker,
+            self._election,
+            self._trigger,
+            self._island_control,
+            self._call_state,
+            self._runner,
+        )
         self._catch_up = CatchUp(
-            core, heads, timing, training, handing, keeping, incoming, restoring, saving, applying, ends, rounds,
+            context,
+            self._head_tracker,
+            self._trigger,
+            self._island_control,
+            island_update,
+            self._progress_saver,
+            self._inbox,
+            self._restorer,
+            self._checkpoint_saver,
+            self._applier,
+            self._recent_commits,
+            self._runner,
             arrived=self._new_head,
-        )  # fmt: skip
+        )
         self._coordinator = Coordinator(
-            core, heads, succession, reports, timing, training, engagement, incoming, rounds, self._catch_up
-        )  # fmt: skip
+            context,
+            self._head_tracker,
+            self._election,
+            self._peer_progress,
+            self._trigger,
+            self._island_control,
+            self._call_state,
+            self._inbox,
+            self._runner,
+            self._catch_up,
+        )
 
     # --- public state
 
@@ -337,9 +434,11 @@ class Peer:
             if self.island is not None:
                 spawn(self._prober.run())
                 await self._island_control.begin(await self._progress_saver.restore())
-            tasks = self.directory.publish(), self.directory.read(), self._reporter.run()
-            for work in (*tasks, self.guide.keep(), self.clock.run()):
-                spawn(work)
+            spawn(self.directory.publish())
+            spawn(self.directory.read())
+            spawn(self._reporter.run())
+            spawn(self.guide.keep())
+            spawn(self.clock.run())
             if self.manifest.access.admit == "ticket":
                 spawn(self._stop_when_refused())
             self._hold_ups.start()
@@ -364,8 +463,9 @@ class Peer:
 
     def exclude(self, liars: Collection[str]) -> None:
         """Let these proven liars, and the nodes of their boxes, neither reduce nor coordinate any more."""
-        box_of, passes = self.manifest.box_of, self.transport.passes
-        for peer in [*liars, *(peer for peer in self.directory.known if box_of(peer, passes) in liars)]:
+        passes = self.transport.passes
+        in_their_boxes = [peer for peer in self.directory.known if self.manifest.box_of(peer, passes) in liars]
+        for peer in [*liars, *in_their_boxes]:
             if peer != self.transport.peer_id:
                 self._runner.checks.exclude(PeerId(peer))
 
@@ -379,7 +479,8 @@ class Peer:
 
         The island may give up its encoder meanwhile.
         """
-        self._chore, until = chore, self.transport.now() + within
+        self._chore = chore
+        until = self.transport.now() + within
         self._wake.set()
         while self._chore is not None and (self._is_at_chore or self.transport.now() < until):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
@@ -410,14 +511,17 @@ class Peer:
         if self.replica is not None and self._island_control.lossy and self._tasks.failure is None:
             await self._checkpoint_saver.save_residual()
 
+    # --- the main loop
+
     async def _main(self) -> None:
-        core, heads = self._context, self._head_tracker
+        """Make this peer's decisions, one at a time. Each pass does the most urgent thing, or waits for news."""
+        context = self._context
+        heads = self._head_tracker
         if self.island is None:
-            core.set_state("observing")
+            context.set_state("observing")
         else:  # A new peer gets its first samples from a commit.
-            core.set_state("training" if self.island.progress().leased else "waiting")
-        finished_at: float | None = None
-        while not core.stopping:
+            context.set_state("training" if self.island.progress().leased else "waiting")
+        while not context.stopping:
             if self._hold_ups.just_ended():
                 # Let the stall be handled first, or the others' silence would be taken for their death.
                 await asyncio.sleep(0)
@@ -425,54 +529,78 @@ class Peer:
             # Messages wake this task, and timed conditions register their deadlines on the agenda. Anything else, such
             # as the state in a peer's record, can safely be noticed late.
             self._agenda.begin(self._silence)
-            if self._flights:
-                if lost := self._flights.lost(core.head, self._agenda.reached):
-                    await self._runner.ground("another roster committed in its place", lost)
-                    continue
-                if (flight := self._flights.landing(core.head)) is not None:
-                    await self._runner.land(flight)
-                    continue
+            if self._flights and await self._finish_a_round():
+                continue
             if self._chore is not None and not (self.is_in_round or self._flights.limbo):
-                self._is_at_chore = True
-                await self._chore()
-                self._chore, self._is_at_chore = None, False
-                if self._island_control.lossy and core.encoder is None and core.replica.residual is None:
-                    core.replica.residual = self.store.vectors.zeros(self.layout.parameters, "residual")
-            if (following := self._inbox.to_follow()) is not None:
-                await self._applier.follow(*following)
+                await self._do_chore(self._chore)
+            # Follow the chain before starting anything on this head.
+            next_commit = self._inbox.to_follow()
+            if next_commit is not None:
+                await self._applier.follow(*next_commit)
                 continue
             if heads.plan is not None:
                 await self._catch_up.catch_up(heads.plan)
                 continue
             if heads.looking is None and heads.must_catch_up():
                 self._catch_up.look()
-            if core.finished:
-                now = self.transport.now()
-                finished_at = finished_at or now
-                self._agenda.look_at = now + waits.CLOSE_POLL(self._silence)
-                core.set_state("finished")
-                if self._linger < float("inf") and (self._everyone_knows() or now - finished_at > self._linger):
+            if context.finished:
+                if self._finish_run():
                     return
-            elif self.island is not None and not heads.owes() and not core.lacks:
-                if (invitation := self._call_state.take_invitation()) is not None:
-                    await self._member.take_part(invitation)
-                    continue
-                rested = self._agenda.reached(self._trigger.rests_until)
-                if rested and (due := self._trigger.due()) is not None:
-                    await self._coordinator.call(due)
-                    continue
-                if self._agenda.reached(self._progress_saver.at):
-                    await self._progress_saver.keep()
-                    continue
+            elif self._can_take_part() and await self._take_part_or_save():
+                continue
             await self._agenda.wait()
         await self._runner.ground("this peer is leaving")
-        if self._progress_saver.every and self.island is not None and not core.finished:
-            if self._progress_saver.saving is not None:
-                # The save in progress has fewer steps, so a new one follows it.
-                await asyncio.wait([self._progress_saver.saving])
+        if self._progress_saver.every and self.island is not None and not context.finished:
+            await self._progress_saver.keep_at_exit()
+
+    async def _finish_a_round(self) -> bool:
+        """Cancel the rounds in flight that have lost their slot, or else land one. Return whether there was any."""
+        lost = self._flights.lost(self._context.head, self._agenda.reached)
+        if lost:
+            await self._runner.ground("another roster committed in its place", lost)
+            return True
+        flight = self._flights.landing(self._context.head)
+        if flight is not None:
+            await self._runner.land(flight)
+            return True
+        return False
+
+    async def _do_chore(self, chore: Callable[[], Awaitable[None]]) -> None:
+        self._is_at_chore = True
+        await chore()
+        self._chore = None
+        self._is_at_chore = False
+        self._island_control.provide_residual()  # The island may have given up its encoder.
+
+    def _can_take_part(self) -> bool:
+        """Return whether this peer trains, and lacks neither a state that it once had nor a resource."""
+        return self.island is not None and not self._head_tracker.owes() and not self._context.lacks
+
+    async def _take_part_or_save(self) -> bool:
+        """Join another peer's round, call one, or save our progress. Return False if none of these is due."""
+        invitation = self._call_state.take_invitation()
+        if invitation is not None:
+            await self._member.take_part(invitation)
+            return True
+        if self._agenda.reached(self._trigger.rests_until):
+            due = self._trigger.due()
+            if due is not None:
+                await self._coordinator.call(due)
+                return True
+        if self._agenda.reached(self._progress_saver.at):
             await self._progress_saver.keep()
-            if self._progress_saver.saving is not None:
-                await asyncio.wait([self._progress_saver.saving])
+            return True
+        return False
+
+    def _finish_run(self) -> bool:
+        """Announce that the run has finished, and return whether this peer has waited long enough for the others."""
+        now = self.transport.now()
+        self._finished_at = self._finished_at or now
+        self._agenda.look_at = now + waits.CLOSE_POLL(self._silence)
+        self._context.set_state("finished")
+        if self._linger == float("inf"):
+            return False
+        return self._everyone_knows() or now - self._finished_at > self._linger
 
     def _everyone_knows(self) -> bool:
         """Return whether every recently heard peer has reached our head.
@@ -480,20 +608,21 @@ class Peer:
         A peer that was cut off from the last round is awaited too, because once everyone has left, nobody can tell it
         that the run is over.
         """
-        since, messenger = self.transport.now() - self._linger, self.messenger
+        since = self.transport.now() - self._linger
         if self._resumed_at > since:
             return False  # We do not know which peers the previous process heard, and they may be restarting too.
-        live = [
-            peer for peer, known in self.directory.known.items()
-            if (messenger.heard(peer) >= since or messenger.silent_for(peer, float("-inf")) <= self._silence)
-            and (known.record is None or known.record.state != "leaving")
-        ]  # fmt: skip
-        waited = self.transport.now() - self._context.base_since
-        return waited > waits.REPEAT(self._silence) and all(
-            self._head_tracker.claimed.get(peer) == self.head for peer in live
-        )
+        awaited: list[PeerId] = []
+        for peer, known in self.directory.known.items():
+            was_heard = self.messenger.heard(peer) >= since
+            is_present = was_heard or self.messenger.silent_for(peer, float("-inf")) <= self._silence
+            is_leaving = known.record is not None and known.record.state == "leaving"
+            if is_present and not is_leaving:
+                awaited.append(peer)
+        if self.transport.now() - self._context.base_since <= waits.REPEAT(self._silence):
+            return False
+        return all(self._head_tracker.claimed.get(peer) == self.head for peer in awaited)
 
-    def _held_up(self, seconds: float) -> None:
+    def _on_stall(self, seconds: float) -> None:
         """Recover from a process stall: reset the failure timers, and report to other peers to learn their heads."""
         self._events("warning", message=f"this process was held up for {seconds:.1f} s; asking for the current head")
         self.messenger.forgive()
@@ -505,7 +634,7 @@ class Peer:
 
     # --- incoming records and messages
 
-    def _told(self, peer: PeerId, record: Record) -> None:
+    def _on_record(self, peer: PeerId, record: Record) -> None:
         """Handle a new record of a peer."""
         self._head_tracker.told(peer, record)
         trains = self.island is not None and not self._context.lacks
@@ -515,6 +644,7 @@ class Peer:
             self.messenger.post(peer, self._peer_progress.own())
 
     def _receive(self, peer: PeerId, message: Control) -> None:
+        """Pass a control message to the components that it concerns."""
         self.directory.heard(peer)
         if peer not in self.directory.known and not self._flights.has(peer):
             return  # The directory is full, so nothing is stored about this peer.
@@ -552,10 +682,9 @@ class Peer:
                 self._inbox.offer(peer, message.commit)
 
     async def _new_head(self, *, restored: bool = False) -> None:
-        """Reset everything that belonged to the previous head. ``restored`` marks the head that this process starts
-        at."""
-        core = self._context
-        core.new_head()
+        """Reset everything that belonged to the previous head. ``restored`` marks this process's first head."""
+        context = self._context
+        context.new_head()
         self._trigger.next_place()
         self._election.new_head()
         self._member.new_head()
@@ -563,60 +692,74 @@ class Peer:
         self._progress_saver.new_head()
         self._head_tracker.look_again()
         self._reporter.soon.set()
-        self._island_control.accounts.inner_steps = self.manifest.inner_steps(core.replica.rank)
-        self._flights.new_head(core.head)
+        self._island_control.accounts.inner_steps = self.manifest.inner_steps(context.replica.rank)
+        self._flights.new_head(context.head)
         self._head_tracker.new_head()
         self._inbox.new_head()
-        digest, head = core.replica.start_digest(self.transport), core.head
-        digest.add_done_callback(lambda task: self._log_digest(head, task, **({"restored": True} if restored else {})))
+        head = context.head
+        digest = context.replica.start_digest(self.transport)
+        digest.add_done_callback(lambda task: self._log_digest(head, task, restored=restored))
         for flight in self._flights:
             flight.round.news()
         self._member.unpark()
         self._wake.set()
         if self._on_head is not None:
-            await self._on_head(core.replica.position)
+            await self._on_head(context.replica.position)
 
-    def _log_digest(self, head: Head, task: asyncio.Task[bytes], **more: bool) -> None:
-        if not task.cancelled() and task.exception() is None:
-            self._events(
-                "digest", round=head.round, outer_step=head.outer_step, commit=head.id.hex(),
-                digest=task.result().hex(), **more,
-            )  # fmt: skip
+    def _log_digest(self, head: Head, task: asyncio.Task[bytes], *, restored: bool) -> None:
+        if task.cancelled() or task.exception() is not None:
+            return
+        fields = {"restored": True} if restored else {}
+        digest = task.result().hex()
+        self._events(
+            "digest", round=head.round, outer_step=head.outer_step, commit=head.id.hex(), digest=digest, **fields
+        )
 
     def _forget(self, peer: PeerId) -> None:
         """Drop all state about a peer that has been gone for a long time."""
-        parts = (
-            self._head_tracker,
-            self._election,
-            self._peer_progress,
-            self._trigger,
-            self._runner,
-            self._member,
-            self._inbox,
-        )
-        for part in (*parts, self.guide, self.messenger):
-            part.forget(peer)
+        self._head_tracker.forget(peer)
+        self._election.forget(peer)
+        self._peer_progress.forget(peer)
+        self._trigger.forget(peer)
+        self._runner.forget(peer)
+        self._member.forget(peer)
+        self._inbox.forget(peer)
+        self.guide.forget(peer)
+        self.messenger.forget(peer)
 
-    def _transferred(self, done: int, total: int) -> None:
+    def _on_transfer(self, done: int, total: int) -> None:
+        """Note a download's progress in bytes. That of a large one is logged every second, and at its end."""
         now = self.transport.now()
         self.rates.transferred(done, total, now)
         self._context.link.fetching(done, total)
-        if total > 1 << 20 and (now - self._transfer_told > 1.0 or done >= total):
-            self._transfer_told = now
+        is_large = total > 1 << 20
+        if is_large and (now - self._transfer_logged_at > 1.0 or done >= total):
+            self._transfer_logged_at = now
             self._events("transfer", done=done, total=total)
 
     # --- callbacks for the directory, the transport and the bandwidth probe
 
     def _record(self, expires: float) -> Record:
         progress = self.island.progress() if self.island is not None else Progress()
-        return (HelperRecord if self._runner.helping.is_offered else Record)(
-            run=self.manifest.run_id, peer=self.transport.peer_id, issued=self.transport.wall(), expires=expires,
-            addresses=tuple(self.transport.addresses()), state=self.state, head=self.head,
-            step_time=progress.step_time, tokens=self.contributed,
-            upload=self.transport.caps.relay or self.rates.upload, download=self.rates.download,
-            version=self.version, reachable=self._context.reachable, name=self.name, anchor=self.guide.anchors.sealed,
+        record_type = HelperRecord if self._runner.helping.is_offered else Record
+        return record_type(
+            run=self.manifest.run_id,
+            peer=self.transport.peer_id,
+            issued=self.transport.wall(),
+            expires=expires,
+            addresses=tuple(self.transport.addresses()),
+            state=self.state,
+            head=self.head,
+            step_time=progress.step_time,
+            tokens=self.contributed,
+            upload=self.transport.caps.relay or self.rates.upload,
+            download=self.rates.download,
+            version=self.version,
+            reachable=self._context.reachable,
+            name=self.name,
+            anchor=self.guide.anchors.sealed,
             anchored=self.guide.holds(self.head.id),
-        )  # fmt: skip
+        )
 
     def _admits(self, peer: PeerId) -> bool:
         """Return whether a peer may take part. A valid roster vouches for a node whose record we have not yet read."""
@@ -634,10 +777,10 @@ class Peer:
             return Standing.MEMBER
         return Standing.KNOWN if peer in self.directory.known else Standing.UNKNOWN
 
-    def _room(self) -> float:
+    def _seconds_free(self) -> float:
         """Return the seconds for which no round is expected to need this peer's link, or 0 if one may need it now."""
-        engaged = self._call_state.whose is not None or self._call_state.invitation is not None
-        if engaged or self.finished or self._flights.busy:
+        is_in_matchmaking = self._call_state.whose is not None or self._call_state.invitation is not None
+        if is_in_matchmaking or self.finished or self._flights.busy:
             return 0.0
         if self.state not in ("training", "waiting", "observing"):
             return 0.0
@@ -648,9 +791,10 @@ class Peer:
         peers = [peer for peer in self.directory.known if not self.messenger.failing(peer)]
         self.transport.random.shuffle(peers)
 
-        def doubtful(peer: PeerId) -> tuple[bool, bool]:
+        def sort_key(peer: PeerId) -> tuple[bool, bool]:
             record = self.directory.known[peer].record
-            silent = self.messenger.silent_for(peer, float("-inf")) > waits.LONG_GONE(self._silence)
-            return record is not None and not record.reachable, silent
+            is_behind_nat = record is not None and not record.reachable
+            is_silent = self.messenger.silent_for(peer, float("-inf")) > waits.LONG_GONE(self._silence)
+            return is_behind_nat, is_silent
 
-        return sorted(peers, key=doubtful)
+        return sorted(peers, key=sort_key)

@@ -30,43 +30,59 @@ class PeerProgress:
     def own(self) -> Report:
         """Build this peer's current report."""
         assert self._island is not None
-        core, accounts = self._context, self._island_control.accounts
+        context = self._context
+        accounts = self._island_control.accounts
         self._island_control.note_life()
-        head = core.head
-        at, outer_step = self._flights.next(head), head.outer_step
-        fragment = self._layout.due(outer_step if at is None else at)
+        head = context.head
+        slot = self._flights.next(head)
+        fragment = self._layout.due(head.outer_step if slot is None else slot)
         progress = accounts.progress(self._island.progress(), fragment)
         steps = progress.steps
-        ready, eta = core.rosters.schedule.own(
-            progress, accounts.wanting(steps, fragment), outer_step=outer_step, elapsed=core.elapsed(),
-            peers=1 / core.rosters.share if core.rosters.share else len(core.directory.candidates()) + 1,
-        )  # fmt: skip
-        if at is None:
-            # No more rounds may be in flight.
-            ready, eta = False, max(eta, self._silence)
         tokens = progress.tokens
-        if core.moving:
-            steps, tokens, ready = 0, 0, False
+        ready, eta = context.rosters.schedule.own(
+            progress,
+            accounts.wanting(steps, fragment),
+            outer_step=head.outer_step,
+            elapsed=context.elapsed(),
+            peers=self._peers_like_us(),
+        )
+        if slot is None:
+            # No more rounds may be in flight.
+            ready = False
+            eta = max(eta, self._silence)
+        if context.moving:
+            # The counters still hold the work that the new head has averaged.
+            steps = 0
+            tokens = 0
+            ready = False
             eta = accounts.inner_steps / self._layout.fragments * progress.step_time
         if self._island.is_paused and not ready:
             eta = PAUSED
-        return Report(head, steps, tokens, progress.leased, ready, eta, progress.step_time, core.last_round)
+        return Report(head, steps, tokens, progress.leased, ready, eta, progress.step_time, context.last_round)
+
+    def _peers_like_us(self) -> float:
+        """Return how many peers of our speed would share a round's tokens: 4 if our share of the batch is a quarter."""
+        share = self._context.rosters.share
+        if share:
+            return 1 / share
+        return len(self._context.directory.candidates()) + 1
 
     def live(self) -> dict[PeerId, Report]:
         """Return the fresh reports of the peers at our head, including our own."""
-        head, now, silence = self._context.head, self._transport.now(), self._silence
-        live = {
-            peer: report for peer, (report, at) in self.heard.items()
-            if (report.head == head or self._flights.knows(report.head, head))
-            and (now < at + silence or now < self.gone_at(peer, at))
-        }  # fmt: skip
+        head = self._context.head
+        now = self._transport.now()
+        live: dict[PeerId, Report] = {}
+        for peer, (report, heard_at) in self.heard.items():
+            is_at_our_head = report.head == head or self._flights.knows(report.head, head)
+            # An older report still counts if the peer has sent anything since.
+            if is_at_our_head and (now < heard_at + self._silence or now < self.gone_at(peer, heard_at)):
+                live[peer] = report
         if self._island is not None:
             live[self._context.me] = self.own()
         return live
 
     def gone_at(self, peer: PeerId, since: float) -> float:
-        """Return the time at which a silent peer counts as gone, counting its silence from ``since`` at the
-        earliest."""
+        """Return the time at which a silent peer counts as gone. Its silence begins at ``since`` at the earliest."""
         return max(self._messenger.heard(peer), since, self._messenger.epoch) + self._silence
 
     def hear(self, peer: PeerId, report: Report) -> None:
@@ -76,8 +92,8 @@ class PeerProgress:
         """Correct the stored reports of peers that were just sealed into a round, which those reports may predate."""
         for peer in peers:
             if peer in self.heard:
-                report, at = self.heard[peer]
-                self.heard[peer] = (self._flights.read(peer, report), at)
+                report, heard_at = self.heard[peer]
+                self.heard[peer] = (self._flights.read(peer, report), heard_at)
 
     def forget(self, peer: PeerId) -> None:
         self.heard.pop(peer, None)

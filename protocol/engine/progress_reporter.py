@@ -1,4 +1,4 @@
-"""Sends this peer's progress to the likely coordinators, and explains to the user why it is waiting."""
+"""Sends this peer's progress to the likely coordinators, and shows the user whether it trains or waits."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import math
 from atoll.protocol.base import waits
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.event_log import missing as below_quorum
-from atoll.protocol.base.event_log import quorum_remedy
 from atoll.protocol.diloco.round_schedule import PAUSED
-from atoll.protocol.storage.store import LOST
 from atoll.protocol.wire.control_messages import Report
-from atoll.protocol.wire.messages import GENESIS, Head, better
+from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.peer_records import State
+from atoll.protocol.wire.transport import PeerId
 
+from .advice.waiting import WaitingAdvice
 from .context import Context
 from .head_tracker import HeadTracker
 from .leader_election import LeaderElection
@@ -27,7 +27,6 @@ TRAINS: tuple[State, ...] = ("training", "waiting", "starting")
 """The states of a peer that is in no round. Which one applies depends on its island."""
 FIRST = 3
 """The number of candidates that receive reports."""
-PATIENCE = waits.ADVICE.times  # The released name.
 
 
 class ProgressReporter:
@@ -46,208 +45,159 @@ class ProgressReporter:
         self._manifest = core.manifest
         self._messenger = core.messenger
         self._flights = core.flights
-        self._events = core.events
         self._silence = core.silence
         self.soon = Wakeup()
         """Set this to send a report early, after a change that others should know about."""
-        self._lacking: float | None = None
-        """The time since which a state that this peer once had, or was shown, has been missing. None if none is."""
-        self._patience = waits.ADVICE(core.silence)
+        self._advice = WaitingAdvice(core, heads)
         self._idle_since: float | None = None
         """The time since which this peer has had no samples, across commits. None while it has some."""
-        self._told_all_at = float("-inf")
-        self._short_since: float | None = None
-        """The time since which the quorum has been missing, or infinity once the user has been told what to do."""
-        self._warned_of = GENESIS
-        """The last head for which this peer warned that it cannot serve newcomers."""
+        self._last_news: tuple[Head, bool, int | None, bool] | None = None
+        """What the last report was based on. A change in any of it is reported at once."""
+        self._repeats = 0
+        """The reports since the last such change."""
+        self._reported_at = float("-inf")
+        self._reported_widely_at = float("-inf")
 
     async def run(self) -> None:
-        """Report progress to the first candidate periodically and after every important change.
+        """Report progress to the first candidates periodically and after every important change.
 
-        The next two candidates get every second report, since they only need to know who is alive if the first dies. An
-        observer sends no reports. It only warns if it is the last peer with a state that it cannot serve.
+        An observer sends no reports. It only warns if it is the last peer with a state that it cannot serve.
         """
         while self._context.island is None:
             await asyncio.sleep(self._silence)
-            self._say_what_it_alone_has()
-        told: tuple[Head, bool, int | None, bool] | None = None
-        told_at, beat = float("-inf"), 0
-        every = min(REPORT_EVERY, waits.REPORT(self._silence))
+            self._advice.check_last_copy()
+        interval = min(REPORT_EVERY, waits.REPORT(self._silence))
         while True:
             self.soon.clear()
             if self._context.lacks and not self._context.finished:
-                # Follow the run like an observer, so that nobody counts on this peer or waits for it.
-                self._say_what_is_lacking(self._transport.now())
-                self._say_that_it_waits()
-                self._say_what_it_alone_has()
-                self._election.ready_since = told = None
-                await self.soon.wait(every)
-                continue
-            report = self._peer_progress.own()
-            now = self._transport.now()
-            self._election.ready_since = (self._election.ready_since or now) if report.ready else None
-            self._idle_since = None if report.leased else (self._idle_since or now)
-            self._trigger.note_readiness(report)
-            self._say_what_is_lacking(now)
-            self._say_whether_it_trains(report)
-            saying = report.head, report.ready, self._flights.next(self._context.head), self._context.moving
-            news = saying != told
-            if news or now >= told_at + every:
-                ordered = self._election.ordered()
-                beat = 0 if news else beat + 1
-                # After a long wait, report more widely, because peers may disagree on the leader order.
-                patient = self._context.finished or self._election.waited_long() or self._overlooked(now)
-                count = 1 if beat % 2 else FIRST
-                others = [peer for peer in ordered[: count + 1] if peer != self._me][:count]
-                if patient:
-                    others = self._election.contacts(FIRST + 1)
-                if self._context.finished and self._context.is_crowded:  # Those in contact wait for this peer's head.
-                    others = list(dict.fromkeys([*others, *self._context.audience()]))
-                self._messenger.post_all(others, report)
-                told, told_at = saying, now
-                if patient:
-                    self._told_all_at = now
-            # Wake when the next report is due, or when this peer will be ready, whichever is first.
-            pause = max(told_at + every - self._transport.now(), 0.01)
-            if not report.ready and report.leased:
-                pause = min(pause, max(report.eta, waits.SHORTEST_ETA(self._silence)))
+                self._stay_silent()
+                pause = interval
+            else:
+                pause = self._report(interval)
             await self.soon.wait(pause)
 
-    def _overlooked(self, now: float) -> bool:
+    # --- the reports
+
+    def _stay_silent(self) -> None:
+        """Follow the run like an observer while the island lacks a resource, so that nobody waits for this peer."""
+        self._advice.check_missing_state(self._transport.now())
+        if self._is_between_rounds():
+            self._context.set_state("starting", f"the trainer waits for {self._context.lacks}")
+        self._advice.check_last_copy()
+        self._election.ready_since = None
+        self._last_news = None
+
+    def _report(self, interval: float) -> float:
+        """Report if there is news or ``interval`` seconds have passed. Return the seconds until the next look."""
+        report = self._peer_progress.own()
+        now = self._transport.now()
+        self._update_timers(report, now)
+        self._trigger.note_readiness(report)
+        self._advice.check_missing_state(now)
+        self._update_state(report)
+        news = (report.head, report.ready, self._flights.next(self._context.head), self._context.moving)
+        has_news = news != self._last_news
+        if has_news or now >= self._reported_at + interval:
+            self._repeats = 0 if has_news else self._repeats + 1
+            self._send(report, now)
+            self._last_news = news
+        # Wake when the next report is due, or when this peer will be ready, whichever is first.
+        pause = max(self._reported_at + interval - self._transport.now(), 0.01)
+        if not report.ready and report.leased:
+            pause = min(pause, max(report.eta, waits.SHORTEST_ETA(self._silence)))
+        return pause
+
+    def _update_timers(self, report: Report, now: float) -> None:
+        if not report.ready:
+            self._election.ready_since = None
+        elif not self._election.ready_since:
+            self._election.ready_since = now
+        if report.leased:
+            self._idle_since = None
+        elif not self._idle_since:
+            self._idle_since = now
+
+    def _send(self, report: Report, now: float) -> None:
+        ordered = self._election.ordered()
+        recipients: list[PeerId]
+        if self._context.finished or self._election.waited_long() or self._seems_overlooked(now):
+            # After a long wait, report more widely, because peers may disagree on the leader order.
+            recipients = self._election.contacts(FIRST + 1)
+            self._reported_widely_at = now
+        else:
+            # The next two candidates get every second report. They only need to know who is alive if the first dies.
+            count = 1 if self._repeats % 2 else FIRST
+            recipients = [peer for peer in ordered[: count + 1] if peer != self._me][:count]
+        if self._context.finished and self._context.is_crowded:  # Those in contact wait for this peer's head.
+            recipients = list(dict.fromkeys([*recipients, *self._context.audience()]))
+        self._messenger.post_all(recipients, report)
+        self._reported_at = now
+
+    def _seems_overlooked(self, now: float) -> bool:
         """Return whether this peer has been ready, or without samples, for so long that no coordinator seems to know.
 
         After a network partition, a peer may still consider all real candidates unreachable. It then reports to peers
         that do not lead, until somebody contacts it.
         """
         ready_since = self._election.ready_since
-        since = self._idle_since if ready_since is None else ready_since
-        if since is None:
+        waiting_since = self._idle_since if ready_since is None else ready_since
+        if waiting_since is None:
             return False
-        long = waits.OVERLOOKED(self._silence)
-        if ready_since is None and now - self._context.base_since > long:
-            return True
+        patience = waits.OVERLOOKED(self._silence)
+        if ready_since is None and now - self._context.base_since > patience:
+            return True  # It has no samples, and no commit has come for long.
         # With several groups most peers are waiting for their turn, and each one's traffic must not grow with the
         # swarm.
         groups = math.ceil(len(self._election.ordered()) / self._manifest.round.max_group)
-        return now - since > groups * long and now - self._told_all_at >= (groups - 1) * long
+        has_missed_its_turn = now - waiting_since > groups * patience
+        return has_missed_its_turn and now - self._reported_widely_at >= (groups - 1) * patience
 
-    def _say_that_it_waits(self) -> None:
-        """Switch to the ``starting`` state while the island waits for a resource, so that others do not count on us."""
-        if self._context.state in TRAINS and not (self._flights and not self._flights.several):
-            self._context.set_state("starting", f"the trainer waits for {self._context.lacks}")
+    # --- the displayed state
 
-    def _say_whether_it_trains(self, report: Report) -> None:
-        """Set the state to ``training`` or ``waiting``, with a reason. A peer without samples must not appear to
-        train."""
-        if self._context.state not in TRAINS or (self._flights and not self._flights.several):
+    def _is_between_rounds(self) -> bool:
+        """Return whether the state is ours to set. Otherwise it belongs to a round, or to catching up."""
+        is_in_only_round = bool(self._flights) and not self._flights.several
+        return self._context.state in TRAINS and not is_in_only_round
+
+    def _update_state(self, report: Report) -> None:
+        """Set the state to ``training`` or ``waiting``. A peer without samples must not appear to train."""
+        if not self._is_between_rounds():
             return
-        missing, since = "", self._transport.now() - self._context.base_since
-        if since > self._silence:
-            quorum, here = self._manifest.round.quorum, self._here()
-            missing = below_quorum(here, quorum) if here < quorum else ""
-            if missing:
-                self._say_what_it_cannot_give()
-            self._say_how_to_get_a_quorum(here)
-            if self._head_tracker.owes():
-                missing = f"for {self._lacked()}, from a peer that has it"
+        is_head_old = self._transport.now() - self._context.base_since > self._silence
+        reason = self._explain_wait() if is_head_old else ""
         if report.leased:
-            self._context.set_state("training", missing)
-        elif since > self._silence:
-            self._context.set_state("waiting", missing or "for a round")
+            self._context.set_state("training", reason)
+        elif is_head_old:
+            self._context.set_state("waiting", reason or "for a round")
 
-    def _say_how_to_get_a_quorum(self, here: int) -> None:
-        """Warn once if a run that expects many peers has had too few for a long time."""
-        quorum, now = self._manifest.round.quorum, self._transport.now()
-        if here >= quorum or quorum <= 2 or not self._manifest.access.steerable:
-            self._short_since = None
-        elif self._short_since is None:
-            self._short_since = now
-        elif now - self._short_since > waits.ADVICE(self._silence):
-            self._short_since = math.inf
-            remedy = quorum_remedy(here)
-            message = f"nothing is committed, because only {below_quorum(here, quorum)}; start more nodes, or {remedy}"
-            self._events("warning", message=message)
+    def _explain_wait(self) -> str:
+        """Return why no round can take place, or an empty string, and advise the user if that lasts."""
+        quorum = self._manifest.round.quorum
+        present = self._peers_present()
+        reason = ""
+        if present < quorum:
+            reason = below_quorum(present, quorum)
+            self._advice.check_servable()
+        self._advice.check_quorum(present)
+        if self._head_tracker.owes():
+            reason = f"for {self._advice.missing_state()}, from a peer that has it"
+        return reason
 
-    def _say_what_it_alone_has(self) -> None:
-        """If no other peer has our head, check that we can serve it.
-
-        A peer that does not train makes no quorum, so the run can end with it once the others at its head are gone.
-        """
-        head, since = self._context.head, self._transport.now() - self._context.base_since
-        if since > self._silence and all(better(head, other) for other in self._head_tracker.claimed.values()):
-            self._say_what_it_cannot_give()
-
-    def _say_what_it_cannot_give(self) -> None:
-        """Warn once per head if a gap on our disk keeps newcomers from getting our state.
-
-        Below the quorum no new checkpoint will close the gap. Only the user can decide to give up a state that exists
-        only in this peer's memory.
-        """
-        store, head = self._context.store, self._context.head
-        if head == self._warned_of or store.gives(head):
-            return
-        self._warned_of = head
-        message = (
-            f"this peer cannot give newcomers the state of round {head.round} because its disk lacks commits; start "
-            "another peer that has that state"
-        )
-        kept = store.best()
-        # Suggest a restart only if the next process would not wait for a head that the disk has lost.
-        if store.gives(kept) and not store.prefers(store.seen, kept):
-            message += f". If there is none, restart this one, which then goes back to round {kept.round}"
-        self._events("warning", message=message)
-
-    def _here(self) -> int:
+    def _peers_present(self) -> int:
         """Estimate how many peers, including this one, could form a round. The count stops at the quorum."""
         quorum = self._manifest.round.quorum
-        here = 1 + self._context.directory.present(quorum - 1, self._messenger.unreachable())
-        if here >= quorum and self._me in self._election.ordered()[:FIRST]:
+        present = 1 + self._context.directory.present(quorum - 1, self._messenger.unreachable())
+        if present >= quorum and self._me in self._election.ordered()[:FIRST]:
             # Everyone reports to the first candidates, so for them a silent peer is gone. Other peers get few reports
             # even when they are not alone.
             live = list(self._peer_progress.live().values())
             if self._manifest.round.contributors > 1:
+                # The quorum counts contributions, which a paused peer without tokens cannot make.
                 live = [report for report in live if report.tokens or report.eta < PAUSED]
-            here = min(here, len(live))
-        return here
-
-    def _lacked(self) -> str:
-        owed = self._head_tracker.owed
-        if owed == LOST and self._context.has_ended:
-            return "the final state of the run, which has finished"
-        if owed == GENESIS:
-            shown = max(head.round for head in self._context.fetcher.shown.values())
-            return f"the state of round {shown}, which it could not fetch"
-        what = f"the state of round {owed.round}" if owed != LOST else "the state"
-        return f"{what}, which this disk has lost"
-
-    def _say_what_is_lacking(self, now: float) -> None:
-        """Advise the user when no peer has had the missing state for a long time.
-
-        A peer that has seen a head never restarts from the initial weights. If nobody has that state any more it waits
-        for ever, so the user must decide.
-        """
-        if not self._head_tracker.owes() or self._context.has_ended:
-            self._lacking, self._patience = None, waits.ADVICE(self._silence)
-            return
-        self._lacking = self._lacking if self._lacking is not None else now
-        if now - self._lacking < self._patience or self._head_tracker.ahead or self._head_tracker.plan is not None:
-            return
-        self._patience *= 4
-        heard = sum(
-            self._messenger.silent_for(peer, float("-inf")) <= self._silence for peer in self._context.directory.known
-        )
-        anew = "stop all peers, delete the folder store/ in the state folder of each, and start them"
-        if self._head_tracker.owed == GENESIS:
-            anew = "restart the peers that show this warning"
-            if not self._context.fetcher.is_progress_proven:
-                anew += f", or wait until they give up after {waits.UNPROVEN_LOG(self._silence):.0f} s"
-        self._events(
-            "warning",
-            message=f"nobody has {self._lacked()}: none of the {heard} peers in contact has offered it "
-            f"for {now - self._lacking:.0f} s. This peer joins no round until a peer with that state or a "
-            "better one appears, so start every peer that may have it. If all have lost it, the run must begin "
-            f"again: {anew}",
-        )
+            present = min(present, len(live))
+        return present
 
 
-Reporting = ProgressReporter  # The released name.
+# The released names.
+Reporting = ProgressReporter
+PATIENCE = waits.ADVICE.times

@@ -42,8 +42,10 @@ class StateRestorer:
         self._store = core.store
         self._events = core.events
         self._recoveries = 0
-        self._on_disk = GENESIS.id, b""
-        """The id of the head whose state was last rebuilt from disk, and the digest of that state."""
+        self._rebuilt_head_id = GENESIS.id
+        """The id of the head whose state was last rebuilt from disk."""
+        self._rebuilt_digest = b""
+        """The digest of that state, or nothing if none has been rebuilt."""
 
     async def load(self, *, residual: bool) -> None:
         """Create the replica from the newest state on disk, or else from the initial weights.
@@ -60,17 +62,17 @@ class StateRestorer:
         position = loaded.position if loaded is not None else self._manifest.start
         if state is None:
             state = await self._transport.offload(self.fresh)
-        left = self._store.vectors.zeros(self._layout.parameters, "residual") if residual else None
+        feedback = self._store.vectors.zeros(self._layout.parameters, "residual") if residual else None
         rank = await self.rank_of(state, position)
-        replica = Replica(self._manifest, self._layout, self._codec, state, position, residual=left, rank=rank)
+        replica = Replica(self._manifest, self._layout, self._codec, state, position, residual=feedback, rank=rank)
         self._context.replica = replica
         await self.settle()
         await self.replay(replica, loaded.replay if loaded is not None else [])
         head = replica.position.head
-        if left is not None and (head != GENESIS or self._manifest.phase):
-            kept = await self._transport.offload(self._store.load_residual, head.id)
-            if kept is not None:
-                copy_into(left, kept)
+        if feedback is not None and (head != GENESIS or self._manifest.phase):
+            saved = await self._transport.offload(self._store.load_residual, head.id)
+            if saved is not None:
+                copy_into(feedback, saved)
         owed = self._store.seen
         if self._store.prefers(owed, head):
             # The disk has lost a state that this peer once had. Fetch it from others, because continuing from an older
@@ -87,7 +89,8 @@ class StateRestorer:
         Call this after the last reference to the previous state is gone, so that RAM never holds both. The values do
         not change, so other threads may go on reading.
         """
-        state, vectors = self._context.replica.state, self._store.vectors
+        state = self._context.replica.state
+        vectors = self._store.vectors
         try:
             if not vectors.is_placed(state.params, "weights"):
                 state.params = await self._transport.offload(vectors.place, state.params, "weights")
@@ -140,7 +143,8 @@ class StateRestorer:
         Raises:
             PeerMisbehaved: The commit is not valid.
         """
-        body, offload = commit.body, self._transport.offload
+        body = commit.body
+        offload = self._transport.offload
         check_child(body, replica.position, self._manifest, self._layout)
         checked = await offload(check_all, body, chunks, self._layout, self._codec, self._manifest.merging)
         if body.state != await replica.digest(self._transport):
@@ -181,20 +185,21 @@ class StateRestorer:
             True if the disk has the attested state, which then replaces the corrupt one in memory. Otherwise nothing
             changes.
         """
-        head, digest = self._on_disk
-        if head == self._context.head.id and digest not in (b"", attested):
+        if self._rebuilt_head_id == self._context.head.id and self._rebuilt_digest not in (b"", attested):
             return False
-        mine, scratch = self._context.replica, await self.rebuild(self._context.head)
-        if scratch is None or scratch.position != mine.position:
+        replica = self._context.replica
+        rebuilt = await self.rebuild(self._context.head)
+        if rebuilt is None or rebuilt.position != replica.position:
             return False
-        self._on_disk = scratch.position.head.id, await scratch.digest(self._transport)
-        if self._on_disk[1] != attested:
+        self._rebuilt_digest = await rebuilt.digest(self._transport)
+        self._rebuilt_head_id = rebuilt.position.head.id
+        if self._rebuilt_digest != attested:
             return False
         self._recoveries += 1
         if self._recoveries > 3:
             raise StateError("the state in memory was wrong again; check this machine's RAM, then restart the node")
         self._events("warning", message="the state in memory was wrong; it was reloaded from disk")
-        mine.adopt(scratch.state, scratch.position, scratch.rank)
+        replica.adopt(rebuilt.state, rebuilt.position, rebuilt.rank)
         await self.settle()
         return True
 

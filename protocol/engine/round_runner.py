@@ -1,4 +1,9 @@
-"""Runs the rounds that this peer is a member of, from the sealed roster to the commit or abort."""
+"""Runs the rounds that this peer is a member of, from the sealed roster to the commit or abort.
+
+A round is *in flight* from :meth:`RoundRunner.run` on. It *lands* when its commit is applied or its abort is handled,
+and is *grounded* if this peer cancels it. An aborted round stays in doubt (``Limbo``), because others may still commit
+it.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -29,7 +35,7 @@ from atoll.protocol.rules.commits import check_seal
 from atoll.protocol.rules.round_slots import place_of
 from atoll.protocol.rules.round_times import times_of
 from atoll.protocol.wire.control_messages import Ballot, Doubt, Ping, Reassign, Receipt, Sealed, Voided
-from atoll.protocol.wire.messages import Head, Seal, decode, hash_of, seal_bytes
+from atoll.protocol.wire.messages import Commit, Head, Seal, decode, hash_of, seal_bytes
 from atoll.protocol.wire.transport import PeerId, Stream
 
 from .apply_commit import CommitApplier
@@ -57,7 +63,6 @@ EARLY_LIMIT = 256
 """The most messages that are buffered for rosters that this peer does not know yet."""
 EARLY_EACH = 8
 """The most such messages from one peer."""
-EARLY_FOR = waits.EARLY_MESSAGE.times  # The released name.
 ABORTS = 3
 """The aborted rounds in a row after which the user is told why. The next warning comes after four times as many."""
 
@@ -106,7 +111,7 @@ class RoundRunner:
         self._inbox = incoming
         self._applier = applying
         self._recent_commits = ends
-        self._landed = landed
+        self._on_landed = landed
         self._transport = core.transport
         self._me = core.me
         self._signer = core.signer
@@ -118,7 +123,8 @@ class RoundRunner:
         self._silence = core.silence
         self._refuse = core.refuse
         self._spawn = core.tasks.spawn
-        self._began = asyncio.Event()
+        self._round_began = asyncio.Event()
+        """Set and replaced whenever a round starts. Streams that arrive before their round wait for it."""
         self._has_run = False
         """Whether this process has been in a round."""
         self._early: deque[tuple[float, PeerId, RoundMessage]] = deque(maxlen=EARLY_LIMIT)
@@ -126,13 +132,13 @@ class RoundRunner:
         self._unfit: dict[PeerId, None] = {}
         """The peers that failed as reducers in a round on this base."""
         self.checks = Checks(core.transport, core.events, core.store.vectors.folder, core.manifest.layout.parameters)
-        self.checks.on_fault = self._strike
+        self.checks.on_fault = self._penalise_reducer
         succession.liars = self.checks.liars
         self.ratings = HelperRatings(lambda peer: core.transport.admission.is_bootstrap(peer))
         self.helping = Helping(core, self.checks, self._surround)
         self._attempts = _Attempts(-1, 0.0)
 
-    def _strike(self, peer: PeerId) -> None:
+    def _penalise_reducer(self, peer: PeerId) -> None:
         self._context.penalties.impose(peer, Role.REDUCER, "it has failed to average its partition")
 
     def _next_place(self) -> None:
@@ -143,9 +149,12 @@ class RoundRunner:
         self._election.next_place()
         self._reporter.soon.set()
 
+    # --- routing messages and streams
+
     def receive(self, peer: PeerId, message: RoundMessage) -> None:
         """Route a message to its round, which may be running, finished or not yet sealed here."""
-        if (current := self._round_of(message.roster)) is not None:
+        current = self._round_of(message.roster)
+        if current is not None:
             current.receive(peer, message)
             return
         if message.roster in self._recent_commits:
@@ -155,8 +164,8 @@ class RoundRunner:
         if isinstance(message, Ballot) and self._flights.limbo_of(message.roster) is not None:
             self._inbox.merge(message)
             return
-        is_outside = not self._has_run and self._call_state.whose is None and self._island is not None
-        if isinstance(message, Ping) and is_outside:
+        has_joined_nothing = not self._has_run and self._call_state.whose is None
+        if isinstance(message, Ping) and has_joined_nothing and self._island is not None:
             # The roster names an earlier process of this peer. Ours is not silent, so the members would wait for it.
             self._context.messenger.post(peer, Voided(message.roster, "this peer has restarted"))
         self._keep_early(self._transport.now(), peer, message)
@@ -172,33 +181,50 @@ class RoundRunner:
         else:
             self._call_state.offer_seal(peer, sealed)
 
-    def _keep_early(self, came: float, peer: PeerId, message: RoundMessage) -> None:
+    def _keep_early(self, arrived_at: float, peer: PeerId, message: RoundMessage) -> None:
         """Buffer a message until its sealed roster arrives, for a limited time."""
         now = self._transport.now()
-        while self._early and now - self._early[0][0] > waits.EARLY_MESSAGE(self._silence):
+        max_age = waits.EARLY_MESSAGE(self._silence)
+        while self._early and now - self._early[0][0] > max_age:
             self._early.popleft()
-        if isinstance(message, Ping | Receipt) or now - came > waits.EARLY_MESSAGE(self._silence):
-            return
-        if isinstance(message, Ballot):
-            members = {member.peer for member in message.body.seal.members}
-            if peer not in members or self._me not in members or len(message.body.chunks) > self._layout.count:
-                return
-        elif isinstance(message, Reassign) and len(message.parts) > self._layout.count:
+        if now - arrived_at > max_age or not self._is_worth_keeping(peer, message):
             return
         if sum(sender == peer for _, sender, _ in self._early) < EARLY_EACH:
-            self._early.append((came, peer, message))
+            self._early.append((arrived_at, peer, message))
+
+    def _is_worth_keeping(self, peer: PeerId, message: RoundMessage) -> bool:
+        """Return whether a message could matter to a round of ours, and is no larger than a valid one."""
+        if isinstance(message, Ballot):
+            members = {member.peer for member in message.body.seal.members}
+            return peer in members and self._me in members and len(message.body.chunks) <= self._layout.count
+        if isinstance(message, Reassign):
+            return len(message.parts) <= self._layout.count
+        return not isinstance(message, Ping | Receipt)
+
+    def _deliver_early(self, current: Round) -> None:
+        """Give a new round the messages that have arrived before its seal."""
+        early = list(self._early)
+        self._early.clear()
+        for arrived_at, peer, message in early:
+            if message.roster != current.roster_id:
+                self._keep_early(arrived_at, peer, message)
+                continue
+            try:
+                current.receive(peer, message)
+            except PeerMisbehaved as error:
+                self._refuse(peer, str(error))
 
     async def serve(self, stream: Stream) -> None:
-        """Serve an incoming reduce stream. Its first frame carries the roster, and may arrive before the coordinator's
-        seal."""
+        """Serve an incoming reduce stream. Its first frame carries the roster, and may arrive before the seal."""
         peer = stream.peer
         # The pass of a box's node may come only with the roster, which :meth:`_check_hello` validates.
         if not (self._manifest.has_boxes or self._manifest.admits(peer)):
             self._refuse(peer, "the manifest does not admit this peer")
             return
+        allowed = waits.EXCHANGE(self._silence)
         try:
             try:
-                async with asyncio.timeout(allowed := waits.EXCHANGE(self._silence)):
+                async with asyncio.timeout(allowed):
                     hello = decode(await stream.receive(HELLO_LIMIT), Hello, peer)
             except TimeoutError:
                 self._refuse(peer, f"a reduce stream without a hello in {allowed:.1f} s", Fault.SLOW)
@@ -210,7 +236,7 @@ class RoundRunner:
             try:
                 async with asyncio.timeout(self._silence):
                     while (current := self._round_of(roster_id)) is None:
-                        await self._began.wait()
+                        await self._round_began.wait()
             except TimeoutError:
                 return  # The round has already ended here, or never started.
             await current.serve(stream, hello)
@@ -229,17 +255,22 @@ class RoundRunner:
         check_seal(seal, self._manifest, self._layout)
 
     def _obsolete(self, roster_id: bytes) -> bool:
-        # Only verified heads count. Anybody can claim a head, and a claim must not stop a round.
-        flight, plan = self._flights.of(roster_id), self._head_tracker.plan
+        """Return whether a better head or another commit has made a round pointless."""
+        flight = self._flights.of(roster_id)
         if flight is None:
             return True
-        seal, head = flight.round.seal, self._context.head
+        seal = flight.round.seal
+        head = self._context.head
         if seal.parts and len(seal.members) > 1:
             # This round's commit will outweigh our head, so a head that is merely higher is no reason to abort.
             head = msgspec.structs.replace(head, weight=head.weight + 1)
+        # Only verified heads count. Anybody can claim a head, and a claim must not stop a round.
+        plan = self._head_tracker.plan
         if plan is not None and self._context.guide.surpasses(plan.head, plan.anchored, head):
             return True
         return self._inbox.overtakes(seal.base, seal.fragment, flight)
+
+    # --- running a round
 
     async def run(self, sealed: Sealed, snapshot: Snapshot) -> None:
         """Run a round from its sealed roster until it is applied or aborted.
@@ -250,10 +281,12 @@ class RoundRunner:
         flight = self._launch(sealed, snapshot)
         if self._flights.several:
             flight.task = self._spawn(self._fly(flight))
+            return
+        if flight.round.me in sealed.seal.slow:
+            await both(self._fly(flight), self._train_while_downloading(flight))
         else:
-            is_slow = flight.round.me in sealed.seal.slow
-            await (both(self._fly(flight), self._train_while_downloading(flight)) if is_slow else self._fly(flight))
-            await self.land(flight)
+            await self._fly(flight)
+        await self.land(flight)
 
     async def _train_while_downloading(self, flight: Flight) -> None:
         """Resume a slow member's training once its round has a commit, since the averages may take most of a round."""
@@ -262,53 +295,55 @@ class RoundRunner:
         is_last = current.place + 1 >= self._manifest.regular_steps
         if not (current.has_commit and current.reducing) or is_last or flight.grounded:
             return
-        if (theta := await self._kept(current)) is None and current.theta is not None:
-            return
-        current.theta, flight.is_copied, flight.ahead, flight.paused = theta, True, False, False
-        self._hold(theta)
+        theta = await self._copy_frozen(current)
+        if theta is None and current.theta is not None:
+            return  # There is no room for a copy, so training has to wait.
+        current.theta = theta
+        flight.is_copied = True
+        flight.ahead = False
+        flight.paused = False
+        self._hold_on_device(theta)
         await self._island_control.thaw(current.seal.fragment)
         self._context.set_state("training")
 
-    async def _kept(self, current: Round) -> Floats | Encoded | None:
+    async def _copy_frozen(self, current: Round) -> Floats | Encoded | None:
         """Return a round's frozen weights in a form that training does not change, or None if there is no room."""
         if current.theta is None or isinstance(current.theta, Encoded):
             return current.theta
         part = self._layout.fragment(current.seal.fragment)
         return await self._transport.offload(_copied, current.theta, part, self._context.store.vectors)
 
-    def _hold(self, *more: Floats | Encoded | None) -> None:
+    def _hold_on_device(self, *more: Floats | Encoded | None) -> None:
         """Make an on-device encoder keep the frozen weights of the in-doubt rounds, and those of ``more``."""
         if self._context.encoder is not None:
             wanted = [*(limbo.theta for limbo in self._flights.limbo), *more]
             self._context.encoder.hold([theta for theta in wanted if isinstance(theta, Encoded)])
 
     def _launch(self, sealed: Sealed, snapshot: Snapshot) -> Flight:
+        """Create the round of a sealed roster, with the contribution that this peer has frozen for it."""
         assert self._island is not None
-        seal, roster_id, several = sealed.seal, hash_of(sealed.seal), self._flights.several
+        seal = sealed.seal
+        roster_id = hash_of(seal)
+        several = self._flights.several
         if not several or self._island_control.frozen:
             self._context.set_state("averaging")
         self._context.last_round = max(self._context.last_round, seal.round)
         self._context.rosters.anticipate(seal)
-        patience = self._flights.patience(place_of(seal, self._layout), self._silence)
+        earliest_end = self._flights.patience(place_of(seal, self._layout), self._silence)
         if self._attempts.outer_step != self._context.head.outer_step and seal.parts:
             self._attempts = _Attempts(self._context.head.outer_step, self._transport.now())
         around = self._surround(seal, roster_id)
         # A quorum may really need a slow link. Each attempt therefore allows the next one more time.
-        tried = self._transport.now() - self._attempts.since
-        around.usual = max(self._context.period.shorter(), self._trigger.slack().overlap, tried)
+        seconds_tried = self._transport.now() - self._attempts.since
+        around.usual = max(self._context.period.shorter(), self._trigger.slack().overlap, seconds_tried)
         deadline = times_of(seal, self._manifest, around.relay, around.usual).deadline
-        self._events(
-            "seal", round=seal.round, fragment=seal.fragment, roster=roster_id.hex(),
-            members=[m.peer for m in seal.members], coordinator=seal.coordinator, deadline=deadline,
-            bound=max(deadline, patience - self._transport.now()) + waits.AFTER_DEADLINE(self._silence),
-            **({"helpers": [helper.peer for helper in seal.helpers]} if seal.helpers else {}),
-            **({"stopped": snapshot.stopped} if self._island_control.ahead else {}),
-            **({"rank": seal.rank} if seal.rank else {}),
-            **({"device_bytes": self._island_control.encoded.moved} if self._island_control.encoded is not None else {}),
-        )  # fmt: skip
-        entering, self._flights.entering = self._flights.entering, None
+        self._log_seal(seal, roster_id, snapshot, deadline, earliest_end)
+
+        entering = self._flights.entering
+        self._flights.entering = None
         assert entering is not None
-        if (witnesses := self._context.witnesses) is not None:
+        witnesses = self._context.witnesses
+        if witnesses is not None:
             me = [member.peer for member in seal.members].index(self._me)
             steps, tokens, _ = entering.brought.total
             around.witness = witnesses(seal, roster_id, me, max(steps, 0), max(tokens, 0))
@@ -316,45 +351,72 @@ class RoundRunner:
         if several:
             theta = self._island.frozen if entering.ahead else self._island.local
         current = Round(around, seal, sealed.signature, roster_id, theta)
-        current.stay(patience)
-        flight = Flight(
-            current, entering.brought, self._transport.now(), entering.ahead, entering.paused,
-            grounded=entering.grounded,
-        )  # fmt: skip
+        current.stay(earliest_end)
+        started = self._transport.now()
+        flight = Flight(current, entering.brought, started, entering.ahead, entering.paused, grounded=entering.grounded)
         self._flights.add(flight)
         if several:
+            # The next round can be called while this one runs.
             self._island_control.run_ahead(False)
             self._peer_progress.read_again(current.peers)
             self._trigger.call_at_once()
             self._next_place()
-        began, self._began = self._began, asyncio.Event()
-        began.set()
+
+        self._round_began.set()
+        self._round_began = asyncio.Event()
         self._has_run = True
-        early, self._early = list(self._early), deque(maxlen=EARLY_LIMIT)
-        for came, peer, message in early:
-            if message.roster != roster_id:
-                self._keep_early(came, peer, message)
-                continue
-            try:
-                current.receive(peer, message)
-            except PeerMisbehaved as error:
-                self._refuse(peer, str(error))
+        self._deliver_early(current)
         return flight
 
-    def _surround(self, seal: Seal, roster_id: bytes) -> Surroundings:
-        core = self._context
-        return Surroundings(
-            self._transport, core.messenger, self._signer, self._manifest, self._layout, core.replica, self._events,
-            fetch=core.fetcher.chunks, everyone=core.audience, obsolete=lambda: self._obsolete(roster_id),
-            afterwards=self._spawn, carried=self._flights.carried if self._flights.several else None,
-            checks=self.checks, previous=partial(self._previous, core.head, seal.fragment),
-            relay=core.relay_of(seal.members),
-        )  # fmt: skip
+    def _log_seal(self, seal: Seal, roster_id: bytes, snapshot: Snapshot, deadline: float, earliest_end: float) -> None:
+        """Log the ``seal`` event. ``deadline`` is in seconds from now, and ``earliest_end`` is a time."""
+        fields: dict[str, Any] = {}
+        if seal.helpers:
+            fields["helpers"] = [helper.peer for helper in seal.helpers]
+        if self._island_control.ahead:
+            fields["stopped"] = snapshot.stopped
+        if seal.rank:
+            fields["rank"] = seal.rank
+        if self._island_control.encoded is not None:
+            fields["device_bytes"] = self._island_control.encoded.moved
+        self._events(
+            "seal",
+            round=seal.round,
+            fragment=seal.fragment,
+            roster=roster_id.hex(),
+            members=[member.peer for member in seal.members],
+            coordinator=seal.coordinator,
+            deadline=deadline,
+            bound=max(deadline, earliest_end - self._transport.now()) + waits.AFTER_DEADLINE(self._silence),
+            **fields,
+        )
 
-    def _previous(self, head: Head, fragment: int, index: int) -> bytes | None:
+    def _surround(self, seal: Seal, roster_id: bytes) -> Surroundings:
+        """Return the services that the round of a roster uses."""
+        context = self._context
+        return Surroundings(
+            self._transport,
+            context.messenger,
+            self._signer,
+            self._manifest,
+            self._layout,
+            context.replica,
+            self._events,
+            fetch=context.fetcher.chunks,
+            everyone=context.audience,
+            obsolete=lambda: self._obsolete(roster_id),
+            afterwards=self._spawn,
+            carried=self._flights.carried if self._flights.several else None,
+            checks=self.checks,
+            previous=partial(self._previous_average, context.head, seal.fragment),
+            relay=context.relay_of(seal.members),
+        )
+
+    def _previous_average(self, head: Head, fragment: int, index: int) -> bytes | None:
         """Read a chunk of a fragment's last commit up to ``head``, if that is recent and still in the log."""
         store = self._context.store
-        for entry in reversed(store.chain(head.id, max(head.height - RECENT * self._layout.fragments, 1))):
+        lowest_height = max(head.height - RECENT * self._layout.fragments, 1)
+        for entry in reversed(store.chain(head.id, lowest_height)):
             if entry.hashes and self._layout.due(entry.head.outer_step - 1) == fragment:
                 return store.chunk(entry.hashes[32 * index : 32 * (index + 1)])
         return None
@@ -369,9 +431,10 @@ class RoundRunner:
         if self._call_state.calling is not None:
             self._call_state.calling.changed.set()
 
+    # --- finishing a round
+
     async def land_beside(self) -> None:
-        """Finish other rounds in flight during matchmaking. The contribution frozen for the new round is not
-        affected."""
+        """Finish other rounds in flight during matchmaking, without touching the contribution for the new round."""
         if self._flights.several:
             while (flight := self._flights.landing(self._context.head)) is not None:
                 await self.land(flight)
@@ -383,8 +446,8 @@ class RoundRunner:
             flight: The round.
             chunks: The commit's chunks, if they were fetched outside the round.
         """
-        current, island = flight.round, self._island
-        assert island is not None
+        assert self._island is not None
+        current = flight.round
         if self._flights.several:
             self._island_control.run_ahead(flight.ahead and not flight.grounded)
         flight.landing = True
@@ -392,41 +455,52 @@ class RoundRunner:
         is_hindered = current.hindered()
         try:
             if flight.commit is None:
-                await self._come_to_nothing(flight)
+                await self._handle_abort(flight)
             else:
-                commit, frozen = flight.commit, self._frozen_of(flight)
-                averaged = current.averaged(commit) if chunks is None else chunks
-                stake = Stake(current.me, None if flight.grounded else frozen, flight.brought)
-                seconds = self._transport.now() - flight.started
-                if commit.body.chunks:
-                    self._trigger.note_round(seconds, current.times.ideal)
-                await self._applier.apply(hash_of(commit.body), commit, averaged, stake, seconds)
+                await self._apply(flight, flight.commit, chunks)
         finally:
             self._flights.remove(flight)
-            if (entering := self._flights.entering) is not None:
+            entering = self._flights.entering
+            if entering is not None:
                 self._island_control.run_ahead(entering.ahead and not entering.grounded)
-            for peer in dict.fromkeys([*current.faulty, *current.spoilers]):
-                self._strike(peer)
-            if is_hindered:
-                reason = "its own link has held up its round"
-                self._context.penalties.impose(PeerId(current.seal.coordinator), Role.COORDINATOR, reason)
-            if current.neglected():
-                waited = self._transport.now() - current.started
-                self._election.neglected(PeerId(current.seal.coordinator), waited)
+            self._penalise_faults(current, is_hindered=is_hindered)
             if self._flights.limbo_of(current.roster_id) is None:
                 current.release()
-            self._landed()
+            self._on_landed()
             if not self._context.stopping and (not self._flights.several or self._context.state == "averaging"):
                 self._context.set_state("training")
 
+    async def _apply(self, flight: Flight, commit: Commit, chunks: list[bytes] | None) -> None:
+        current = flight.round
+        frozen = self._frozen_of(flight)
+        averaged = current.averaged(commit) if chunks is None else chunks
+        stake = Stake(current.me, None if flight.grounded else frozen, flight.brought)
+        seconds = self._transport.now() - flight.started
+        if commit.body.chunks:
+            self._trigger.note_round(seconds, current.times.ideal)
+        await self._applier.apply(hash_of(commit.body), commit, averaged, stake, seconds)
+
+    def _penalise_faults(self, current: Round, *, is_hindered: bool) -> None:
+        """Penalise the reducers and the coordinator that have failed in a finished round."""
+        for peer in dict.fromkeys([*current.faulty, *current.spoilers]):
+            self._penalise_reducer(peer)
+        coordinator = PeerId(current.seal.coordinator)
+        if is_hindered:
+            self._context.penalties.impose(coordinator, Role.COORDINATOR, "its own link has held up its round")
+        if current.neglected():
+            self._election.neglected(coordinator, self._transport.now() - current.started)
+
     def _measure(self, flight: Flight) -> None:
-        """Update the estimate of this peer's link from a finished round."""
-        current, account, readings = flight.round, flight.round.account(), None
-        if current.me not in current.seal.slow and self._context.messenger.epoch <= current.started:
+        """Update the estimate of this peer's link, and the ratings of helpers, from a finished round."""
+        current = flight.round
+        account = current.account()
+        has_stalled = self._context.messenger.epoch > current.started  # A process stall distorts the times.
+        if current.me not in current.seal.slow and not has_stalled:
             self.ratings.note(current)
+        readings = None
         if self._manifest.round.pace == "majority":
-            if not current.seal.parts or self._context.messenger.epoch > current.started:
-                return  # Nothing was sent, or a process stall distorts the times.
+            if not current.seal.parts or has_stalled:
+                return
             commit = current.outcome.result() if current.has_commit else None
             readings = current.meter.readings(account, commit, is_fruitless=current.is_fruitless)
         self._context.rates.round(account, self._transport.now(), readings)
@@ -440,38 +514,45 @@ class RoundRunner:
             return self._island_control.theta()
         return self._island.frozen if flight.ahead else self._island.local
 
-    async def _come_to_nothing(self, flight: Flight) -> None:
+    async def _handle_abort(self, flight: Flight) -> None:
         """Handle a round that was aborted here. It stays in doubt, because others may still commit it."""
-        current, seal = flight.round, flight.round.seal
+        current = flight.round
+        seal = current.seal
         self._flights.remove(flight)
         self._events("void", round=seal.round, roster=current.roster_id.hex(), reason=str(flight.void))
         self._explain_aborts(seal, str(flight.void))
-        coordinator = PeerId(seal.coordinator)
-        self._election.void(coordinator)
+        self._election.void(PeerId(seal.coordinator))
         # Copy the frozen weights. If the round commits after all, exactly this pseudo-gradient has been averaged.
-        theta = None if flight.grounded else current.theta if flight.is_copied else await self._kept(current)
-        committed = self._inbox.rosters()
-        others = [limbo for limbo in self._flights.limbo if limbo.round.place != current.place]
-        # A round without a contribution or votes, such as a lease-only one, must not displace one that has them.
-        kept = [
-            limbo for limbo in self._flights.limbo
-            if limbo.round.place == current.place and (limbo.theta is not None or limbo.round.ballots())
-        ][-1:]  # fmt: skip
-        self._flights.keep_in_doubt([*others, *kept, Limbo(current, theta, flight.brought)])
-        for older in kept:
-            # Keep only one copy of the weights, unless the older round is known to have committed.
-            if theta is not None and older.round.roster_id not in committed:
-                older.theta = None
+        theta: Floats | Encoded | None = None
+        if not flight.grounded:
+            theta = current.theta if flight.is_copied else await self._copy_frozen(current)
+        self._keep_in_doubt(Limbo(current, theta, flight.brought))
         self._unfit |= current.failed_reducers
-        self._hold()
+        self._hold_on_device()
         self._next_place()
         await self._island_control.thaw(seal.fragment)
         for ballot in current.ballots():
             self._inbox.merge(ballot)
 
+    def _keep_in_doubt(self, aborted: Limbo) -> None:
+        """Keep an aborted round, and besides it at most one earlier round for the same slot."""
+        committed = self._inbox.rosters()
+        slot = aborted.round.place
+        other_slots = [limbo for limbo in self._flights.limbo if limbo.round.place != slot]
+        same_slot = [limbo for limbo in self._flights.limbo if limbo.round.place == slot]
+        # A round without a contribution or votes, such as a lease-only one, must not displace one that has them.
+        worth_keeping = [limbo for limbo in same_slot if limbo.theta is not None or limbo.round.ballots()]
+        previous = worth_keeping[-1:]
+        self._flights.keep_in_doubt([*other_slots, *previous, aborted])
+        for limbo in previous:
+            # Keep only one copy of the weights, unless the earlier round is known to have committed.
+            if aborted.theta is not None and limbo.round.roster_id not in committed:
+                limbo.theta = None
+
     def _explain_aborts(self, seal: Seal, reason: str) -> None:
         attempts = self._attempts
-        attempts.aborted += bool(seal.parts) and not self._context.stopping
+        if seal.parts and not self._context.stopping:
+            attempts.aborted += 1
         if attempts.aborted >= attempts.warns_at:
             attempts.warns_at *= 4
             message = (
@@ -487,7 +568,8 @@ class RoundRunner:
                 if flight.round.has_commit:
                     flight.task.cancel()  # The task is only waiting for chunks.
                 await asyncio.wait([flight.task])
-            flight.commit, flight.void = None, flight.void or RoundVoid(reason)
+            flight.commit = None
+            flight.void = flight.void or RoundVoid(reason)
             await self.land(flight)
 
     def unfit(self) -> list[PeerId]:
@@ -512,4 +594,6 @@ def _copied(theta: Floats, part: ChunkLayout, vectors: Vectors) -> Floats | None
         return None
 
 
-Rounds = RoundRunner  # The released name.
+# The released names.
+Rounds = RoundRunner
+EARLY_FOR = waits.EARLY_MESSAGE.times

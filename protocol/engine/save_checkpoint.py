@@ -51,16 +51,19 @@ class CheckpointSaver:
         """Wait for the checkpoint in progress. Call this before the state changes."""
         if self._task is None:
             return
-        since = self._transport.now()
+        waiting_since = self._transport.now()
         await self._task
         self._task = None
         now = self._transport.now()
-        if now - since > self._context.silence:
-            self._rests_until = now + REST * (now - self._began)
-            self._events("warning", message=(
-                f"training waited {now - since:.0f} s for the disk to take a checkpoint; the next one is written in "
-                f"{REST * (now - self._began):.0f} s at the earliest; a faster disk helps (--state)"
-            ))  # fmt: skip
+        waited = now - waiting_since
+        if waited > self._context.silence:
+            pause = REST * (now - self._began)
+            self._rests_until = now + pause
+            self._events(
+                "warning",
+                message=f"training waited {waited:.0f} s for the disk to take a checkpoint; the next one is written in "
+                f"{pause:.0f} s at the earliest; a faster disk helps (--state)",
+            )
 
     async def leave(self) -> None:
         """Wait for the checkpoint in progress at shutdown, ignoring its errors."""
@@ -71,8 +74,8 @@ class CheckpointSaver:
         offload = self._transport.offload_writing
         try:
             await self._context.replica.digest(self._transport)
-            position, state = self._context.replica.position, self._context.replica.state
-            await offload(self._store.save_checkpoint, position, state)
+            position = self._context.replica.position
+            await offload(self._store.save_checkpoint, position, self._context.replica.state)
             # Ask only now, because writing can take minutes and downloads that started meanwhile count too.
             in_use = self._in_use(position.head.outer_step - HELD * self._context.manifest.state.checkpoint_every)
             await offload(self._store.tidy, position.head, in_use.checkpoints, in_use.since)
@@ -87,7 +90,9 @@ class CheckpointSaver:
         """Save the residual of the head, from the replica or the on-device encoder, unless the run has finished."""
         if self._context.finished:
             return
-        commit_id, residual, encoder = self._context.head.id, self._context.replica.residual, self._context.encoder
+        commit_id = self._context.head.id
+        residual = self._context.replica.residual
+        encoder = self._context.encoder
         try:
             if encoder is not None:
                 residual = await encoder.residual(self._island_update.told_of(commit_id))

@@ -38,20 +38,23 @@ class ProgressSaver:
         self.every = every if core.layout.fragments == 1 else 0.0
         self.at = float("inf")
         """The time of the next save."""
-        self._warned = False
+        self._has_warned = False
         self.saving: asyncio.Task[None] | None = None
+        """The task that writes the last save to disk."""
         self.carried = False
         """Whether the weights and leases may come from an earlier process, whose last round others may still commit."""
 
     async def restore(self) -> Floats | None:
         """Restore the progress that an earlier process saved at this head, and return its local weights, or None."""
         assert self._island is not None
-        kept = await self._transport.offload(self._store.load_progress, self._context.head.id) if self.every else None
-        if kept is None:
+        if not self.every:
             return None
-        theta, told = kept
+        saved = await self._transport.offload(self._store.load_progress, self._context.head.id)
+        if saved is None:
+            return None
+        theta, island_state = saved
         try:
-            self._island.restore(told)
+            self._island.restore(island_state)
         except ValueError as error:
             self._events("warning", message=f"the saved inner steps cannot be restored: {error}")
             return None
@@ -70,51 +73,65 @@ class ProgressSaver:
         An invitation that arrives during a save waits for two freezes. If one freeze takes half the failure timeout,
         our answer comes too late for the coordinator, so saves must then be rare.
         """
-        took = self._island_control.took
-        return self.every if 2 * took < self._context.silence else max(self.every, 50 * took)
+        freeze_seconds = self._island_control.took
+        if 2 * freeze_seconds < self._context.silence:
+            return self.every
+        return max(self.every, 50 * freeze_seconds)
 
     async def keep(self) -> None:
         """Save the progress since the last commit. Training pauses for a copy, but not until it is durable."""
-        island, began = self._island, self._transport.now()
-        assert island is not None
+        assert self._island is not None
+        began = self._transport.now()
         self.at = began + self._pause()
-        if (
-            self._island_control.frozen
-            or self._island_control.ahead
-            or (self.saving is not None and not self.saving.done())
-        ):
+        is_still_saving = self.saving is not None and not self.saving.done()
+        if self._island_control.frozen or self._island_control.ahead or is_still_saving:
             return
         try:
             snapshot = await self._island_control.freeze()
         except ResourceError as error:
             await self._trigger.stand_back(error)
             return
-        self.at = began + self._pause()
-        encoder, theta = self._context.encoder, None
-        try:
-            if snapshot.steps:
-                copy = self._store.vectors.copy
-                theta = await (encoder.theta() if encoder is not None else self._transport.offload(copy, island.local))
-        except REFUSED as error:
-            self._warn(error)
+        self.at = began + self._pause()  # The pause depends on how long that freeze took.
+        theta = await self._copy_weights() if snapshot.steps else None
         if theta is not None:
-            told = island.keep()
-            self.saving = self._context.tasks.spawn(self._save(self._context.head.id, theta, told))
+            island_state = self._island.keep()
+            self.saving = self._context.tasks.spawn(self._save(self._context.head.id, theta, island_state))
         await self._island_control.thaw(self._context.fragment)
 
-    async def _save(self, commit_id: bytes, theta: Floats, told: str) -> None:
+    async def keep_at_exit(self) -> None:
+        """Save the progress once more, and wait until it is on disk."""
+        if self.saving is not None:
+            # The save in progress has fewer steps, so a new one follows it.
+            await asyncio.wait([self.saving])
+        await self.keep()
+        if self.saving is not None:
+            await asyncio.wait([self.saving])
+
+    async def _copy_weights(self) -> Floats | None:
+        """Return a copy of the frozen island's local weights, or None if there is no room for one."""
+        assert self._island is not None
+        encoder = self._context.encoder
         try:
-            await self._transport.offload_writing(self._store.save_progress, commit_id, theta, told)
+            if encoder is not None:
+                return await encoder.theta()
+            return await self._transport.offload(self._store.vectors.copy, self._island.local)
+        except REFUSED as error:
+            self._warn(error)
+            return None
+
+    async def _save(self, commit_id: bytes, theta: Floats, island_state: str) -> None:
+        try:
+            await self._transport.offload_writing(self._store.save_progress, commit_id, theta, island_state)
         except REFUSED as error:
             self._warn(error)
         else:
-            self._warned = False
+            self._has_warned = False
 
     def _warn(self, error: Exception) -> None:
         """Warn of a failed save, only once until saving works again, since it is retried every few seconds."""
-        if not self._warned:
+        if not self._has_warned:
             self._events("warning", message=f"the inner steps since the last commit were not saved: {error}")
-        self._warned = True
+        self._has_warned = True
 
     def was_handed_over(self, body: Body) -> bool:
         """Return whether a commit averaged a contribution of an earlier process of this peer.
@@ -123,9 +140,13 @@ class ProgressSaver:
         """
         if not self.carried:
             return False
-        count, mine = len(body.seal.members), self._context.me
-        earlier = {i for i, m in enumerate(body.seal.members) if m.peer == mine and m.nonce != self._context.nonce}
-        return any(not earlier.isdisjoint(members_in(entry.contributors, count)) for entry in body.chunks)
+        members = body.seal.members
+        own_numbers = {
+            number
+            for number, member in enumerate(members)
+            if member.peer == self._context.me and member.nonce != self._context.nonce
+        }
+        return any(own_numbers.intersection(members_in(entry.contributors, len(members))) for entry in body.chunks)
 
 
 Keeping = ProgressSaver  # The released name.

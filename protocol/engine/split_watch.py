@@ -15,21 +15,22 @@ from .context import Context
 
 ROUNDS = 3
 """A chain counts as stopped if it has not grown for this many of our own rounds plus :data:`.waits.STOPPED_CHAIN`."""
-TIMEOUTS = waits.STOPPED_CHAIN.times  # The released name.
 
 
 class SplitWatch:
     """Decides whether to postpone the switch to a better fork that no node within reach trains on."""
 
-    def __init__(self, core: Context) -> None:
-        self._context = core
-        self._other: tuple[Head, float] | None = None
-        """The head of the fork that we stay away from, and the time at which we first saw that head."""
-        self._runner = ROUNDS
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._fork_head: Head | None = None
+        """The head of the fork that we stay away from."""
+        self._fork_grew_at = 0.0
+        """The time at which we first saw that head."""
+        self._rounds = ROUNDS
 
     def switched(self) -> None:
         """Record that this peer has left its chain."""
-        self._other = None
+        self._fork_head = None
 
     def postpones(self, plan: Plan, holders: list[PeerId]) -> bool:
         """Return whether to stay on our own chain for now, because both it and the plan's fork are growing apart.
@@ -38,24 +39,28 @@ class SplitWatch:
             plan: A verified sync plan.
             holders: The serving peers that claim a head on the plan's chain.
         """
-        core, period = self._context, self._context.period.longer()
-        if core.island is None or period is None or not self._is_heavier_fork(plan) or self._is_decided(plan):
+        context = self._context
+        period = context.period.longer()
+        if context.island is None or period is None or not self._is_heavier_fork(plan) or self._is_decided(plan):
             return False
-        if any(better(plan.offered[peer], core.head) and self._may_train(peer) for peer in holders):
-            return False
-        if plan.head.weight == core.head.weight:
+        if any(better(plan.offered[peer], context.head) and self._may_train(peer) for peer in holders):
+            return False  # A node of that fork is within reach, so we could join its rounds.
+        if plan.head.weight == context.head.weight:
             return True  # That chain has only granted more leases, and switching would drop our steps for nothing.
-        now, known = core.transport.now(), self._other
-        patience = self._runner * period + waits.STOPPED_CHAIN(core.silence)
-        if core.elapsed() > patience:
+        now = context.transport.now()
+        patience = self._rounds * period + waits.STOPPED_CHAIN(context.silence)
+        if context.elapsed() > patience:
+            return False  # Our own chain has stopped.
+        is_new_split = self._fork_head is None
+        if self._fork_head != plan.head:
+            self._fork_head = plan.head
+            self._fork_grew_at = now
+        elif now - self._fork_grew_at > patience:
+            # The fork seems to have stopped. It may only have longer rounds, so be more patient next time.
+            self._rounds *= 2
             return False
-        if known is None or known[0] != plan.head:
-            self._other = plan.head, now
-        elif now - known[1] > patience:
-            self._runner *= 2  # The other side may only have longer rounds.
-            return False
-        if known is None:
-            core.events(
+        if is_new_split:
+            context.events(
                 "warning",
                 message=f"the run has split: a better chain is at round {plan.head.round}, but none of its nodes is "
                 "within reach. This node stays on its own chain, whose work is lost when the two sides meet; check "
@@ -64,18 +69,23 @@ class SplitWatch:
         return True
 
     def _is_heavier_fork(self, plan: Plan) -> bool:
-        own, chain = self._context.head, (plan.base, *plan.path)
+        own = self._context.head
+        chain = (plan.base, *plan.path)
         # The verified part of a long fork may no longer reach down to our height.
-        is_compared = self._other is not None or any(head.height <= own.height for head in chain)
+        is_compared = self._fork_head is not None or any(head.height <= own.height for head in chain)
         return is_compared and own not in chain and better(plan.head, own)
 
     def _is_decided(self, plan: Plan) -> bool:
         """Return whether one of the chains has ended, or the organiser has anchored another one than ours by hand."""
-        core, guide = self._context, self._context.guide
-        if core.finished or plan.head.outer_step >= core.manifest.outer_steps:
+        context = self._context
+        guide = context.guide
+        if context.finished or plan.head.outer_step >= context.manifest.outer_steps:
             return True
-        return guide.newest is not None and not guide.anchors.is_delegated and not guide.holds(core.head.id)
+        return guide.newest is not None and not guide.anchors.is_delegated and not guide.holds(context.head.id)
 
     def _may_train(self, peer: PeerId) -> bool:
         known = self._context.directory.known.get(peer)
         return known is None or known.record is None or known.record.state not in ("serving", "observing")
+
+
+TIMEOUTS = waits.STOPPED_CHAIN.times  # The released name.

@@ -2,6 +2,10 @@
 
 A penalty needs evidence of a fault, and being late is none. It changes only this peer's own choices and excludes
 nobody: a penalised peer still trains, is invited and votes.
+
+A certain fault is penalised at once, with :meth:`Penalties.impose`. What may be mere lateness is recorded with
+:meth:`Penalties.miss`. That has the same effect for now, but becomes a penalty only if it is still open at the next
+commit. See docs/spec/protocol.md, Penalties.
 """
 
 from __future__ import annotations
@@ -12,12 +16,14 @@ from typing import NamedTuple
 
 from atoll.protocol.wire.transport import PeerId
 
-MIN_BAN, MAX_BAN = 2, 6
-"""A first penalty lasts ``2 ** MIN_BAN`` rounds. Each further one lasts twice as long, up to ``2 ** MAX_BAN``."""
+MIN_BAN = 2
+"""A first penalty lasts ``2 ** MIN_BAN`` rounds, and each further one twice as long: 4, 8, 16 … rounds."""
+MAX_BAN = 6
+"""No penalty lasts longer than ``2 ** MAX_BAN`` rounds."""
 
 
 class Role(Enum):
-    """What a peer can fail at."""
+    """What a peer can fail at, and what a penalty in that role does."""
 
     CANDIDATE = "candidate"
     """When it is its turn to call a round, the next candidate waits only briefly."""
@@ -33,6 +39,7 @@ class Penalty(NamedTuple):
     """A peer's latest penalty in one role."""
 
     repeats: int
+    """The number of its earlier penalties in that role."""
     until: float
     reason: str
 
@@ -53,11 +60,12 @@ class Penalties:
         """What peers have not done on this base, and may still do."""
 
     def impose(self, peer: PeerId, role: Role, reason: str, *, wasted: float = 0.0) -> None:
-        """Penalise a peer for a fault. One that has ``wasted`` more than a round is penalised for longer."""
+        """Penalise a peer for a fault. If that has ``wasted`` many seconds, each round counts as twice as many."""
         last = self.imposed.get((peer, role))
         repeats = 0 if last is None else last.repeats + 1
-        seconds = 2 ** min(MIN_BAN + repeats, MAX_BAN) * max(self._round_seconds(), 2 * wasted)
-        self.imposed[peer, role] = Penalty(repeats, self._now() + seconds, reason)
+        rounds = 2 ** min(MIN_BAN + repeats, MAX_BAN)
+        round_seconds = max(self._round_seconds(), 2 * wasted)
+        self.imposed[peer, role] = Penalty(repeats, self._now() + rounds * round_seconds, reason)
 
     def miss(self, peer: PeerId, role: Role, reason: str) -> None:
         """Stop relying on a peer that may only be late. It is penalised unless it settles before the next commit."""
@@ -70,23 +78,28 @@ class Penalties:
     def excuse(self, peer: PeerId, role: Role) -> None:
         """Rely on a peer again, because it has done its part. A later penalty is still twice as long as its last."""
         self.settle(peer, role)
-        if (last := self.imposed.get((peer, role))) is not None:
+        last = self.imposed.get((peer, role))
+        if last is not None:
             self.imposed[peer, role] = last._replace(until=min(last.until, self._now()))
 
     def new_head(self) -> None:
         """Penalise the peers that still owe their part on the previous base."""
-        owed, self._owed = self._owed, {}
+        owed = self._owed
+        self._owed = {}
         for (peer, role), reason in owed.items():
             self.impose(peer, role, reason)
 
     def has(self, peer: PeerId, role: Role) -> bool:
         """Return whether a peer is not relied on in a role."""
+        if (peer, role) in self._owed:
+            return True
         last = self.imposed.get((peer, role))
-        return (peer, role) in self._owed or (last is not None and last.until > self._now())
+        return last is not None and last.until > self._now()
 
     def of(self, role: Role) -> list[PeerId]:
         """Return the peers that are not relied on in a role."""
-        return [peer for peer, its in {**self.imposed, **self._owed} if its is role and self.has(peer, role)]
+        recorded = dict.fromkeys([*self.imposed, *self._owed])
+        return [peer for peer, failed_role in recorded if failed_role is role and self.has(peer, role)]
 
     def forget(self, peer: PeerId) -> None:
         for role in Role:

@@ -1,4 +1,8 @@
-"""The objections that members raise to a valid roster. A coordinator raises them to its own before it seals it."""
+"""The objections that members raise to a valid roster. A coordinator raises them to its own before it seals it.
+
+A roster can be *early*, so that it wastes a round on little work, or *narrow*, so that a few peers could outvote the
+rest. See docs/spec/protocol.md, Objections.
+"""
 
 from __future__ import annotations
 
@@ -7,57 +11,91 @@ from collections.abc import Collection, Sequence
 from atoll.protocol.diloco.robust import counted_within
 from atoll.protocol.engine.context import Context
 from atoll.protocol.rules.counting.work import token_speed
+from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Member
 
-EARLY, WASTEFUL = 1 / 2, 1 / 4
-"""A roster with less than the first share of a round's work is held against its coordinator. Members leave one that has
-less than the second."""
+EARLY = 1 / 2
+"""A roster with less than this share of a round's work is held against its coordinator."""
+WASTEFUL = 1 / 4
+"""Members leave a roster that has less than this share of a round's work."""
 
 
-def is_early(core: Context, members: Sequence[Member], share: float) -> bool:
-    """Return whether a roster has less than ``share`` of the work for which its round is due.
-
-    This goes by what its members declare. Those that have run out of samples have done their part. If rounds are
-    triggered by time, or by tokens without allowances, only the coordinator can tell.
-    """
-    manifest, rules = core.manifest, core.manifest.round
-    bringing = [member for member in members if member.weight]
-    if rules.quorum == 1 or not bringing or core.winding_up:
-        return False  # With a quorum of one, the coordinator could commit alone anyway.
-    # A member that asks for half a first lease or more has almost no samples left.
-    want = max(rules.first_lease // 2, 1)
+def is_early(context: Context, members: Sequence[Member], share: float) -> bool:
+    """Return whether a roster has less than ``share`` of the work for which its round is due, by its members' word."""
+    rules = context.manifest.round
+    if rules.quorum == 1:
+        return False  # The coordinator could commit alone anyway.
+    contributors = [member for member in members if member.weight]
+    if not contributors or context.winding_up:
+        return False  # Rounds for leases and the closing rounds need no particular amount of work.
     if rules.by == "steps":
-        # A new peer's first contribution may hold only the steps between two rounds.
-        steps = manifest.inner_steps(core.replica.rank) // rules.fragments
-        done = sum(member.steps >= share * steps or member.want >= want for member in bringing)
-        return done < manifest.schedule.needed(len(bringing))
-    done = sum(member.want >= want or member.weight >= rules.weight_cap for member in bringing)
-    if rules.by == "time" or not rules.is_guarded or 2 * done > len(bringing):
-        return False
-    speeds = [token_speed(member, manifest) for member in bringing]
-    tokens = sum(counted_within([member.weight for member in bringing], speeds))
-    peers = max(len(core.directory.candidates()) + 1, len(bringing))
-    due = min(schedule.tokens(core.head.outer_step) for schedule in (manifest.schedule, core.rosters.schedule))
-    return tokens * peers < share * due * len(bringing)
+        return _has_too_few_steps(context, contributors, share)
+    if rules.by == "tokens" and rules.is_guarded:
+        return _has_too_few_tokens(context, contributors, share)
+    return False  # By time, or by tokens without allowances, only the coordinator can tell.
 
 
-def omits_most(core: Context, bringing: Collection[str], idle: Collection[str]) -> bool:
-    """Return whether a roster lacks half of the recent contributors, not counting those known to be gone.
+def _has_too_few_steps(context: Context, contributors: list[Member], share: float) -> bool:
+    """Return whether fewer members have done ``share`` of their steps than a round waits for."""
+    manifest = context.manifest
+    # A new peer's first contribution may hold only the steps between two rounds.
+    due_steps = manifest.inner_steps(context.replica.rank) // manifest.round.fragments
+    done = [member for member in contributors if member.steps >= share * due_steps or _has_run_out(member, manifest)]
+    return len(done) < manifest.schedule.needed(len(contributors))
 
-    Such a roster could have a dishonest majority. ``bringing`` has its members with tokens, and ``idle`` the others.
+
+def _has_too_few_tokens(context: Context, contributors: list[Member], share: float) -> bool:
+    """Return whether the members have less than ``share`` of their part of a round's tokens.
+
+    If a round is due at 8,000 tokens and 4 of 8 peers contribute, their part is 4,000. Half of that is 2,000.
     """
-    rules = core.manifest.round
-    if not (rules.nodes and rules.contributors > 1 and bringing and len(bringing) + len(idle) < rules.max_group):
-        return False
-    present = {core.me, *core.directory.recent(core.messenger.unreachable())}
-    # Peers that have restarted bring nothing until a commit leases them samples. Their own records prove it.
-    fresh = {peer for peer, one in core.directory.known.items() if one.record and not one.record.tokens}
-    excused = set(idle) & {core.me, *fresh}
-    last = set[str]().union(*core.rosters.contributors) & present - excused
-    return bool(last) and 2 * len(last.intersection(bringing)) <= len(last)
+    manifest = context.manifest
+    weight_cap = manifest.round.weight_cap
+    done = [member for member in contributors if _has_run_out(member, manifest) or member.weight >= weight_cap]
+    if 2 * len(done) > len(contributors):
+        return False  # Most of them could not bring more by waiting.
+    allowances = [token_speed(member, manifest) for member in contributors]
+    tokens = sum(counted_within([member.weight for member in contributors], allowances))
+    peers = max(len(context.directory.candidates()) + 1, len(contributors))
+    # The round may be due at the planned tokens, or at those that bring the run back to its budget. Take the fewer.
+    outer_step = context.head.outer_step
+    due_tokens = min(manifest.schedule.tokens(outer_step), context.rosters.schedule.tokens(outer_step))
+    return tokens * peers < share * due_tokens * len(contributors)
 
 
-def is_narrow(core: Context, members: Sequence[Member]) -> bool:
+def _has_run_out(member: Member, manifest: Manifest) -> bool:
+    """Return whether a member has almost no samples left, and so has done its part. It then asks for many."""
+    return member.want >= max(manifest.round.first_lease // 2, 1)
+
+
+def is_narrow(context: Context, members: Sequence[Member]) -> bool:
     """Return :func:`omits_most` for the members of a roster."""
-    bringing = [member.peer for member in members if member.weight]
-    return omits_most(core, bringing, [member.peer for member in members if not member.weight])
+    contributors = [member.peer for member in members if member.weight]
+    idle = [member.peer for member in members if not member.weight]
+    return omits_most(context, contributors, idle)
+
+
+def omits_most(context: Context, contributors: Collection[str], idle: Collection[str]) -> bool:
+    """Return whether a roster lacks at least half of the recent contributors, not counting those known to be gone.
+
+    Such a roster could have a dishonest majority.
+
+    Args:
+        context: The peer's context.
+        contributors: The roster's members with tokens.
+        idle: Its other members.
+    """
+    rules = context.manifest.round
+    if not rules.nodes or rules.contributors <= 1:
+        return False  # The objection applies only to runs with a divided batch whose members can outvote a liar.
+    is_full = len(contributors) + len(idle) >= rules.max_group
+    if is_full or not contributors:
+        return False
+    present = {context.me, *context.directory.recent(context.messenger.unreachable())}
+    # Peers that have restarted bring nothing until a commit leases them samples. Their own records prove it.
+    restarted = {peer for peer, known in context.directory.known.items() if known.record and not known.record.tokens}
+    excused = set(idle) & {context.me, *restarted}
+    recent_contributors = set[str]().union(*context.rosters.contributors)
+    expected = (recent_contributors & present) - excused
+    included = expected.intersection(contributors)
+    return bool(expected) and 2 * len(included) <= len(expected)

@@ -1,0 +1,97 @@
+"""Makes a due round wait for peers that are still downloading the last commit.
+
+A peer that misses a round can fetch its averages only after the commit. If the next round follows at once, it misses
+that one too, and so on for ever. The round therefore waits for as long as a downlink that can follow the run needs for
+one commit, and nobody can delay it for longer. The others train meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from atoll.protocol.base import waits
+from atoll.protocol.engine.context import Context
+from atoll.protocol.engine.head_tracker import HeadTracker
+from atoll.protocol.wire.control_messages import Report
+from atoll.protocol.wire.messages import better
+from atoll.protocol.wire.transport import PeerId
+
+LATE_COMMITS = 2
+"""The most commits by which a peer that is waited for may seem to be behind. Its record can be a commit old."""
+CATCHING_UP = 8
+"""Replaces :data:`LATE_COMMITS` where nodes train through rounds. If rounds follow each other at once, a slow downlink
+gains on the run only while they wait for it."""
+LATE_MARGIN = 1.5
+"""The wait for a late peer, as a multiple of the time in which its downlink must carry a commit. Its requests and its
+report take time too."""
+LONGEST_TRANSFER = 3
+"""A round's duration counts for at most this many times its ideal transfer time. The rest was a fault."""
+
+
+class LatePeers:
+    """Decides whether a due round should still wait.
+
+    Args:
+        planned_interval: Returns the planned seconds between two rounds.
+    """
+
+    def __init__(self, context: Context, head_tracker: HeadTracker, planned_interval: Callable[[], float]) -> None:
+        self._context = context
+        self._head_tracker = head_tracker
+        self._planned_interval = planned_interval
+        self._rules = context.manifest.round
+        self._messenger = context.messenger
+        self._silence = context.silence
+        self._reached = context.agenda.reached
+        self._round_seconds = 0.0
+        """The duration of the last round that averaged with this peer."""
+        self._asked_at = float("-inf")
+        """When this peer last asked the late peers for a sign of life."""
+
+    def note_round(self, seconds: float, ideal: float) -> None:
+        """Record the ``seconds`` that a round took to average, and its ``ideal`` transfer time."""
+        self._round_seconds = min(seconds, LONGEST_TRANSFER * ideal)
+
+    def should_wait(self, live: dict[PeerId, Report]) -> bool:
+        """Return whether a round that is due for the ``live`` peers should wait for others."""
+        context = self._context
+        if context.flights.several or not self._rules.nodes:
+            return False
+        if len(live) >= self._rules.max_group:
+            return False  # The roster has no room for them.
+        recent = context.directory.recent(self._messenger.unreachable())
+        late = [peer for peer in recent if peer not in live and self._is_late(peer)]
+        if not late:
+            return False
+        now = context.transport.now()
+        if now > self._asked_at + waits.KEEP_ALIVE(self._silence):
+            # At its own head, a late peer reports to other candidates. It still answers our report if it is alive.
+            self._asked_at = now
+            self._messenger.post_all(late, live[context.me])
+        # Look again soon, because a late peer's arrival does not always wake the main loop.
+        self._reached(now + waits.QUICK_POLL(self._silence))
+        return not self._reached(context.base_since + self._longest_wait())
+
+    def _is_late(self, peer: PeerId) -> bool:
+        """Return whether a peer is alive, and only a few commits behind our head."""
+        claimed = self._head_tracker.claimed.get(peer)
+        if claimed is None or self._messenger.failing(peer):
+            return False
+        if self._messenger.silent_for(peer, self._context.base_since) > self._silence:
+            return False
+        head = self._context.head
+        max_commits = CATCHING_UP if self._context.manifest.trains_through else LATE_COMMITS
+        # A peer on a lighter fork is about to follow too, however long that fork is.
+        return claimed.height >= head.height - max_commits and better(head, claimed)
+
+    def _longest_wait(self) -> float:
+        """Return the seconds after the last commit at which the round stops waiting."""
+        context = self._context
+        seconds = self._planned_interval()
+        if context.manifest.trains_through:
+            # With rounds planned every 60 s, of which the last took 80 s, a late peer gets 120 s.
+            seconds = LATE_MARGIN * max(seconds, self._round_seconds)
+        if not (context.rosters.can_wait or context.winding_up):
+            # What the others train meanwhile would exceed the budget.
+            seconds = min(seconds, waits.BRIEF(self._silence))
+        return seconds
