@@ -168,7 +168,7 @@ class IslandControl:
         return entry, snapshot
 
     async def _prepare_contribution(self, call: Call) -> tuple[Snapshot, int]:
-        """Fix the weights that the round will average. Return the island's counters then, and our weight in tokens."""
+        """Take the snapshot that the round will average. Return its counters, and our weight in tokens."""
         fragment = call.fragment
         snapshot = await self._take_snapshot(call)
         self.note_life()
@@ -226,7 +226,7 @@ class IslandControl:
     def _lease_target(self, work: Snapshot) -> int:
         """Return how many sample units this peer wants to hold, given its ``work`` since the fragment's last round.
 
-        That is normally twice what it has used: a peer that used 100 units and has 30 left asks for 170.
+        That is normally twice what it has used. After using 100 units it wants 200, so with 30 left it asks for 170.
         """
         assert self._island is not None
         rules = self._manifest.round

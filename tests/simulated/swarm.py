@@ -446,9 +446,8 @@ class Swarm:
             rounds = 4 if self.manifest.trains_through and self.layout.fragments == 1 else 2
             target = rounds * used if used > rounded or snapshot.leased else rounds * rules.first_lease // 2
             if self.manifest.trains_through and (step_time := island.progress().step_time):
-                target += math.ceil(
-                    life.peer._context.rosters.batch * 8 * rules.silence / step_time
-                )  # A stalled round.
+                # A stalled round.
+                target += math.ceil(life.peer._context.rosters.batch * 8 * rules.silence / step_time)
             two_steps = math.ceil(2 * life.peer._context.rosters.batch)
             most = rules.max_lease * (4 if self.manifest.is_elastic else 1)
             target = min(max(target, rules.first_lease // 2, two_steps), most)
