@@ -66,7 +66,7 @@ class PastRosters:
         self._context = context
         self._manifest = context.manifest
         self._rules = context.manifest.round
-        self._advice = UncountedWorkAdvice(context.manifest, context.events)
+        self._advice = UncountedWorkAdvice(context.manifest, lambda message: context.events("warning", message=message))
 
         # Who takes part
         self.members: list[Member] = []

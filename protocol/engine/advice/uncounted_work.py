@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from statistics import median_high
 
-from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Member, Seal
 
@@ -19,10 +19,10 @@ OVERSHOOT = 0.03
 class UncountedWorkAdvice:
     """Gives each of these warnings once."""
 
-    def __init__(self, manifest: Manifest, events: Events) -> None:
+    def __init__(self, manifest: Manifest, warn: Callable[[str], None]) -> None:
         self._manifest = manifest
         self._rules = manifest.round
-        self._events = events
+        self._warn = warn
         self._surplus_commits = 0
         """The commits in a row in which this peer was far beyond its allowance."""
 
@@ -38,10 +38,9 @@ class UncountedWorkAdvice:
         else:
             self._surplus_commits = 0
         if self._surplus_commits == warn_at:
-            self._events(
-                "warning",
-                message=f"this node trains {times_median:.1f} times as much as the median member, but its allowance is "
-                f"{allowance}, so its updates are scaled down. {self._remedy(times_median, allowance)}",
+            self._warn(
+                f"this node trains {times_median:.1f} times as much as the median member, but its allowance is "
+                f"{allowance}, so its updates are scaled down. {self._remedy(times_median, allowance)}"
             )
 
     def _work_of(self, member: Member) -> int:
@@ -64,11 +63,10 @@ class UncountedWorkAdvice:
         """Warn when the tokens that this peer does not count have grown enough to make the run overshoot."""
         limit = OVERSHOOT * self._manifest.round_tokens * self._manifest.budget.rounds
         if before < limit <= after:
-            self._events(
-                "warning",
-                message=f"the run may train over {OVERSHOOT:.0%} more tokens than its budget, and repeat some "
+            self._warn(
+                f"the run may train over {OVERSHOOT:.0%} more tokens than its budget, and repeat some "
                 "data, because the work of members that are clipped or exceed their allowance does not count. "
-                "`atoll status` and the run's page show who they are",
+                "`atoll status` and the run's page show who they are"
             )
 
     def note_end(self, tokens: int, disbelieved: float) -> None:
@@ -85,9 +83,8 @@ class UncountedWorkAdvice:
         excess_rounds = trained_rounds - planned_rounds
         one_inner_step = 1 / self._rules.inner_steps
         if excess_rounds > max(OVERSHOOT * budget_rounds, one_inner_step):
-            self._events(
-                "warning",
-                message=f"the run has trained {excess_rounds / budget_rounds:.0%} more tokens than its budget, "
+            self._warn(
+                f"the run has trained {excess_rounds / budget_rounds:.0%} more tokens than its budget, "
                 "probably because nodes keep training while a round forms. Raise round.inner_steps to make rounds "
-                "longer",
+                "longer"
             )
