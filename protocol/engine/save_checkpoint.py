@@ -27,8 +27,8 @@ class CheckpointSaver:
     """
 
     def __init__(self, core: Context, handing: IslandUpdate, *, in_use: Callable[[int], InUse]) -> None:
-        self._core = core
-        self._handing = handing
+        self._context = core
+        self._island_update = handing
         self._in_use = in_use
         self._transport = core.transport
         self._store = core.store
@@ -43,7 +43,7 @@ class CheckpointSaver:
         It is skipped if a recent checkpoint delayed training, unless it is the last one of the run.
         """
         self._began = self._transport.now()
-        if self._began < self._rests_until and not self._core.finished:
+        if self._began < self._rests_until and not self._context.finished:
             return
         self._task = asyncio.get_running_loop().create_task(self._checkpoint())
 
@@ -51,16 +51,19 @@ class CheckpointSaver:
         """Wait for the checkpoint in progress. Call this before the state changes."""
         if self._task is None:
             return
-        since = self._transport.now()
+        waiting_since = self._transport.now()
         await self._task
         self._task = None
         now = self._transport.now()
-        if now - since > self._core.silence:
-            self._rests_until = now + REST * (now - self._began)
-            self._events("warning", message=(
-                f"training waited {now - since:.0f} s for the disk to take a checkpoint; the next one is written in "
-                f"{REST * (now - self._began):.0f} s at the earliest; a faster disk helps (--state)"
-            ))  # fmt: skip
+        waited = now - waiting_since
+        if waited > self._context.silence:
+            pause = REST * (now - self._began)
+            self._rests_until = now + pause
+            self._events(
+                "warning",
+                message=f"training waited {waited:.0f} s for the disk to take a checkpoint; the next one is written in "
+                f"{pause:.0f} s at the earliest; a faster disk helps (--state)",
+            )
 
     async def leave(self) -> None:
         """Wait for the checkpoint in progress at shutdown, ignoring its errors."""
@@ -70,11 +73,11 @@ class CheckpointSaver:
     async def _checkpoint(self) -> None:
         offload = self._transport.offload_writing
         try:
-            await self._core.replica.digest(self._transport)
-            position, state = self._core.replica.position, self._core.replica.state
-            await offload(self._store.save_checkpoint, position, state)
+            await self._context.replica.digest(self._transport)
+            position = self._context.replica.position
+            await offload(self._store.save_checkpoint, position, self._context.replica.state)
             # Ask only now, because writing can take minutes and downloads that started meanwhile count too.
-            in_use = self._in_use(position.head.outer_step - HELD * self._core.manifest.state.checkpoint_every)
+            in_use = self._in_use(position.head.outer_step - HELD * self._context.manifest.state.checkpoint_every)
             await offload(self._store.tidy, position.head, in_use.checkpoints, in_use.since)
         except REFUSED as error:
             self._events("warning", message=f"no checkpoint was written: {error}")
@@ -85,12 +88,14 @@ class CheckpointSaver:
 
     async def save_residual(self) -> None:
         """Save the residual of the head, from the replica or the on-device encoder, unless the run has finished."""
-        if self._core.finished:
+        if self._context.finished:
             return
-        commit_id, residual, encoder = self._core.head.id, self._core.replica.residual, self._core.encoder
+        commit_id = self._context.head.id
+        residual = self._context.replica.residual
+        encoder = self._context.encoder
         try:
             if encoder is not None:
-                residual = await encoder.residual(self._handing.told_of(commit_id))
+                residual = await encoder.residual(self._island_update.told_of(commit_id))
             if residual is not None:
                 await self._transport.offload_writing(self._store.save_residual, commit_id, residual)
         except REFUSED as error:
