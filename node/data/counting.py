@@ -17,6 +17,7 @@ from atoll.protocol.sync.file_list import OnProgress
 from .cache import ShardCache, disk_errors
 from .formats.overlap import Overlap
 from .formats.report import Report
+from .index import Shard
 from .schedule import Part
 from .sequences import Tally
 from .shards import ShardTokenizer
@@ -40,63 +41,76 @@ def count_examples(
         DataError: No example is left for training or for validation.
         NetworkError: A file on the Hub cannot be downloaded.
     """
-    for own in survey.parts or [survey]:
-        _count(survey, own, config, tokenizer, context, on_progress)
-    tallies = [own.tally for own in survey.parts if own.tally is not None]
+    for source in survey.parts or [survey]:
+        _count(survey, source, config, tokenizer, context, on_progress)
+    tallies = [source.tally for source in survey.parts if source.tally is not None]
     if tallies and (len(tallies) == len(survey.parts) or any(tally.has_examples for tally in tallies)):
         survey.tally = sum(tallies, Tally())
 
 
 def _count(
-    survey: Survey, own: Survey, config: DataConfig, tokenizer: Tokenizer, context: int, on_progress: OnProgress
+    survey: Survey, source: Survey, config: DataConfig, tokenizer: Tokenizer, context: int, on_progress: OnProgress
 ) -> None:
-    """Count the shards of ``own``, which is ``survey`` itself or one of its parts."""
-    index, is_hub = survey.index, own.revision is not None
-    listed = enumerate(own.index.members(), own.first_shard)
-    sizes = {number: sum(member.piece.size for member in members) for number, members in listed}
-    if is_hub and not own.example_shards and isinstance(tokenizer, ByteTokenizer):
+    """Count the shards of ``source``, which is ``survey`` itself or one of its parts."""
+    index = survey.index
+    is_hub = source.revision is not None
+    sizes: dict[int, int] = {}  # The bytes of each of the source's shards, by its number in the whole index.
+    for number, members in enumerate(source.index.members(), source.first_shard):
+        sizes[number] = sum(member.piece.size for member in members)
+    if is_hub and not source.example_shards and isinstance(tokenizer, ByteTokenizer):
         return
     if is_hub and sum(sizes.values()) > COUNTED_HUB_BYTES:
-        if own.example_shards and config.tokens_per_byte is None:
+        if source.example_shards and config.tokens_per_byte is None:
             _estimate(survey, config, tokenizer, context, sizes)
         return
-    chosen = list(sizes) if is_hub else [own.first_shard + number for number in own.example_shards]
-    total, done, size = Tally(), 0, sum(sizes[number] for number in chosen)
-    counted, scored = list(index.shards), 0
+
+    chosen = list(sizes) if is_hub else [source.first_shard + number for number in source.example_shards]
+    total_bytes = sum(sizes[number] for number in chosen)
+    done_bytes = 0
+    total = Tally()
+    counted = list(index.shards)
+    counted_validation_parts = 0
     with _shards(survey, config, tokenizer, context) as (shards, cache):
         shards.encoder.report = survey.report
         # The rows of local files have been read and reported before.
         shards.row_report = survey.report if is_hub else Report()
         if is_hub and (survey.parts or any(shard.is_validation for shard in index.shards)):
-            shards.overlap = survey.overlap = survey.overlap or Overlap()
+            survey.overlap = survey.overlap or Overlap()
+            shards.overlap = survey.overlap
         validation = [part for part in shards.schedule.validation if part.shard in sizes]
         for number in chosen:
-            shard, counts = index.shards[number], []
-            before = total.trained
+            shard = index.shards[number]
+            sequences = []
+            trained_before = total.trained
             for part in (Part(number, at) for at in range(shard.parts)):
                 if not shard.is_validation or part in validation:
                     tally = shards.count(part)
                     if is_hub and not total.has_examples and not tally.has_examples:
-                        own.tally = total  # It is plain text.
+                        source.tally = total  # It is plain text.
                         return
-                    total, scored = total + tally, scored + (part in validation)
-                    counts.append(tally.sequences)
-                on_progress(done + sizes[number] * (part.number + 1) // shard.parts, size)
-            done += sizes[number]
+                    total = total + tally
+                    if part in validation:
+                        counted_validation_parts += 1
+                    sequences.append(tally.sequences)
+                on_progress(done_bytes + sizes[number] * (part.number + 1) // shard.parts, total_bytes)
+            done_bytes += sizes[number]
             if not shard.is_validation:
-                counted[number] = msgspec.structs.replace(
-                    shard, sequences=tuple(counts), trained=_recorded(total.trained - before, config)
-                )
+                trained = _recorded(total.trained - trained_before, config)
+                counted[number] = msgspec.structs.replace(shard, sequences=tuple(sequences), trained=trained)
             shutil.rmtree(cache.shards)
             cache.shards.mkdir()
-    own.tally = total
+    source.tally = total
     if not total.has_examples:
         return
     survey.index = msgspec.structs.replace(index, shards=counted, context=context)
-    trained = [counted[number] for number in sizes if not counted[number].is_validation]
-    has_train = not trained or any(sum(s.sequences) if s.sequences else s.tokens for s in trained)
-    if not has_train or (0 < scored == len(validation) and not total.held_out):
-        where = f" of {own.origin or own.selection.files[0].root}" * (own is not survey)
+
+    train_shards = [counted[number] for number in sizes if not counted[number].is_validation]
+    # A source that is only for validation has no training shards, and needs none.
+    has_train = not train_shards or any(map(_has_samples, train_shards))
+    lacks_validation = 0 < counted_validation_parts == len(validation) and not total.held_out
+    if not has_train or lacks_validation:
+        name = source.origin or source.selection.files[0].root
+        where = "" if source is survey else f" of {name}"
         reasons = "; ".join([*survey.report.lines(), *total.lines(context)])
         raise DataError(
             f"no example{where} is left for {'validation' if has_train else 'training'}: "
@@ -104,15 +118,21 @@ def _count(
         )
 
 
+def _has_samples(shard: Shard) -> bool:
+    return bool(sum(shard.sequences) if shard.sequences else shard.tokens)
+
+
 def _estimate(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int, sizes: dict[int, int]) -> None:
     """Scale the sequences in some parts of the first shard to all shards, whose bytes are ``sizes``."""
-    index, first = survey.index, min(sizes)
+    index = survey.index
+    first = min(sizes)
     parts = index.shards[first].parts
     numbers = range(0, parts, -(-parts // SAMPLED_PARTS))
     with _shards(survey, config, tokenizer, context) as (shards, _):
         shards.encoder.report = shards.row_report = survey.report
         tally = sum((shards.count(Part(first, number)) for number in numbers), Tally())
     if tally.examples:
+        # The sample has len(numbers) / parts of the first shard's bytes.
         per_byte = MARGIN * max(tally.sequences, 1) * context * parts / (len(numbers) * sizes[first])
         for number, size in sizes.items():
             shard = index.shards[number]
@@ -124,7 +144,7 @@ def _estimate(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context:
 
 
 def _recorded(trained: int, config: DataConfig) -> int | None:
-    """Return ``Shard.trained``. The index of an older run must keep its hash."""
+    """Return the value for ``Shard.trained``. It is None in older runs, whose index must keep its hash."""
     return trained if config.weights and config.has_third_reader else None
 
 

@@ -24,8 +24,10 @@ from .tokens.tokenizer import Tokenizer
 
 MAX_FILES = 4
 """The most files that are looked into."""
-COMPARED_ROWS, RENDERED_ROWS = 1000, 20
-"""The first rows of a file that are read, and tokenised, both as the run does and as a new run would."""
+COMPARED_ROWS = 1000
+"""The first rows of a file that are read both as the run does and as a new run would."""
+RENDERED_ROWS = 20
+"""The first conversations among them that are also tokenised in both ways."""
 REMEDY = "The run keeps its tokens. A new manifest from `atoll manifest new` has none of these faults."
 CUT = (
     "conversations are cut at the end of each sequence and attend to each other, and the loss can miss an answer or "
@@ -50,8 +52,10 @@ def find_faults(
     """
     sources = list(itertools.islice((source for source in sources if source.is_first), MAX_FILES))
     if config.examples:
-        found = (_first_reader(config, tokenizer, source) for source in sources if not config.has_third_reader)
-        return [fault for fault in found if fault][:1]
+        if config.has_third_reader:
+            return []
+        differences = [_difference_to_new_run(config, tokenizer, source) for source in sources]
+        return [fault for fault in differences if fault][:1]
     keys = list(dict.fromkeys(column for column in (*columns, config.text_field) if column))
     faults: list[str] = []
     kinds = set()
@@ -72,34 +76,50 @@ def held_out_faults(config: DataConfig, index: Index) -> list[str]:
     has_card = any(os.path.isfile(os.path.join(path, "README.md")) for path in split_paths(config.path))
     if config.reader and (config.weights or not has_card):  # The second reader differs only in how it reads cards.
         return []
-    held_out = list(itertools.compress(index.members(), (shard.is_validation for shard in index.shards)))
-    trained = {file.name for file in index.files} - {member.file.name for shard in held_out for member in shard}
+    held_out = set()
+    for shard, members in zip(index.shards, index.members(), strict=True):
+        if shard.is_validation:
+            held_out |= {member.file.name for member in members}
+    trained = {file.name for file in index.files} - held_out
     files = [Candidate(file.name, file.size) for file in index.files]
     with contextlib.suppress(DataError):  # Only the files themselves have a card beside them.
         files = local_candidates(split_paths(config.path), split_paths(config.val_path)) or files
     with contextlib.suppress(DataError):
         skipped = assign_splits(files)
-        if names := [f.name for f in files if f.name in trained and (f.split != "train" or f.name in skipped)]:
+        not_for_training = [file.name for file in files if file.split != "train" or file.name in skipped]
+        if names := [name for name in not_for_training if name in trained]:
             return [f"it trains on {printable(', '.join(names[:3]))}, which is not in the data set's training split"]
     return []
 
 
-def _first_reader(config: DataConfig, tokenizer: Tokenizer | None, source: Source) -> str | None:
+def _difference_to_new_run(config: DataConfig, tokenizer: Tokenizer | None, source: Source) -> str | None:
     """Return how the first rows of a file differ from what a new run makes of them."""
-    if format_of(source.name) in ("text", "tokens") or (config.weights and "|" in (config.columns or "")):
+    if format_of(source.name) in ("text", "tokens"):
         return None
-    both = (config, config.model_copy(update={"reader": NEWEST_READER}))
+    if config.weights and "|" in (config.columns or ""):  # Each source has its own columns.
+        return None
+    newest = config.model_copy(update={"reader": NEWEST_READER})
     try:
-        old, new = ([*itertools.islice(Reader(c).read(source, find_columns(source, c)), COMPARED_ROWS)] for c in both)
-        if old != new:
+        chunks = _first_chunks(config, source)
+        if chunks != _first_chunks(newest, source):
             return MISREAD.format(printable(source.name))
-        chats = [chunk for chunk in old if chunk.example and chunk.example.messages][:RENDERED_ROWS]
+        chats = [chunk for chunk in chunks if chunk.example and chunk.example.messages][:RENDERED_ROWS]
         if config.reader or tokenizer is None or template_of(tokenizer, config) is None:
             return None
-        before, after = ([tokens.tolist() for tokens, _ in Encoder(tokenizer, c).encode(chats)] for c in both)
+        if _token_ids(config, tokenizer, chats) != _token_ids(newest, tokenizer, chats):
+            return TEMPLATE
     except DataError as error:
         return f"a new run would refuse this data: {error}"
-    return TEMPLATE if before != after else None
+    return None
+
+
+def _first_chunks(config: DataConfig, source: Source) -> list[Chunk]:
+    chunks = Reader(config).read(source, find_columns(source, config))
+    return list(itertools.islice(chunks, COMPARED_ROWS))
+
+
+def _token_ids(config: DataConfig, tokenizer: Tokenizer, chunks: list[Chunk]) -> list[list[int]]:
+    return [tokens.tolist() for tokens, _ in Encoder(tokenizer, config).encode(chunks)]
 
 
 def _words(chunks: list[Chunk]) -> list[list[str]]:

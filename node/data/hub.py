@@ -98,13 +98,15 @@ def survey_hub(config: DataConfig, tokenizer: Tokenizer | None, adjust: Adjust =
                 is_wanted = is_validation or any(place.holds(entry.path) for place in train)
                 if isinstance(entry, RepoFile) and is_wanted and "/." not in f"/{entry.path}":
                     candidates[entry.path] = Candidate(
-                        entry.path, entry.size, digest=entry.lfs.sha256 if entry.lfs else entry.blob_id,
+                        entry.path,
+                        entry.size,
+                        digest=entry.lfs.sha256 if entry.lfs else entry.blob_id,
                         is_named=any(place.path == entry.path for place in train + validation),
                         split="validation" if is_validation else None,
                         root=next((place.path for place in train if place.holds(entry.path)), ""),
-                    )  # fmt: skip
-    found = adjust([candidates[path] for path in sorted(candidates)])
-    selection = select(found, config.text_field, str(config.path), config, info.card_data)
+                    )
+    listed = adjust([candidates[path] for path in sorted(candidates)])
+    selection = select(listed, config.text_field, str(config.path), config, info.card_data)
     if validation and not any(file.split == "validation" for file in selection.files):
         raise DataError(f"{config.val_path} has no data files; correct --val-data")
     _check_listing(config.model_copy(update={"revision": info.sha}), selection.files, is_gated=bool(info.gated))
@@ -120,9 +122,10 @@ def survey_hub(config: DataConfig, tokenizer: Tokenizer | None, adjust: Adjust =
         stored = sum(member.piece.size for member in members)
         parts = 2 * stored // size if stored > 2 * size else 1
         shards.append(Shard(len(members), max(int(tokens), 2), parts, is_validation))
-    likely = list(range(len(shards))) if config.columns or (has_answers and not config.text_field) else []
+    may_hold_examples = config.columns or (has_answers and not config.text_field)
+    example_shards = list(range(len(shards))) if may_hold_examples else []
     report = Report(notes=selection.notes)
-    survey = Survey(selection, Index(1, files, shards), revision=info.sha, report=report, example_shards=likely)
+    survey = Survey(selection, Index(1, files, shards), revision=info.sha, report=report, example_shards=example_shards)
     survey.listed_columns = _listed_columns(info.card_data) or frozenset()
     return survey
 
@@ -157,7 +160,8 @@ def _listed_columns(card: Any) -> frozenset[str] | None:
 
 def _check_card(name: str, card: Any, config: DataConfig) -> bool:
     """Return whether the data set's card lists answers, or raise :class:`DataError` if its columns cannot be used."""
-    if (columns := _listed_columns(card)) is None:
+    columns = _listed_columns(card)
+    if columns is None:
         return False
     features = card["dataset_info"]["features"]
     check_features(name, features, config)
@@ -169,7 +173,8 @@ def _tokens_per_byte(name: str, tokenizer: Tokenizer | None) -> float:
     expansion = COMPRESSION_RATIO if compression_of(name) else 1.0
     if (kind := format_of(name)) == "tokens":
         return expansion / 2
-    return expansion * TEXT_SHARE[kind] / (1.0 if isinstance(tokenizer, ByteTokenizer | None) else BYTES_PER_TOKEN)
+    bytes_per_token = 1.0 if isinstance(tokenizer, ByteTokenizer | None) else BYTES_PER_TOKEN
+    return expansion * TEXT_SHARE[kind] / bytes_per_token
 
 
 def check_access(config: DataConfig, name: str) -> None:
@@ -182,8 +187,12 @@ def check_access(config: DataConfig, name: str) -> None:
 
 def check_sources(config: DataConfig, index: Index) -> None:
     """Do :func:`check_access` for each Hub data set of an index."""
-    files = (file for file in reversed(index.files) if file.origin or config.source == "hub")
-    for file in {(file.origin or "").partition("@")[0]: file for file in files}.values():
+    first_files: dict[str, IndexedFile] = {}  # One file is enough to check its repository.
+    for file in reversed(index.files):
+        if file.origin or config.source == "hub":
+            repository = (file.origin or "").partition("@")[0]
+            first_files[repository] = file
+    for file in first_files.values():
         check_access(*address_of(config, file))
 
 
@@ -201,7 +210,8 @@ def download(config: DataConfig, name: str, piece: Piece, target: Path) -> None:
     partial = target.with_name(f"{target.name}.part")
     with hub_errors(repository, "data set", DataError), partial.open("ab") as file:
         if file.tell() < piece.size:
-            url, headers = _url(config, name), build_hf_headers()
+            url = _url(config, name)
+            headers = build_hf_headers()
             retried(lambda: http_get(url, file, resume_size=file.tell(), headers=headers, expected_size=piece.size))
     # The Hub lists the SHA-256 of a large file, and the Git object id of a small one.
     hasher = hashlib.sha256() if len(piece.digest) == 64 else hashlib.sha1(b"blob %d\0" % piece.size)

@@ -88,8 +88,9 @@ class Index(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
                 raise ValueError(f"it has more than {MAX_PARTS} parts")
             if any(len(shard.sequences) not in (0, shard.parts) for shard in index.shards):
                 raise ValueError("its counts do not match its parts")
-            numbers = [number for number, _ in itertools.groupby(shard.source for shard in index.shards)]
-            if numbers != list(range(len(index.sources) or 1)) and index.shards:
+            # The shards of each source are consecutive, and the sources are in order.
+            sources = [source for source, _ in itertools.groupby(shard.source for shard in index.shards)]
+            if index.shards and sources != list(range(len(index.sources) or 1)):
                 raise ValueError("its shards do not match its sources")
             trained = (shard for shard in index.shards if not shard.sequences or any(shard.sequences))
             if not any(shard.tokens and not shard.is_validation for shard in trained):

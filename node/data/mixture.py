@@ -23,10 +23,14 @@ WINDOWS = 4
 """A run whose smallest source is used up many times still divides its units among the nodes only so often."""
 
 Span = tuple[int, int]
+"""The first of some consecutive units, and their number."""
 
 
 def counts(weights: Sequence[int], units: int) -> list[int]:
-    """Return how many of the first ``units`` sample units belong to each source. Each halving errs by under one."""
+    """Return how many of the first ``units`` sample units belong to each source. Each halving errs by under one.
+
+    With the weights 3 and 1, the first 10 units give [7, 3].
+    """
     if len(weights) == 1:
         return [units]
     half = len(weights) // 2
@@ -35,40 +39,76 @@ def counts(weights: Sequence[int], units: int) -> list[int]:
 
 
 def _units_for(weights: Sequence[int], source: int, count: int) -> int:
-    """Return the fewest sample units of which ``count``, at least one, belong to a source."""
+    """Return the fewest sample units of which ``count``, at least one, belong to a source.
+
+    This inverts :func:`counts`. With the weights 3 and 1, source 0 has 7 of 10 units, and source 1 has 3 of 9.
+    """
     if len(weights) == 1:
         return count
     half = len(weights) // 2
+    left = weights[:half]
+    right = weights[half:]
+    # The share of the left half is rounded down, so that of the right half is rounded up.
     if source < half:
-        return -(-_units_for(weights[:half], source, count) * sum(weights) // sum(weights[:half]))
-    return (_units_for(weights[half:], source - half, count) - 1) * sum(weights) // sum(weights[half:]) + 1
+        left_units = _units_for(left, source, count)
+        return -(-left_units * sum(weights) // sum(left))
+    right_units = _units_for(right, source - half, count)
+    return (right_units - 1) * sum(weights) // sum(right) + 1
 
 
 class Position(NamedTuple):
-    """The units of a source that earlier phases have not leased: those in ``gaps``, and all from ``end`` on."""
+    """The units of a source that earlier phases have not leased: those in ``gaps``, and all from ``end`` on.
+
+    They are ranked in that order. With the gap (10, 2) and the end 50, the ranks 0 to 3 are the units 10, 11, 50, 51.
+    """
 
     end: int = 0
     gaps: tuple[Span, ...] = ()
 
     def spans(self, rank: int, count: int) -> list[Span]:
         """Return ``count`` of these units, from the ``rank``-th on."""
-        found = []
+        spans = []
         for first, size in self.gaps:
-            if (taken := min(size - rank, count)) > 0:
-                found.append((first + rank, taken))
+            taken = min(size - rank, count)
+            if taken > 0:
+                spans.append((first + rank, taken))
                 count -= taken
             rank = max(rank - size, 0)
-        return found + [(self.end + rank, count)] * (count > 0)
+        if count > 0:
+            spans.append((self.end + rank, count))
+        return spans
 
 
 def _read_positions(text: str | None) -> dict[str, Position]:
     """Return the entries of ``data.positions`` by their keys. Those of the current sources come first, in order."""
-    found = {}
-    for entry in split_paths(text):
+    positions = {}
+    for entry in split_paths(text):  # An entry is KEY:END FIRST+COUNT FIRST+COUNT …
         key, _, numbers = entry.partition(":")
         end, *gaps = map(int, numbers.replace("+", " ").split())
-        found[key] = Position(end, tuple(zip(gaps[::2], gaps[1::2], strict=True)))
-    return found
+        positions[key] = Position(end, tuple(zip(gaps[::2], gaps[1::2], strict=True)))
+    return positions
+
+
+def _write_positions(positions: Mapping[str, Position]) -> str:
+    """Return ``data.positions``, without the smallest gaps if there are more than :data:`MAX_GAPS`."""
+    sizes = sorted((size for position in positions.values() for _, size in position.gaps), reverse=True)
+    too_small = sizes[MAX_GAPS] if len(sizes) > MAX_GAPS else 0
+    entries = []
+    for key, position in positions.items():
+        gaps = "".join(f" {first}+{size}" for first, size in position.gaps if size > too_small)
+        entries.append(f"{key}:{position.end}{gaps}")
+    return SEPARATOR.join(entries)
+
+
+def _advanced(position: Position, used: int, unleased: Sequence[Span]) -> Position:
+    """Return a source's position after a phase that has passed its first ``used`` ranks, but not leased some."""
+    gaps: list[Span] = []
+    for rank, count in unleased:
+        gaps += position.spans(rank, count)
+    in_old_gaps = sum(size for _, size in position.gaps)
+    if used < in_old_gaps:  # The rest of the old gaps stays open.
+        gaps += position.spans(used, in_old_gaps - used)
+    return Position(position.end + max(used - in_old_gaps, 0), tuple(gaps))
 
 
 def positions_after(data: DataConfig, cursor: int | Cursor, starts: Mapping[str, int]) -> str:
@@ -76,22 +116,21 @@ def positions_after(data: DataConfig, cursor: int | Cursor, starts: Mapping[str,
 
     ``starts`` has the path of each next source, and its first unit in case that ``data`` does not know it.
     """
-    found, weights = _read_positions(data.positions), parse_weights(data.weights or "1")
-    cursor = cursor if isinstance(cursor, Cursor) else Cursor(cursor, ())
-    unleased = sorted(one for allotment in cursor.allotments for one in allotment.ranges)
+    positions = _read_positions(data.positions)
+    weights = parse_weights(data.weights or "1")
+    if not isinstance(cursor, Cursor):
+        cursor = Cursor(cursor, ())
+    unleased = sorted(span for allotment in cursor.allotments for span in allotment.ranges)
+    # For each unleased range of the run's units, the rank of every source where it starts and where it stops.
     bounds = [(counts(weights, first), counts(weights, first + count)) for first, count in unleased]
     paths = split_paths(data.path) if data.weights else [str(data.path)]
-    for at, (key, used) in enumerate(zip(map(_key, paths), counts(weights, cursor.end), strict=True)):
-        old = found.get(key, Position())
-        in_gaps = sum(size for _, size in old.gaps)
-        ranks = [*((low[at], high[at] - low[at]) for low, high in bounds), (used, max(in_gaps - used, 0))]
-        gaps = tuple(span for rank, count in ranks for span in old.spans(rank, count))
-        found[key] = Position(old.end + max(used - in_gaps, 0), gaps)
-    found = {_key(path): Position(start) for path, start in starts.items()} | found
-    sizes = sorted((size for position in found.values() for _, size in position.gaps), reverse=True)
-    too_small = sizes[MAX_GAPS] if len(sizes) > MAX_GAPS else 0
-    kept = {key: [f" {first}+{size}" for first, size in found[key].gaps if size > too_small] for key in found}
-    return SEPARATOR.join(f"{key}:{found[key].end}{''.join(gaps)}" for key, gaps in kept.items())
+    for source, (path, used) in enumerate(zip(paths, counts(weights, cursor.end), strict=True)):
+        key = _key(path)
+        unleased_ranks = [(start[source], stop[source] - start[source]) for start, stop in bounds]
+        positions[key] = _advanced(positions.get(key, Position()), used, unleased_ranks)
+    # The next sources come first, and one that the run knows keeps its position.
+    next_sources = {_key(path): Position(start) for path, start in starts.items()}
+    return _write_positions(next_sources | positions)
 
 
 def _key(path: str) -> str:
@@ -107,30 +146,43 @@ class Epoch(int):
 
 
 class Mixture:
-    """Like a :class:`Schedule`, for several ``sources``. Within its ``units``, each with a weight has an epoch."""
+    """Like a :class:`Schedule`, for several ``sources``. Within its ``units``, each with a weight has an epoch.
+
+    :func:`counts` gives a unit of the run its source, and its *rank* among the run's units of that source. The
+    source's :class:`Position` turns the rank into a unit of the source's own schedule.
+    """
 
     def __init__(self, config: DataConfig, index: Index, context: int, seed: int, val_tokens: int) -> None:
-        self.context, self.names, self.weights = context, index.sources, parse_weights(config.weights or "1")
+        self.context = context
+        self.names = index.sources
+        self.weights = parse_weights(config.weights or "1")
         self.sources = [Schedule(index, context, seed, val_tokens, number) for number in range(len(index.sources))]
         if sum(source.units > 0 for source in self.sources) != len(self.weights):
             raise DataError('data.weights does not suit the data; write files = "auto" in [data], and sign again')
         self._shards = index.shards
         self._has_trained_counts = config.has_third_reader and index.context in (None, context)
-        self._owner = [shard.source for shard in index.shards]
-        self._positions = [*_read_positions(config.positions).values(), *[Position()] * len(self.weights)]
+        self._source_of_shard = [shard.source for shard in index.shards]
+        self._positions = list(_read_positions(config.positions).values())
+        self._positions += [Position()] * len(self.weights)  # A source without an entry starts at unit 0.
         self._active = [number for number, weight in enumerate(self.weights) if weight]
+        """The numbers of the sources whose weight is above 0."""
         self.validation = [part for source in self.sources for part in source.validation]
-        self.units = max(_units_for(self.weights, at, self.sources[at].units) for at in self._active)
+        self.units = max(_units_for(self.weights, number, self.sources[number].units) for number in self._active)
 
     def slots_of(self, part: Part) -> int:
-        return self.sources[self._owner[part.shard]].slots_of(part)
+        return self._schedule_of(part).slots_of(part)
 
     def held_out(self, part: Part, tokens: int) -> range:
-        return self.sources[self._owner[part.shard]].held_out(part, tokens)
+        return self._schedule_of(part).held_out(part, tokens)
+
+    def _schedule_of(self, part: Part) -> Schedule:
+        return self.sources[self._source_of_shard[part.shard]]
 
     def epoch(self) -> Epoch:
-        found = zip(self.names, self.weights, self.sources, strict=False)
-        sources = [(name, weight / sum(self.weights), one.units * self.context) for name, weight, one in found]
+        sources = []
+        # The last source has no weight if it is that of --val-data.
+        for name, weight, schedule in zip(self.names, self.weights, self.sources, strict=False):
+            sources.append((name, weight / sum(self.weights), schedule.units * self.context))
         epoch = Epoch(round(min(tokens / share for _, share, tokens in sources if share)))
         epoch.sources = sources
         trained = [weight * self._trained_part(number) for number, weight in enumerate(self.weights)]
@@ -145,33 +197,54 @@ class Mixture:
         return min(trained / (self.sources[source].units * self.context), 1.0)
 
     def window(self, budget: int) -> int:
-        """Return ``data.epoch_units`` for a run of ``budget`` units. They end with the first epoch of any source."""
-        ends = []
-        for at in self._active:
-            (end, gaps), units = self._positions[at], self.sources[at].units
-            stop = ((gaps[0][0] if gaps else end) // units + 1) * units
-            left = sum(max(min(size, stop - first), 0) for first, size in (*gaps, (end, units)))
-            ends.append(_units_for(self.weights, at, left + 1) - 1)
-        return max(min(ends), min(budget // WINDOWS, self.units))
+        """Return ``data.epoch_units`` for a run of ``budget`` units.
+
+        The window ends with the first epoch of any source, so that no node begins a source's next epoch early. It has
+        a lower limit, because each further window costs every node new files.
+        """
+        until_first_end = min(self._units_before(number, self._left_in_epoch(number)) for number in self._active)
+        shortest = min(budget // WINDOWS, self.units)
+        return max(until_first_end, shortest)
+
+    def _left_in_epoch(self, source: int) -> int:
+        """Return how many of a source's own units are not leased yet in the epoch of its next one."""
+        end, gaps = self._positions[source]
+        units = self.sources[source].units
+        next_unit = gaps[0][0] if gaps else end
+        epoch_end = (next_unit // units + 1) * units
+        return sum(max(min(size, epoch_end - first), 0) for first, size in (*gaps, (end, units)))
+
+    def _units_before(self, source: int, rank: int) -> int:
+        """Return the number of the run's units that precede the one with this rank in a source."""
+        return _units_for(self.weights, source, rank + 1) - 1
 
     def split(self, units: NDArray[np.int64]) -> Iterator[tuple[Schedule, list[int], NDArray[np.int64]]]:
         """Yield the schedule of each source, its rows in ``units``, and its own units for those rows."""
-        found: dict[int, list[tuple[int, int]]] = {}
+        rows: dict[int, list[int]] = {}
+        source_units: dict[int, list[int]] = {}
         for row, unit in enumerate(units.tolist()):
-            before, after = counts(self.weights, unit), counts(self.weights, unit + 1)
-            at = next(at for at in self._active if before[at] != after[at])
-            found.setdefault(at, []).append((row, self._positions[at].spans(before[at], 1)[0][0]))
-        for at, pairs in found.items():
-            yield self.sources[at], [row for row, _ in pairs], np.array([unit for _, unit in pairs], np.int64)
+            # A unit belongs to the source whose count it raises.
+            ranks = counts(self.weights, unit)
+            next_ranks = counts(self.weights, unit + 1)
+            source = next(number for number in self._active if ranks[number] != next_ranks[number])
+            source_unit, _ = self._positions[source].spans(ranks[source], 1)[0]
+            rows.setdefault(source, []).append(row)
+            source_units.setdefault(source, []).append(source_unit)
+        for source in rows:
+            yield self.sources[source], rows[source], np.array(source_units[source], np.int64)
 
     def needs(self, spans: Iterable[Span]) -> Iterator[tuple[int, list[Part]]]:
         """Like :meth:`Schedule.needs`. Each run has the next parts of every source, so that a cache keeps them all."""
         for start, count in spans:
             stop = start + count
             while start < stop:
-                end, parts, ranks = stop, list[Part](), counts(self.weights, start)
-                for at in self._active:
-                    taken, own = next(self.sources[at].needs(self._positions[at].spans(ranks[at], count)[:1]))
-                    end, parts = min(end, _units_for(self.weights, at, ranks[at] + taken + 1) - 1), [*parts, *own]
+                ranks = counts(self.weights, start)
+                parts: list[Part] = []
+                end = stop  # This run of units ends as soon as any source needs other parts.
+                for source in self._active:
+                    next_span = self._positions[source].spans(ranks[source], count)[:1]
+                    covered, source_parts = next(self.sources[source].needs(next_span))
+                    parts += source_parts
+                    end = min(end, self._units_before(source, ranks[source] + covered))
                 yield end - start, parts
                 start = end

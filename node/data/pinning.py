@@ -87,7 +87,8 @@ def join_paths(paths: Paths | None) -> str | None:
 
 def sharded_table(data: Paths, val_data: Paths | None = None, text_field: str | None = None) -> dict[str, Any]:
     """Return the ``[data]`` table that reads these local paths or Hub names shard by shard."""
-    is_hub = bool(as_list(data)) and all(path.startswith(hub.SCHEME) for path in as_list(data) + as_list(val_data))
+    paths = as_list(data)
+    is_hub = bool(paths) and all(path.startswith(hub.SCHEME) for path in paths + as_list(val_data))
     table = {"path": join_paths(data), "val_path": join_paths(val_data), "text_field": text_field}
     return {"source": "hub" if is_hub else "files"} | {key: value for key, value in table.items() if value}
 
@@ -117,7 +118,8 @@ def data_table(
         if val_data or (text_field and paths == ["stdlib"]):
             raise UsageError(f"--val-data and --text-field describe files, and do not go with --data {paths[0]}")
         return {"source": paths[0]} | ({"text_field": text_field} if text_field else {})
-    if "weights" not in (further or {}) and not any(path.startswith(hub.SCHEME) for path in paths + as_list(val_data)):
+    is_local = not any(path.startswith(hub.SCHEME) for path in paths + as_list(val_data))
+    if is_local and "weights" not in (further or {}):
         for path in paths:
             text.refuse_keys(Path(path))
         candidates = local_candidates(paths, as_list(val_data))
@@ -152,7 +154,8 @@ def survey_of(config: DataConfig, tokenizer: Tokenizer | None, context: int | No
         survey = survey_local(config, tokenizer, on_progress)
     if config.examples and tokenizer is not None and context is not None:
         count_examples(survey, config, tokenizer, context, on_progress)
-    survey.report.notes += survey.overlap.warnings() if survey.overlap else ()
+    if survey.overlap:
+        survey.report.notes.extend(survey.overlap.warnings())
     on_survey(survey)
     return survey
 
@@ -184,9 +187,13 @@ def with_epoch_units(config: DataConfig, model: AnyModelConfig, budget: int = 0)
     if not is_wanted or config.source not in ("files", "hub") or (content := read_pinned(config)) is None:
         return config
     schedule = schedule_of(config, Index.decode(content), model)
-    if config.epoch_units is None and sum((one.slots > 0).sum() for one in schedule.sources) <= FEW_PARTS:
-        return config
-    units = config.epoch_units or schedule.window(budget) if isinstance(schedule, Mixture) else schedule.units
+    if config.epoch_units is None:
+        used_parts = sum((source.slots > 0).sum() for source in schedule.sources)
+        if used_parts <= FEW_PARTS:
+            return config
+    units = schedule.units
+    if isinstance(schedule, Mixture):
+        units = config.epoch_units or schedule.window(budget)
     return config.model_copy(update={"epoch_units": units})
 
 
@@ -227,7 +234,10 @@ def open_index(
     if config.source != "private" and (content := read_pinned(config, *known)) is not None:
         index = Index.decode(content)
         roots = local_paths(config.path, config.val_path)
-        return index, locate(parse_index(content), roots, _watchers.get()[0]) if is_local else None
+        if not is_local:
+            return index, None
+        on_progress, _ = _watchers.get()
+        return index, locate(parse_index(content), roots, on_progress)
     survey = survey_of(config, tokenizer, context)
     if config.source != "private" and config.files not in (None, survey.index.digest()):
         raise DataError(
@@ -236,7 +246,9 @@ def open_index(
             "--val-data, or ask the organiser to put the manifest's .files folder next to it, so that the difference "
             "can be named"
         )
-    return survey.index, [file.path for file in survey.selection.files if file.path] if is_local else None
+    if not is_local:
+        return survey.index, None
+    return survey.index, [file.path for file in survey.selection.files if file.path]
 
 
 def recipe_of(config: DataConfig, tokenizer: Path | None, context: int) -> bytes:
@@ -257,8 +269,11 @@ def old_faults(config: DataConfig, tokenizer: Tokenizer, index: Index | None, so
     if config.has_third_reader:
         return []
     files = index.files if index is not None else []
-    found = find_faults(config, tokenizer, [file.column for file in files], sources)
-    found += held_out_faults(config, index) if index is not None else []
+    faults = find_faults(config, tokenizer, [file.column for file in files], sources)
+    if index is not None:
+        faults += held_out_faults(config, index)
     if not config.examples and any(re.search(r"(^|/)cache-[^/]*\.arrow$", file.name) for file in files):
-        found = [*found, "the cache files of a save_to_disk folder are trained on as if they were data"]
-    return [f"this manifest trains on the wrong tokens: {'; '.join(found)}. {REMEDY}"] if found else []
+        faults.append("the cache files of a save_to_disk folder are trained on as if they were data")
+    if not faults:
+        return []
+    return [f"this manifest trains on the wrong tokens: {'; '.join(faults)}. {REMEDY}"]

@@ -57,9 +57,12 @@ class Schedule:
     """
 
     def __init__(self, index: Index, context: int, seed: int, val_tokens: int, source: int = 0) -> None:
-        self.context, self.seed, self.names = context, seed, [""]
+        self.context = context
+        self.seed = seed
+        self.names = [""]
         shards = [shard for shard in index.shards if shard.source == source]
         self._offset = sum(shard.source < source for shard in index.shards)
+        """The number of this source's first shard in the index."""
         counts = np.array([shard.parts for shard in shards], np.int64)
         self._shard = np.repeat(np.arange(len(counts)), counts)
         self._first = np.cumsum(counts) - counts

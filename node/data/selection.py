@@ -150,8 +150,10 @@ def select(
     skip(_unusable)
     if config.has_third_reader:
         unsplit = assign_splits(result.files, card, result.notes)
+    elif config.reader:
+        unsplit = _second_reader_splits(result.files, card)
     else:
-        unsplit = _second_reader_splits(result.files, card) if config.reader else {}
+        unsplit = {}
     skip(lambda file: unsplit.get(file.name))
     _assign_splits(result.files)
     skip(lambda file: "test split" if file.split == "test" else None)
@@ -224,8 +226,9 @@ def _split_words(name: str, is_wide: bool = False) -> list[tuple[Split, bool]]:
     """Return the splits that a path mentions, innermost first, and whether each is the only word of its component."""
     splits = _MORE_SPLITS if is_wide else SPLITS
     if is_wide:
-        name = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()
-        name = re.sub(r"(?<=[a-z])(sets?|data(set)?|split)(?![a-z])", "", re.sub(r"(h[eo]ld)[ _-]out", r"\1out", name))
+        name = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()  # TestData becomes test_data.
+        name = re.sub(r"(h[eo]ld)[ _-]out", r"\1out", name)  # held-out becomes heldout.
+        name = re.sub(r"(?<=[a-z])(sets?|data(set)?|split)(?![a-z])", "", name)  # testset becomes test.
     folder, _, _ = name.lower().rpartition("/")
     found = []
     for component in (Path(plain_name(name)).stem, *reversed(folder.split("/"))):
@@ -256,17 +259,22 @@ def assign_splits(files: Sequence[Candidate], card: object = None, notes: list[s
     skipped: dict[str, str] = {}
     notes = [] if notes is None else notes
     for root in sorted({file.root for file in files}):
-        own = {file.within: file for file in files if file.root == root and not file.is_named and not file.split}
-        is_local = any(file.path for file in own.values())
-        found = configurations(read_card(Path(root, "README.md"), ["configs"]) if is_local else card, list(own))
-        if len(found) > 1:
-            names = printable(", ".join(one.name for one in found), 120)
+        undecided = _undecided_files(files, root)
+        is_local = any(file.path for file in undecided.values())
+        root_card = read_card(Path(root, "README.md"), ["configs"]) if is_local else card
+        configs = configurations(root_card, list(undecided))
+        if not configs:
+            continue
+        if len(configs) > 1:
+            names = printable(", ".join(config.name for config in configs), 120)
             notes.append(f"the card has no default among {names}, so all are used; to choose one, name its folder")
         uses: dict[str, set[Split]] = {}
-        for name, split in (pair for configuration in found for pair in _uses(configuration, own)):
-            uses.setdefault(name, set()).add(split)
-        for name, file in own.items() if found else ():
-            file.split = next((one for one in reversed(_BY_PRIORITY) if one in uses.get(name, ())), None)
+        for config in configs:
+            for name, split in _uses(config, undecided):
+                uses.setdefault(name, set()).add(split)
+        for name, file in undecided.items():
+            # A file that is in several splits is trained on if one of them is for training.
+            file.split = next((split for split in reversed(_BY_PRIORITY) if split in uses.get(name, ())), None)
             if file.split is None:
                 skipped[file.name] = _UNLISTED
         if twice := [name for name in uses if "train" in uses[name] and len(uses[name]) > 1]:
@@ -274,34 +282,56 @@ def assign_splits(files: Sequence[Candidate], card: object = None, notes: list[s
     return skipped | _splits_by_name([file for file in files if file.split is None and file.name not in skipped])
 
 
+def _undecided_files(files: Sequence[Candidate], root: str) -> dict[str, Candidate]:
+    """Return the files under ``root`` whose split a card may decide, by their paths there."""
+    return {file.within: file for file in files if file.root == root and not file.is_named and not file.split}
+
+
+def _meaning(split_name: str) -> Split | None:
+    """Return the use of a split that a card names, such as "validation" for "dev", or None if it has no usual one."""
+    words = _split_words(split_name, is_wide=True)
+    return words[0][0] if words else None
+
+
 def _uses(configuration: Configuration, files: Mapping[str, Candidate]) -> Iterator[tuple[str, Split]]:
     """Yield the files of a card's configuration, once for each of their uses."""
-    inner = {name: Candidate(path, files[name].size) for name, path in configuration.unsplit.items()}
-    skipped = _splits_by_name(list(inner.values()))
-    yield from ((name, file.split) for name, file in inner.items() if file.split and file.name not in skipped)
+    unsplit = {name: Candidate(path, files[name].size) for name, path in configuration.unsplit.items()}
+    skipped = _splits_by_name(list(unsplit.values()))
+    for name, file in unsplit.items():
+        if file.split and file.name not in skipped:
+            yield name, file.split
+
     splits = configuration.splits
-    meanings = {name: next((split for split, _ in _split_words(name, True)), None) for name in splits}
-    # Beside "train", a split such as "train_extra" is not loaded. Without any such name, "corpus" is the training data.
-    trained = [name for name in splits if meanings[name] == "train"] or [n for n in splits if meanings[n] is None]
-    for name in ["train"] if "train" in splits else trained:
-        yield from ((file, "train") for file in splits[name])
+    meanings = {name: _meaning(name) for name in splits}
+    trained = [name for name in splits if meanings[name] == "train"]
+    if "train" in splits:  # Beside "train", a split such as "train_extra" is not loaded.
+        trained = ["train"]
+    elif not trained:  # Without any such name, a split such as "corpus" is the training data.
+        trained = [name for name in splits if meanings[name] is None]
+    for name in trained:
+        yield from ((path, "train") for path in splits[name])
     for name, meaning in meanings.items():
         if meaning is not None and meaning != "train":
-            yield from ((file, meaning) for file in splits[name])
+            yield from ((path, meaning) for path in splits[name])
 
 
 def _second_reader_splits(files: Sequence[Candidate], card: object) -> dict[str, str]:
     """Like :func:`assign_splits`, with the reading of cards that runs with ``data.reader = 2`` depend on."""
     skipped: dict[str, str] = {}
     for root in {file.root for file in files}:
-        own = {file.within: file for file in files if file.root == root and not file.is_named and not file.split}
-        is_local = any(file.path for file in own.values())
-        listed = card_splits(read_card(Path(root, "README.md")) if is_local else card, list(own))
-        words = {name: {one for text in listed[name] for one, _ in _split_words(text, True)[:1]} for name in listed}
-        has_train = any("train" in found for found in words.values())
-        for name, file in own.items() if listed else ():
-            file.split = next((one for one in _BY_PRIORITY if one in words.get(name, ())), None)
-            if name not in listed or (has_train and not file.split and any(listed[name])):
+        undecided = _undecided_files(files, root)
+        is_local = any(file.path for file in undecided.values())
+        root_card = read_card(Path(root, "README.md")) if is_local else card
+        listed = card_splits(root_card, list(undecided))
+        if not listed:
+            continue
+        meanings = {name: {_meaning(split_name) for split_name in listed[name]} for name in listed}
+        has_train = any("train" in uses for uses in meanings.values())
+        for name, file in undecided.items():
+            # Here a file that is in several splits is held out.
+            file.split = next((split for split in _BY_PRIORITY if split in meanings.get(name, ())), None)
+            is_in_unknown_split = not file.split and any(listed.get(name, ()))
+            if name not in listed or (has_train and is_in_unknown_split):
                 skipped[file.name] = _UNLISTED
     return skipped | _splits_by_name([file for file in files if file.split is None and file.name not in skipped])
 
@@ -310,12 +340,26 @@ def _splits_by_name(files: Sequence[Candidate]) -> dict[str, str]:
     """Set each file's split by its name, and return why those that are in no split are skipped."""
     _assign_splits(files, is_wide=True)
     # A table that is named for training excludes the other tables of its data set, and a text those of its folder.
-    rest = [file for file in files if file.split == "train" and not file.is_named and not _is_script(file)]
-    kinds = {f.name: (f.root, Path(f.name).parent if format_of(f.name) == "text" else None) for f in rest}
-    alone = {name: [is_alone or not kinds[name][1] for _, is_alone in _split_words(name, True)] for name in kinds}
-    named = {kinds[name]: name for name in kinds if any(alone[name])}
-    others = (name for name in kinds if not alone[name] and kinds[name] in named)
-    return {name: f"in no split, while {named[kinds[name]]} is for training" for name in others}
+    scopes: dict[str, tuple[str, Path | None]] = {}  # The root of each training file, and the folder of a text.
+    for file in files:
+        if file.split == "train" and not file.is_named and not _is_script(file):
+            is_text = format_of(file.name) == "text"
+            scopes[file.name] = (file.root, Path(file.name).parent if is_text else None)
+
+    named_for_training: dict[tuple[str, Path | None], str] = {}
+    without_split = []
+    for name, scope in scopes.items():
+        words = _split_words(name, is_wide=True)
+        is_table = scope[1] is None
+        if not words:
+            without_split.append(name)
+        elif is_table or any(is_alone for _, is_alone in words):
+            named_for_training[scope] = name
+    return {
+        name: f"in no split, while {named_for_training[scopes[name]]} is for training"
+        for name in without_split
+        if scopes[name] in named_for_training
+    }
 
 
 def _assign_splits(files: Sequence[Candidate], *, is_wide: bool = False) -> None:
@@ -330,13 +374,14 @@ def _assign_splits(files: Sequence[Candidate], *, is_wide: bool = False) -> None
     has_only_train = any({split for split, _ in words} == {"train"} for _, words in undecided)
     for file, words in undecided:
         if is_wide and has_only_train and not file.is_named:  # The last word decides in train_prepared_valid.jsonl.
-            words = _split_words(file.name.rpartition("/")[2], is_wide=True)[-1:] + words
+            file_name = file.name.rpartition("/")[2]
+            words = _split_words(file_name, is_wide=True)[-1:] + words
         own = _stem_words(file.name)
         rest = tuple(word for word in own if word not in SPLITS)
-        counts = has_train or (rest != own and rest in stems)
+        longer_name_counts = has_train or (rest != own and rest in stems)
         if is_wide and not file.is_named and format_of(file.name) != "text":
-            counts |= bool(_split_words(file.within, is_wide=True))
-        file.split = next((split for split, is_alone in words if is_alone or counts), "train")
+            longer_name_counts |= bool(_split_words(file.within, is_wide=True))
+        file.split = next((split for split, is_alone in words if is_alone or longer_name_counts), "train")
     if all(file.is_named and file.split != "train" for file, _ in undecided):
         for file, _ in undecided:
             file.split = "train"

@@ -47,8 +47,10 @@ def schedule_of(config: DataConfig, index: Index, model: AnyModelConfig) -> Sche
 
 def schedule_for(data: DataConfig, index: Index, context: int, seed: int = 0, *, is_bytes: bool) -> Schedule | Mixture:
     """Return the schedule for a context. Its slots and validation parts do not depend on the seed."""
-    arguments = index, context, seed, val_tokens_of(data, is_bytes=is_bytes)
-    return Mixture(data, *arguments) if data.weights or index.sources else Schedule(*arguments)
+    val_tokens = val_tokens_of(data, is_bytes=is_bytes)
+    if data.weights or index.sources:
+        return Mixture(data, index, context, seed, val_tokens)
+    return Schedule(index, context, seed, val_tokens)
 
 
 def val_tokens_of(config: DataConfig, *, is_bytes: bool) -> int:
@@ -66,9 +68,12 @@ class ShardReader:
     """
 
     def __init__(self, config: DataConfig, index: Index, paths: Sequence[Path] | None, cache: ShardCache) -> None:
-        self._config, self._index, self._cache = config, index, cache
-        local = (number for number, file in enumerate(index.files) if file.origin is None)
-        self._paths = dict(zip(local, paths or (), strict=False))
+        self._config = config
+        self._index = index
+        self._cache = cache
+        local_files = (number for number, file in enumerate(index.files) if file.origin is None)
+        self._paths = dict(zip(local_files, paths or (), strict=False))
+        """The path of each local file, by its number in the index."""
         self.overlap: Overlap | None = None
         self._members = index.members()
         self.row_report = Report()
@@ -105,12 +110,18 @@ class ShardReader:
         return source
 
     def _read(self, shard: int, reader: Reader) -> Iterator[Chunk]:
-        config = self._config.of_source((own := self._index.shards[shard]).source)
+        entry = self._index.shards[shard]
+        config = self._config.of_source(entry.source)
         for member in self._members[shard]:
-            self.on_source(source := self._source(member))
+            source = self._source(member)
+            self.on_source(source)
             column = member.file.column
-            chunks = reader.read(source, find_columns(source, config) if column is None else column)
-            yield from self.overlap.watch(chunks, source.name, own.is_validation) if self.overlap else chunks
+            if column is None:
+                column = find_columns(source, config)
+            chunks = reader.read(source, column)
+            if self.overlap:
+                chunks = self.overlap.watch(chunks, source.name, entry.is_validation)
+            yield from chunks
 
 
 class ShardTokenizer(ShardReader):
@@ -246,10 +257,11 @@ class ShardSamples:
     def batch(self, units: NDArray[np.int64]) -> Batch:
         has_examples = False
         pieces: list[list[Packed]] = [[] for _ in units]
+        # For each part, by its schedule and position: the row in the batch, the epoch and the slot of its units.
         rows: dict[tuple[Schedule, int], list[tuple[int, int, int]]] = {}
-        for schedule, numbers, own in self.schedule.split(units):
-            for row, epoch, position, slot in schedule.locate(own):
-                rows.setdefault((schedule, position), []).append((numbers[row], epoch, slot))
+        for schedule, batch_rows, source_units in self.schedule.split(units):
+            for row, epoch, position, slot in schedule.locate(source_units):
+                rows.setdefault((schedule, position), []).append((batch_rows[row], epoch, slot))
         for (schedule, position), found in rows.items():
             part, slots, context = schedule.part(position), int(schedule.slots[position]), schedule.context
             sequences = Sequences.of(partial(self._read, part), length := self._length(part))

@@ -24,97 +24,151 @@ from .tokens.tokenizer import Tokenizer
 
 def split_weights(words: Sequence[str]) -> tuple[list[str], str | None]:
     """Return the paths in words such as SOURCE:WEIGHT, and their ``data.weights``. Raises :class:`UsageError`."""
-    paths, weights = [], []
+    paths = []
+    weights = []
     for word in words:
-        path, colon, weight = word.rpartition(":")
-        is_weight = re.fullmatch(r"[-+\d.,e% ]+", weight) or os.path.lexists(os.path.expanduser(path))
-        has_weight = colon and is_weight and not os.path.lexists(os.path.expanduser(word))
-        paths.append(path if has_weight else word)
-        weights += [weight.strip().removesuffix("%").replace(",", ";")] if has_weight else []
+        if _has_weight(word):
+            path, _, weight = word.rpartition(":")
+            paths.append(path)
+            # A decimal comma must not read as the comma between two weights.
+            weights.append(weight.strip().removesuffix("%").replace(",", ";"))
+        else:
+            paths.append(word)
     if weights and len(weights) < len(paths):
         bare = next(word for word in words if word in paths)
         raise UsageError(f"{bare} has no weight, and another source has one; write each as SOURCE:WEIGHT")
     return paths, ",".join(weights) or None
 
 
+def _has_weight(word: str) -> bool:
+    """Return whether a word is meant as SOURCE:WEIGHT, even with an invalid weight, and is not itself a path."""
+    path, colon, weight = word.rpartition(":")
+    if not colon or os.path.lexists(os.path.expanduser(word)):
+        return False
+    looks_like_number = re.fullmatch(r"[-+\d.,e% ]+", weight) is not None
+    return looks_like_number or os.path.lexists(os.path.expanduser(path))
+
+
 def _by_origin(paths: Sequence[str]) -> list[list[str]]:
+    """Group paths by their Hub repository and revision. The local paths form one group."""
     groups: dict[object, list[str]] = {}
     for path in paths:
-        groups.setdefault(Location.parse(path)[:2] if path.startswith(SCHEME) else None, []).append(path)
+        origin = Location.parse(path)[:2] if path.startswith(SCHEME) else None
+        groups.setdefault(origin, []).append(path)
     return list(groups.values())
 
 
 def has_sources(config: DataConfig) -> bool:
-    """Return whether the index of ``config`` is made of several."""
+    """Return whether the index of ``config`` is joined from those of several sources."""
     return bool(config.weights) or len(_by_origin(split_paths(config.path) + split_paths(config.val_path))) > 1
 
 
 def survey_sources(config: DataConfig, tokenizer: Tokenizer | None, on_progress: OnProgress) -> Survey:
     """Survey each source as if it were a run's only data, and join the results. Raises as the surveys do."""
-    paths, weights = split_paths(config.path), parse_weights(config.weights) if config.weights else []
+    paths = split_paths(config.path)
+    weights = parse_weights(config.weights) if config.weights else []
     if not config.reader:
         raise DataError("several Hub data sets, or one with local files, need protocol 5; download them instead")
     if config.revision:
         raise DataError("data.revision does not say which source it means; write hf://OWNER/NAME@REVISION")
     if weights and len(weights) != len(paths):
         raise DataError(f"data.weights has {len(weights)} weights for {len(paths)} sources; give one for each --data")
-    groups = [[path] for path in paths] if weights else _by_origin(paths)
-    held, trained = _by_origin(split_paths(config.val_path)), len(groups)
-    whole = Survey(Selection(), Index(1, [], []), {}, overlap=(seen := Overlap()))
-    owners: dict[str, int] = {}
-    parts: dict[int, Survey] = {}
-    for at, group in [*enumerate(held, trained), *enumerate(groups)]:
 
-        def adjust(files: list[Candidate], is_held: bool = at >= trained) -> list[Candidate]:
+    # Each group of paths gets one survey. The groups of --val-data are numbered after those for training.
+    train_groups = [[path] for path in paths] if weights else _by_origin(paths)
+    held_groups = _by_origin(split_paths(config.val_path))
+    first_held = len(train_groups)
+    overlap = Overlap()
+    owners: dict[str, int] = {}  # The group of each file so far.
+    parts: dict[int, Survey] = {}
+
+    def source_number(group_number: int) -> int:
+        """Return a group's position in ``Index.sources``. All of --val-data is one source."""
+        return min(group_number, first_held) if weights else 0
+
+    # --val-data comes first, so that its files can be left out of the other groups.
+    for number, group in [*enumerate(held_groups, first_held), *enumerate(train_groups)]:
+        is_held = number >= first_held
+
+        def adjust(files: list[Candidate], is_held: bool = is_held) -> list[Candidate]:
             """Give the files of --val-data to it alone, and have them all read, whatever their names."""
-            kept = [file for file in files if owners.get(file.digest or os.path.realpath(str(file.path)), 0) < trained]
+            kept = [file for file in files if owners.get(_identity(file), 0) < first_held]
             return [replace(file, split="train") for file in kept] if is_held else kept
 
-        own = config.of_source(min(at, trained) if weights else 0)
-        own = own.model_copy(update={"path": SEPARATOR.join(group), "val_path": None})
+        group_config = config.of_source(source_number(number))
+        group_config = group_config.model_copy(update={"path": SEPARATOR.join(group), "val_path": None})
         if group[0].startswith(SCHEME):
-            part = survey_hub(own, tokenizer, adjust)
+            part = survey_hub(group_config, tokenizer, adjust)
             part.origin = f"{SCHEME}{Location.parse(group[0]).repository}@{part.revision}/"
         else:
-            rows = Overlap(seen.validation, seen.validation) if at >= trained else seen
-            part = survey_local(own, tokenizer, on_progress, adjust, rows)
+            # The files of --val-data are read as training files, but their rows must count as validation rows.
+            rows = Overlap(overlap.validation, overlap.validation) if is_held else overlap
+            part = survey_local(group_config, tokenizer, on_progress, adjust, rows)
         for file in part.selection.files:
-            if (other := owners.setdefault(file.digest or os.path.realpath(str(file.path)), at)) != at:
-                raise DataError(f"{file.name} is in both {groups[other][0]} and {group[0]}; give each file one source")
-        parts[at] = part
-    names = _names([group[0] for group in groups + held])
-    for at, name in enumerate(names):
-        _append(whole, parts[at], name, min(at, trained) if weights else 0, is_held=at >= trained)
+            owner = owners.setdefault(_identity(file), number)
+            if owner != number:
+                other = train_groups[owner][0]
+                raise DataError(f"{file.name} is in both {other} and {group[0]}; give each file one source")
+        parts[number] = part
+
+    whole = Survey(Selection(), Index(1, [], []), {}, overlap=overlap)
+    names = _names([group[0] for group in train_groups + held_groups])
+    for number, name in enumerate(names):
+        _append(whole, parts[number], name, source_number(number), is_held=number >= first_held)
     if weights:
-        whole.index = msgspec.structs.replace(whole.index, sources=names[:trained] + [""] * bool(held))
+        source_names = names[:first_held]
+        if held_groups:
+            source_names.append("")
+        whole.index = msgspec.structs.replace(whole.index, sources=source_names)
     return whole
+
+
+def _identity(file: Candidate) -> str:
+    """Return what a file is recognised by in several sources: its hash on the Hub, or its real path."""
+    return file.digest or os.path.realpath(str(file.path))
 
 
 def _names(paths: Sequence[str]) -> list[str]:
     """Name each source by the end of its path, so that the names differ and fit into the name of a metric."""
-    names = [re.sub(r"^hf://|@[^/]*", "", p) if p.startswith(SCHEME) else PurePosixPath(p).name for p in paths]
-    longer = ["/".join(PurePosixPath(path).parts[-2:]).lstrip("/") for path in paths]
-    names = [(long if names.count(name) > 1 else name)[-44:] for name, long in zip(names, longer, strict=True)]
+    short_names = [_short_name(path) for path in paths]
+    names = []
+    for path, name in zip(paths, short_names, strict=True):
+        if short_names.count(name) > 1:  # "en/train" and "de/train" need their folders.
+            name = "/".join(PurePosixPath(path).parts[-2:]).lstrip("/")
+        names.append(name[-44:])
     return [f"{name}-{at + 1}" if names.count(name) > 1 or not name else name for at, name in enumerate(names)]
+
+
+def _short_name(path: str) -> str:
+    """Return a Hub name without its scheme and revision, or the last part of a local path."""
+    if path.startswith(SCHEME):
+        return re.sub(r"^hf://|@[^/]*", "", path)
+    return PurePosixPath(path).name
 
 
 def _append(whole: Survey, part: Survey, name: str, source: int, *, is_held: bool) -> None:
     """Add the files and shards of a source, whose name becomes the folder of its files."""
 
     def renamed(file: str) -> str:
-        return name if f"/{name}".endswith(f"/{file}") else f"{name}/{file}"
+        is_whole_source = f"/{name}".endswith(f"/{file}")
+        return name if is_whole_source else f"{name}/{file}"
 
     part.first_shard = len(whole.index.shards)
-    for file, old in zip(part.selection.files, part.index.files, strict=True):
-        new = renamed(file.name)
-        whole.selection.files.append(replace(file, name=new, split="validation" if is_held else file.split))
-        whole.index.files.append(IndexedFile(new, old.pieces, old.column, part.origin and part.origin + file.name))
-    for one in part.index.shards:
-        whole.index.shards.append(Shard(one.pieces, one.tokens, one.parts, is_held or one.is_validation, (), source))
+    for file, indexed in zip(part.selection.files, part.index.files, strict=True):
+        new_name = renamed(file.name)
+        origin = part.origin + file.name if part.origin else None
+        whole.selection.files.append(replace(file, name=new_name, split="validation" if is_held else file.split))
+        whole.index.files.append(IndexedFile(new_name, indexed.pieces, indexed.column, origin))
+    for shard in part.index.shards:
+        is_validation = is_held or shard.is_validation
+        whole.index.shards.append(Shard(shard.pieces, shard.tokens, shard.parts, is_validation, (), source))
     whole.selection.skipped |= {renamed(file): reason for file, reason in part.selection.skipped.items()}
     whole.broken |= {renamed(file): rows for file, rows in part.broken.items()}
-    counted = {renamed(file): rows for file, rows in (part.documents or {}).items()}
-    whole.documents = None if whole.documents is None or part.origin else whole.documents | counted
-    whole.first = whole.first or (None if is_held else part.first)
+    if part.origin:  # The files of a Hub data set have not been read, so the total is unknown.
+        whole.documents = None
+    elif whole.documents is not None:
+        whole.documents |= {renamed(file): rows for file, rows in (part.documents or {}).items()}
+    if not whole.first:
+        whole.first = None if is_held else part.first
     whole.report.add(part.report)
     whole.parts.append(part)

@@ -122,7 +122,8 @@ def survey_local(
         files.append(IndexedFile(file.name, pieces, file.column))
     documents = dict.fromkeys((file.name for file in files), 0)
     train_files = sum(file.split == "train" for file in selection.files)
-    overlap = overlap or (Overlap() if train_files < len(files) else None)
+    if overlap is None and train_files < len(files):
+        overlap = Overlap()
     survey = Survey(selection, Index(1, files, []), documents, report=Report(notes=selection.notes), overlap=overlap)
 
     def read(members: list[Member]) -> Iterator[Chunk]:
@@ -130,7 +131,9 @@ def survey_local(
         for member in members:
             reader, name = Reader(config, survey.report), member.file.name
             chunks = reader.read(source_of(member, paths[member.number]), member.file.column or "")
-            for chunk in overlap.watch(chunks, name, member.number >= train_files) if overlap else chunks:
+            if overlap:
+                chunks = overlap.watch(chunks, name, is_validation=member.number >= train_files)
+            for chunk in chunks:
                 survey.first = survey.first or chunk.preview()[:PREVIEW]
                 yield chunk
             documents[name] += reader.documents

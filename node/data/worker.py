@@ -110,8 +110,9 @@ def _open(setup: Setup, warnings: list[str]) -> ShardReader:
             warnings.extend(old_faults(config, tokenizer, index, [source]))
             shards.on_source = lambda source: None
 
-    local = [file.name for file in index.files if file.origin is None]
-    warnings += old_faults(config, tokenizer, index, list(map(Source, local, paths or ())))
+    local_names = [file.name for file in index.files if file.origin is None]
+    local_sources = list(map(Source, local_names, paths or ()))
+    warnings += old_faults(config, tokenizer, index, local_sources)
     if paths is None and not warnings and not config.has_third_reader:  # The rest shows only in the files.
         shards.on_source = check_first
     return shards

@@ -55,7 +55,7 @@ async def run_node(options: NodeOptions) -> int:
     with closing(ConsoleEcho(options.log)) as echo:
         offered, left_out = await offered_devices(options.device, options.world)
         is_undecided = is_open(options) and len(offered) + left_out > 1
-        arranged: list[str] = []
+        arranged: list[str] = []  # The cards that the first check chooses. The node holds this very list.
 
         @cache
         def ranks() -> list[str]:
@@ -70,22 +70,26 @@ async def run_node(options: NodeOptions) -> int:
             if is_undecided and not manifest.stage_manifests:  # Only now is the size of any model known.
                 arranged[:] = await _arranged(manifest, options, log)
                 is_undecided = False
-            own = replace(options, device=arranged[0]) if len(arranged) == 1 else options
+            checked = replace(options, device=arranged[0]) if len(arranged) == 1 else options
             processes = len(arranged or ranks())
-            return await check_resources(own, manifest, store, log, processes=processes, machines=machines, **more)
+            return await check_resources(checked, manifest, store, log, processes=processes, machines=machines, **more)
 
         async def train(session: Session, name: str) -> None:
             is_box = session.manifest.has_boxes and machines == 1
             if is_box and left_out:
                 message = f"this box leaves out {several(left_out, 'GPU')} with less memory or another precision"
                 session.event("warning", message=f"{message}; --gpus {len(offered) + left_out} uses all")
-            devices = offered if is_box else arranged or ranks()
-            own = world if machines > 1 else World(devices) if len(devices) > 1 else None
+            devices = offered if is_box else (arranged or ranks())
+            node_world = None
+            if machines > 1:
+                node_world = world
+            elif len(devices) > 1:
+                node_world = World(devices)
             await _train(
                 session,
                 name,
                 options=replace(options, device=devices[0]),
-                world=own,
+                world=node_world,
                 check=check,
                 echo=echo,
                 arranged=arranged,
@@ -106,12 +110,13 @@ async def _arranged(manifest: Manifest, options: NodeOptions, log: EventLog) -> 
         return ()
     if len(cards) < 2:
         return ()
-    found = await arrange(manifest, options, cards, lambda message: log.write("warning", message=message))
-    if len(found.devices) > 1 and found.link is not None and found.link.problem:
+    arrangement = await arrange(manifest, options, cards, lambda message: log.write("warning", message=message))
+    link = arrangement.link
+    if len(arrangement.devices) > 1 and link is not None and link.problem:
         os.environ[NO_PEER_TO_PEER] = "1"  # The ranks inherit it.
-        log.write("warning", message=str(link_finding(found.link)))
-    log.write("island", message=found.reason)
-    return found.devices
+        log.write("warning", message=str(link_finding(link)))
+    log.write("island", message=arrangement.reason)
+    return arrangement.devices
 
 
 async def take_part(
@@ -146,12 +151,25 @@ async def run_observer(options: ObserverOptions, on_checkpoint: CommandOptions |
     """
     with closing(ConsoleEcho(options.log)) as echo:
         watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None)
-        async with watch, open_session(
-            address=options.address, state=options.state, prefix="observer-", listen=options.listen,
-            announce=options.announce, client_mode=False, seed=options.seed, timeout=options.timeout,
-            data=options.data, echo=watch.on_event, val_data=options.val_data, caps=options.caps, name=options.name,
-            needs_data=options.every > 0,
-        ) as session:  # fmt: skip
+        async with (
+            watch,
+            open_session(
+                address=options.address,
+                state=options.state,
+                prefix="observer-",
+                listen=options.listen,
+                announce=options.announce,
+                client_mode=False,
+                seed=options.seed,
+                timeout=options.timeout,
+                data=options.data,
+                echo=watch.on_event,
+                val_data=options.val_data,
+                caps=options.caps,
+                name=options.name,
+                needs_data=options.every > 0,
+            ) as session,
+        ):
             bootstrap = RunAddress.parse(options.address).peer_ids
             command = None if on_checkpoint is None else CheckpointCommand(session, on_checkpoint, bootstrap)
             work = _fetch_and_observe(session, options, command)
@@ -167,9 +185,15 @@ async def _logged(session: Session, work: Coroutine[Any, Any, None]) -> int:
 
 
 async def _train(
-    session: Session, name: str, *, options: NodeOptions, world: World | None, check: Callable[..., Awaitable[Any]],
-    echo: Callable[[dict[str, Any]], None], arranged: Sequence[str] = (),
-) -> None:  # fmt: skip
+    session: Session,
+    name: str,
+    *,
+    options: NodeOptions,
+    world: World | None,
+    check: Callable[..., Awaitable[Any]],
+    echo: Callable[[dict[str, Any]], None],
+    arranged: Sequence[str] = (),
+) -> None:
     from .stages.stage_box import StageBox
     from .stages.stage_node import StageNode
     from .training_node import TrainingNode
@@ -250,7 +274,9 @@ async def _observe(
     cadence = Cadence()
 
     def is_scored(step: int) -> bool:
-        return every > 0 and (cadence.is_due(step, every, may_skip=session.manifest.is_elastic) or step >= rounds)
+        if every <= 0:
+            return False
+        return cadence.is_due(step, every, may_skip=session.manifest.is_elastic) or step >= rounds
 
     def is_wanted(step: int) -> bool:
         return is_scored(step) or (command is not None and command.is_due(step))

@@ -62,9 +62,13 @@ class ModelFollower:
             await self._on_model(whole)
 
     async def observe(
-        self, run_peer: Callable[..., Awaitable[None]], *beside: Coroutine[Any, Any, None],
-        afterwards: Callable[[Waiting], Coroutine[Any, Any, None]], grace: float = 0.0, name: str = "observer",
-    ) -> None:  # fmt: skip
+        self,
+        run_peer: Callable[..., Awaitable[None]],
+        *beside: Coroutine[Any, Any, None],
+        afterwards: Callable[[Waiting], Coroutine[Any, Any, None]],
+        grace: float = 0.0,
+        name: str = "observer",
+    ) -> None:
         """Follow the run as an observer, until all chains have finished or a signal arrives.
 
         Args:
@@ -75,10 +79,16 @@ class ModelFollower:
             name: The public name.
         """
         await run_peer(
-            self.stages[0], None, *beside, name=name, ask=True, afterwards=afterwards,
-            on_peer=partial(self.peers.__setitem__, 0), on_head=partial(self._on_head, 0),
+            self.stages[0],
+            None,
+            *beside,
+            name=name,
+            ask=True,
+            afterwards=afterwards,
+            on_peer=partial(self.peers.__setitem__, 0),
+            on_head=partial(self._on_head, 0),
             others=[self.make_peer(chain.stage, name, reachable=True) for chain in self.stages[1:]],
-        )  # fmt: skip
+        )
 
 
 async def base_model(session: Session, phase: Phase) -> WholeModel:

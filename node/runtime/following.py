@@ -97,11 +97,25 @@ async def _show_pauses(session: Session) -> None:
 def show_alive(session: Session, state: str, head: Head, **fields: int) -> None:
     """Log the ``progress`` event of a process in which no peer runs."""
     transport = session.transport
+    outer_step = fields.pop("outer_step", head.outer_step)
     session.event(
-        "progress", state=state, round=head.round, **{"outer_step": head.outer_step} | fields, steps=0, tokens=0,
-        contributed=0, loss=None, tokens_per_s=0.0, step_time=0.0, skipped=0, leased=0, bytes_sent=transport.bytes_sent,
-        bytes_received=transport.bytes_received, peers=len(transport.contacts()),
-    )  # fmt: skip
+        "progress",
+        state=state,
+        round=head.round,
+        outer_step=outer_step,
+        **fields,
+        steps=0,
+        tokens=0,
+        contributed=0,
+        loss=None,
+        tokens_per_s=0.0,
+        step_time=0.0,
+        skipped=0,
+        leased=0,
+        bytes_sent=transport.bytes_sent,
+        bytes_received=transport.bytes_received,
+        peers=len(transport.contacts()),
+    )
 
 
 async def final_state(session: Session, index: int = 0) -> GlobalState | None:

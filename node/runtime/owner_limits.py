@@ -16,11 +16,15 @@ if TYPE_CHECKING:
     from .rest import Rest
     from .session import Session
 
-PAUSE_FILE, TRAFFIC_FILE = "paused", "traffic"
-LOOK_EVERY, SAVE_EVERY = 0.5, 10.0
+PAUSE_FILE = "paused"
+TRAFFIC_FILE = "traffic"
+LOOK_EVERY = 0.5
+SAVE_EVERY = 10.0
 BY_OWNER = "its owner has run `atoll pause`; `atoll resume` continues"
 MONTHS_KEPT = 12
 DAY = 24 * 60
+"""The minutes of a day."""
+_TIME_OF_DAY = r"(\d\d?)(?::([0-5]\d))?"
 OVERHEAD = 1.1
 """The bytes on the line for each byte of a stream, which allows for headers and the DHT."""
 
@@ -29,23 +33,36 @@ def minutes_of(hours: str) -> set[int]:
     """Return the minutes of a day that ranges such as ``22:00-07:00,12-13`` cover. Raises :class:`UsageError`."""
     minutes: set[int] = set()
     for part in hours.replace(" ", "").split(","):
-        found = re.fullmatch("-".join([r"(\d\d?)(?::([0-5]\d))?"] * 2), part, re.ASCII)
-        start, stop = (60 * int(found[at]) + int(found[at + 1] or 0) if found else 0 for at in (1, 3))
-        if start == stop or start >= DAY or stop > DAY:
-            raise UsageError(f"--hours takes two different times of day, such as 22:00-07:00, not {part[:40]!r}")
-        minutes.update(at % DAY for at in range(start, stop + DAY * (stop < start)))
+        start, stop = _range_of(part)
+        if stop < start:  # The range crosses midnight.
+            stop += DAY
+        minutes.update(minute % DAY for minute in range(start, stop))
     return minutes
+
+
+def _range_of(text: str) -> tuple[int, int]:
+    """Return the minutes since midnight at which a range such as ``22:00-7`` starts and stops."""
+    match = re.fullmatch(f"{_TIME_OF_DAY}-{_TIME_OF_DAY}", text, re.ASCII)
+    if match:
+        start = 60 * int(match[1]) + int(match[2] or 0)
+        stop = 60 * int(match[3]) + int(match[4] or 0)
+        if start != stop and start < DAY and stop <= DAY:
+            return start, stop
+    raise UsageError(f"--hours takes two different times of day, such as 22:00-07:00, not {text[:40]!r}")
 
 
 class OwnerLimits:
     """Gives a node's :class:`.rest.Rest` the owner's reasons. The nodes of a box share the traffic cap equally."""
 
     def __init__(self, session: Session, options: NodeOptions, rest: Rest) -> None:
-        self._session, self._options, self._rest = session, options, rest
+        self._session = session
+        self._options = options
+        self._rest = rest
         self._minutes = minutes_of(options.hours or "0-24")
         self._months: dict[str, int] = {}
         """The bytes of each month that the clock has shown, with the most recently shown one last."""
         self._counted = 0
+        """The transport's bytes, in both directions, that have been added to a month."""
         self._busiest_round = 0.0
         """The most bytes that a roster has asked of this node in this month, in both directions together."""
         self._examined = b""
@@ -72,15 +89,20 @@ class OwnerLimits:
         return used
 
     def _read_newest_round(self) -> None:
-        """Learn this node's part in the averaging. With an open port among ten homes, it can be that of five nodes."""
+        """Learn this node's traffic in the newest round.
+
+        It depends on the node's part in the averaging. With an open port among ten homes, it can be that of five nodes.
+        """
         from atoll.protocol.watch.compute.work import traffic_in
 
         for chain in self._session.chains:
-            if (head := chain.store.seen.id) == self._examined:
+            head = chain.store.seen.id
+            if head == self._examined:
                 continue
             self._examined = head
             with contextlib.suppress(AtollError, OSError):  # The peer itself reports a damaged store.
-                if (commit := chain.store.commit(head)) is not None and commit.body.chunks:
+                commit = chain.store.commit(head)
+                if commit is not None and commit.body.chunks:
                     traffic = traffic_in(commit.body.seal, chain.manifest).get(chain.transport.peer_id, 0.0)
                     self._busiest_round = max(self._busiest_round, traffic)
 
@@ -90,21 +112,24 @@ class OwnerLimits:
 
         manifest = self._session.manifest
         self._read_newest_round()
-        each = max(2 * _round_bytes(manifest), self._busiest_round)
-        return OVERHEAD * each * (manifest.round.fragments + 1)
+        per_round = max(2 * _round_bytes(manifest), self._busiest_round)
+        return OVERHEAD * per_round * (manifest.round.fragments + 1)
 
     def look(self) -> None:
         """Count the traffic, and set or withdraw each reason."""
         from .rest import TRAFFIC
 
-        session, options, now = self._session, self._options, time.localtime()
+        options = self._options
+        now = time.localtime()
         used = self._count(time.strftime("%Y-%m", now))
-        is_paused, is_due = (session.folder / PAUSE_FILE).exists(), 60 * now.tm_hour + now.tm_min in self._minutes
+        is_paused = (self._session.folder / PAUSE_FILE).exists()
+        is_within_hours = 60 * now.tm_hour + now.tm_min in self._minutes
         self._rest.set("owner", BY_OWNER if is_paused else "")
-        self._rest.set("hours", "" if is_due else f"it trains only during {options.hours} {now.tm_zone}")
+        self._rest.set("hours", "" if is_within_hours else f"it trains only during {options.hours} {now.tm_zone}")
         if cap := options.max_traffic:
             reason = f"further rounds would exceed this month's --max-traffic of {human_bytes(cap)}"
-            self._rest.set(TRAFFIC, reason if used + self._reserve() > cap / options.box_size else "")
+            is_at_cap = used + self._reserve() > cap / options.box_size
+            self._rest.set(TRAFFIC, reason if is_at_cap else "")
 
     async def run(self) -> None:
         """Keep looking until cancelled, and save the month's traffic."""

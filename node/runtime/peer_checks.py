@@ -35,12 +35,15 @@ other's record every 10 s, so the longer interval must not be a multiple of that
 
 async def report_dropped_packets(session: Session, peer: Peer) -> None:
     """While no round takes the work of ``peer``, warn if large packets do not reach the servers. Never returns."""
-    transport, patience = session.transport, 2 * session.manifest.round.silence
-    contributed, due = peer.contributed, transport.now() + patience
+    transport = session.transport
+    patience = 2 * session.manifest.round.silence
+    contributed = peer.contributed
+    due = transport.now() + patience
     while True:
         await asyncio.sleep(CHECK_EVERY)
         if peer.contributed != contributed or peer.finished:
-            contributed, due = peer.contributed, transport.now() + patience
+            contributed = peer.contributed
+            due = transport.now() + patience
         elif transport.now() >= due:
             finding = await check_packets(transport.seed_addresses())
             if finding is not None:  # Rounds may only be far apart, or take another path.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
@@ -233,12 +234,24 @@ async def divergence_detector(session: Session) -> DivergenceDetector:
     if before and int(before.get("phase") or 0) < session.phase.last_rewind:
         before = {}
         session.event("recovered", outer_step=session.phase.outer_step)
-    resets = ["start"] * (session.phase.manifest.data.get("source") == "private")  # A restart may bring other files.
-    low = await aside(partial(last_event, session.folder / EVENT_FILE, ["lowest_loss", *resets]))
-    since = session.phase.line[int(low.get("phase") or 0) :]
-    holds = since and since[-1].last_rewind <= since[0].number and since[0].manifest.data == since[-1].manifest.data
-    lowest = float((holds and low.get("loss")) or "inf")
+    lowest = await _lowest_loss(session)
     return DivergenceDetector(spec_of(session.model).vocabulary, session.event, before, lowest)
+
+
+async def _lowest_loss(session: Session) -> float:
+    """Return the lowest loss in the event log, or infinity if the run was rewound or its data has changed since."""
+    kinds = ["lowest_loss"]
+    if session.phase.manifest.data.get("source") == "private":  # A restart may bring other files.
+        kinds.append("start")
+    event = await aside(partial(last_event, session.folder / EVENT_FILE, kinds))
+    phases_since = session.phase.line[int(event.get("phase") or 0) :]
+    if not phases_since:
+        return math.inf
+    then = phases_since[0]
+    now = phases_since[-1]
+    if now.last_rewind > then.number or now.manifest.data != then.manifest.data:
+        return math.inf
+    return float(event.get("loss") or math.inf)
 
 
 async def _watch_divergence(peer: Peer, detector: DivergenceDetector) -> None:
@@ -308,7 +321,7 @@ async def _watch_reachability(session: Session, peers: Sequence[Peer]) -> None:
         if peer in session.transport.local_peers:
             return False
         is_admitted = session.manifest.admits(peer, session.transport.passes)
-        return is_admitted or session.transport.admission.is_bootstrap(peer)  # It needs no listing.
+        return is_admitted or session.transport.admission.is_bootstrap(peer)  # A bootstrap peer needs no listing.
 
     known = partial(list[PeerId], peers[0].directory.known)
     await ReachabilityWatch(session.transport, known, told, may_ask).run()

@@ -59,7 +59,8 @@ class ProgressReporter:
         self._offline = OfflineDetector(session.event)
         self._steps: deque[tuple[float, int]] = deque(maxlen=PACE_STEPS + 1)
         """When the recent outer steps were taken, and their numbers."""
-        self._lacks_quorum = self._was_relay_full = False
+        self._lacks_quorum = False
+        self._was_relay_full = False
         self._credit: dict[str, float] = {}
         self._changed_at = session.transport.now()
 
@@ -105,10 +106,8 @@ class ProgressReporter:
         """Read the tokens of this node or its box as on the leaderboard, where a token counts once for each stage."""
         session = self._session
         tallies = (await aside(partial(read_tallies, session.folder))).values()
-        own = sum(
-            tally.counts.get(session.manifest.box_of(session.signer.peer_id, session.transport.passes), (0, 0))[0]
-            for tally in tallies
-        )
+        box = session.manifest.box_of(session.signer.peer_id, session.transport.passes)
+        own = sum(tally.counts.get(box, (0, 0))[0] for tally in tallies)
         total = max((tally.tokens for tally in tallies), default=0) * session.manifest.whole.stages.count
         self._credit = {"credited": own, "share": round(own / max(total, own, 1), 6)}
 

@@ -22,9 +22,11 @@ from .session import Session
 from .trainer_keeper import TrainerKeeper
 
 STANDBY = "standby"
+"""The cause under which a node rests while it waits for a place in a full group."""
 TRAFFIC = "traffic"
 """The cause under which a node rests at its traffic cap."""
 ENDED = "finished", "the run has ended without this node"
+"""The state and the sentence to show when the run ends while the node rests."""
 LOOK_EVERY = 0.2
 OFFLINE_FOR = 6 * 3600.0
 """Seconds for which a node at its traffic cap leaves the network. Even an idle connection costs 1 GB a month."""
@@ -50,34 +52,42 @@ class Rest:
     """
 
     def __init__(self, session: Session, look_every: float = LOOK_EVERY) -> None:
-        self._session, self._changed = session, Wakeup()
+        self._session = session
+        self._changed = Wakeup()
         self._look_every = look_every
         self.reasons: dict[str, tuple[str, str]] = {}
         """For each cause, the state to show and a sentence for the user. The oldest is shown."""
         self.has_rested = False
-        self._shown, self._step = ("", ""), "over"
+        self._shown = ("", "")
+        """The state and the sentence in the last ``rest`` event."""
+        self._step = "over"
+        """How far the rest has come: "asked", "freed" (the device), "left" (the rounds), or "over"."""
         self._has_run_ended = False
         """Whether the run has finished while the node was paused."""
 
     def set(self, cause: str, reason: str, state: str = "paused") -> None:
         """Rest for ``cause``, or withdraw that cause if ``reason`` is empty."""
-        self.reasons[cause] = state, reason
-        if not reason:
-            del self.reasons[cause]
+        if reason:
+            self.reasons[cause] = state, reason
+        else:
+            self.reasons.pop(cause, None)
         self._show()
 
     def _show(self) -> None:
+        """Log a ``rest`` event and wake the waiter, if the reason to show has changed."""
         shown = next(iter(self.reasons.values()), ("", ""))
         if self.reasons and self._has_run_ended:
             shown = ENDED
         if shown != self._shown:
             self._shown = shown
-            self._tell("over" if not self.reasons else "asked" if self._step == "over" else self._step)
+            self._tell("asked" if self._step == "over" else self._step)
             self._changed.pulse()
 
     def _tell(self, step: str, **fields: bool) -> None:
+        """Log a ``rest`` event for this step, or for "over" if no reason is left."""
         self._step = step if self.reasons else "over"  # The reason may be withdrawn while the trainer is parked.
-        self._session.event("rest", state=self._shown[0], reason=self._shown[1], step=self._step, **fields)
+        state, reason = self._shown
+        self._session.event("rest", state=state, reason=reason, step=self._step, **fields)
 
     @contextlib.asynccontextmanager
     async def interrupting(self) -> AsyncIterator[None]:
@@ -104,8 +114,11 @@ class Rest:
 
         A stage cannot do without its trainer, so it leaves after the round in progress, and saves its work.
         """
-        trainer, fragments, is_parked, last = keeper.trainer, peer.layout.fragments, False, 0
+        trainer = keeper.trainer
+        fragments = peer.layout.fragments
         is_whole = trainer is peer.island
+        is_parked = False
+        give_up_at = 0  # The outer step from which the node no longer waits for rounds to take its work.
         while True:
             await self._changed.wait(LOOK_EVERY if self.reasons else self._look_every)
             if not self.reasons and (reason := peer.standby):
@@ -120,21 +133,27 @@ class Rest:
                     await peer.between_rounds(trainer.leave_encoder, GAP_WITHIN)
                 await keeper.park()
                 self._tell("freed", has_work=bool(peer.progress.tokens and peer.company and not peer.finished))
-                is_parked, last = True, peer.head.outer_step + 2 * fragments + 1
+                is_parked = True
+                give_up_at = peer.head.outer_step + 2 * fragments + 1
             if is_whole:
-                has_work = peer.progress.tokens and peer.head.outer_step < last and not peer.finished
+                has_work = peer.progress.tokens and peer.head.outer_step < give_up_at and not peer.finished
                 trainer.is_retired = not (has_work and peer.company)
             is_ending = peer.finished and finish is Finish.exit
-            if not (peer.is_in_round or is_ending) and (not is_whole or trainer.is_retired):
+            if peer.is_in_round or is_ending:
+                continue
+            if not is_whole or trainer.is_retired:
                 return
 
     async def _queue(self, directory: Directory, chain: Manifest) -> None:
-        session, has_yielded = self._session, self.reasons.get(STANDBY, ("", ""))[1] == YIELDED
+        """Stand by until the group has a place for this node, or the run ends."""
+        transport = self._session.transport
+        _, reason = self.reasons.get(STANDBY, ("", ""))
         has_ended = partial(self._knows_ending, chain)
-        if await wait_for_seat(session.transport, directory, chain, has_yielded=has_yielded, has_ended=has_ended):
+        if await wait_for_seat(transport, directory, chain, has_yielded=reason == YIELDED, has_ended=has_ended):
             self.set(STANDBY, "")
         else:
-            self.set(STANDBY, ENDED[1], ENDED[0])
+            state, reason = ENDED
+            self.set(STANDBY, reason, state)
 
     def _knows_ending(self, chain: Manifest) -> bool:
         return self._session.phases is not None and self._session.phases.has_ended(chain)
@@ -150,26 +169,37 @@ class Rest:
                             while TRAFFIC in self.reasons:  # noqa: ASYNC110 - `wait` is the one waiter of `_changed`
                                 await asyncio.sleep(1.0)
 
-    async def wait(self, chain: Manifest, name: str, finish: Finish) -> None:
-        """Stay visible in ``chain``, and serve nothing large, until there is no reason left or the node should exit."""
-        session, transport = self._session, self._session.transport
+    def _is_exiting(self, finish: Finish) -> bool:
+        return self._shown[0] == "finished" and finish is Finish.exit
 
-        def is_exiting() -> bool:
-            return self._shown[0] == "finished" and finish is Finish.exit
+    def _directory(self, chain: Manifest, name: str, finish: Finish) -> Directory:
+        """Return a directory of ``chain`` that publishes the record of this node while it runs no peer."""
+        transport = self._session.transport
 
         def record(expires: float) -> Record:
             state: State = "starting" if chain.whole is chain else "leaving"
             if STANDBY in self.reasons:
                 state = "standby"
-            if is_exiting():
+            if self._is_exiting(finish):
                 state = "leaving"
             return Record(
-                chain.run_id, transport.peer_id, transport.wall(), expires, tuple(transport.addresses()),
-                state, GENESIS, name=name,
-            )  # fmt: skip
+                chain.run_id,
+                transport.peer_id,
+                transport.wall(),
+                expires,
+                tuple(transport.addresses()),
+                state,
+                GENESIS,
+                name=name,
+            )
 
         hooks = dict.fromkeys(("refused", "changed", "told", "forgotten"), lambda *_: None)
-        directory = Directory(transport, session.signer, chain, record=record, **hooks)
+        return Directory(transport, self._session.signer, chain, record=record, **hooks)
+
+    async def wait(self, chain: Manifest, name: str, finish: Finish) -> None:
+        """Stay visible in ``chain``, and serve nothing large, until there is no reason left or the node should exit."""
+        session = self._session
+        directory = self._directory(chain, name, finish)
         tasks = [asyncio.create_task(work) for work in (directory.publish(), directory.read(), self._save_traffic())]
         queueing = None
         if STANDBY in self.reasons:
@@ -178,19 +208,21 @@ class Rest:
             queueing = asyncio.create_task(self._queue(directory, chain))
             tasks.append(queueing)
         assert session.files is not None
-        self.has_rested, session.files.is_serving = True, False
+        self.has_rested = True
+        session.files.is_serving = False
         self._has_run_ended = False  # Another phase may have begun.
         self._show()
         self._tell("left")
-        step = own_step = max(session.store.seen.outer_step, chain.start.head.outer_step)
+        own_step = max(session.store.seen.outer_step, chain.start.head.outer_step)
+        shown_step = own_step
         try:
-            while self.reasons and not is_exiting():
+            while self.reasons and not self._is_exiting(finish):
                 if self.reasons.keys() - {STANDBY}:  # A paused node holds no place in the line.
                     self.set(STANDBY, "")
                     if queueing is not None:
                         queueing.cancel()
-                step = max(step, min(_best_step(directory), chain.outer_steps))
-                show_alive(session, self._shown[0], session.store.seen, outer_step=step)
+                shown_step = max(shown_step, min(_best_step(directory), chain.outer_steps))
+                show_alive(session, self._shown[0], session.store.seen, outer_step=shown_step)
                 is_over = max(own_step, _best_step(directory)) >= chain.outer_steps or self._knows_ending(chain)
                 # Anybody can claim that the run is over, so the claim counts only when nobody trains.
                 if is_over and STANDBY not in self.reasons and not self._has_run_ended and not any(directory.recent()):
@@ -202,7 +234,7 @@ class Rest:
             for task in tasks:
                 task.cancel()
             session.files.is_serving = True
-        if is_exiting():  # Otherwise monitors would show the node as starting until its record expires.
+        if self._is_exiting(finish):  # Otherwise monitors would show the node as starting until its record expires.
             await asyncio.wait(tasks)
             with contextlib.suppress(TransportError):
                 await directory.part()

@@ -291,9 +291,12 @@ async def open_session(
 
 def check_helping(manifest: Manifest, caps: Caps, free: float = math.inf) -> None:
     """Raise :class:`AtollError` if this peer is a helper, and the run takes none or needs more than ``free`` RAM."""
-    if caps.is_helper and not manifest.round.helpers:
+    if not caps.is_helper:
+        return
+    if not manifest.round.helpers:
         raise UsageError("this run takes no helpers (round.helpers); `atoll observe` follows it without helping")
-    if caps.is_helper and (needed := 8 * manifest.state.parameters) > free:  # The weights and their momentum.
+    needed = 8 * manifest.state.parameters  # The weights and their momentum, in float32.
+    if needed > free:
         raise ResourceError(
             f"a helper of this run needs at least {human_bytes(needed)} of RAM, and {human_bytes(free)} are available; "
             "free some memory, or use a larger server"

@@ -56,13 +56,25 @@ class TrainingNode:
     """
 
     def __init__(
-        self, session: Session, options: NodeOptions, name: str, world: World | None, *,
-        run_peer: Callable[..., Awaitable[None]] = run_peer, saving_every: Callable[[int], float] = saving_every,
-        check: Callable[..., Awaitable[Any]] | None = None, arranged: Sequence[str] = (),
-    ) -> None:  # fmt: skip
-        self._session, self._options, self._name, self._world = session, options, name, world
-        self._run_peer, self._saving_every = run_peer, saving_every
-        self._check, self._arranged = check, arranged
+        self,
+        session: Session,
+        options: NodeOptions,
+        name: str,
+        world: World | None,
+        *,
+        run_peer: Callable[..., Awaitable[None]] = run_peer,
+        saving_every: Callable[[int], float] = saving_every,
+        check: Callable[..., Awaitable[Any]] | None = None,
+        arranged: Sequence[str] = (),
+    ) -> None:
+        self._session = session
+        self._options = options
+        self._name = name
+        self._world = world
+        self._run_peer = run_peer
+        self._saving_every = saving_every
+        self._check = check
+        self._arranged = arranged
         self._network = StageNetwork(session.transport)
         self._keeper, self._data, self._held = TrainerKeeper(session.folder), DataKeeper(), Holdings()
         self._chain = session
@@ -78,7 +90,8 @@ class TrainingNode:
 
     async def run(self) -> None:
         """Train until the run has finished or is stopped, or a signal arrives. Raises AtollError."""
-        limits, task = OwnerLimits(self._session, self._options, self.rest), asyncio.current_task()
+        limits = OwnerLimits(self._session, self._options, self.rest)
+        task = asyncio.current_task()
         assert task is not None
         limits.look()
         looking = asyncio.create_task(limits.run())
@@ -149,23 +162,36 @@ class TrainingNode:
             if self._trained_in is None:
                 started(whole, self._name, trainer.device)
             self._trained_in = whole.manifest.run_id
-            usual, arguments = self._saving_every(chain.manifest.state.parameters), self._peer_arguments(chain, trainer)
-            attending: list[asyncio.Task[None]] = []
+            keep_every = self._saving_every(chain.manifest.state.parameters)
+            if options.keep_every is not None:
+                keep_every = options.keep_every
+            arguments = self._peer_arguments(chain, trainer)
+            attending: asyncio.Task[None] | None = None
 
             def attend(peer: Peer) -> None:
-                attending.append(asyncio.create_task(self.rest.attend(peer, self._keeper, options.finish)))
-                attending[0].add_done_callback(lambda _: peer.leave_chain())
-                stack.callback(attending[0].cancel)
+                """Have the peer leave its chain as soon as the node may rest."""
+                nonlocal attending
+                attending = asyncio.create_task(self.rest.attend(peer, self._keeper, options.finish))
+                attending.add_done_callback(lambda _: peer.leave_chain())
+                stack.callback(attending.cancel)
 
             await self._run_peer(
-                chain, arguments.pop("island"), trainer.watch(), *([self._data.watch()] if self._data.feed else []),
-                name=self._name, export=_exports(chain), finish=options.finish,
-                reachable=not options.client_mode, ask=not options.client_mode and not options.announce,
-                keep_every=usual if options.keep_every is None else options.keep_every,
-                keep_contributions=options.keep_contributions, on_peer=attend, **arguments,
-            )  # fmt: skip
-            if attending and attending[0].done() and ending().signal is None:
-                attending[0].result()
+                chain,
+                arguments.pop("island"),
+                trainer.watch(),
+                *([self._data.watch()] if self._data.feed else []),
+                name=self._name,
+                export=_exports(chain),
+                finish=options.finish,
+                reachable=not options.client_mode,
+                ask=not options.client_mode and not options.announce,
+                keep_every=keep_every,
+                keep_contributions=options.keep_contributions,
+                on_peer=attend,
+                **arguments,
+            )
+            if attending is not None and attending.done() and ending().signal is None:
+                attending.result()
                 raise Resting
 
     async def _load(self, stack: contextlib.AsyncExitStack, index: int, options: NodeOptions) -> tuple[Session, Any]:
@@ -178,9 +204,11 @@ class TrainingNode:
         check = partial(self._check or partial(check_resources, options), held=self._held)
         chain = self._chain = await enter(open_chain(whole, self._network, index, bootstrap, options.timeout, check))
         if self._arranged:
-            devices, self._arranged = self._arranged, ()
+            devices = self._arranged
+            self._arranged = ()
             self._world = World(devices) if len(devices) > 1 else None
-            options = self._options = replace(options, device=devices[0])
+            options = replace(options, device=devices[0])
+            self._options = options
             await keeper.make_way(self._layout(chain.manifest))
         if index == 0:  # Only the first chain reads the data. It is shared for the whole run, without a chain's prefix.
             fetching = replace(chain, transport=whole.transport)
@@ -197,14 +225,23 @@ class TrainingNode:
         prepared = asyncio.create_task(preparing)
         stack.callback(prepared.cancel)
         start = partial(
-            self._start_trainer, chain=chain, device=options.device, threads=options.threads or None, feed=feed,
-            folder=chain.folder, offload=chain.host is not None and chain.host.shares_on_disk,
+            self._start_trainer,
+            chain=chain,
+            device=options.device,
+            threads=options.threads or None,
+            feed=feed,
+            folder=chain.folder,
+            offload=chain.host is not None and chain.host.shares_on_disk,
             options=DeviceOptions(
-                options.compile, options.device_memory, had_gpu(chain.folder), chain.manifest.round.silence,
-                options.precision, chain.manifest.batch > 0,
+                options.compile,
+                options.device_memory,
+                had_gpu(chain.folder),
+                chain.manifest.round.silence,
+                options.precision,
+                chain.manifest.batch > 0,
             ),
             log=lambda event, fields: self._chain.event(event, **fields),
-        )  # fmt: skip
+        )
         trainer = await keeper.obtain(chain, feed, start)
         await prepared
         return chain, trainer
@@ -229,9 +266,15 @@ class TrainingNode:
         is_capped = self._world is not None or options.device_memory is not None or may_be_mps or options.compile
         coding = self._coding(manifest)[0]
         return (
-            inner.optimizer, manifest.data.get("packing"), rules.overlap > 0, rules.in_flight > 1,
-            inner.batch if is_capped else None, coding, rules.silence, manifest.batch > 0,
-        )  # fmt: skip
+            inner.optimizer,
+            manifest.data.get("packing"),
+            rules.overlap > 0,
+            rules.in_flight > 1,
+            inner.batch if is_capped else None,
+            coding,
+            rules.silence,
+            manifest.batch > 0,
+        )
 
     def _coding(self, manifest: Manifest) -> tuple[Coding | None, str]:
         encode = self._options.encode if self._world is None else Encode.host

@@ -36,22 +36,28 @@ def may_hide_answers(columns: Collection[str], nested: Collection[str]) -> bool:
 
 def choose_with_answers(name: str, values: Values, config: DataConfig) -> str:
     """Like :func:`.columns.choose_columns`, for tables that may have choices or nested answers."""
-    whole = {**inner_values(values), **values}
+    all_values = {**inner_values(values), **values}
     named = parse_columns(config.columns) if config.columns else {}
     if config.text_field:
         return choose_columns(name, values, config)
     if any(named.values()):
-        _check_named(name, whole, named)
-        has_inner = any(key in whole and key not in values for key in named.values())
-        return choose_columns(name, whole if has_inner else values, config)
-    filled = {key: cells for key, cells in whole.items() if not all(map(is_empty, cells))}
+        _check_named(name, all_values, named)
+        names_inner_key = any(key in all_values and key not in values for key in named.values())
+        return choose_columns(name, all_values if names_inner_key else values, config)
+
+    filled = {key: cells for key, cells in all_values.items() if not all(map(is_empty, cells))}
     is_chat = any(is_turns(cell) for cells in values.values() for cell in cells)
     if not is_chat and not filled.keys() & {"input_ids", *NAMES["chosen"]}:
         outer = {key: filled[key] for key in values if key in filled}
-        found = _with_choices(name, outer, filled) if "choices" not in named else None
-        if found := found or _with_nested_answers(filled):
-            columns = _spelled(found | _passage(filled, found) | named)
-            return choose_columns(name, whole, config.model_copy(update={"columns": columns}))
+        detected = None
+        if "choices" not in named:
+            detected = _multiple_choice_roles(name, outer, filled)
+        detected = detected or _nested_answer_roles(filled)
+        if detected:
+            columns = _format_roles(detected | _passage_role(filled, detected) | named)
+            return choose_columns(name, all_values, config.model_copy(update={"columns": columns}))
+
+    # The usual rules decide, but a table is refused if they would leave its answers untrained.
     try:
         column = choose_columns(name, values, config)
     except NoTextColumn:
@@ -61,21 +67,24 @@ def choose_with_answers(name: str, values: Values, config: DataConfig) -> str:
         _refuse_hidden_answers(name, filled, column)
         return column
     roles = parse_columns(column)
-    if (
-        (answer := roles.get("output"))
-        and any(isinstance(cell, list | dict) for cell in values[answer])
-        and not is_chat
-    ):
-        _refuse_hidden_answers(name, {key: filled[key] for key in filled if key not in _PASSAGES}, None)
-    return _spelled(_passage(filled, roles) | roles) if "instruction" in roles else column
+    answer = roles.get("output")
+    if answer and any(isinstance(cell, list | dict) for cell in values[answer]) and not is_chat:
+        without_passages = {key: filled[key] for key in filled if key not in _PASSAGES}
+        _refuse_hidden_answers(name, without_passages, None)
+    if "instruction" not in roles:
+        return column
+    return _format_roles(_passage_role(filled, roles) | roles)
 
 
-def _spelled(roles: Mapping[str, str]) -> str:
+def _format_roles(roles: Mapping[str, str]) -> str:
+    """Return roles as ``--columns`` takes them, such as ``instruction=problem,output=solution``."""
     return ",".join(f"{role}={key}" for role, key in roles.items())
 
 
 def _check_named(name: str, values: Values, named: Mapping[str, str]) -> None:
-    columns, positions = choices.columns_of(named), [role for role in choices.FIRST_POSITION if named.get(role)]
+    """Refuse a ``--columns`` that describes only part of a multiple-choice question, or names missing choices."""
+    columns = choices.columns_of(named)
+    positions = [role for role in choices.FIRST_POSITION if named.get(role)]
     if missing := [key for key in columns if key not in values]:
         raise refusal(name, values, f"has no column {missing[0]!r}; correct --columns")
     is_complete = columns and named.get("instruction") and (positions or named.get("output"))
@@ -84,74 +93,102 @@ def _check_named(name: str, values: Values, named: Mapping[str, str]) -> None:
         raise refusal(name, values, f"lacks a role of a multiple-choice question; {remedy}")
 
 
-def _question(values: Values) -> str | None:
+def _last_key(key: str) -> str:
+    """Return the KEY of COLUMN.KEY, or the name of a plain column."""
+    return key.rpartition(".")[2]
+
+
+def _question_column(values: Values) -> str | None:
     """Return the column of the questions, if exactly one has a usual name."""
-    found = [key for key in values if key.rpartition(".")[2] in _QUESTIONS and _has_text(values[key])]
-    found = [key for key in found if "." not in key] or found
-    found = [key for key in found if key.rpartition(".")[2] != "input"] or found
-    return found[0] if len(found) == 1 else None
+    candidates = [key for key in values if _last_key(key) in _QUESTIONS and _has_text(values[key])]
+    # A plain column takes precedence over a nested one, and any other name over "input".
+    candidates = [key for key in candidates if "." not in key] or candidates
+    candidates = [key for key in candidates if _last_key(key) != "input"] or candidates
+    return candidates[0] if len(candidates) == 1 else None
 
 
 def _has_text(cells: list[Any]) -> bool:
     return any(isinstance(cell, str) for cell in cells)
 
 
-def _passage(values: Values, roles: Mapping[str, str]) -> dict[str, str]:
+def _passage_role(values: Values, roles: Mapping[str, str]) -> dict[str, str]:
     """Return the role of the text that a question is about, unless that is found by its name in each row."""
-    found = [key for key in _PASSAGES if key in values and key not in roles.values() and _has_text(values[key])]
-    return {"input": found[0]} if found and found[0] not in NAMES["input"] and "input" not in roles else {}
+    unused = [key for key in _PASSAGES if key in values and key not in roles.values()]
+    passages = [key for key in unused if _has_text(values[key])]
+    if not passages or passages[0] in NAMES["input"] or "input" in roles:
+        return {}
+    return {"input": passages[0]}
 
 
-def _with_choices(name: str, outer: Values, values: Values) -> dict[str, str] | None:
-    """Return the roles in a table of multiple-choice questions, or None if it is not one."""
-    columns, question = choices.choice_columns(outer), _question(values)
-    keys = [key for key in choices.KEYS if key in outer]
-    if not columns or not (question or keys):
+def _choices_and_answers(values: Values, columns: list[str], key: str) -> list[tuple[choices.Choices, Any]]:
+    """Return the choices in ``columns`` and the cell in ``key``, for each row whose choices can be read."""
+    rows = []
+    for answer, *cells in zip(values[key], *(values[column] for column in columns), strict=True):
+        with contextlib.suppress(LeftOut):
+            rows.append((choices.choices_of(cells), answer))
+    return rows
+
+
+def _multiple_choice_roles(name: str, outer: Values, values: Values) -> dict[str, str] | None:
+    """Return the roles in a table of multiple-choice questions, or None if it is not one.
+
+    ``outer`` has the table's own columns, and ``values`` also those that are named COLUMN.KEY.
+
+    Raises:
+        NoTextColumn: The table has choices, but its rows do not show the question or the right choice.
+    """
+    columns = choices.choice_columns(outer)
+    question = _question_column(values)
+    answer_keys = [key for key in choices.KEYS if key in outer]
+    if not columns or not (question or answer_keys):
         return None
-    start = f"instruction={question or 'NAME'},choices={','.join(columns)}"
-    for key in keys if question else ():
-        rows = []
-        for answer, *cells in zip(outer[key], *(outer[column] for column in columns), strict=True):
-            with contextlib.suppress(LeftOut):
-                rows.append((choices.choices_of(cells), answer))
-        roles = choices.answer_roles(rows)
-        if len(roles) == 1:
-            found = {"instruction": str(question), "choices": ",".join(columns), roles[0]: key}
-            if "premise" in outer and not outer.keys() & _PASSAGES:  # COPA's question is only "cause" or "effect".
-                found["input"] = "premise"
-            return found
-        if roles:
-            start += f",{roles[0]}={key}"
-            break
-    else:
-        start += f",output={keys[0] if keys else 'NAME'}"
-    if passage := _passage(outer, {}):
-        start += f",{_spelled(passage)}"
+
+    suggested_answer = f"output={answer_keys[0] if answer_keys else 'NAME'}"
+    if question:
+        for key in answer_keys:
+            answer_roles = choices.answer_roles(_choices_and_answers(outer, columns, key))
+            if len(answer_roles) == 1:
+                roles = {"instruction": question, "choices": ",".join(columns), answer_roles[0]: key}
+                # COPA's question is only "cause" or "effect".
+                if "premise" in outer and not outer.keys() & _PASSAGES:
+                    roles["input"] = "premise"
+                return roles
+            if answer_roles:  # The positions may count from 0 or from 1, for example.
+                suggested_answer = f"{answer_roles[0]}={key}"
+                break
+
+    suggestion = f"instruction={question or 'NAME'},choices={','.join(columns)},{suggested_answer}"
+    if passage := _passage_role(outer, {}):
+        suggestion += f",{_format_roles(passage)}"
     raise refusal(
         name,
         outer,
-        f"has choices in {columns[0]}, and it is unclear what is asked or which is right; write --columns {start}, "
-        "with output for the answer's letter or text, index for its position from 0, or number for that from 1",
+        f"has choices in {columns[0]}, and it is unclear what is asked or which is right; write --columns "
+        f"{suggestion}, with output for the answer's letter or text, index for its position from 0, or number for "
+        "that from 1",
     )
 
 
-def _with_nested_answers(values: Values) -> dict[str, str] | None:
+def _nested_answer_roles(values: Values) -> dict[str, str] | None:
     """Return the roles in the tables of Self-Instruct, SQuAD and Natural Questions, or None for any other."""
-    if (question := _question(values)) is None:
+    question = _question_column(values)
+    if question is None:
         return None
-    plain = [key for key in NAMES["output"] if key in values]
-    if "instances.output" in values and not plain:
-        has_input = "instances.input" in values and question != "instances.input"
-        return {"instruction": question, "output": "instances.output"} | (
-            {"input": "instances.input"} if has_input else {}
-        )
-    if {"answers.text", "answers.answer_start"} <= values.keys() and not plain:
+    outputs = [key for key in NAMES["output"] if key in values]
+    if "instances.output" in values and not outputs:  # Self-Instruct
+        roles = {"instruction": question, "output": "instances.output"}
+        if "instances.input" in values and question != "instances.input":
+            roles["input"] = "instances.input"
+        return roles
+    if {"answers.text", "answers.answer_start"} <= values.keys() and not outputs:  # SQuAD
         return {"instruction": question, "output": "answers.text"}
-    for key in ("answers", "answer"):
-        if key in values and plain in ([], [key]) and all(_is_texts(cell) for cell in values[key] if cell is not None):
+    for key in ("answers", "answer"):  # Natural Questions
+        is_only_answer = key in values and outputs in ([], [key])
+        if is_only_answer and all(_is_texts(cell) for cell in values[key] if cell is not None):
             return {"instruction": question, "output": key}
-    if len(plain) == 1 and question.rpartition(".")[2] not in (*NAMES["instruction"], *NAMES["input"]):
-        return {"instruction": question, "output": plain[0]} if "text" not in values else None
+    has_usual_name = _last_key(question) in (*NAMES["instruction"], *NAMES["input"])
+    if len(outputs) == 1 and not has_usual_name and "text" not in values:
+        return {"instruction": question, "output": outputs[0]}
     return None
 
 
@@ -162,28 +199,33 @@ def _is_texts(cell: Any) -> bool:
 
 def _refuse_hidden_answers(name: str, values: Values, text: str | None) -> None:
     """Refuse a table that has answers beside the column ``text``. That is None if no column stands out."""
-    question = _question(values)
+    question = _question_column(values)
     others = [key for key in values if key not in (text, question) and not ABOUT_ROW.fullmatch(key.partition(".")[0])]
-    found = [key for key in others if _ANSWER.fullmatch(key)]
+    answer_keys = [key for key in others if _ANSWER.fullmatch(key)]
     if text not in NAMES["text"]:
         if question is not None:
-            found += [key for key in others if _VERDICT.fullmatch(key)]
+            answer_keys += [key for key in others if _VERDICT.fullmatch(key)]
         if text is not None:
-            found += [key for key in others if _has_nested_prose(key, values[key])]
-    if not found or (text is None and any(key in NAMES["output"] and _has_text(values[key]) for key in found)):
+            answer_keys += [key for key in others if _has_nested_prose(key, values[key])]
+    if not answer_keys:
         return
-    inner = [key for key in others if key.startswith(f"{found[0]}.") and any(map(_holds_text, values[key]))]
-    usual = [key for key in inner if key.rpartition(".")[2] in ("text", "value", *NAMES["output"])]
-    answer, asked = (usual or inner or found)[0], question or text or "NAME"
+    if text is None and any(key in NAMES["output"] and _has_text(values[key]) for key in answer_keys):
+        return  # Text under a usual name for answers is not hidden.
+
+    # Suggest the most likely key inside the first such column, such as replies.text, or else the column itself.
+    inner = [key for key in others if key.startswith(f"{answer_keys[0]}.") and any(map(_holds_text, values[key]))]
+    usual = [key for key in inner if _last_key(key) in ("text", "value", *NAMES["output"])]
+    answer = (usual or inner or answer_keys)[0]
+    asked = question or text or "NAME"
     roles = {"instruction": asked, "output": answer}
     if "body" in values and question is not None:  # Elsewhere this is the name of a whole text.
         roles["input"] = "body"
-    roles |= _passage(values, roles)
+    roles |= _passage_role(values, roles)
     raise refusal(
         name,
         values,
         f"seems to have answers in {answer}, which would not be trained; write --columns "
-        f"{_spelled(roles)}, or train on one column alone with --text-field {text or asked}",
+        f"{_format_roles(roles)}, or train on one column alone with --text-field {text or asked}",
     )
 
 
@@ -193,35 +235,53 @@ def _holds_text(cell: Any) -> bool:
 
 def _has_nested_prose(key: str, cells: list[Any]) -> bool:
     items = [item for cell in map(structured, cells) if isinstance(cell, list) for item in cell]
-    return any(map(looks_like_prose, [*items, *(cells if "." in key else ())]))
+    if "." in key:
+        items += cells
+    return any(map(looks_like_prose, items))
 
 
 def as_instruction(
     cells: Mapping[str, Any], roles: Mapping[str, str], report: Report
 ) -> tuple[dict[str, Any], dict[str, str]]:
     """Return a row and its roles with the choices in the question, and one text as the answer. Raises LeftOut."""
-    cells, roles = dict(cells), dict(roles)
-    if columns := choices.columns_of(roles):
-        role = next(role for role in ("output", *choices.FIRST_POSITION) if roles.get(role))
-        listed, answer = choices.written_out(cells, roles, role)
-        question = cells.get(roles["instruction"])
-        if not isinstance(question, str) or not question.strip():
-            raise LeftOut(f"the column {roles['instruction']} holds no question")
-        report.note("multiple choice: the choices follow the question, and the right one is trained with its letter")
-        roles["output"] = roles.pop(role)
-        cells = {key: cell for key, cell in cells.items() if key not in columns} | {roles["output"]: answer}
-        # As an input, a passage would follow the choices.
-        passage = roles.get("input", next((key for key in NAMES["input"] if key in cells), None))
-        parts = [question, listed]
-        if passage and passage != roles["instruction"] and isinstance(cells.get(passage), str):
-            parts.insert(0, cells.pop(passage))
-        cells[roles["instruction"]] = "\n".join(filter(None, parts))
-    elif (key := roles.get("output", roles.get("completion"))) is not None:
-        # In a column of text, a list may be the very answer that the model should write.
-        may_be_spelled = key in ("answers", "answers.text")
-        texts = structured(cells.get(key)) if may_be_spelled else cells.get(key)
-        if isinstance(texts, list) and _is_texts(texts):
-            if len(set(texts)) > 1:
-                report.count(f"the column {key} has several answers, of which the first is trained")
-            cells[key] = texts[0] if texts else None
+    cells = dict(cells)
+    roles = dict(roles)
+    if choices.columns_of(roles):
+        return _with_choices_in_question(cells, roles, report)
+    key = roles.get("output", roles.get("completion"))
+    if key is None:
+        return cells, roles
+    texts = cells.get(key)
+    # Only these columns are parsed. In a column of text, a list may be the very answer that the model should write.
+    if key in ("answers", "answers.text"):
+        texts = structured(texts)
+    if isinstance(texts, list) and _is_texts(texts):
+        if len(set(texts)) > 1:
+            report.count(f"the column {key} has several answers, of which the first is trained")
+        cells[key] = texts[0] if texts else None
+    return cells, roles
+
+
+def _with_choices_in_question(
+    cells: dict[str, Any], roles: dict[str, str], report: Report
+) -> tuple[dict[str, Any], dict[str, str]]:
+    """Do :func:`as_instruction` for a multiple-choice question. ``roles`` is changed in place."""
+    columns = choices.columns_of(roles)
+    answer_role = next(role for role in ("output", *choices.FIRST_POSITION) if roles.get(role))
+    choice_lines, answer = choices.written_out(cells, roles, answer_role)
+    question = cells.get(roles["instruction"])
+    if not isinstance(question, str) or not question.strip():
+        raise LeftOut(f"the column {roles['instruction']} holds no question")
+    report.note("multiple choice: the choices follow the question, and the right one is trained with its letter")
+    roles["output"] = roles.pop(answer_role)
+    cells = {key: cell for key, cell in cells.items() if key not in columns}
+    cells[roles["output"]] = answer
+
+    # A passage moves in front of the question. As an input, it would follow the choices.
+    usual_passage = next((key for key in NAMES["input"] if key in cells), None)
+    passage = roles.get("input", usual_passage)
+    parts = [question, choice_lines]
+    if passage and passage != roles["instruction"] and isinstance(cells.get(passage), str):
+        parts.insert(0, cells.pop(passage))
+    cells[roles["instruction"]] = "\n".join(filter(None, parts))
     return cells, roles

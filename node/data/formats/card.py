@@ -22,8 +22,10 @@ def read_card(path: Path, keys: Sequence[str] = ("data_files",)) -> Any:
     try:
         with path.open(encoding="utf-8-sig", errors="replace") as file:
             text = file.read(1 << 22).lstrip()
-        is_card = text.startswith("---") and any(key in text.partition("\n---")[0] for key in keys)
-        return DatasetCard(text, ignore_metadata_errors=True).data if is_card else None
+        front_matter = text.partition("\n---")[0]
+        if not text.startswith("---") or not any(key in front_matter for key in keys):
+            return None
+        return DatasetCard(text, ignore_metadata_errors=True).data
     except Exception as error:  # The YAML parser has its own types.
         raise DataError(f"the card {path} cannot be read ({type(error).__name__}); correct or remove it") from None
 
@@ -35,16 +37,24 @@ def card_splits(card: Any, names: Sequence[str]) -> dict[str, list[str]]:
     """
     with contextlib.suppress(KeyError, TypeError, AttributeError):
         configs = list(card["configs"])
-        default = [one for one in configs if one.get("default") or one.get("config_name") == "default"]
-        for chosen in (default, configs):
-            found: dict[str, list[str]] = {}
-            for split, pattern in (entry for config in chosen for entry in _patterns(config)):
-                for name in fnmatch.filter(names, pattern.replace("**/", "*")):
-                    if "**" in pattern or name.count("/") == pattern.count("/"):  # Only ** crosses folders.
-                        found.setdefault(name, []).append(split)
-            if found:
-                return found
+        for chosen in (_defaults(configs), configs):
+            if splits := _splits_of_files(chosen, names):
+                return splits
     return {}
+
+
+def _defaults(configs: list[Any]) -> list[Any]:
+    return [config for config in configs if config.get("default") or config.get("config_name") == "default"]
+
+
+def _splits_of_files(configs: list[Any], names: Sequence[str]) -> dict[str, list[str]]:
+    splits: dict[str, list[str]] = {}
+    for config in configs:
+        for split, pattern in _patterns(config):
+            for name in fnmatch.filter(names, pattern.replace("**/", "*")):
+                if "**" in pattern or name.count("/") == pattern.count("/"):  # Only ** crosses folders.
+                    splits.setdefault(name, []).append(split)
+    return splits
 
 
 @dataclass
@@ -62,27 +72,31 @@ def configurations(card: Any, names: Sequence[str]) -> list[Configuration]:
     """Return the default configuration if it has one of these files, and otherwise all that have one."""
     with contextlib.suppress(KeyError, TypeError, AttributeError):
         configs = list(card["configs"])
-        default = [one for one in configs if one.get("default") or one.get("config_name") == "default"]
-        for chosen in (default, configs):
+        for chosen in (_defaults(configs), configs):
             resolved = [_resolved(config, names) for config in chosen]
-            if found := [one for one in resolved if one.unsplit or any(one.splits.values())]:
-                return found
+            with_files = [config for config in resolved if config.unsplit or any(config.splits.values())]
+            if with_files:
+                return with_files
     return []
 
 
 def _resolved(config: Any, names: Sequence[str]) -> Configuration:
-    found = Configuration(str(config.get("config_name", "default")))
+    """Return the files among ``names`` that an entry of a card's ``configs`` selects."""
+    configuration = Configuration(str(config.get("config_name", "default")))
     if not config.get("data_files"):
         folder = posixpath.normpath(config.get("data_dir") or "") + "/"
-        found.unsplit = {name: name.removeprefix(folder) for name in names if folder == "./" or name.startswith(folder)}
-        return found
+        inside = [name for name in names if folder == "./" or name.startswith(folder)]
+        configuration.unsplit = {name: name.removeprefix(folder) for name in inside}
+        return configuration
     for split, pattern in _patterns(config):
         parts = pattern.split("/")
-        special = _special_folders(parts)
-        paths = ((name, name.split("/")) for name in names)
-        matched = [name for name, path in paths if _matches(path, parts) and _special_folders(path) == special]
-        found.splits.setdefault(split or "train", []).extend(matched)
-    return found
+        special_folders = _special_folders(parts)
+        files = configuration.splits.setdefault(split or "train", [])
+        for name in names:
+            path = name.split("/")
+            if _matches(path, parts) and _special_folders(path) == special_folders:
+                files.append(name)
+    return configuration
 
 
 def _special_folders(path: Sequence[str]) -> int:
@@ -95,7 +109,10 @@ def _matches(path: Sequence[str], pattern: Sequence[str]) -> bool:
     reached = {0}  # The numbers of the path's leading parts that the pattern can have matched so far.
     for at, part in enumerate(pattern, 1):
         if part == "**":
-            reached = set(range(min(reached) + (at == len(pattern)), len(path) + 1))
+            fewest = min(reached)
+            if at == len(pattern):  # A final ** must at least match the file's name.
+                fewest += 1
+            reached = set(range(fewest, len(path) + 1))
         else:
             reached = {count + 1 for count in reached if count < len(path) and fnmatch.fnmatchcase(path[count], part)}
         if not reached:
@@ -104,10 +121,20 @@ def _matches(path: Sequence[str], pattern: Sequence[str]) -> bool:
 
 
 def _patterns(config: Any) -> Iterator[tuple[str, str]]:
-    entries = config.get("data_files") or ("**" if config.get("data_dir") else [])
-    if isinstance(entries, dict):
+    """Yield the split, or "" for none, and the pattern of each entry in a configuration's ``data_files``."""
+    entries = config.get("data_files")
+    if not entries:
+        entries = ["**"] if config.get("data_dir") else []
+    elif isinstance(entries, str):
+        entries = [entries]
+    elif isinstance(entries, dict):
         entries = [{"split": split, "path": path} for split, path in entries.items()]
-    for entry in [entries] if isinstance(entries, str) else entries:
-        split, paths = ("", entry) if isinstance(entry, str) else (str(entry["split"]), entry["path"])
-        for path in [paths] if isinstance(paths, str) else paths:
+    for entry in entries:
+        if isinstance(entry, str):
+            entry = {"split": "", "path": entry}
+        split = str(entry["split"])
+        paths = entry["path"]
+        if isinstance(paths, str):
+            paths = [paths]
+        for path in paths:
             yield split, posixpath.normpath(posixpath.join(config.get("data_dir") or "", path))

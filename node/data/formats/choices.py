@@ -25,6 +25,8 @@ KEYS = (
 FIRST_POSITION = {"index": 0, "number": 1}
 """The roles of an answer that is a position, each with the position of the first choice."""
 _SERIES = re.compile(r"(|op|opt|option|choice|sol|ending|ans|answer)[ _]?([a-j]|\d)")
+"""Matches the name of a column with one choice, such as "b" or "sol2". Its groups are the stem and the mark."""
+_MARK_ORDERS = ("abcdefghij", "0123456789", "123456789")
 
 Choices = list[tuple[str, str]]
 """The label and the text of each choice."""
@@ -35,22 +37,26 @@ def choice_columns(values: Values) -> list[str]:
     for key in LISTS:
         if key in values and not all(map(is_empty, values[key])):
             return [key]
-    if "answers" in values and values.keys() & {*KEYS} - {"answer"}:
+    # Beside a column such as "label" that says which is right, "answers" are the choices.
+    if "answers" in values and any(key in values for key in KEYS if key != "answer"):
         return ["answers"]
-    series: dict[str, dict[str, str]] = {}
+    series: dict[str, dict[str, str]] = {}  # For each stem, the column of each mark.
     for key in values:
-        if (match := _SERIES.fullmatch(key)) and not key.isdigit():
-            series.setdefault(match[1], {})[match[2]] = key
-    for keys in series.values():
-        marks = "".join(sorted(keys))
-        if len(marks) > 1 and any(order.startswith(marks) for order in ("abcdefghij", "0123456789", "123456789")):
-            return [keys[mark] for mark in marks]
+        match = _SERIES.fullmatch(key)
+        if match and not key.isdigit():  # The columns of a CSV file without a header are named 1, 2 and so on.
+            stem, mark = match.groups()
+            series.setdefault(stem, {})[mark] = key
+    for columns in series.values():
+        marks = "".join(sorted(columns))
+        if len(marks) > 1 and any(order.startswith(marks) for order in _MARK_ORDERS):
+            return [columns[mark] for mark in marks]
     return []
 
 
 def choices_of(cells: Sequence[Any]) -> Choices:
     """Return the choices in one cell, or in a cell each. Raises :class:`LeftOut`."""
-    value = structured(cells[0]) if len(cells) == 1 else dict(zip(string.ascii_uppercase, cells, strict=False))
+    by_letter = dict(zip(string.ascii_uppercase, cells, strict=False))
+    value = structured(cells[0]) if len(cells) == 1 else by_letter
     pairs: list[tuple[Any, Any]] = []
     match value:
         case {"label": list(labels), "text": list(texts)} if len(labels) == len(texts):
@@ -68,14 +74,19 @@ def choices_of(cells: Sequence[Any]) -> Choices:
 
 def _without_letters(pairs: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
     """Remove the letters from texts that all start with their own, as "(A) red" and "B)green" do."""
-    matches = [re.fullmatch(rf"(?is)\(?{label} ?[.):] ?(.+)", str(text)) for label, text in pairs]
-    bare = [(label, match[1]) for (label, _), match in zip(pairs, matches, strict=True) if match]
-    return bare if len(bare) == len(pairs) else pairs
+    bare: list[tuple[str, Any]] = []
+    for label, text in pairs:
+        match = re.fullmatch(rf"(?is)\(?{label} ?[.):] ?(.+)", str(text))
+        if match is None:
+            return pairs
+        bare.append((label, match[1]))
+    return bare
 
 
 def _answer_in(cell: Any) -> str:
-    value = structured(cell)
-    value = value[0] if isinstance(value, list) and len(value) == 1 else cell
+    """Return a cell as text. A list with a single item stands for that item."""
+    parsed = structured(cell)
+    value = parsed[0] if isinstance(parsed, list) and len(parsed) == 1 else cell
     return "" if value is None else str(value).strip()
 
 
@@ -84,11 +95,14 @@ def right_choice(choices: Choices, cell: Any, role: str) -> int | None:
     answer = _answer_in(cell)
     if role in FIRST_POSITION:
         match = re.fullmatch(r"(\d{1,2})(\.0)?", answer)
-        position = int(match[1]) - FIRST_POSITION[role] if match else -1
+        if match is None:
+            return None
+        position = int(match[1]) - FIRST_POSITION[role]
         return position if 0 <= position < len(choices) else None
-    labels, texts = [label.lower() for label, _ in choices], [text.strip() for _, text in choices]
-    label = answer.strip("().").lower()
-    by_label = labels.index(label) if label in labels else None
+    labels = [label.lower() for label, _ in choices]
+    texts = [text.strip() for _, text in choices]
+    as_label = answer.strip("().").lower()
+    by_label = labels.index(as_label) if as_label in labels else None
     by_text = texts.index(answer) if answer in texts else None
     # Among "the", "a" and "an", the answer "a" is the second text, and not the label A.
     if by_text is not None and all(answer != label for label, _ in choices):
@@ -98,13 +112,19 @@ def right_choice(choices: Choices, cell: Any, role: str) -> int | None:
 
 def answer_roles(rows: Sequence[tuple[Choices, Any]]) -> list[str]:
     """Return the roles with which the most of these answers name a choice. Several mean that the rows leave it open."""
-    found = {
-        role: [right_choice(choices, cell, role) for choices, cell in rows] for role in ("output", *FIRST_POSITION)
-    }
-    counts = {role: sum(position is not None for position in positions) for role, positions in found.items()}
+    positions: dict[str, list[int | None]] = {}
+    counts: dict[str, int] = {}
+    for role in ("output", *FIRST_POSITION):
+        positions[role] = [right_choice(choices, cell, role) for choices, cell in rows]
+        counts[role] = sum(position is not None for position in positions[role])
+    best_count = max(counts.values())
+    if best_count == 0:
+        return []
     roles: list[str] = []
     for role, count in counts.items():
-        if count == max(counts.values()) > 0 and all(found[role] != found[other] for other in roles):
+        # Two roles that pick the same choice in every row leave nothing open.
+        is_distinct = all(positions[role] != positions[other] for other in roles)
+        if count == best_count and is_distinct:
             roles.append(role)
     return roles
 
@@ -112,8 +132,10 @@ def answer_roles(rows: Sequence[tuple[Choices, Any]]) -> list[str]:
 def written_out(cells: Mapping[str, Any], roles: Mapping[str, str], role: str) -> tuple[str, str]:
     """Return the lines of a row's choices, and its answer, whose column has ``role``. Raises :class:`LeftOut`."""
     choices = choices_of([cells.get(key) for key in columns_of(roles)])
-    lines, cell = [f"{label}. {text}" for label, text in choices], cells.get(roles[role])
-    if (position := right_choice(choices, cell, role)) is not None:
+    lines = [f"{label}. {text}" for label, text in choices]
+    cell = cells.get(roles[role])
+    position = right_choice(choices, cell, role)
+    if position is not None:
         return "\n".join(lines), lines[position]
     if role == "output" and isinstance(cell, str) and len(cell.split()) > 3:  # It explains the answer.
         return "\n".join(lines), cell

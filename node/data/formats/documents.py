@@ -133,8 +133,11 @@ def find_columns(source: Source, config: DataConfig) -> str:
     if kind == "tokens":
         return width_of(source)
     sample = _sample(source, _table_rows(source, config))
-    if sample and not (sample := list(_normalised(sample, config, report := Report()))):
-        raise NoTextColumn(f"{name} cannot be used: {next(iter(report.dropped))}")
+    if sample:
+        report = Report()
+        sample = list(_normalised(sample, config, report))
+        if not sample:
+            raise NoTextColumn(f"{name} cannot be used: {next(iter(report.dropped))}")
     rows = [cells_of(row) for row in sample if isinstance(row, dict)]
     if not rows and (not sample or any(isinstance(row, str) or is_turns(row) for row in sample)):
         return "messages=messages" if any(isinstance(row, list) for row in sample) else ""
@@ -144,7 +147,8 @@ def find_columns(source: Source, config: DataConfig) -> str:
             f"{name} has one turn of a conversation in each row; group the turns of each conversation into a list in "
             "a column named messages, or train on them as plain text with --text-field"
         )
-    column = (choose_with_answers if config.has_third_reader else choose_columns)(name, values, config)
+    choose = choose_with_answers if config.has_third_reader else choose_columns
+    column = choose(name, values, config)
     if is_examples(column):
         reasons = [_why_unsupported(row, parse_columns(column), config) for row in rows]
         if all(reasons):
@@ -184,7 +188,10 @@ def needs_rows(features: Any, config: DataConfig) -> bool:
     is_nested = {column_key(feature["name"]): "dtype" not in feature for feature in features}
     if not config.has_third_reader or config.text_field:
         return False
-    return "." in (config.columns or "") or may_hide_answers(is_nested, [key for key in is_nested if is_nested[key]])
+    if "." in (config.columns or ""):  # The user has named a COLUMN.KEY.
+        return True
+    nested = [key for key in is_nested if is_nested[key]]
+    return may_hide_answers(is_nested.keys(), nested)
 
 
 def _sample(source: Source, rows: Rows) -> list[Any]:
@@ -206,10 +213,14 @@ def _examples_in(
     cells: dict[str, Any], roles: dict[str, str], config: DataConfig, report: Report
 ) -> Iterator[Example | LeftOut]:
     """Yield each example of a row, or the reason why it is left out."""
-    for row in unnested(cells, list(roles.values())) if config.has_third_reader else [cells]:
+    rows = unnested(cells, list(roles.values())) if config.has_third_reader else [cells]
+    for row in rows:
         try:
-            plain = as_instruction(row, roles, report) if config.has_third_reader else (row, roles)
-            yield example_of(*plain, report)
+            if config.has_third_reader:
+                plain_row, plain_roles = as_instruction(row, roles, report)
+                yield example_of(plain_row, plain_roles, report)
+            else:
+                yield example_of(row, roles, report)
         except LeftOut as reason:
             yield reason
 
@@ -272,12 +283,19 @@ def _rows(source: Source, keys: Sequence[str] | None, *, all_columns: bool = Fal
 
 def _table_rows(source: Source, config: DataConfig) -> Rows:
     """Yield the rows of a table with all their columns, in a run with ``examples``."""
-    kind, keys = format_of(source.name), _wanted(config)
-    rows = csv_rows(source, keys, exact=True, trusts_suffix=bool(config.reader)) if kind == "csv" else None
-    with contextlib.closing(rows or _rows(source, keys, all_columns=True, exact=True)) as rows:
+    kind = format_of(source.name)
+    keys = _wanted(config)
+    if kind == "csv":
+        rows = csv_rows(source, keys, exact=True, trusts_suffix=bool(config.reader))
+    else:
+        rows = _rows(source, keys, all_columns=True, exact=True)
+    with contextlib.closing(rows):
         if config.reader and kind == "json" and source.is_first and source.is_last:
             first = list(itertools.islice(rows, 2))
-            yield from rows_of(first[0]) if len(first) == 1 else first
+            if len(first) == 1:  # The file's only value may be a whole table.
+                yield from rows_of(first[0])
+            else:
+                yield from first
         yield from rows
 
 
@@ -349,11 +367,11 @@ class Reader:
         for row in _normalised(_table_rows(source, config), config, self.report):
             if isinstance(row, dict) or (isinstance(row, list) and is_turns(row)):
                 cells = cells_of(row) if isinstance(row, dict) else {"messages": row}
-                for found in _examples_in(cells, roles, config, self.report):
-                    if isinstance(found, LeftOut):
-                        self.report.drop(str(found))
+                for example in _examples_in(cells, roles, config, self.report):
+                    if isinstance(example, LeftOut):
+                        self.report.drop(str(example))
                     else:
-                        yield Chunk(example=found)
+                        yield Chunk(example=example)
             else:
                 self.broken += 1
 
@@ -386,7 +404,8 @@ class Reader:
             if isinstance(row, dict):
                 cells = row if column in row else {column_key(key): cell for key, cell in row.items()}
                 found = [cells.get(key, BROKEN) for key in ([column] if column in cells else keys[1:])]
-                found = [None if config and config.reader and cell != cell else cell for cell in found]  # NaN
+                if config and config.reader:  # pandas marks an empty cell with NaN, which differs from itself.
+                    found = [None if cell != cell else cell for cell in found]
                 is_text = len(found) > 1 and all(isinstance(cell, str | None) for cell in found)
                 if len(found) > 1 and all(isinstance(cell, list) for cell in found):
                     found = [[turn for cell in found for turn in cell]]

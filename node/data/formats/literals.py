@@ -11,8 +11,10 @@ from .report import Report
 _TOKEN = re.compile(
     r"""'(?:[^'\\\n]|\\[\\'"nrtxuU])*+'|"(?:[^"\\\n]|\\[\\'"nrtxuU])*+"|dtype=[^()]*+|<NA>|[\w.+-]++\(?|[^\s,:]"""
 )
+"""Matches a string, numpy's ``dtype=…`` or ``<NA>``, a word or number with any "(" after it, or a bracket."""
 _WORDS = {"None": None, "<NA>": None, "True": True, "False": False, "np.True_": True, "np.False_": False}
 _SPELLED = re.compile(r"""(\[|array\()*+(\{'[^']*+': |(?<=\[)').*[\]}]""", re.S)
+"""Matches text such as ``['a', 'b']`` and ``{'key': 1}``."""
 
 
 def count_spelled(cell: str, column: str, report: Report) -> None:
@@ -27,20 +29,32 @@ def read_literal(text: str) -> Any:
     numpy leaves out the commas of an array, so :func:`ast.literal_eval` would fail, or join adjacent strings.
     Raises :class:`ValueError` if the text is no such value, or if numpy has abbreviated it with "...".
     """
-    stack: list[tuple[str, list[Any]]] = [("", [])]
+    stack: list[tuple[str, list[Any]]] = [("", [])]  # Each open bracket or call, with its items so far.
     try:
         for token in _TOKEN.findall(text):
-            if token[-1] in "[{(" and not token.startswith("dtype="):
+            if token.startswith("dtype="):
+                continue
+            if token[-1] in "[{(":
                 stack.append((token, []))
-            elif token in ("]", "}", ")"):
+                continue
+            value: Any
+            if token in ("]", "}", ")"):
                 opener, items = stack.pop()
-                value = dict(zip(items[::2], items[1::2], strict=True)) if token == "}" else items
-                stack[-1][1].append(items[0] if len(opener) > 1 else value)
+                value = items
+                if token == "}":
+                    value = dict(zip(items[::2], items[1::2], strict=True))
+                if len(opener) > 1:  # A call, such as "array(".
+                    value = items[0]
             elif token[0] in "'\"":
-                stack[-1][1].append(ast.literal_eval(token))
-            elif not token.startswith("dtype="):
-                number = int if token.lstrip("+-").isdigit() else float
-                stack[-1][1].append(_WORDS[token] if token in _WORDS else number(token))
+                value = ast.literal_eval(token)
+            elif token in _WORDS:
+                value = _WORDS[token]
+            elif token.lstrip("+-").isdigit():
+                value = int(token)
+            else:
+                value = float(token)
+            stack[-1][1].append(value)
+        # This raises ValueError unless every bracket is closed and exactly one value remains.
         ((_, (whole,)),) = stack
     except (IndexError, TypeError, SyntaxError) as error:
         raise ValueError(str(error)) from None

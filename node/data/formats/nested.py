@@ -16,7 +16,8 @@ def structured(cell: Any) -> Any:
     """Return the list or the object that a cell of a CSV file spells, or else the cell."""
     if not (isinstance(cell, str) and cell[:1] in ("[", "{") and cell[-1] in "]}"):
         return cell
-    if (value := decoded(cell)) is cell:
+    value = decoded(cell)
+    if value is cell:  # It is not JSON.
         with contextlib.suppress(ValueError):
             return read_literal(cell)
     return value
@@ -33,12 +34,13 @@ def objects_in(cell: Any) -> list[dict[str, Any]]:
 
 def inner_values(values: Values) -> dict[str, list[Any]]:
     """Return some values of each COLUMN.KEY, given some of each column."""
-    found: dict[str, list[Any]] = {}
+    inner: dict[str, list[Any]] = {}
     for column, cells in values.items():
-        for item in (item for cell in cells for item in objects_in(cell)):
-            for key, value in item.items():
-                found.setdefault(f"{column}.{key}", []).append(value)
-    return found
+        for cell in cells:
+            for item in objects_in(cell):
+                for key, value in item.items():
+                    inner.setdefault(f"{column}.{key}", []).append(value)
+    return inner
 
 
 def unnested(cells: Mapping[str, Any], names: Collection[str]) -> Iterator[dict[str, Any]]:

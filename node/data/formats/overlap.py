@@ -11,6 +11,8 @@ import msgspec
 from .documents import Chunk, format_of
 
 MAX_ROWS = 1 << 23
+_LONG_LINE = 60
+"""The fewest characters with which a line of a text file counts as a row."""
 
 
 @dataclass
@@ -22,17 +24,20 @@ class Overlap:
 
     def watch(self, chunks: Iterable[Chunk], name: str, is_validation: bool) -> Iterator[Chunk]:
         """Yield the chunks of the file ``name``, and record their rows."""
-        hashes, is_text = self.validation if is_validation else self.train, format_of(name) == "text"
+        hashes = self.validation if is_validation else self.train
+        is_text = format_of(name) == "text"
         for chunk in chunks:
-            if len(hashes) < MAX_ROWS and is_text:
-                hashes.extend(hash(line) for line in chunk.text.split("\n") if len(line) >= 60)
-            elif len(hashes) < MAX_ROWS and chunk.is_first and not chunk.ids:
-                hashes.append(hash(chunk.text or msgspec.json.encode(chunk)))
+            if len(hashes) < MAX_ROWS:
+                if is_text:
+                    hashes.extend(hash(line) for line in chunk.text.split("\n") if len(line) >= _LONG_LINE)
+                elif chunk.is_first and not chunk.ids:
+                    hashes.append(hash(chunk.text or msgspec.json.encode(chunk)))
             yield chunk
 
     def warnings(self) -> Iterator[str]:
         shared = set(self.validation).intersection(self.train)
-        if count := sum(row in shared for row in self.validation):
+        count = sum(row in shared for row in self.validation)
+        if count:
             yield f"{count:,} of {len(self.validation):,} validation rows also occur in the training data; remove them"
         elif self.validation and len(self.train) >= MAX_ROWS:
             yield f"only the first {MAX_ROWS:,} training rows were compared with the validation rows"

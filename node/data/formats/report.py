@@ -45,13 +45,15 @@ class Report(msgspec.Struct, omit_defaults=True):
 
     def ignore(self, name: str, *, is_counted: bool = True) -> None:
         """List a column or key as unused, and count it if it bears on which text is trained."""
-        _append(self.unused, name := printable(name, 80) or "the column without a name")
+        name = printable(name, 80) or "the column without a name"
+        _append(self.unused, name)
         if is_counted and _DECISIVE.match(name):
             self.count(f"{name} is not used, which changes the trained text")
 
     def count(self, text: str, times: int = 1) -> None:
         """Count something that changes the trained text."""
-        if (text := printable(text, 300)) in self.counted or len(self.counted) < MAX_ENTRIES:
+        text = printable(text, 300)
+        if text in self.counted or len(self.counted) < MAX_ENTRIES:
             self.counted[text] = self.counted.get(text, 0) + times
 
     def note(self, text: str) -> None:
@@ -71,11 +73,16 @@ class Report(msgspec.Struct, omit_defaults=True):
 
     def lines(self) -> list[str]:
         """Return the report as lines for a person."""
+        lines = list(self.notes)
+        # An unused key that was counted has a line of its own.
         names = [name for name in self.unused if not any(text.startswith(f"{name} is ") for text in self.counted)]
-        unused = [f"not used: {', '.join(names)}"] if names else []
-        counted = [f"{times:,} time{'s' * (times != 1)}: {text}" for text, times in self.counted.items()]
-        dropped = [f"{rows:,} row{'s' * (rows != 1)} left out: {reason}" for reason, rows in self.dropped.items()]
-        return [*self.notes, *unused, *counted, *dropped]
+        if names:
+            lines.append(f"not used: {', '.join(names)}")
+        for text, times in self.counted.items():
+            lines.append(f"{times:,} {'time' if times == 1 else 'times'}: {text}")
+        for reason, rows in self.dropped.items():
+            lines.append(f"{rows:,} {'row' if rows == 1 else 'rows'} left out: {reason}")
+        return lines
 
 
 def _append(entries: list[str], entry: str) -> None:

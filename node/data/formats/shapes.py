@@ -18,6 +18,7 @@ _ROLES = ROLES | {"chatbot": "assistant", "ai": "assistant", "prompter": "user",
 _ROLES |= dict.fromkeys(("tool_call", "function_call"), "function_call")
 _TEXT_KEYS = ("content", "value", "parts", "text", "message")
 _PAIRS = (("human", "assistant"), ("human", "bot"), ("user", "assistant"), ("query", "response"), ("input", "output"))
+"""The keys of a question and its answer, where one object holds both."""
 _MARKS = dict.fromkeys(("loss", "loss_mask", "loss_scale", "output_with_loss", "step_loss_mask", "trainable"), 1)
 _MARKS["masked"] = 0
 """Keys of a turn, each with the value with which the turn is trained."""
@@ -29,6 +30,7 @@ _NESTED = (
 """The roles and columns whose cells are never text."""
 _TRAINED = ("instruction", "input", "output", "prompt", "completion", "chosen")
 _SPELLED_TURN = re.compile(rf"""(?i)['"](role|from)['"]: ?['"]({"|".join([*CHAT_ROLES, *_ROLES])})['"]""")
+"""Finds the role of a turn in text, such as ``'role': 'user'``."""
 _ROLE_OF = {name: role for role, names in NAMES.items() for name in names}
 
 
@@ -38,10 +40,11 @@ def rows_of(table: Any) -> list[Any]:
         case {"columns": list(names), "data": list(rows)}:
             return [dict(zip(map(str, names), row, strict=False)) if isinstance(row, list) else row for row in rows]
         case dict() if table and all(isinstance(part, dict) for part in table.values()):
-            if all(map(str.isdigit, table)):
+            if all(map(str.isdigit, table)):  # {"0": {"text": "a"}, "1": {"text": "b"}}
                 return list(table.values())
-            if all(map(str.isdigit, numbers := next(iter(table.values())))):
-                return [{key: column.get(at) for key, column in table.items()} for at in numbers]
+            row_numbers = next(iter(table.values()))
+            if all(map(str.isdigit, row_numbers)):  # {"text": {"0": "a", "1": "b"}}
+                return [{key: column.get(number) for key, column in table.items()} for number in row_numbers]
     return [table]
 
 
@@ -69,20 +72,23 @@ def normalised(row: Any, named: Mapping[str, str], report: Report) -> Any:
     except RecursionError:
         raise LeftOut("it is nested too deeply") from None
     for key in cells.keys() & _RENAMED:
-        if cells.get(_RENAMED[key]) is None and key not in named.values():
-            cells[_RENAMED[key]] = cells.pop(key)
+        usual_key = _RENAMED[key]
+        if cells.get(usual_key) is None and key not in named.values():
+            cells[usual_key] = cells.pop(key)
     return cells
 
 
 def _unwrapped(row: dict[Any, Any], roles: Mapping[str, str]) -> dict[Any, Any]:
     """Return a row in which a cell such as ``{"messages": …, "tools": …}`` is its turns, beside its other keys."""
-    found = [roles.get(column_key(key)) for key in row]
-    for (key, cell), role in zip(row.items(), found, strict=True):
-        if role == "messages" or not any(found):
+    column_roles = [roles.get(column_key(key)) for key in row]
+    for (key, cell), role in zip(row.items(), column_roles, strict=True):
+        # Any column may hold the conversation if none has a known name.
+        if role == "messages" or not any(column_roles):
             is_spelled = isinstance(cell, str) and cell[:1] == "{" and "messages" in cell
             inner = _parsed(cell, "messages", {}) if is_spelled else cell
             if isinstance(inner, dict) and is_turns(inner.get("messages")):
-                row = {name: inner[name] for name in inner if name != "messages"} | row | {key: inner["messages"]}
+                other_keys = {name: inner[name] for name in inner if name != "messages"}
+                row = other_keys | row | {key: inner["messages"]}
     return row
 
 
@@ -93,33 +99,51 @@ def has_one_turn_each(values: Mapping[str, list[Any]]) -> bool:
 
 
 def _role(name: Any) -> str:
-    return _ROLES.get(word := str(name).strip().lower(), word)
+    word = str(name).strip().lower()
+    return _ROLES.get(word, word)
 
 
 def _parsed(cell: Any, key: str, roles: Mapping[str, str]) -> Any:
     """Return the list or object that a cell spells, unless the cell may be meant as text."""
-    if not isinstance(cell, str) or (start := cell.lstrip()[:2])[:1] not in ("[", "{"):
+    if not isinstance(cell, str) or not cell.lstrip().startswith(("[", "{")):
         return None if cell == "" else cell
     role = roles.get(key, key)
-    is_listed = start == "[{" or role in ("chosen", "rejected") or (key == "input" and "messages" in cell)
-    is_chat = (
-        is_listed and (role == "messages" or _SPELLED_TURN.search(cell)) and any(key in cell for key in _TEXT_KEYS)
-    )
+    is_chat = _spells_turns(cell, key, role)
     if is_chat or role in (*_NESTED, "system"):
         with contextlib.suppress(ValueError):
-            value = read_literal(cell) if (value := decoded(cell)) is cell else value
-            return value if role != "system" or _system_text(value) is not None else cell
+            value = decoded(cell)
+            if value is cell:  # It is not JSON.
+                value = read_literal(cell)
+            if role == "system" and _system_text(value) is None:
+                return cell
+            return value
         if is_chat:
             raise LeftOut(f"the conversation in the column {key} is cut off or malformed; save the data as JSON Lines")
     return cell
 
 
+def _spells_turns(cell: str, key: str, role: str) -> bool:
+    """Return whether text that starts with a bracket is meant as turns, even if it cannot be parsed."""
+    is_list_of_objects = cell.lstrip().startswith("[{")
+    is_preference = role in ("chosen", "rejected") or (key == "input" and "messages" in cell)
+    if not is_list_of_objects and not is_preference:
+        return False
+    if role != "messages" and not _SPELLED_TURN.search(cell):
+        return False
+    return any(text_key in cell for text_key in _TEXT_KEYS)
+
+
 def _cell(cell: Any, key: str, role: str, report: Report) -> Any:
+    """Return a parsed cell in the usual form of its role, and count what pandas may have left in its text."""
     if role == "tools" and isinstance(cell, list | dict):
         listed = cell if isinstance(cell, list) else cell.get("tools", [cell])
-        return [tool for given in listed for tool in _tools(_filled(decoded(given)))] if listed else None
+        if not listed:
+            return None
+        return [tool for given in listed for tool in _tools(_without_nulls(decoded(given)))]
     if isinstance(cell, list | dict):
-        return text if role == "system" and (text := _system_text(cell)) is not None else _turns(cell, role)
+        if role == "system" and (prompt := _system_text(cell)) is not None:
+            return prompt
+        return _turns(cell, role)
     text = str(cell)
     if role in _TRAINED:
         count_spelled(text, key, report)
@@ -140,22 +164,26 @@ def _system_text(value: Any) -> str | None:
     return None
 
 
-def _filled(value: Any) -> Any:
+def _without_nulls(value: Any) -> Any:
     """Remove the null keys with which a table gives every object the keys of all rows."""
     if isinstance(value, dict):
-        return {key: _filled(item) for key, item in value.items() if item is not None or key == "default"}
-    return list(map(_filled, value)) if isinstance(value, list) else value
+        return {key: _without_nulls(item) for key, item in value.items() if item is not None or key == "default"}
+    return list(map(_without_nulls, value)) if isinstance(value, list) else value
 
 
 def _tools(tool: Any) -> list[Any]:
+    """Return the functions that one entry of a list of tools declares, each with its schema in ``parameters``."""
     if not isinstance(tool, dict):
         return [tool]
-    if isinstance(declared := tool.get("functionDeclarations", tool.get("function_declarations")), list):
-        return declared
-    tool = dict(spec if isinstance(spec := tool.get("toolSpec"), dict) else tool)
-    if isinstance(schema := tool.pop("inputSchema", None) or tool.pop("input_schema", None), dict):
-        tool["parameters"] = schema.get("json", schema)
-    return [tool]
+    declarations = tool.get("functionDeclarations", tool.get("function_declarations"))  # Gemini
+    if isinstance(declarations, list):
+        return declarations
+    spec = tool.get("toolSpec")  # Bedrock
+    function = dict(spec if isinstance(spec, dict) else tool)
+    schema = function.pop("inputSchema", None) or function.pop("input_schema", None)  # Bedrock, Anthropic
+    if isinstance(schema, dict):
+        function["parameters"] = schema.get("json", schema)
+    return [function]
 
 
 def _turns(cell: Any, role: str) -> Any:
@@ -163,49 +191,95 @@ def _turns(cell: Any, role: str) -> Any:
     items = cell if isinstance(cell, list) else [cell]
     if not items or not all(isinstance(item, dict) for item in items):
         return cell
-    pair = next((pair for pair in _PAIRS if any(set(pair) <= item.keys() for item in items)), None)
-    if pair and role == "messages" and not is_turns(items):
-        items = [turn for at, item in enumerate(items) for turn in _pair(dict(item), *pair, is_first=not at)]
-    if not any("role" in item for item in items) and not ("from" in items[0] and "value" in items[0]):
+    pair_keys = _pair_keys(items)
+    if pair_keys and role == "messages" and not is_turns(items):
+        items = [turn for at, item in enumerate(items) for turn in _pair(dict(item), *pair_keys, is_first=at == 0)]
+    is_sharegpt = "from" in items[0] and "value" in items[0]
+    if not is_sharegpt and not any("role" in item for item in items):
         return cell
     turns = [turn for item in items for turn in _turn(item)]
-    for turn in turns if role != "rejected" else ():
-        is_blank = all(is_empty(turn.get(key)) for key in ("content", "tool_calls", "function_call", "refusal"))
-        is_answer = turn.get("role") == "assistant" and "content" in turn and turn.get("weight") != 0
-        if is_blank and (is_answer or (turn.get("role") == "user" and turn.get("content", "") is None)):
-            turn[IS_EMPTY] = True
+    if role != "rejected":  # A rejected answer is not trained, so it may be empty.
+        for turn in turns:
+            if _is_missing(turn):
+                turn[IS_EMPTY] = True
     return turns
+
+
+def _is_missing(turn: Turn) -> bool:
+    """Return whether a turn is an empty answer that would be trained, or a null question."""
+    if not all(is_empty(turn.get(key)) for key in ("content", "tool_calls", "function_call", "refusal")):
+        return False
+    if "content" not in turn:
+        return False
+    if turn.get("role") == "assistant":
+        return bool(turn.get("weight") != 0)
+    return turn.get("role") == "user" and turn["content"] is None
+
+
+def _pair_keys(items: list[Turn]) -> tuple[str, str] | None:
+    """Return the first entry of :data:`_PAIRS` of which some item has both keys."""
+    for question, answer in _PAIRS:
+        if any(question in item and answer in item for item in items):
+            return question, answer
+    return None
 
 
 def _pair(item: Turn, question: str, answer: str, *, is_first: bool) -> list[Turn]:
     """Return the turns of a pair. Its other keys go to the answer, where they are obeyed or listed as unused."""
-    opening = [{"role": "system", "content": item.pop("system")}] if is_first and item.get("system") else []
-    asked, answered = item.pop(question, None), item.pop(answer, None)
-    return [*opening, {"role": "user", "content": asked}, item | {"role": "assistant", "content": answered}]
+    turns: list[Turn] = []
+    if is_first and item.get("system"):
+        turns.append({"role": "system", "content": item.pop("system")})
+    turns.append({"role": "user", "content": item.pop(question, None)})
+    answer_text = item.pop(answer, None)
+    turns.append(item | {"role": "assistant", "content": answer_text})
+    return turns
 
 
 def _turn(given: Turn) -> list[Turn]:
-    """Return a turn, after the results of tools that were among its parts. A null system prompt is none."""
+    """Return a turn in OpenAI's form, after the results of tools that were among its parts.
+
+    A system prompt that is null gives no turn.
+    """
     turn = {key: value for key, value in given.items() if value is not None}
-    name = turn.pop("role" if "role" in turn else "from", "user" if "parts" in turn else None)
+    role_key = "role" if "role" in turn else "from"
+    default_name = "user" if "parts" in turn else None
+    name = turn.pop(role_key, default_name)
     if not isinstance(name, str):
         return [given]
-    turn["role"] = role = _role(name)
-    for key in turn.keys() & _MARKS:
-        value = {"true": 1, "false": 0}.get(str(turn[key]).lower(), turn[key])
-        if value in (0, 1) and (role in ("assistant", "function_call") or value != _MARKS[key]):
-            del turn[key]
-            turn |= {"weight": 0} if value != _MARKS[key] else {}
-    keys = [key for key in _TEXT_KEYS if key in turn]
-    if not keys and not given.keys() & _TEXT_KEYS and turn.keys() - {"role", "name", "weight", "tool_call_id"}:
-        return [turn]
-    content = turn.pop(next((key for key in keys if not is_empty(turn[key])), keys[0])) if keys else None
+    role = _role(name)
+    turn["role"] = role
+    _marks_to_weight(turn)
+
+    if not given.keys() & _TEXT_KEYS and turn.keys() - {"role", "name", "weight", "tool_call_id"}:
+        return [turn]  # It has something else in place of text, such as tool calls.
+    text_keys = [key for key in _TEXT_KEYS if key in turn]
+    content = None
+    if text_keys:
+        text_key = next((key for key in text_keys if not is_empty(turn[key])), text_keys[0])
+        content = turn.pop(text_key)
+
     results: list[Turn] = []
-    if isinstance(content, list) and (role != "tool" or "parts" in keys):
-        content = [kept for part in content if (kept := _part(part, turn, results)) is not None]
-    if (results and not content) or (role == "system" and content is None):
+    if isinstance(content, list) and (role != "tool" or "parts" in text_keys):
+        parts = [_part(part, turn, results) for part in content]
+        content = [part for part in parts if part is not None]
+    has_only_results = bool(results) and not content
+    if has_only_results or (role == "system" and content is None):
         return results
     return [*results, turn | {"content": content}]
+
+
+def _marks_to_weight(turn: Turn) -> None:
+    """Replace the keys of :data:`_MARKS` in a turn, with ``weight = 0`` if one says that it is not trained."""
+    is_answer = turn["role"] in ("assistant", "function_call")
+    for key in turn.keys() & _MARKS:
+        value = {"true": 1, "false": 0}.get(str(turn[key]).lower(), turn[key])
+        if value not in (0, 1):
+            continue
+        if value != _MARKS[key]:
+            del turn[key]
+            turn["weight"] = 0
+        elif is_answer:  # An answer is trained anyway. On any other turn, the key stays.
+            del turn[key]
 
 
 def _first(body: Mapping[str, Any], *keys: str) -> Any:
@@ -213,30 +287,55 @@ def _first(body: Mapping[str, Any], *keys: str) -> Any:
 
 
 def _part(given: Any, turn: Turn, results: list[Turn]) -> Any:
-    """Return a part of Anthropic's, Bedrock's or Gemini's content, or move it into ``turn`` or ``results``."""
-    if not isinstance(given, dict) or given.get("text") == "":
-        return None if isinstance(given, dict) else given
+    """Return a part of Anthropic's, Bedrock's or Gemini's content in the usual form.
+
+    A tool call moves into ``turn``, and a tool's result into ``results``. These and empty text give None.
+    """
+    if not isinstance(given, dict):
+        return given
+    if given.get("text") == "":
+        return None
     part = {key: value for key, value in given.items() if value is not None}
-    kind = str(part.get("type") or next((key for key in part if isinstance(part[key], dict)), "text"))
+    # Anthropic writes {"type": "tool_use", "name": …}, and the others nest the body, as in {"toolUse": {"name": …}}.
+    first_object = next((key for key in part if isinstance(part[key], dict)), "text")
+    kind = str(part.get("type") or first_object)
     body = part if "type" in part else part.get(kind)
     word = kind.replace("_", "").lower()
     if not isinstance(body, dict) or word in ("text", "cachecontrol"):
-        return part | {"type": "thinking"} if part.pop("thought", False) else part
-    call_id = body.get("toolUseId") or body.get("tool_use_id") or body.get("id")
+        is_thought = part.pop("thought", False)
+        return part | {"type": "thinking"} if is_thought else part
     if word in ("tooluse", "functioncall"):
-        call = {"name": body.get("name"), "arguments": _first(body, "input", "args", "arguments", "parameters")}
-        key, call = ("tool_calls", {"id": call_id} | call) if call_id else ("function_call", call)
-        turn[key] = [*(known if isinstance(known := turn.get(key), list) else ()), call]
-    elif word in ("toolresult", "functionresponse"):
-        content = _first(body, "content", "response", "output", "result", kind)
-        if "content" in body and isinstance(content, list):
-            parts = (_part(piece, {}, []) for piece in content)
-            content = [{"type": "text"} | piece if isinstance(piece, dict) else piece for piece in parts if piece]
-        results.append({"role": "tool", "content": content, "tool_call_id": call_id, "name": body.get("name")})
-    elif word == "reasoningcontent" and isinstance(inner := body.get("reasoningText"), dict):
-        return inner | {"type": "thinking"}
-    elif word == "json":
+        _add_call(turn, body)
+        return None
+    if word in ("toolresult", "functionresponse"):
+        results.append(_tool_result(body, kind))
+        return None
+    if word == "reasoningcontent" and isinstance(body.get("reasoningText"), dict):
+        return body["reasoningText"] | {"type": "thinking"}
+    if word == "json":
         return {"text": json.dumps(body, ensure_ascii=False, default=str)}
-    else:
-        return part | {"type": kind}
-    return None
+    return part | {"type": kind}
+
+
+def _call_id(body: Mapping[str, Any]) -> Any:
+    return body.get("toolUseId") or body.get("tool_use_id") or body.get("id")
+
+
+def _add_call(turn: Turn, body: Mapping[str, Any]) -> None:
+    """Append a call to a turn's ``tool_calls``, or to its ``function_call`` if the call has no id."""
+    call = {"name": body.get("name"), "arguments": _first(body, "input", "args", "arguments", "parameters")}
+    key = "function_call"
+    if call_id := _call_id(body):
+        key = "tool_calls"
+        call = {"id": call_id} | call
+    earlier = turn.get(key)
+    turn[key] = [*earlier, call] if isinstance(earlier, list) else [call]
+
+
+def _tool_result(body: Mapping[str, Any], kind: str) -> Turn:
+    """Return the turn for a part that holds a tool's result."""
+    content = _first(body, "content", "response", "output", "result", kind)
+    if "content" in body and isinstance(content, list):
+        parts = [_part(piece, {}, []) for piece in content]
+        content = [{"type": "text"} | part if isinstance(part, dict) else part for part in parts if part]
+    return {"role": "tool", "content": content, "tool_call_id": _call_id(body), "name": body.get("name")}

@@ -28,8 +28,9 @@ TODAY = datetime.datetime(2025, 1, 1)
 _BORDER = "_atoll_generation"
 _MARK = "qZ7atoll"
 """Text that no filter changes, and that shows where a template writes a value."""
-_END, _HIDDEN_END = "</think>", "</th\ue000nk>"
-"""The end of reasoning, and text of the same length that a template does not cut at."""
+_THINK_END = "</think>"
+_HIDDEN_THINK_END = "</th\ue000nk>"
+"""Stands in for the end of reasoning where a template would cut at it. It has the same length, so spans stay valid."""
 
 _Render = Callable[[list[Turn], dict[str, Any]], Rendered]
 
@@ -79,8 +80,13 @@ class Renderer:
         self._template = environment.from_string(source)
         self._words = frozenset(re.findall(r"\w+", source))
         self._form: Callable[[Turn], Turn] = dict
-        self._is_corrected, self._knows_reasoning = is_corrected, _END in source
-        self._trailer, self._probed, self._cuts = "", "", False
+        self._is_corrected = is_corrected
+        self._knows_reasoning = _THINK_END in source
+        self._probed = ""
+        """The form of turns and the variables for which the next two attributes were found."""
+        self._cuts_reasoning = False
+        self._trailer = ""
+        """The header of a new answer, if the template appends it to every conversation."""
         self._has_blocks = bool(re.search(r"\{%[-+]?\s*generation\b", source))
 
     def prompt(self, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
@@ -93,7 +99,8 @@ class Renderer:
         Raises:
             Rejected: The template fails, or leaves out a turn or a tool call.
         """
-        return self._in_any_form(self._corrected if self._is_corrected else self._layout, messages, variables)
+        render = self._corrected if self._is_corrected else self._layout
+        return self._in_any_form(render, messages, variables)
 
     def _in_any_form(self, render: _Render, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
         """Try the forms of a turn that templates expect, and raise the error of the usual one if all fail."""
@@ -111,35 +118,63 @@ class Renderer:
         return Rendered(self._before_answer(messages, variables))
 
     def _corrected(self, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
-        if (key := repr((self._form, variables | {"tools": "tools" in variables}))) != self._probed:
-            self._trailer, self._probed, self._cuts = "", key, False
-            with contextlib.suppress(Rejected):
-                self._cuts, self._trailer = self._cuts_reasoning(variables), self._find_trailer(variables)
-        if not self._cuts:
+        """Like :meth:`_layout`, but keep the reasoning that the template cuts out, and drop the header that it adds."""
+        self._probe(variables)
+        if not self._cuts_reasoning:
             return self._layout(messages, variables)
         result = self._layout([_with_hidden_reasoning(turn) for turn in messages], variables)
-        result.text = result.text.replace(_HIDDEN_END, _END)
+        result.text = result.text.replace(_HIDDEN_THINK_END, _THINK_END)
         return result
 
-    def _cuts_reasoning(self, variables: dict[str, Any]) -> bool:
+    def _probe(self, variables: dict[str, Any]) -> None:
+        """Find out which corrections the template needs, unless that is known for this form and these variables."""
+        key = repr((self._form, variables | {"tools": "tools" in variables}))
+        if key == self._probed:
+            return
+        self._probed = key
+        self._trailer = ""
+        self._cuts_reasoning = False
+        with contextlib.suppress(Rejected):  # If either probe is rejected, neither correction applies.
+            cuts_reasoning = self._finds_reasoning_cut(variables)
+            self._trailer = self._find_trailer(variables)
+            self._cuts_reasoning = cuts_reasoning
+
+    def _finds_reasoning_cut(self, variables: dict[str, Any]) -> bool:
         """Return whether the template writes even the last answer without its reasoning, and without any trace."""
-        answer = {"role": "assistant", "content": f"<think>\n{_MARK}\n{_END}\n\nYes"}
+        answer = {"role": "assistant", "content": f"<think>\n{_MARK}\n{_THINK_END}\n\nYes"}
         text = self._render([{"role": "user", "content": "Ready?"}, answer], variables).partition("Ready?")[2]
-        return self._knows_reasoning and "Yes" in text and _MARK not in text and _END not in text
+        return self._knows_reasoning and "Yes" in text and _MARK not in text and _THINK_END not in text
 
     def _find_trailer(self, variables: dict[str, Any]) -> str:
-        """Return the header of a new answer if the template appends it to every conversation, or else nothing."""
+        """Return the header of a new answer if the template appends it to every conversation, or else nothing.
+
+        Two conversations are rendered, and cut at the contents of their turns::
+
+            opening  QUESTION  header  ANSWER  tail
+            opening  QUESTION  header  ANSWER  continued  QUESTION  …
+        """
         turns = [{"role": role, "content": f"{_MARK}{at}"} for at, role in enumerate(("user", "assistant", "user"))]
         opening, _, rest = self._render(turns[:2], variables).partition(f"{_MARK}0")
         header, _, tail = rest.partition(f"{_MARK}1")
-        continued = self._render(turns, variables).partition(f"{_MARK}1")[2].partition(f"{_MARK}2")[0]
-        # An ending and a continuation differ from the name of the next role on. Its turn may open just before that.
-        cut = max(map(tail[: shared_length(tail, continued)].rfind, ">]\n")) + 1
-        name = re.search(r"\w+", tail[cut:])
-        if not cut or not name or name[0] not in set(re.findall(r"\w+", header)) - set(re.findall(r"\w+", continued)):
+        after_answer = self._render(turns, variables).partition(f"{_MARK}1")[2]
+        continued = after_answer.partition(f"{_MARK}2")[0]
+
+        # An ending and a continuation differ from the name of the next role on.
+        shared = tail[: shared_length(tail, continued)]
+        cut = max(shared.rfind(character) for character in ">]\n") + 1
+        role_name = re.search(r"\w+", tail[cut:])
+        answer_words = set(re.findall(r"\w+", header)) - set(re.findall(r"\w+", continued))
+        if not cut or not role_name or role_name[0] not in answer_words:
             return ""
-        opener = re.search(r"<[^<>]+>", opening.replace(str(variables.get("bos_token") or ""), ""))
-        return tail[at if opener and (at := tail.rfind(opener[0], 0, cut)) > 0 else cut :]
+
+        # The turn of that role may open just before its name, with a marker such as <|im_start|>.
+        without_bos = opening.replace(str(variables.get("bos_token") or ""), "")
+        opener = re.search(r"<[^<>]+>", without_bos)
+        if opener:
+            opener_start = tail.rfind(opener[0], 0, cut)
+            if opener_start > 0:
+                return tail[opener_start:]
+        return tail[cut:]
 
     def _layout(self, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
         text = self._render(messages, variables)
@@ -184,6 +219,7 @@ class Renderer:
         except MemoryError:
             raise
         except Exception as error:  # A template can raise anything, by adding a number to a string, for example.
+            # Some templates loop over the tools although there are none.
             if self._is_corrected and isinstance(error, TypeError) and variables.get("tools") is None:
                 return self._render(messages, variables | {"tools": []}, is_prompt)
             raise Rejected(f"the chat template fails: {str(error)[:200]}") from None
@@ -285,10 +321,12 @@ def _with_hidden_reasoning(turn: Turn) -> Turn:
     if turn["role"] != "assistant":
         return turn
     turn = dict(turn)
+    content = turn["content"]
     if reasoning := turn.pop("reasoning_content", None):
-        turn["content"] = f"{reasoning}\n{_END}\n\n{turn['content']}"
-    is_unopened = _END in turn["content"] and "<think>" not in turn["content"]
-    return turn | {"content": "<think>\n" * is_unopened + turn["content"].replace(_END, _HIDDEN_END)}
+        content = f"{reasoning}\n{_THINK_END}\n\n{content}"
+    if _THINK_END in content and "<think>" not in content:
+        content = "<think>\n" + content
+    return turn | {"content": content.replace(_THINK_END, _HIDDEN_THINK_END)}
 
 
 def _with_marked_call(turn: Turn, mark: str) -> Turn:

@@ -60,8 +60,9 @@ class _Estimates:
 
     def __init__(self, manifest: Manifest, shape: ModelShape, options: NodeOptions) -> None:
         inner = InnerConfig.from_table(manifest.inner)
-        self._run = Workload(inner.batch, inner.optimizer, is_batch_variable=manifest.batch > 0)
-        self._shape, self._options = shape, options
+        self._workload = Workload(inner.batch, inner.optimizer, is_batch_variable=manifest.batch > 0)
+        self._shape = shape
+        self._options = options
         self.speeds: dict[str, dict[str, float]] = {}
         """The operations per second of each card in each precision."""
 
@@ -72,15 +73,18 @@ class _Estimates:
         except ResourceError:
             return None
         smallest = min(cards, key=lambda card: card.free or 0)
-        fit = choose_fit(self._run, self._shape, smallest, limit=self._options.device_memory, shards=len(group))
+        fit = choose_fit(self._workload, self._shape, smallest, limit=self._options.device_memory, shards=len(group))
         return fit if fit.fits else None
 
     def seconds(self, group: Sequence[Gpu], link: float = math.inf) -> float:
-        """Return the duration of a step, or infinity if the group cannot train."""
-        if (fit := self.fit(group)) is None:
+        """Return the duration of a step, or infinity if the group cannot train. ``link`` is in bytes per second."""
+        fit = self.fit(group)
+        if fit is None:
             return math.inf
-        speed = min(self.speeds[gpu.device].get(fit.settings.precision, 0.0) for gpu in group)
-        return step_seconds(self._shape, fit.settings, self._run.batch, speed, link) if speed else math.inf
+        slowest = min(self.speeds[gpu.device].get(fit.settings.precision, 0.0) for gpu in group)
+        if not slowest:
+            return math.inf
+        return step_seconds(self._shape, fit.settings, self._workload.batch, slowest, link)
 
 
 async def arrange(
@@ -91,28 +95,34 @@ async def arrange(
     Raises:
         AtollError: The size of the run's model cannot be read.
     """
-    estimates = _Estimates(manifest, await aside(partial(ModelShape.from_manifest, manifest)), options)
-    roomy = [gpu for gpu in cards if estimates.fit([gpu])]
-    if not roomy:
+    shape = await aside(partial(ModelShape.from_manifest, manifest))
+    estimates = _Estimates(manifest, shape, options)
+    large_enough = [gpu for gpu in cards if estimates.fit([gpu])]
+    if not large_enough:
         return Arrangement((), "the model fits no single GPU, so it is sharded over those that are alike")
     try:
         timings = await aside(partial(time_cards, [gpu.device for gpu in cards]))
     except ResourceError as error:
-        return _alone(roomy[0], f"the GPUs could not be timed: {error}")
+        return _alone(large_enough[0], f"the GPUs could not be timed: {error}")
     estimates.speeds = {device: timing.speeds for device, timing in timings.items()}
     timed = [replace(gpu, precision=timings[gpu.device].precision) for gpu in cards if gpu.device in timings]
     best = min(timed, key=lambda gpu: estimates.seconds([gpu]), default=None)
-    if best is None or (alone := estimates.seconds([best])) == math.inf:
-        return _alone(roomy[0], "it could not be timed against the other GPUs")
+    seconds_alone = math.inf if best is None else estimates.seconds([best])
+    if best is None or seconds_alone == math.inf:
+        return _alone(large_enough[0], "it could not be timed against the other GPUs")
+
     # Ranks share one precision. Any group that is worth trying consists of the fastest of such cards.
     alike = [gpu for gpu in timed if gpu.precision == best.precision]
     alike.sort(key=lambda gpu: -estimates.speeds[gpu.device][gpu.precision])
     groups = [alike[:count] for count in range(2, len(alike) + 1)]
     if not groups:
         return _alone(best, "it is the fastest GPU that holds the model, and the others train in another precision")
-    group, link = min(groups, key=estimates.seconds), None
-    together = estimates.seconds(group)
-    if LEAST_GAIN * together < alone:
+
+    # The link is measured only if the best group would be worth it over an infinitely fast one.
+    group = min(groups, key=estimates.seconds)
+    seconds_together = estimates.seconds(group)
+    link = None
+    if LEAST_GAIN * seconds_together < seconds_alone:
         devices = sharding_devices(
             _names(group), options.device, options.world, is_single=options.encode == "device", on_warning=on_warning
         )
@@ -121,11 +131,13 @@ async def arrange(
         link = await measure_link(devices)
         if not link.speed:
             return _alone(best, f"the GPUs cannot exchange data: {link.problem}", link)
-        together, group = min(
-            ((estimates.seconds(one, link.speed), one) for one in groups[: len(group) - 1]), key=lambda pair: pair[0]
-        )
-    gain = f"{' and '.join(_names(group))} together are estimated to train {alone / together:.2f} times as fast"
-    if LEAST_GAIN * together < alone:
+        measured_groups = groups[: len(group) - 1]  # This group and the smaller ones within it.
+        group = min(measured_groups, key=partial(estimates.seconds, link=link.speed))
+        seconds_together = estimates.seconds(group, link.speed)
+
+    speedup = seconds_alone / seconds_together
+    gain = f"{' and '.join(_names(group))} together are estimated to train {speedup:.2f} times as fast"
+    if LEAST_GAIN * seconds_together < seconds_alone:
         return Arrangement(tuple(_names(group)), f"sharding the model, because {gain} as {best.device} alone", link)
     return _alone(best, f"{gain}, which is not worth it", link)
 
@@ -155,19 +167,23 @@ async def examine_cards(
     manifest: Manifest | None, options: NodeOptions, survey: Survey, on_finding: Callable[[Finding], None]
 ) -> tuple[str, ...]:
     """Report whether several cards can work together, and return those that a node would choose for a run, if any."""
-    cards, found = cards_of(survey, options.device), Arrangement((), "")
+    cards = cards_of(survey, options.device)
     if len(cards) < 2:
         return ()
 
     def warn(message: str) -> None:
         on_finding(Finding("collectives", "warning", message))
 
+    arrangement = Arrangement((), "")
     if manifest is not None and not manifest.stage_manifests and is_open(options):
         with contextlib.suppress(AtollError):  # The check of the memory says why the model's size is unknown.
-            found = await arrange(manifest, options, cards, warn)
-            on_finding(Finding("arrangement", "ok", found.reason))
-    if found.link is not None:
-        on_finding(link_finding(found.link))
-    elif len(devices := sharding_devices(_names(cards), options.device, WorldOptions(), on_warning=warn)) > 1:
-        on_finding(link_finding(await measure_link(devices)))
-    return found.devices
+            arrangement = await arrange(manifest, options, cards, warn)
+            on_finding(Finding("arrangement", "ok", arrangement.reason))
+    link = arrangement.link
+    if link is None:
+        devices = sharding_devices(_names(cards), options.device, WorldOptions(), on_warning=warn)
+        if len(devices) > 1:
+            link = await measure_link(devices)
+    if link is not None:
+        on_finding(link_finding(link))
+    return arrangement.devices

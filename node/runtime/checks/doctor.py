@@ -167,7 +167,8 @@ async def examine(
         for finding in check_devices(report.survey, options.device):
             report.add(finding)
         if options.precision is not None:
-            report.add(finding := check_precision(report.survey, options.device, options.precision))
+            finding = check_precision(report.survey, options.device, options.precision)
+            report.add(finding)
             if finding.status == "error":  # The later checks would only repeat it.
                 options = replace(options, precision=None)
     if options.device == "auto" and (lost := missing_gpu(options.device, folder, report.survey)) is not None:
@@ -191,12 +192,15 @@ async def examine(
             with contextlib.suppress(OSError):
                 shutil.copy(file, scratch)
         manifest = await _check_network(options, scratch, report, can_listen=can_listen)
-        arranged = await examine_cards(manifest, options, report.survey, report.add) if may_use_cards else ()
+        arranged: tuple[str, ...] = ()
+        if may_use_cards:
+            arranged = await examine_cards(manifest, options, report.survey, report.add)
         if manifest is not None:
             is_box = manifest.has_boxes and options.world.machines == 1
             usual = 1 if options.encode == "device" and not is_box else max(alike, 1)
-            own = replace(options, device=arranged[0]) if len(arranged) == 1 else options
-            for finding in await aside(partial(_check_run, manifest, own, report, gpus or len(arranged) or usual)):
+            run_options = replace(options, device=arranged[0]) if len(arranged) == 1 else options
+            gpu_count = gpus or len(arranged) or usual
+            for finding in await aside(partial(_check_run, manifest, run_options, report, gpu_count)):
                 is_waived = options.skip_check and finding.status == "error"
                 add_shared(replace(finding, status="warning") if is_waived else finding)
     else:
@@ -275,9 +279,11 @@ def check_devices(survey: Survey, device: str) -> list[Finding]:
 
 def check_precision(survey: Survey, device: str, precision: Precision) -> Finding:
     """Return whether the device that ``--device`` selects can train in the precision of ``--precision``."""
-    card, name = Hardware(), "the CPU"
+    card = Hardware()
+    name = "the CPU"
     if gpus := survey.usable(device):
-        card, name = hardware_of(gpus[0]), f"{gpus[0].device} ({gpus[0].name})"
+        card = hardware_of(gpus[0])
+        name = f"{gpus[0].device} ({gpus[0].name})"
     try:
         card.forced_to(precision, name)
     except ResourceError as error:
@@ -325,7 +331,8 @@ async def _check_network(options: NodeOptions, scratch: Path, report: Report, *,
     """Check the connection to the run, the clock, reachability and the files. Return the newest manifest, if any."""
     address = RunAddress.parse(options.address)
     client = manifest = None
-    if (packets := await check_packets(address.peers)) is not None:
+    packets = await check_packets(address.peers)
+    if packets is not None:
         report.add(packets)
         if packets.status == "error":
             return None
@@ -430,14 +437,19 @@ async def _check_files(check: FileCheck, manifest: Manifest, options: NodeOption
 
 
 async def _check_traffic(client: RunClient, manifest: Manifest, timeout: float) -> Finding:
-    """Say what a day costs, at the speed of the present nodes."""
-    rules, steps, use = manifest.round, [], None
+    """Say how much traffic a day takes, at the speed of the present nodes."""
+    rules = manifest.round
+    step_times: list[float] = []
+    use = None
     with contextlib.suppress(AtollError):
         snapshot = await client.read(timeout)
-        steps = sorted(r.step_time for one in (snapshot, *snapshot.stages) for r in one.records if r.step_time > 1e-6)
+        records = [record for chain in (snapshot, *snapshot.stages) for record in chain.records]
+        step_times = sorted(record.step_time for record in records if record.step_time > 1e-6)
         use = snapshot.survey.use if snapshot.survey else None
-    seconds = manifest.schedule.seconds if rules.by == "time" else 0.0
-    seconds = seconds or (steps[len(steps) // 2] * rules.inner_steps / rules.fragments if steps else 0.0)
+    seconds = manifest.schedule.seconds if rules.by == "time" else 0.0  # Between two rounds; 0 is unknown.
+    if not seconds and step_times:
+        median_step_time = step_times[len(step_times) // 2]
+        seconds = median_step_time * rules.inner_steps / rules.fragments
     traffic = describe_traffic(_round_bytes(manifest), use, seconds)
     return Finding("traffic", "ok", f"both directions together carry {traffic}; --max-traffic caps a month")
 

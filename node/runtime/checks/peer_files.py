@@ -110,7 +110,11 @@ class FileCheck:
             return Finding("data", "ok", f"{len(survey.index.files):,} of your files can be trained on")
         listed = await self._list(data)
         if data.source == "hub":
-            index = Index.decode(listed) if listed else (await aside(partial(survey_of, data, None))).index
+            if listed:
+                index = Index.decode(listed)
+            else:
+                survey = await aside(partial(survey_of, data, None))
+                index = survey.index
             await aside(partial(hub.check_sources, data, index))
             return Finding("data", "ok", "it can be fetched from the Hugging Face Hub")
         if data.reader and listed is not None:

@@ -195,7 +195,8 @@ def assess(
     card, name = Hardware(), "the CPU"
     if cards:
         gpu = cards[:processes][-1]  # Each rank takes the same share, so the card with the least free memory decides.
-        card, name = hardware_of(gpu), f"{gpu.device} ({gpu.name})"
+        card = hardware_of(gpu)
+        name = f"{gpu.device} ({gpu.name})"
     if cards or options.device == "cpu":  # Otherwise the survey may have failed, and the trainer decides.
         card = card.forced_to(options.precision, name)
     stages, shards = manifest.whole.stages, processes * machines
@@ -241,8 +242,10 @@ def assess(
 
 def hardware_of(gpu: Gpu) -> Hardware:
     """Return a surveyed GPU as the calculation of memory takes it."""
-    fastest, half = cast(Precision, gpu.precision), cast(Precision | None, gpu.half or None)
-    return Hardware(gpu.device.partition(":")[0], gpu.free, fastest, half=half, is_unified=gpu.is_unified)
+    kind = gpu.device.partition(":")[0]
+    fastest = cast(Precision, gpu.precision)
+    half = cast(Precision | None, gpu.half or None)
+    return Hardware(kind, gpu.free, fastest, half=half, is_unified=gpu.is_unified)
 
 
 def _check_device(fitted: Fit, name: str) -> Finding:

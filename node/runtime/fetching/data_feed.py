@@ -126,7 +126,8 @@ class DataFeed:
         """The bytes and the parts per second that are prepared."""
         self._held = self._used = 0
         self._has_data_since: float | None = None
-        self._has_warned_of_estimate = self._has_warned_of_repeats = False
+        self._has_warned_of_estimate = False
+        self._has_warned_of_repeats = False
         self._has_trained = session.store.seen.height > 0
         self._cursor: int | None = None
         with contextlib.suppress(OSError, ValueError):
@@ -149,8 +150,8 @@ class DataFeed:
         # A node that joins while the bootstrap peer is down may find only some pieces, and then waits for its own.
         shared = [shard for shard, is_on_hub in zip(self._members, self._is_on_hub, strict=True) if not is_on_hub]
         if self._is_from_peers and not await self._shared.has_any([shard[0].piece.digest for shard in shared]):
-            member = min((member for shard in shared for member in shard), key=lambda m: m.piece.size)
-            await self._shared.require(member.file.name, member.piece.digest, member.piece.size)
+            smallest = min((member for shard in shared for member in shard), key=lambda member: member.piece.size)
+            await self._shared.require(smallest.file.name, smallest.piece.digest, smallest.piece.size)
 
     def assign(self, spans: Spans) -> Spans:
         """Return the units to train on for a lease. Private data is used in order, since no other node shares it."""
@@ -268,10 +269,10 @@ class DataFeed:
 
     def _plan(self, cursor: int | Cursor | None) -> list[Part]:
         """Return the parts whose shards should be fetched by now, as far as the cache has room for them."""
-        speed, sources = self._training.per_second, len(self._schedule.sources)
-        seconds = LOOKAHEAD + MARGIN * sources * (
-            max(self._sizes) / self._fetching.per_second + MIXED / self._tokenising.per_second
-        )
+        speed = self._training.per_second
+        sources = len(self._schedule.sources)
+        seconds_to_prepare = max(self._sizes) / self._fetching.per_second + MIXED / self._tokenising.per_second
+        seconds = LOOKAHEAD + MARGIN * sources * seconds_to_prepare
         # The reserve grows with what the node has used, so that a short visit downloads little in vain.
         reserve = min(speed * OUTAGE, self._used / 2) if self._is_from_peers else 0
         if self._spans and not speed:  # A first lease may begin just before the end of a large file.
@@ -318,8 +319,9 @@ class DataFeed:
                 await aside(partial(cache.make_room, size, keep))
                 began = time.monotonic()
                 is_shared = self._is_from_peers and not self._is_on_hub[part.shard]
-                for file, _, _, piece in self._members[part.shard] if is_shared and not is_fetched else ():
-                    await self._shared.get(file.name, piece.digest, piece.size, is_background=is_background)
+                if is_shared and not is_fetched:
+                    for file, _, _, piece in self._members[part.shard]:
+                        await self._shared.get(file.name, piece.digest, piece.size, is_background=is_background)
                 is_done = is_background and self._is_fetched(part)
                 reply = Reply() if is_done else await self._ask(worker, part, is_background)
             finally:
@@ -369,8 +371,13 @@ class DataFeed:
 
     def _space_for(self, number: int) -> int:
         """Return about how many bytes a shard takes while it is downloaded, unpacked and tokenised."""
-        shard, size = self._index.shards[number], self._sizes[number]
-        return size * self._is_remote[number] + 3 * size * (shard.parts > 1) + 4 * shard.tokens // shard.parts
+        shard = self._index.shards[number]
+        space = 4 * shard.tokens // shard.parts  # The token file of one part.
+        if self._is_remote[number]:
+            space += self._sizes[number]
+        if shard.parts > 1:  # It is unpacked.
+            space += 3 * self._sizes[number]
+        return space
 
     def _warn(self, message: str) -> None:
         self._session.event("warning", message=message)

@@ -184,14 +184,17 @@ class _Node:
         label = f"node {self._index} of this box (stage {self._options.stage}, {self._options.device})"
 
         async def run_once() -> str | None:
+            """Run one process. Return why it must be started again, or None if the run is over."""
             outcome = await self._live_once()
+            if outcome is None:
+                return None
             if isinstance(outcome, AtollError):
                 if not (self._has_trained and _may_pass(outcome)):
                     raise type(outcome)(f"{label}: {outcome}")
                 return f"{label} has failed: {outcome}"
-            if outcome is not None and not self._has_trained and next(tries) >= FIRST_TRIES:
+            if not self._has_trained and next(tries) >= FIRST_TRIES:
                 raise ResourceError(f"{label} {outcome}")
-            return outcome and f"{label} {outcome}"
+            return f"{label} {outcome}"
 
         await keep_running(run_once, RESTART_AFTER, lambda message: self._session.event("warning", message=message))
 

@@ -93,7 +93,9 @@ class StageNode(TrainingNode):
 
     async def _keep(self, stage: int) -> None:
         """Hold a stage until its peer stops. When its trainer is lost, start again from the last commit."""
-        chains, options, delay = self._session.manifest.chains, self._options, 0.0
+        chains = self._session.manifest.chains
+        options = self._options
+        delay = 0.0
         if self._keeper.trainer is None or stage != self._chain.stage:
             self._restarts = Restarts()
         while ending().signal is None:
@@ -103,14 +105,23 @@ class StageNode(TrainingNode):
                 await self._hold(stage, self._volunteer.loading(stage), options)
                 return
             # The stage has fitted before. If another program has filled the GPU since, the trainer waits for it.
-            options, delay = replace(options, skip_check=True), self._restarts.delay
+            options = replace(options, skip_check=True)
+            delay = self._restarts.delay
 
     def _layout(self, manifest: Manifest) -> object:
-        inner, stages = self._session.inner, manifest.whole.stages
+        inner = self._session.inner
+        stages = manifest.whole.stages
         return (
-            manifest.index, inner.optimizer, inner.batch, manifest.data.get("packing"), manifest.round.overlap > 0,
-            stages.micro_batch, stages.in_flight, stages.activations, manifest.batch,
-        )  # fmt: skip
+            manifest.index,
+            inner.optimizer,
+            inner.batch,
+            manifest.data.get("packing"),
+            manifest.round.overlap > 0,
+            stages.micro_batch,
+            stages.in_flight,
+            stages.activations,
+            manifest.batch,
+        )
 
     async def _start_trainer(self, stack: contextlib.AsyncExitStack, chain: Session, **settings: Any) -> Any:
         manifest = self._session.manifest.stage_manifests[chain.stage]
