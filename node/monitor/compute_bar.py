@@ -8,7 +8,7 @@ from rich.text import Text
 
 from atoll.protocol.watch.compute.use import KINDS, ComputeUse
 
-from .console import several
+from .event_lines import several
 
 WIDTH = 50
 MARKS = {

@@ -1,34 +1,78 @@
-"""Formats a node's events as console lines, and keeps one live progress line on a terminal."""
+"""Prints a node's events, and keeps one live progress line on a terminal.
+
+This module decides which events get a line, and :mod:`.event_lines` words them.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import errno
 import os
-import re
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from enum import StrEnum
-from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 import atoll
-from atoll.protocol.base.event_log import is_missing
-from atoll.protocol.base.installation import how_to_update
 from atoll.protocol.base.printable import printable
-from atoll.protocol.base.units import format_count, format_duration
-from atoll.protocol.base.units import human_bytes as human_bytes
+from atoll.protocol.base.units import human_bytes
 
-from .divergence import describe_divergence
-from .join_diagnostics import in_words
-from .transfers import DOWNLOADS, Downloads, LinkLines, describe_download, describe_link
+from .event_lines import (
+    ALONE,
+    BELOW_QUORUM,
+    OFFLINE,
+    RESTS,
+    WHILE_OFFLINE,
+    WORKING,
+    below_quorum,
+    box_progress,
+    describe,
+    describe_announcement,
+    describe_phase,
+    describe_progress,
+    describe_reachable,
+    describe_resync,
+    describe_unreachable,
+    describe_use,
+    is_outdated,
+    outer_step,
+    several,
+    short,
+)
+from .transfers import DOWNLOADS, Downloads, LinkLines
 
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.live import Live
+
+__all__ = [
+    "ALONE",
+    "BELOW_QUORUM",
+    "OFFLINE",
+    "RESTS",
+    "WHILE_OFFLINE",
+    "WORKING",
+    "ConsoleEcho",
+    "LogStyle",
+    "below_quorum",
+    "box_progress",
+    "describe",
+    "describe_announcement",
+    "describe_phase",
+    "describe_progress",
+    "describe_reachable",
+    "describe_resync",
+    "describe_unreachable",
+    "describe_use",
+    "human_bytes",
+    "is_outdated",
+    "outer_step",
+    "several",
+    "short",
+]
 
 PROGRESS_EVERY = 60.0
 """Seconds between progress lines when the output is not a terminal."""
@@ -46,346 +90,6 @@ FROM_ANY_NODE = ("warning", "void", "ended", "unreachable", "trainer", "diverged
 """The events of a box's further nodes that get a line. For the others, those of the first node stand for all."""
 IF_DIFFERENT = {"no_lane": "reason", "reachable": "reachable"}
 """Further events of those nodes, which get a line if this field differs from that of the last such line."""
-RESTS = {
-    "asked": "now {}: {}",
-    "freed": "the device is free",
-    "left": "this node is {}, and takes no part in rounds: {}",
-    "over": "this node no longer rests, and rejoins the run",
-}
-"""The line for each step of a ``rest`` event."""
-WORKING = ("training", "averaging")
-BELOW_QUORUM = "nothing is committed until more arrive; nodes that have samples keep training for the next round"
-OFFLINE = "this node is offline"
-WHILE_OFFLINE = "check its network and the bootstrap peer. It keeps its work, and reconnects by itself"
-ALONE = "such commits are discarded if other peers have committed together in the meantime"
-"""Explains a single-peer commit to the user, as :data:`BELOW_QUORUM` explains a missing quorum."""
-
-
-def short(id: Any) -> str:
-    """Abbreviate an id. Peer ids all begin alike, so they keep their end; other ids keep their beginning."""
-    text = str(id or "?")
-    return f"…{text[-6:]}" if text.startswith("12D3KooW") else text[:10]
-
-
-def several(count: int, what: str) -> str:
-    """Format a count with its noun, such as ``1 node`` or ``2 nodes``."""
-    return f"{count} {what}" + ("" if count == 1 else "s")
-
-
-def _number(event: dict[str, Any], key: str, form: str, missing: str = "-") -> str:
-    value = event.get(key)
-    return format(value, form) if isinstance(value, int | float) and not isinstance(value, bool) else missing
-
-
-def outer_step(event: dict[str, Any], of: Any = None) -> str:
-    """Format an event's outer step, such as ``outer step 3/24``. ``of`` is the run's total, if known."""
-    total = f"/{of}" if isinstance(of, int) and not isinstance(of, bool) and of > 0 else ""
-    return f"outer step {event.get('outer_step', '?')}{total}"
-
-
-def _fitted(event: dict[str, Any]) -> str:
-    """Return the settings that a trainer chose for its device."""
-    parts = [f"training on {event.get('device')} ({event.get('name')}) in {event.get('precision')}"]
-    parts += [f"micro-batch {event.get('micro_batch')}"]
-    parts += ["chunked loss"] * bool(event.get("chunked_loss"))
-    parts += ["activation checkpointing"] * bool(event.get("checkpointing"))
-    parts += ["repeated forward passes"] * bool(event.get("recompute"))
-    parts += ["8-bit optimizer state"] * (event.get("optimizer_bits") == 8)
-    parts += ["compiled"] * bool(event.get("compiled"))
-    if free := event.get("memory_free"):
-        parts += [f"about {human_bytes(event.get('memory_needed') or 0)} of {human_bytes(free)}"]
-    return ", ".join(parts)
-
-
-def describe(event: dict[str, Any], of: Any = None) -> str | None:
-    """Return the console line for an event, or None if it has none.
-
-    Progress is shown in outer steps. A round number appears only in lines about that particular round.
-
-    Args:
-        event: The event. Use :func:`describe_progress` for ``progress`` events.
-        of: The run's total number of outer steps, from the node's ``start`` event.
-    """
-    kind = event["event"]
-    if kind == "looking":
-        at = event.get("at") or []
-        return f"looking for run {short(event.get('run'))} at {', '.join(map(str, at)) or '?'}"
-    if kind == "unreached":
-        return in_words(event.get("reasons") or {})
-    if kind == "start":
-        return (
-            f"{event.get('name') or 'node'} starts: peer {event.get('peer')}, run {short(event.get('run'))}, "
-            f"device {event.get('device', '?')}"
-        )
-    if kind == "state":
-        reason = event.get("reason")
-        means = f"; {BELOW_QUORUM}" if below_quorum(event) else ""
-        return f"now {event.get('state')}" + (f": {reason}{means}" if reason else "")
-    if kind == "rest" and event.get("state") == "finished":
-        return "the run has finished without this node"
-    if kind == "rest" and event.get("has_work") and event.get("step") == "freed":
-        return f"{RESTS['freed']}; this node stays for the next round, to hand in its last work"
-    if kind == "rest":
-        return RESTS.get(str(event.get("step")), "").format(event.get("state"), event.get("reason"))
-    if kind == "resources":
-        memory, disk = (human_bytes(event.get(name) or 0) for name in ("memory", "disk"))
-        where = "; the run's state is kept on disk" if event.get("offload") == "disk" else ""
-        return f"this node needs about {memory} of RAM and up to {disk} of disk space{where}"
-    if kind == "web":
-        return f"watch the run at {event.get('url')}"
-    if kind == "resumed":
-        return f"resuming from {outer_step(event, of)} in the state folder"
-    if kind in DOWNLOADS:
-        return describe_download(event)
-    if kind == "link":
-        return describe_link(event)
-    if kind == "offline":
-        return f"{OFFLINE}: {event['reason']}; {WHILE_OFFLINE}" if event.get("reason") else "this node is online again"
-    if kind == "metrics":
-        values = ", ".join(f"{name} {_number(event['values'], name, '.5g')}" for name in event.get("values") or ())
-        return f"{outer_step(event, of)}: {values}" if values else None
-    if kind == "trainer" and (event.get("memory_free") or event.get("compiled")):
-        return _fitted(event)
-    if kind == "reading":
-        return f"the trainer is reading {_number(event, 'bytes', '.3g')} bytes of text before it starts"
-    if kind == "island":
-        return str(event.get("message"))
-    if kind == "ended":
-        return (
-            f"the trainer {'hung' if event.get('hung') else 'exited'} and is being restarted; lost: "
-            f"{event.get('lost_steps', '?')} inner steps ({event.get('lost_tokens', '?')} tokens), "
-            f"{event.get('lost_units', '?')} samples"
-        )
-    if kind == "stage":
-        return (
-            f"this node holds stage {event.get('stage')} of the stages 0 to {int(event.get('stages') or 1) - 1}, with "
-            f"{_number(event, 'parameters', ',')} parameters"
-        )
-    if kind == "box":
-        placed = zip(event.get("stages") or [], event.get("devices") or [], strict=False)
-        return f"this box runs one node for each device: {', '.join(f'stage {n} on {device}' for n, device in placed)}"
-    if kind == "lane":
-        return f"in a lane: {' > '.join(map(short, event.get('members') or []))}"
-    if kind == "lane_broken":
-        return f"the lane has lost {short(event.get('from'))} ({event.get('reason')}); forming a new one"
-    if kind == "no_lane":
-        return f"not in a lane: {event.get('reason')}"
-    if kind == "seal":
-        members = event.get("members") or []
-        return (
-            f"round {event.get('round')}: in a group of {len(members)}, led by {short(event.get('coordinator'))}, "
-            f"deadline {_number(event, 'deadline', '.0f')} s"
-        )
-    if kind == "helped":
-        return f"round {event.get('round')}: averaged {_number(event, 'share', '.0%')} for {event.get('members')} nodes"
-    if kind == "void":
-        return f"round {event.get('round')}: aborted; each node keeps its work for the next round"
-    if kind == "commit":
-        return _describe_commit(event, of)
-    if kind == "resync":
-        return describe_resync(event, of)
-    if kind == "evaluation":
-        return f"{outer_step(event, of)}: held-out loss {_number(event, 'val_loss', '.4f')}"
-    if kind == "refused":
-        return f"refused {short(event.get('from'))} ({event.get('fault', 'hostile')}): {event.get('reason')}"
-    if kind == "lie":
-        return f"round {event.get('round')}: {short(event.get('from'))} has lied as a reducer: {event.get('reason')}"
-    if kind == "ticket":
-        days = (float(event.get("expires") or 0) - float(event.get("t") or 0)) / 86400
-        left = f"{days:.0f} days" if days >= 2 else f"{24 * days:.1f} hours"
-        return f"admitted with ticket {event.get('ticket')}, which expires in {left}"
-    if kind == "anchor":
-        held = event.get("held")
-        where = (
-            "" if held is None else f", which is {'' if held else 'not '}in this peer's chain{'' if held else ' (yet)'}"
-        )
-        return f"the organiser anchors commit {short(event.get('commit'))}, {outer_step(event, of)}{where}"
-    if kind == "phase":
-        return describe_phase(event)
-    if kind == "announcement":
-        return describe_announcement(event)
-    if kind == "reachable":
-        return describe_reachable(event)
-    if kind == "unreachable":
-        return describe_unreachable(event)
-    if kind == "diverged":
-        return describe_divergence(event)
-    if kind == "recovered":
-        return f"{outer_step(event, of)}: training has recovered from its divergence"
-    if kind == "warning":
-        return f"warning: {event.get('message')}"
-    if kind == "exit":
-        return f"exiting: {event.get('reason') or 'done'}"
-    return None
-
-
-def describe_phase(event: dict[str, Any]) -> str:
-    """Describe a ``phase`` event: what has happened to the run, and what this peer does about it."""
-    at, number = outer_step(event, event.get("rounds")), event.get("phase")
-    if event.get("state") == "paused":
-        who, why = "archive" if event.get("delegate") else "organiser", event.get("reason")
-        paused = f"the {who} has paused the run at {at}" + (f" ({why})" if why else "")
-        return f"phase {number}: {paused}; this peer continues by itself when the run is resumed"
-    if event.get("state") == "stopped":
-        return f"phase {number}: the organiser has stopped the run at {at}"
-    changes = ", ".join(map(str, event.get("changes") or []))
-    verbs = {"rewind": "rewound the run to", "extend": "extended the run at", "resume": "resumed the run at"}
-    did = verbs.get(str(event.get("kind")), "changed the run at")
-    return f"phase {number}: the organiser has {did} {at}" + (f", with new values of {changes}" if changes else "")
-
-
-def is_outdated(version: str, needed: Any) -> bool:
-    """Return whether a version of atoll is older than the one that an announcement asks for, if it asks for any."""
-    found, wanted = (re.match(r"\d{1,32}(\.\d{1,32})*", str(text or "")) for text in (version, needed))
-    if found is None or wanted is None:
-        return False
-    pairs = list(zip_longest(map(int, found[0].split(".")), map(int, wanted[0].split(".")), fillvalue=0))
-    return next((own < other for own, other in pairs if own != other), False)
-
-
-def describe_announcement(event: dict[str, Any]) -> str:
-    """Describe an ``announcement`` event."""
-    text, version = event.get("text"), event.get("min_version")
-    if not text and not version:
-        return "the organiser has withdrawn the announcement"
-    upgrade = ""
-    if is_outdated(atoll.__version__, version):
-        upgrade = f", and this is {atoll.__version__}: to upgrade it, {how_to_update()}"
-    return f"the organiser announces: {text}" + (f" (nodes need atoll {version} or newer{upgrade})" if version else "")
-
-
-def describe_reachable(event: dict[str, Any]) -> str:
-    """Describe a ``reachable`` event, with instructions if other peers cannot connect to this node."""
-    ports = " and ".join(str(port) for port in event.get("ports") or [])
-    if event.get("reachable"):
-        return f"peers can open connections to this node, at TCP port {ports}"
-    answers, seen = event.get("answers", "?"), " or ".join(event.get("seen") or ["its address"])
-    through = "the run's relay" if event.get("relayed") else "reachable peers, which do its share of the averaging"
-    return (
-        f"peers cannot open connections to this node: {answers} tried and failed at {seen}, TCP port {ports}. It "
-        f"still takes part through {through}. To make it reachable, "
-        "allow incoming TCP connections to that port: forward it in the router and open it in the firewall. "
-        "--listen 31337 keeps the port the same at every start"
-    )
-
-
-def describe_unreachable(event: dict[str, Any]) -> str:
-    """Describe an ``unreachable`` event: the other node, what happened at each of its addresses, and the remedies."""
-    reports = [report for report in event.get("addresses") or [] if isinstance(report, dict)]
-    found = "; ".join(f"{report.get('address')}: {report.get('detail')}" for report in reports)
-    remedies = [remedy for remedy in dict.fromkeys(str(report.get("remedy") or "") for report in reports) if remedy]
-    return (
-        f"cannot reach the node {event.get('name') or '-'} ({short(event.get('from'))}), which is in the run: "
-        f"{found or 'it announces no address'}. To fix this, "
-        + "; ".join([*remedies, "one of the two nodes must accept connections, or the bootstrap peer needs --relay"])
-    )
-
-
-def below_quorum(event: dict[str, Any]) -> bool:
-    """Return whether a ``state`` event reports too few peers for a round."""
-    return is_missing(str(event.get("reason") or ""))
-
-
-def describe_resync(event: dict[str, Any], of: Any = None) -> str:
-    """Describe a switch to another head, and the work that was lost by it."""
-    commits, averaged, dropped = (int(event.get(f"lost_{what}") or 0) for what in ("commits", "averaged", "tokens"))
-    lost = []
-    if commits:
-        more = " or more" if event.get("lost_more") else ""
-        lost.append(f"{commits}{more} commits that the others do not have, with {averaged:,} of this node's tokens")
-    elif event.get("lost_more"):
-        lost.append("commits that the others do not have")
-    if dropped:
-        lost.append(f"{dropped:,} tokens that this node had not contributed yet")
-    if event.get("left_round") == 0:
-        did = "fetched the state of the others"
-    else:
-        did = (
-            "continues from the model of the others"
-            if commits or event.get("lost_more")
-            else "caught up with the others"
-        )
-    return f"{outer_step(event, of)}: {did}" + (f"; lost: {' and '.join(lost)}" if lost else "")
-
-
-def _describe_commit(event: dict[str, Any], of: Any) -> str:
-    from atoll.protocol.rules.shares import LIMITS
-
-    members = event.get("members") or []
-    who = f"{len(members)} member{'' if len(members) == 1 else 's'}"
-    took_part = event.get("took_part", True)
-    if not event.get("averaged", event.get("outer_step") != 0):
-        # The commit only grants leases, as the first one of a run or of a new peer does.
-        later = "" if took_part else " (caught up)"
-        alone = "; alone, no other peer is here" if event.get("lone") and took_part else ""
-        return f"round {event.get('round')}: hands out samples to {who}, no outer step{later}{alone}"
-    alone = f"; alone, nobody else took part: {ALONE}" if event.get("lone") else ""
-    if not took_part:
-        return (
-            f"round {event.get('round')}: caught up with {outer_step(event, of)}, averaged by {who} without this node"
-            f"{alone}"
-        )
-    if event.get("counted") is not None:
-        limit = LIMITS.get(str(event.get("limit")))
-        alone += f"; {_number(event, 'counted', '.0%')} of this node's work counts" + (f" ({limit})" if limit else "")
-    return (
-        f"round {event.get('round')}: committed {outer_step(event, of)} with {who} "
-        f"in {_number(event, 'seconds', '.1f')} s{alone}"
-    )
-
-
-def describe_progress(event: dict[str, Any], of: Any = None, unit: str = "tokens") -> str:
-    """Describe a ``progress`` event in one short line. ``unit`` is what the run counts."""
-    if event.get("state") in ("paused", "standing by") and not event.get("steps") and event.get("loss") is None:
-        return f"{event['state']}: last heard of {outer_step(event, of)}" + _credit(event, unit)
-    skipped = f", {event['skipped']} steps skipped (gradient not finite)" if event.get("skipped") else ""
-    return (
-        f"{event.get('state', '?')}: {outer_step(event, of)}, step {event.get('steps', 0)}, "
-        f"loss {_number(event, 'loss', '.3f')}, {_number(event, 'tokens_per_s', ',.0f')} {unit}/s{skipped}, "
-        f"out {human_bytes(event.get('bytes_sent') or 0)}, in {human_bytes(event.get('bytes_received') or 0)}, "
-        + (several(peers, "peer") if isinstance(peers := event.get("peers"), int) else "? peers")
-        + _credit(event, unit)
-    )
-
-
-def box_progress(events: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Combine the newest ``progress`` events of a box's nodes into one, with the state of one that works."""
-    by_stage: dict[Any, list[dict[str, Any]]] = {}
-    for event in events:
-        by_stage.setdefault(event.get("stage"), []).append(event)
-
-    def total(name: str, some: Iterable[dict[str, Any]]) -> float:
-        return sum(event.get(name) or 0 for event in some)
-
-    return min(events, key=lambda event: (event["state"] not in WORKING, event.get("loss") is None)) | {
-        "outer_step": min(event["outer_step"] for event in events),
-        "tokens_per_s": max(total("tokens_per_s", alike) for alike in by_stage.values()),
-        **{name: total(name, events) for name in ("bytes_sent", "bytes_received")},
-        **{name: total(name, (alike[0] for alike in by_stage.values())) for name in ("credited", "share")},
-    }
-
-
-def _credit(event: dict[str, Any], unit: str) -> str:
-    """Return the part of the progress line about the node's own tokens and the end of the run."""
-    parts = []
-    if tokens := event.get("credited"):
-        share = 100 * (event.get("share") or 0)
-        parts.append(f"contributed {format_count(tokens)} {unit} ({share:.{0 if share >= 10 else 2}f} % of all so far)")
-    if (eta := event.get("eta")) is not None:
-        parts.append(f"the run ends in about {format_duration(max(round(eta), 1))}")
-    return "".join(f"; {part}" for part in parts)
-
-
-def describe_use(event: dict[str, Any]) -> str:
-    """Describe how the trainer spent its time, or return "" if the ``progress`` event does not say."""
-    try:
-        seconds = [float(event[name]) for name in ("trained", "held", "waited")]
-    except (KeyError, TypeError, ValueError):
-        return ""
-    if (total := sum(seconds)) <= 0:
-        return ""
-    trained, held, waited = (f"{100 * part / total:.0f} %" for part in seconds)
-    return f"of {total:.0f} s: {trained} training, {held} paused for rounds, {waited} without samples"
 
 
 def _is_routine(event: dict[str, Any]) -> bool:
@@ -419,7 +123,8 @@ class ConsoleEcho:
         clock: Callable[[], float] = time.monotonic,
         unit: str = "tokens",
     ) -> None:
-        self._clock, self._unit = clock, unit
+        self._clock = clock
+        self._unit = unit
         self._json = style is LogStyle.json
         self._quiet = style is LogStyle.quiet
         self._next_progress = 0.0
@@ -427,13 +132,19 @@ class ConsoleEcho:
         """The run's total number of outer steps, from the newest ``start`` or ``phase`` event."""
         self._state_line = ""
         """The last line about the node's state, which is not repeated."""
-        self._rest = self._missing = ""
+        self._rest = ""
+        """The state from the last ``rest`` event while the node rests, or else ""."""
+        self._missing = ""
         """The reason from the last ``state`` event while the run is below its quorum, or else ""."""
-        self._is_offline = self._knows_of_nat = False
-        self._downloads, self._link = Downloads(), LinkLines()
+        self._is_offline = False
+        self._knows_of_nat = False
+        """Whether the user has been told how to make the node reachable."""
+        self._downloads = Downloads()
+        self._link = LinkLines()
         self._lone = False
         """Whether the newest commit is a single-peer commit."""
         self._aborts = 0
+        """The number of aborted rounds in a row."""
         self._box_size = 1
         self._nodes: dict[int, dict[str, Any]] = {}
         """The newest ``progress`` event of each further node of a box."""
@@ -484,33 +195,55 @@ class ConsoleEcho:
         if node := event.get("node"):
             self._show_node(node, event, is_news)
             return
-        if event["event"] == "box":
-            self._box_size = len(event["nodes"])
-        if event["event"] in ("start", "phase"):
-            self._of, self._lone, self._is_offline = event.get("rounds"), False, False
-        if event["event"] == "rest":
-            self._rest, self._missing, self._state_line = event["state"], "", ""
-        elif event["event"] == "state":
-            self._missing = str(event["reason"]) if below_quorum(event) else ""
-        elif event["event"] in ("commit", "resync"):
-            self._lone = bool(event.get("lone"))
-            self._aborts = 0
-            self._link.is_at_head = event["event"] == "commit" and bool(event.get("took_part", True))
-        elif event["event"] == "offline":
-            self._is_offline = bool(event.get("reason"))
+        self._track(event)
         if event["event"] == "progress":
-            event = event | {"state": self._rest} if self._rest else event
-            more = [OFFLINE] if self._is_offline else [self._missing] if self._missing else []
-            more += ["the last commit was made by a single peer"] if self._lone else []
-            if self._box_size > 1:
-                nodes = [event, *(one for one in self._nodes.values() if event["t"] - one["t"] < PROGRESS_LASTS)]
-                working = sum(one["state"] in WORKING for one in nodes)
-                event, more = box_progress(nodes), [f"{working} of {self._box_size} nodes at work", *more]
-            self._progress("; ".join([describe_progress(event, self._of, self._unit), *more]), event.get("state"))
+            self._show_progress(event)
         elif event["event"] == "exit" and event.get("code") not in (None, 0, 130):
             pass  # The command prints the error when it exits.
         elif (text := self._line(event, is_news)) is not None:
             self._print(text, self._style(event))
+
+    def _track(self, event: dict[str, Any]) -> None:
+        """Remember what later lines need to know of an event."""
+        kind = event["event"]
+        if kind == "box":
+            self._box_size = len(event["nodes"])
+        elif kind in ("start", "phase"):
+            self._of = event.get("rounds")
+            self._lone = False
+            self._is_offline = False
+        elif kind == "rest":
+            self._rest = event["state"]
+            self._missing = ""
+            self._state_line = ""
+        elif kind == "state":
+            self._missing = str(event["reason"]) if below_quorum(event) else ""
+        elif kind in ("commit", "resync"):
+            self._lone = bool(event.get("lone"))
+            self._aborts = 0
+            self._link.is_at_head = kind == "commit" and bool(event.get("took_part", True))
+        elif kind == "offline":
+            self._is_offline = bool(event.get("reason"))
+
+    def _show_progress(self, event: dict[str, Any]) -> None:
+        """Show the progress of this node, or of its whole box, and whatever keeps it from a round with others."""
+        if self._rest:
+            event = event | {"state": self._rest}
+        remarks = []
+        if self._box_size > 1:
+            current = [other for other in self._nodes.values() if event["t"] - other["t"] < PROGRESS_LASTS]
+            nodes = [event, *current]
+            working = sum(node["state"] in WORKING for node in nodes)
+            remarks.append(f"{working} of {self._box_size} nodes at work")
+            event = box_progress(nodes)
+        if self._is_offline:
+            remarks.append(OFFLINE)
+        elif self._missing:
+            remarks.append(self._missing)
+        if self._lone:
+            remarks.append("the last commit was made by a single peer")
+        text = "; ".join([describe_progress(event, self._of, self._unit), *remarks])
+        self._progress(text, event.get("state"))
 
     def _is_news(self, event: dict[str, Any]) -> bool:
         """Note an event of any node of a box, and return whether it would get a line if a further node had sent it."""
@@ -519,7 +252,8 @@ class ConsoleEcho:
             self._said.pop("no_lane", None)
         if kind not in IF_DIFFERENT:
             return kind in FROM_ANY_NODE
-        before, self._said[kind] = self._said.get(kind), event.get(IF_DIFFERENT[kind])
+        before = self._said.get(kind)
+        self._said[kind] = event.get(IF_DIFFERENT[kind])
         return before != self._said[kind]
 
     def _show_node(self, node: int, event: dict[str, Any], is_news: bool) -> None:
@@ -538,7 +272,8 @@ class ConsoleEcho:
         if event["event"] == "link":
             return None if self._rest else self._link.note(event, self._clock())
         if event["event"] in DOWNLOADS:
-            return None if (timed := self._downloads.note(event, self._clock())) is None else describe(timed)
+            timed = self._downloads.note(event, self._clock())
+            return None if timed is None else describe(timed)
         if self._rest and event["event"] == "state":
             return None  # It would read as if the node trained again, or left for good.
         if event["event"] == "state":
@@ -551,10 +286,12 @@ class ConsoleEcho:
 
     def _state_change(self, event: dict[str, Any]) -> str | None:
         """Return the line for a ``state`` event, unless it is only the next stage of a round, or says nothing new."""
-        state, before = event.get("state"), self._state_line
+        state = event.get("state")
+        before = self._state_line
         line = describe(event, self._of)
         if below_quorum(event):
-            line = f"now {state}: {OFFLINE}" if self._is_offline else line
+            if self._is_offline:
+                line = f"now {state}: {OFFLINE}"
             if before.partition(": ")[2] == str(line).partition(": ")[2]:
                 return None  # Only its samples have run out, or it has got more.
         elif state == "joining" and before != "now training":

@@ -52,7 +52,8 @@ class DivergenceDetector:
     def __init__(
         self, vocabulary: int | None, log: Callable[..., None], before: Event | None = None, lowest: float = math.inf
     ) -> None:
-        self._lowest, self._recent = lowest, deque[float](maxlen=WINDOW)
+        self._lowest = lowest
+        self._recent = deque[float](maxlen=WINDOW)
         self._guess = math.log(vocabulary) if vocabulary else math.inf
         self._limit = MARGIN * self._guess
         self._log = log
@@ -93,8 +94,9 @@ class DivergenceDetector:
         self._work, series = work, skipped - self._skipped
         if has_stepped and outer_step and loss is not None and self._guess < math.inf:
             self._recent.append(loss)
-            if len(self._recent) == WINDOW and max(self._recent) < 0.98 * self._lowest:
-                self._lowest = max(self._recent)
+            held = max(self._recent)  # Every report of the window was at least this low.
+            if len(self._recent) == WINDOW and held < 0.98 * self._lowest:
+                self._lowest = held
                 self._log("lowest_loss", loss=self._lowest)
         if series >= SKIPPED:
             remedy = NODE_REMEDY if outer_step - self._outer_step >= ADVANCED else RUN_REMEDY

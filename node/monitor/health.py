@@ -11,8 +11,8 @@ from typing import Any
 from atoll.protocol.base.errors import StateError, why_unreadable
 from atoll.protocol.base.printable import printable
 
-from .console import OFFLINE, below_quorum
 from .divergence import describe_divergence
+from .event_lines import OFFLINE, below_quorum
 from .events import EVENT_FILE, Alone, events_backwards, last_event, last_head_time, last_step_time, lone_commits
 
 FOLLOWERS = ("observing", "serving")
@@ -64,8 +64,8 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
     A node is healthy if an outer step has averaged its work within ``max_age`` seconds, its training has not diverged,
     and it has not committed alone for longer than that while others are in the run. For a peer that does not train, any
     outer step counts, but every stage needs one. After the run, a peer that has not diverged is healthy while it lives,
-    and during a pause any peer is. A new phase or the end of a pause counts as an outer step. In a
-    box, the work of any node counts.
+    and during a pause any peer is. A new phase or the end of a pause counts as an outer step. In a box, the work of
+    any node counts.
     """
     path, now = event_log_of(state), time.time()
     newest = last_event(path, ["state", "progress"])
@@ -89,9 +89,9 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
     step_age = None if stepped is None else max(0.0, now - stepped)
     is_new = bool(phase) and now - _time_of(phase) <= max_age and not _is_restart(path, phase)
     has_rested = rest.get("event") == "rest" and now - _time_of(rest) <= max_age
-    healthy = (is_new or has_rested or (step_age is not None and step_age <= max_age)) and (
-        apart is None or apart <= max_age
-    )
+    has_recent_step = is_new or has_rested or (step_age is not None and step_age <= max_age)
+    is_alone_too_long = apart is not None and apart > max_age
+    healthy = has_recent_step and not is_alone_too_long
     divergence = divergence_of(path)
     told = {} if over else last_event(path, ["state"])
     if over:

@@ -13,7 +13,7 @@ from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.phase_rows import changes_of, describe_action, describe_change
 from atoll.protocol.wire.address import RunAddress
 
-from .console import describe_announcement
+from .event_lines import describe_announcement
 from .run_client import PATIENCE, RunClient
 
 

@@ -6,10 +6,10 @@ import asyncio
 import contextlib
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 
@@ -20,29 +20,23 @@ from atoll.protocol.membership.clock_skew import ClockWatch
 from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.membership.server_disks import full_disks
 from atoll.protocol.watch.lies import LieRow, ask_lies
-from atoll.protocol.watch.links import Link, link_fields, pace_setter
+from atoll.protocol.watch.links import Link
 from atoll.protocol.watch.messages import known_reachability
 from atoll.protocol.watch.recruiting import unit_of
-from atoll.protocol.watch.suspects import Suspect, removal_of, suspects
 from atoll.protocol.wire.address import RunAddress
-from atoll.protocol.wire.connection import Connection, connection_of, has_relay
-from atoll.protocol.wire.messages import GENESIS, Head, better
-from atoll.protocol.wire.peer_records import is_helper
+from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.ticket import LATEST, Invitation
 from atoll.protocol.wire.transport import Admission, PeerId
 
 from .join_diagnostics import Reasons, in_words, tell_reasons
+from .snapshot import LIVE, OVERDUE, TRAINERS, Snapshot, with_stages
 
 if TYPE_CHECKING:
     from atoll.protocol.libp2p.transport import HivemindTransport
     from atoll.protocol.phases.log import PhaseLog
-    from atoll.protocol.pipeline.census import Census
     from atoll.protocol.rules.manifest import Manifest
-    from atoll.protocol.rules.offenders import Riding
-    from atoll.protocol.rules.phases import Phase
     from atoll.protocol.watch.follower import Follower
     from atoll.protocol.watch.messages import Status
-    from atoll.protocol.watch.updates import AnnouncementRow
     from atoll.protocol.wire.anchor import Anchor
     from atoll.protocol.wire.identity import Signer
     from atoll.protocol.wire.peer_records import Record
@@ -50,208 +44,27 @@ if TYPE_CHECKING:
 
     from .survey import Survey, Surveyor
 
-TRAINERS = ("joining", "training", "averaging", "waiting", "finished", "leaving", "starting", "standby")
-"""The states of nodes, as opposed to bootstrap peers and observers."""
-LIVE = ("training", "averaging", "waiting")
-"""The states of nodes that count towards the quorum."""
-OVERDUE = 25.0
-"""Seconds within which a running peer renews its record."""
+__all__ = [
+    "ASKED",
+    "LIVE",
+    "OVERDUE",
+    "PATIENCE",
+    "POLLED",
+    "POLL_TIMEOUT",
+    "TRAINERS",
+    "RunClient",
+    "Snapshot",
+    "print_warning",
+]
+
 ASKED = 3
 """The number of peers, besides those in the run address, that are asked in turn for the manifest."""
 PATIENCE = 10.0
 """Seconds to wait for one peer to send the manifest or its commit log. The status is shown without them."""
-POLLED, POLL_TIMEOUT = 16, 2.0
-"""The most training nodes, and the most other peers, that are asked how they are, and the seconds for an answer."""
-
-
-@dataclass(frozen=True)
-class Snapshot:
-    """The peers of a run according to their signed records, and the best head among them."""
-
-    address: RunAddress
-    records: tuple[Record, ...]
-    refused: int
-    """The number of records that failed verification."""
-    anchor: Anchor | None = None
-    """The organiser's newest valid anchor in the records."""
-    sealed: bytes = b""
-    """That anchor in its signed, encoded form."""
-    quorum: int | None = None
-    """The number of peers that a round needs, or None if the manifest is unavailable."""
-    capacity: int | None = None
-    """The number of peers that the run is sized for, if known."""
-    admitted: frozenset[str] | None = None
-    """The ids of the peers in ``records`` that the manifest admits, if known."""
-    over: bool = False
-    """Whether all outer steps of the run have been taken."""
-    lone: int | None = None
-    """The number of consecutive single-peer commits that end in the best head, as far as a log reaches, if known."""
-    offenders: list[dict[str, Any]] | None = None
-    """The peers that robust merging has clipped repeatedly, or None if it is off or no commit log is available."""
-    divergences: Mapping[str, str] = field(default_factory=dict)
-    """For each peer that answered, why its training counts as diverged, or an empty string."""
-    reasons: Mapping[str, str] = field(default_factory=dict)
-    """For each peer that answered, why it waits, or an empty string."""
-    stages: tuple[Snapshot, ...] = ()
-    """In a run with stages, the snapshot of each. ``records`` then holds only those of the bootstrap peers."""
-    census: Census | None = None
-    """The records of all stages, if the run has any."""
-    phase: Phase | None = None
-    """The newest phase, which all other fields describe, if it is known."""
-    announcement: AnnouncementRow | None = None
-    start: Head = GENESIS
-    """The head before the phase's first commit."""
-    links: Mapping[str, Link] = field(default_factory=dict)
-    """For each node that answered, how its link keeps up with the rounds."""
-    rests: Mapping[str, str] = field(default_factory=dict)
-    """For each node that rests, the state to show."""
-    unit: str = "tokens"
-    """What the commits count: ``tokens``, or the ``samples`` of a user's own loop."""
-    is_steerable: bool = False
-    boxes: Mapping[str, str] = field(default_factory=dict)
-    """The id of each peer's box, or else its own."""
-    lies: Sequence[LieRow] = ()
-    """The lies of which a bootstrap peer has a proof."""
-    riders: Mapping[str, Riding] = field(default_factory=dict)
-    names: Mapping[str, str] = field(default_factory=dict)
-    """The names that the bootstrap peers remember. They are fetched only if a liar is absent."""
-    restorable: Sequence[tuple[int, int]] = ()
-    """The ranges of outer steps to which the archives can rewind the run."""
-    reachable: Mapping[str, bool | None] = field(default_factory=dict)
-    """For each peer that answered, whether it can be dialled, or None if nobody has tested that."""
-    full_disks: Sequence[str] = ()
-    """A warning for each server whose disk is full."""
-    survey: Survey | None = None
-    """The measurement of the recent rounds, if the run trains without stages and its nodes tell of a whole round."""
-
-    def connection_of(self, record: Record) -> Connection:
-        """Return how others connect to a peer."""
-        is_reachable = self.reachable.get(record.peer, known_reachability(None, record))
-        return connection_of(is_reachable, has_relay(record.addresses))
-
-    @property
-    def suspects(self) -> list[Suspect]:
-        """The liars, free riders and repeat offenders of the whole run."""
-        names = {**self.names, **{r.peer: r.name for one in (self, *self.stages) for r in one.records}}
-        manifest = None if self.phase is None else self.phase.manifest
-        banned, removal = ((), None) if manifest is None else (manifest.access.banned, removal_of(manifest))
-        return suspects(self.lies, self.riders, self.offenders or (), names=names, banned=banned, removal=removal)
-
-    @property
-    def pace_setter(self) -> str | None:
-        """The peer whose link sets the pace of the rounds, if any does."""
-        return pace_setter(self.links.values())
-
-    def link_of(self, record: Record) -> dict[str, Any]:
-        """Return the JSON fields about a peer's link."""
-        return link_fields(self.links.get(record.peer), record.upload, record.download, has_work=record.tokens > 0)
-
-    @property
-    def is_halted(self) -> bool:
-        """Whether the run is paused or stopped."""
-        return self.phase is not None and self.phase.state != "running"
-
-    @property
-    def state(self) -> str:
-        """``running``, ``paused``, ``stopped`` or ``finished``."""
-        return self.phase.state if self.phase and self.is_halted else "finished" if self.over else "running"
-
-    @property
-    def diverged(self) -> bool | None:
-        """Whether more than half of the peers that answered have diverged, or None if none answered."""
-        return 2 * sum(map(bool, self.divergences.values())) > len(self.divergences) if self.divergences else None
-
-    def holds(self, record: Record) -> bool:
-        """Return whether a peer claims that its chain contains the anchor."""
-        return self.anchor is not None and record.anchored and record.anchor == self.sealed
-
-    @property
-    def best(self) -> Head:
-        """The best head. With stages, it is that of the stage that has taken the fewest outer steps."""
-        if self.stages:
-            return min((stage.best for stage in self.stages), key=lambda head: head.outer_step)
-        best = self.start
-        for record in self.records:
-            if better(record.head, best):
-                best = record.head
-        return best
-
-    def live(self, now: float) -> int:
-        """Return the number of peers whose records show that they could join a round, in the thinnest stage."""
-        if self.stages:
-            return min(stage.live(now) for stage in self.stages)
-        return sum(
-            record.state in LIVE and now - record.issued <= OVERDUE
-            for record in self.records
-            if self.admitted is None or record.peer in self.admitted
-        )
-
-    def below_quorum(self, now: float) -> bool | None:
-        """Return whether too few peers are present for a round, or None if the quorum is unknown."""
-        return None if self.quorum is None else self.state == "running" and self.live(now) < self.quorum
-
-    def to_json(self, now: float) -> dict[str, Any]:
-        fields = self._own_json(now) | {"state": self.state, "announcement": msgspec.to_builtins(self.announcement)}
-        fields |= {"phase": self.phase and self.phase.number, "restorable": self.restorable}
-        fields["full_disks"] = list(self.full_disks)
-        fields["compute"] = self.survey and self.survey.use.to_json()
-        fields |= {"suspects": self.suspects, "banned": self.phase and list(self.phase.manifest.access.banned)}
-        if self.census is not None:
-            stages = [stage._own_json(now) for stage in self.stages]
-            fields["peers"] += [peer | {"stage": n} for n, stage in enumerate(stages) for peer in stage.pop("peers")]
-            fields |= {"stages": stages, "lanes": self.census.lanes, "problems": self.census.problems()}
-        return fields
-
-    def _own_json(self, now: float) -> dict[str, Any]:
-        best = self.best
-        return {
-            "run_id": self.address.run_id.hex(),
-            "best": _head(best),
-            "quorum": self.quorum,
-            "capacity": self.capacity,
-            "live": self.live(now),
-            "below_quorum": self.below_quorum(now),
-            "lone_commits": self.lone,
-            "offenders": self.offenders,
-            "diverged": self.diverged,
-            "pace_setter": self.pace_setter,
-            "unit": self.unit,
-            "anchor": self.anchor and {"number": self.anchor.number, "head": _head(self.anchor.head)},
-            "peers": [
-                {
-                    "peer": record.peer,
-                    "name": record.name,
-                    "box": self.boxes.get(record.peer, record.peer),
-                    "state": self.rests.get(record.peer, record.state),
-                    "reason": self.reasons.get(record.peer) or None,
-                    "helper": is_helper(record),
-                    "divergence": self.divergences.get(record.peer) or None,
-                    "head": _head(record.head),
-                    "behind": best.height - record.head.height,
-                    "anchored": self.holds(record),
-                    "step_time": record.step_time,
-                    "tokens": record.tokens,
-                    "reachable": record.reachable,
-                    "connection": self.connection_of(record),
-                    "addresses": list(record.addresses),
-                    "version": record.version,
-                    "age": round(now - record.issued, 1),
-                    **self.link_of(record),
-                }
-                for record in self.records
-            ],
-            "refused": self.refused,
-        }
-
-
-def _head(head: Head) -> dict[str, Any]:
-    return {
-        "id": head.id.hex(),
-        "round": head.round,
-        "outer_step": head.outer_step,
-        "height": head.height,
-        "weight": head.weight,
-    }
+POLLED = 16
+"""The most training nodes, and the most other peers, that are asked how they are."""
+POLL_TIMEOUT = 2.0
+"""Seconds to wait for the answer of one of them."""
 
 
 def _to_poll(records: Sequence[Record]) -> list[Record]:
@@ -353,9 +166,16 @@ class RunClient:
 
     @classmethod
     async def open(
-        cls, address: RunAddress, folder: Path, timeout: float, *, quiet: bool = False, owner: Signer | None = None,
-        listen: list[str] | None = None, shows_ticket: bool = True,
-    ) -> RunClient:  # fmt: skip
+        cls,
+        address: RunAddress,
+        folder: Path,
+        timeout: float,
+        *,
+        quiet: bool = False,
+        owner: Signer | None = None,
+        listen: list[str] | None = None,
+        shows_ticket: bool = True,
+    ) -> RunClient:
         """Connect to a run.
 
         Args:
@@ -454,8 +274,8 @@ class RunClient:
         )
         snapshot = replace(snapshot, full_disks=disks)
         if self._log is not None:
-            is_absent = {lie.peer for lie in lies} - {record.peer for record in records}
-            names = await fetch_names(self._transport, self.bootstrap, POLL_TIMEOUT) if is_absent else {}
+            absent_liars = {lie.peer for lie in lies} - {record.peer for record in records}
+            names = await fetch_names(self._transport, self.bootstrap, POLL_TIMEOUT) if absent_liars else {}
             snapshot = replace(snapshot, phase=phase, announcement=announcement_row(self._log), lies=lies, names=names)
             archives = self.bootstrap if snapshot.is_steerable else ()
             snapshot = replace(snapshot, restorable=await ask_ranges(self._transport, archives, POLL_TIMEOUT))
@@ -465,7 +285,7 @@ class RunClient:
             return snapshot
         found = zip(self._stages, census.records, census.refused, strict=True)
         stages = await asyncio.gather(*(stage._snapshot(own, count, patience) for stage, own, count in found))
-        return _with_stages(snapshot, tuple(stages), census)
+        return with_stages(snapshot, tuple(stages), census)
 
     @property
     def bootstrap(self) -> list[PeerId]:
@@ -498,36 +318,46 @@ class RunClient:
         from atoll.protocol.watch.messages import GetReport, GetStatus, public_reason
         from atoll.protocol.watch.poller import ask_report
 
-        found: dict[str, Status] = {}
+        statuses: dict[str, Status] = {}
 
         async def poll(record: Record) -> None:
             with contextlib.suppress(TransportError, TimeoutError):
                 async with asyncio.timeout(POLL_TIMEOUT):
-                    found[record.peer] = await ask_report(
+                    statuses[record.peer] = await ask_report(
                         self._transport, PeerId(record.peer), GetReport(), GetStatus()
                     )
 
         present = [record for record in snapshot.records if self.wall() - record.issued <= OVERDUE]
         await asyncio.gather(*map(poll, _to_poll(present)))
-        rests = {peer: one.details.rest for peer, one in found.items() if one.details and one.details.rest}
+        rests: dict[str, str] = {}
+        reasons: dict[str, str] = {}
+        links: dict[str, Link] = {}
+        for peer, status in statuses.items():
+            reason = status.reason
+            if status.details and status.details.rest:  # Why a node rests replaces why its peer waits.
+                state, reason = status.details.rest
+                rests[peer] = printable(state)
+            reasons[peer] = public_reason(reason)
+            if status.details and status.details.link:
+                links[peer] = status.details.link
         return replace(
             snapshot,
-            survey=await self._survey(snapshot, present, found),
-            reachable={peer: known_reachability(status, None) for peer, status in found.items()},
-            rests={peer: printable(state) for peer, (state, _) in rests.items()},
-            divergences={peer: public_reason(status.divergence) for peer, status in found.items()},
-            reasons={peer: public_reason(rests.get(peer, ("", one.reason))[1]) for peer, one in found.items()},
-            links={peer: one.details.link for peer, one in found.items() if one.details and one.details.link},
+            survey=await self._survey(snapshot, present, statuses),
+            reachable={peer: known_reachability(status, None) for peer, status in statuses.items()},
+            rests=rests,
+            divergences={peer: public_reason(status.divergence) for peer, status in statuses.items()},
+            reasons=reasons,
+            links=links,
         )
 
-    async def _survey(self, snapshot: Snapshot, present: list[Record], found: dict[str, Status]) -> Survey | None:
+    async def _survey(self, snapshot: Snapshot, present: list[Record], statuses: dict[str, Status]) -> Survey | None:
         is_halted = self._log is not None and self._log.newest.state != "running"
         if self._surveyor is None or is_halted or snapshot.over:
             return None
         phase = 0 if self._log is None else self._log.newest.number
         admitted = [record for record in present if record.peer in (*(snapshot.admitted or ()), *self.bootstrap)]
-        statuses = {peer: status for peer, status in found.items() if status.phase == phase}
-        return await self._surveyor.survey(admitted, statuses, self.bootstrap)
+        in_phase = {peer: status for peer, status in statuses.items() if status.phase == phase}
+        return await self._surveyor.survey(admitted, in_phase, self.bootstrap)
 
     async def _ask_time(self) -> None:
         """Compare clocks with other peers. With a clock that is half a minute off, all records look invalid."""
@@ -558,23 +388,29 @@ class RunClient:
                 return replace(snapshot, quorum=manifest.round.quorum, start=start, over=phase.state == "stopped")
             transport = transport if manifest.stage_manifests else chain_transports(transport, manifest)[0]
         if self._follower is None or self._followed != manifest.run_id:
-            self._follower, self._followed = Follower(transport, manifest, self._signer), manifest.run_id
+            self._follower = Follower(transport, manifest, self._signer)
+            self._followed = manifest.run_id
             if manifest.whole.stages.count == 1:
                 self._surveyor = Surveyor(self._transport, manifest, self._follower)
-        follower, snapshot = self._follower, replace(snapshot, start=manifest.start.head)
+        follower = self._follower
+        snapshot = replace(snapshot, start=manifest.start.head)
         best = snapshot.best
         anchor, sealed = self._newest(snapshot.records, manifest)
         # Records cannot carry an anchor that the owner's delegate signed, so the archives are asked for it.
         archives = [PeerId(r.peer) for r in snapshot.records if r.state == "serving" and r.head.height][:ASKED]
         anchor = await newest_anchor(transport, self._signer, manifest, archives, anchor)
         return replace(
-            snapshot, anchor=anchor, sealed=sealed, quorum=manifest.round.quorum,
+            snapshot,
+            anchor=anchor,
+            sealed=sealed,
+            quorum=manifest.round.quorum,
             capacity=capacity(manifest),
             admitted=frozenset(one.peer for one in snapshot.records if manifest.admits(one.peer, transport.passes)),
             over=best.outer_step >= manifest.outer_steps,
             lone=await follower.lone_commits(best, snapshot.records, timeout),
-            offenders=await follower.offenders(best, snapshot.records, timeout), riders=follower.free_riders(),
-        )  # fmt: skip
+            offenders=await follower.offenders(best, snapshot.records, timeout),
+            riders=follower.free_riders(),
+        )
 
     def _newest(self, records: Sequence[Record], manifest: Manifest) -> tuple[Anchor | None, bytes]:
         """Return the organiser's newest valid anchor in ``records``, decoded and encoded."""
@@ -592,25 +428,6 @@ class RunClient:
 
     async def close(self) -> None:
         await self._transport.close()
-
-
-def _with_stages(whole: Snapshot, stages: tuple[Snapshot, ...], census: Census) -> Snapshot:
-    """Return the snapshot of a whole run with what its stages show. A finding in one stage holds for the run."""
-    lone = max(stage.lone or 0 for stage in stages)
-    offenders = [row for stage in stages for row in stage.offenders or ()]
-    anchors = [stage.anchor for stage in stages if stage.anchor is not None]
-    return replace(
-        whole,
-        stages=stages,
-        census=census,
-        over=all(stage.over for stage in stages),
-        refused=whole.refused + sum(census.refused),
-        anchor=min(anchors, key=lambda anchor: anchor.head.outer_step) if len(anchors) == len(stages) else None,
-        lone=lone if lone or all(stage.lone is not None for stage in stages) else None,
-        offenders=offenders if offenders or all(stage.offenders is not None for stage in stages) else None,
-        riders={peer: riding for stage in stages for peer, riding in stage.riders.items()},
-        divergences={peer: reason for stage in stages for peer, reason in stage.divergences.items()},
-    )
 
 
 def print_warning(message: str) -> None:

@@ -29,7 +29,8 @@ from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.peer_records import is_helper
 
 from .compute_bar import compute_bar
-from .console import (
+from .divergence import RUN_REMEDY
+from .event_lines import (
     ALONE,
     BELOW_QUORUM,
     below_quorum,
@@ -42,7 +43,6 @@ from .console import (
     several,
     short,
 )
-from .divergence import RUN_REMEDY
 from .events import last_events
 from .health import divergence_of, event_log_of, in_a_row
 from .local_nodes import local_nodes
@@ -122,9 +122,10 @@ def _with_warning(view: RenderableType, silent: str) -> RenderableType:
 def render(snapshot: Snapshot, now: float) -> RenderableType:
     """Render a summary of the run, its warnings and a table of its peers. Each stage gets a table of its own."""
     notices = [Text(printable(line), "cyan") for line in steering_notices(snapshot)]
-    found = [Text(printable(line), "yellow") for line in (*describe_suspects(snapshot.suspects), *snapshot.full_disks)]
+    warnings = [*describe_suspects(snapshot.suspects), *snapshot.full_disks]
+    below = [Text(printable(line), "yellow") for line in warnings]
     view = _render_run(snapshot, now)
-    return Group(*notices, view, *found) if notices or found else view
+    return Group(*notices, view, *below) if notices or below else view
 
 
 def steering_notices(snapshot: Snapshot) -> list[str]:
@@ -295,7 +296,8 @@ def show_local_nodes(*, as_json: bool, watch: bool, every: float) -> int:
         raise UsageError("no node has run in a default state folder; give a run address, or a node's --state DIR")
     with _display(watch and not as_json) as show:
         while True:
-            nodes, lines = {}, []
+            nodes = {}
+            lines = []
             for folder in folders:
                 is_running = is_locked(folder / LOCK_FILE)
                 fields = _local_fields(event_log_of(folder))
@@ -318,8 +320,8 @@ def _local_fields(path: Path) -> dict[str, dict[str, Any] | None]:
 
 def _has_finished(fields: Mapping[str, dict[str, Any] | None]) -> bool:
     """Return whether a node's newest event about its state says that the run is over."""
-    told = [event for kind in ("looking", "state", "progress", "rest", "phase", "exit") if (event := fields.get(kind))]
-    newest = max(told, key=lambda event: float(event.get("t") or 0), default={})
+    events = [fields.get(kind) for kind in ("looking", "state", "progress", "rest", "phase", "exit")]
+    newest = max((event for event in events if event), key=lambda event: float(event.get("t") or 0), default={})
     return bool(newest.get("finished")) or newest.get("state") in ("finished", "stopped")
 
 
@@ -333,7 +335,9 @@ def _local_lines(fields: dict[str, dict[str, Any] | None], now: float) -> Sequen
     hidden_before["unreachable"] = max(started, committed)
     entered = max(started, float((fields.get("phase") or {}).get("t") or 0))
     hidden_before |= {"rest": looked, "link": entered, "offline": entered}
-    if (rest := fields.get("rest")) and rest.get("state") and float(rest.get("t") or 0) >= looked:
+    rest = fields.get("rest") or {}
+    is_resting = rest.get("state") and float(rest.get("t") or 0) >= looked
+    if is_resting:
         hidden_before |= {"state": now, "link": now}  # They describe the time before the node rested.
         if progress := fields.get("progress"):
             fields = fields | {"progress": progress | {"state": rest["state"]}}

@@ -55,32 +55,35 @@ class Surveyor:
             statuses: The answers of those that could be asked.
             servers: The ids of the run's bootstrap peers. The rates of other relays and helpers are not believed.
         """
-        volunteers = [found for record in records if (found := volunteer_of(record, statuses.get(record.peer)))]
+        candidates = [volunteer_of(record, statuses.get(record.peer)) for record in records]
+        volunteers = [volunteer for volunteer in candidates if volunteer]
         testimony = await self._hear(volunteers, statuses)
         if testimony is None:
             return None
-        own = [record for record in records if record.peer in servers]
+        server_records = [record for record in records if record.peer in servers]
         return Survey(
             self._manifest,
             testimony,
             volunteers,
             compute_use(testimony.window, volunteers),
             # A server's record states its relay's cap in place of its upload rate. It helps at that rate too.
-            relay=max((record.upload for record in own), default=0.0),
-            helper=sum(record.upload for record in own if is_helper(record)),
+            relay=max((record.upload for record in server_records), default=0.0),
+            helper=sum(record.upload for record in server_records if is_helper(record)),
             age=self._transport.wall() - testimony.window.commits[-1].time,
         )
 
     async def _hear(self, volunteers: Sequence[Volunteer], statuses: Mapping[str, Status]) -> Testimony | None:
+        """Return what the nodes in the group tell of the recent commits, or None if none of them has any."""
         heights = {peer: status.head.height for peer, status in statuses.items()}
-        witnesses = [one for one in volunteers if one.presence == "seated" and heights.get(one.peer)]
+        seated = [volunteer for volunteer in volunteers if volunteer.presence == "seated"]
+        witnesses = [volunteer for volunteer in seated if heights.get(volunteer.peer)]
         if not witnesses:
             return None
         # A slow node applies commits late, and its link should not carry them once more.
         witnesses.sort(key=lambda volunteer: volunteer.is_slow)
         height = statistics.median_low(heights[witness.peer] for witness in witnesses)
         rules = rules_of(self._manifest)
-        members = min(sum(one.presence == "seated" for one in volunteers), rules.max_group)
+        members = min(len(seated), rules.max_group)
         above = max(height - commits_to_ask(self._manifest, members), 0)
 
         async def commits_of(peer: str) -> list[CommitRow]:

@@ -8,7 +8,8 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from atoll.node.monitor.run_client import RunClient, Snapshot, _with_stages
+from atoll.node.monitor.run_client import RunClient
+from atoll.node.monitor.snapshot import Snapshot, with_stages
 from atoll.node.monitor.status import render
 from atoll.node.monitor.transfers import describe_link
 from atoll.protocol.base.errors import NetworkError
@@ -186,7 +187,7 @@ def test_the_summary_of_stages_names_offenders_the_anchor_and_bootstrap_peers_an
 
     def summary(*stages):
         whole = Snapshot(address, tuple(records_of(run, GENESIS, "seed")), 0, lone=0, offenders=[])
-        return _with_stages(whole, tuple(Snapshot(address, (), 0, **one) for one in stages), Census(run, [(), ()], 0.0))
+        return with_stages(whole, tuple(Snapshot(address, (), 0, **one) for one in stages), Census(run, [(), ()], 0.0))
 
     def anchor(step):
         fields = dict.fromkeys(Anchor.__struct_fields__, 0)

@@ -1,0 +1,377 @@
+"""Describes each of a peer's events in one line for its user."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from itertools import zip_longest
+from typing import Any
+
+import atoll
+from atoll.protocol.base.event_log import is_missing
+from atoll.protocol.base.installation import how_to_update
+from atoll.protocol.base.units import format_count, format_duration, human_bytes
+
+from .divergence import describe_divergence
+from .join_diagnostics import in_words
+from .transfers import DOWNLOADS, describe_download, describe_link
+
+RESTS = {
+    "asked": "now {}: {}",
+    "freed": "the device is free",
+    "left": "this node is {}, and takes no part in rounds: {}",
+    "over": "this node no longer rests, and rejoins the run",
+}
+"""The line for each step of a ``rest`` event."""
+WORKING = ("training", "averaging")
+BELOW_QUORUM = "nothing is committed until more arrive; nodes that have samples keep training for the next round"
+OFFLINE = "this node is offline"
+WHILE_OFFLINE = "check its network and the bootstrap peer. It keeps its work, and reconnects by itself"
+ALONE = "such commits are discarded if other peers have committed together in the meantime"
+"""Explains a single-peer commit to the user, as :data:`BELOW_QUORUM` explains a missing quorum."""
+
+
+def short(id: Any) -> str:
+    """Abbreviate an id. Peer ids all begin alike, so they keep their end; other ids keep their beginning."""
+    text = str(id or "?")
+    return f"…{text[-6:]}" if text.startswith("12D3KooW") else text[:10]
+
+
+def several(count: int, what: str) -> str:
+    """Format a count with its noun, such as ``1 node`` or ``2 nodes``."""
+    return f"{count} {what}" + ("" if count == 1 else "s")
+
+
+def _number(event: dict[str, Any], key: str, form: str, missing: str = "-") -> str:
+    value = event.get(key)
+    return format(value, form) if isinstance(value, int | float) and not isinstance(value, bool) else missing
+
+
+def outer_step(event: dict[str, Any], of: Any = None) -> str:
+    """Format an event's outer step, such as ``outer step 3/24``. ``of`` is the run's total, if known."""
+    total = f"/{of}" if isinstance(of, int) and not isinstance(of, bool) and of > 0 else ""
+    return f"outer step {event.get('outer_step', '?')}{total}"
+
+
+def _fitted(event: dict[str, Any]) -> str:
+    """Return the settings that a trainer chose for its device."""
+    parts = [f"training on {event.get('device')} ({event.get('name')}) in {event.get('precision')}"]
+    parts.append(f"micro-batch {event.get('micro_batch')}")
+    if event.get("chunked_loss"):
+        parts.append("chunked loss")
+    if event.get("checkpointing"):
+        parts.append("activation checkpointing")
+    if event.get("recompute"):
+        parts.append("repeated forward passes")
+    if event.get("optimizer_bits") == 8:
+        parts.append("8-bit optimizer state")
+    if event.get("compiled"):
+        parts.append("compiled")
+    if free := event.get("memory_free"):
+        parts += [f"about {human_bytes(event.get('memory_needed') or 0)} of {human_bytes(free)}"]
+    return ", ".join(parts)
+
+
+def describe(event: dict[str, Any], of: Any = None) -> str | None:
+    """Return the console line for an event, or None if it has none.
+
+    Progress is shown in outer steps. A round number appears only in lines about that particular round.
+
+    Args:
+        event: The event. Use :func:`describe_progress` for ``progress`` events.
+        of: The run's total number of outer steps, from the node's ``start`` event.
+    """
+    kind = event["event"]
+    if kind == "looking":
+        at = event.get("at") or []
+        return f"looking for run {short(event.get('run'))} at {', '.join(map(str, at)) or '?'}"
+    if kind == "unreached":
+        return in_words(event.get("reasons") or {})
+    if kind == "start":
+        return (
+            f"{event.get('name') or 'node'} starts: peer {event.get('peer')}, run {short(event.get('run'))}, "
+            f"device {event.get('device', '?')}"
+        )
+    if kind == "state":
+        reason = event.get("reason")
+        means = f"; {BELOW_QUORUM}" if below_quorum(event) else ""
+        return f"now {event.get('state')}" + (f": {reason}{means}" if reason else "")
+    if kind == "rest":
+        return _describe_rest(event)
+    if kind == "resources":
+        memory, disk = (human_bytes(event.get(name) or 0) for name in ("memory", "disk"))
+        where = "; the run's state is kept on disk" if event.get("offload") == "disk" else ""
+        return f"this node needs about {memory} of RAM and up to {disk} of disk space{where}"
+    if kind == "web":
+        return f"watch the run at {event.get('url')}"
+    if kind == "resumed":
+        return f"resuming from {outer_step(event, of)} in the state folder"
+    if kind in DOWNLOADS:
+        return describe_download(event)
+    if kind == "link":
+        return describe_link(event)
+    if kind == "offline":
+        return f"{OFFLINE}: {event['reason']}; {WHILE_OFFLINE}" if event.get("reason") else "this node is online again"
+    if kind == "metrics":
+        values = ", ".join(f"{name} {_number(event['values'], name, '.5g')}" for name in event.get("values") or ())
+        return f"{outer_step(event, of)}: {values}" if values else None
+    if kind == "trainer" and (event.get("memory_free") or event.get("compiled")):
+        return _fitted(event)
+    if kind == "reading":
+        return f"the trainer is reading {_number(event, 'bytes', '.3g')} bytes of text before it starts"
+    if kind == "island":
+        return str(event.get("message"))
+    if kind == "ended":
+        return (
+            f"the trainer {'hung' if event.get('hung') else 'exited'} and is being restarted; lost: "
+            f"{event.get('lost_steps', '?')} inner steps ({event.get('lost_tokens', '?')} tokens), "
+            f"{event.get('lost_units', '?')} samples"
+        )
+    if kind == "stage":
+        return (
+            f"this node holds stage {event.get('stage')} of the stages 0 to {int(event.get('stages') or 1) - 1}, with "
+            f"{_number(event, 'parameters', ',')} parameters"
+        )
+    if kind == "box":
+        placed = zip(event.get("stages") or [], event.get("devices") or [], strict=False)
+        return f"this box runs one node for each device: {', '.join(f'stage {n} on {device}' for n, device in placed)}"
+    if kind == "lane":
+        return f"in a lane: {' > '.join(map(short, event.get('members') or []))}"
+    if kind == "lane_broken":
+        return f"the lane has lost {short(event.get('from'))} ({event.get('reason')}); forming a new one"
+    if kind == "no_lane":
+        return f"not in a lane: {event.get('reason')}"
+    if kind == "seal":
+        members = event.get("members") or []
+        return (
+            f"round {event.get('round')}: in a group of {len(members)}, led by {short(event.get('coordinator'))}, "
+            f"deadline {_number(event, 'deadline', '.0f')} s"
+        )
+    if kind == "helped":
+        return f"round {event.get('round')}: averaged {_number(event, 'share', '.0%')} for {event.get('members')} nodes"
+    if kind == "void":
+        return f"round {event.get('round')}: aborted; each node keeps its work for the next round"
+    if kind == "commit":
+        return _describe_commit(event, of)
+    if kind == "resync":
+        return describe_resync(event, of)
+    if kind == "evaluation":
+        return f"{outer_step(event, of)}: held-out loss {_number(event, 'val_loss', '.4f')}"
+    if kind == "refused":
+        return f"refused {short(event.get('from'))} ({event.get('fault', 'hostile')}): {event.get('reason')}"
+    if kind == "lie":
+        return f"round {event.get('round')}: {short(event.get('from'))} has lied as a reducer: {event.get('reason')}"
+    if kind == "ticket":
+        days = (float(event.get("expires") or 0) - float(event.get("t") or 0)) / 86400
+        left = f"{days:.0f} days" if days >= 2 else f"{24 * days:.1f} hours"
+        return f"admitted with ticket {event.get('ticket')}, which expires in {left}"
+    if kind == "anchor":
+        held = event.get("held")
+        where = ""
+        if held:
+            where = ", which is in this peer's chain"
+        elif held is not None:
+            where = ", which is not in this peer's chain (yet)"
+        return f"the organiser anchors commit {short(event.get('commit'))}, {outer_step(event, of)}{where}"
+    if kind == "phase":
+        return describe_phase(event)
+    if kind == "announcement":
+        return describe_announcement(event)
+    if kind == "reachable":
+        return describe_reachable(event)
+    if kind == "unreachable":
+        return describe_unreachable(event)
+    if kind == "diverged":
+        return describe_divergence(event)
+    if kind == "recovered":
+        return f"{outer_step(event, of)}: training has recovered from its divergence"
+    if kind == "warning":
+        return f"warning: {event.get('message')}"
+    if kind == "exit":
+        return f"exiting: {event.get('reason') or 'done'}"
+    return None
+
+
+def _describe_rest(event: dict[str, Any]) -> str:
+    if event.get("state") == "finished":
+        return "the run has finished without this node"
+    if event.get("has_work") and event.get("step") == "freed":
+        return f"{RESTS['freed']}; this node stays for the next round, to hand in its last work"
+    template = RESTS.get(str(event.get("step")), "")
+    return template.format(event.get("state"), event.get("reason"))
+
+
+def describe_phase(event: dict[str, Any]) -> str:
+    """Describe a ``phase`` event: what has happened to the run, and what this peer does about it."""
+    at, number = outer_step(event, event.get("rounds")), event.get("phase")
+    if event.get("state") == "paused":
+        who, why = "archive" if event.get("delegate") else "organiser", event.get("reason")
+        paused = f"the {who} has paused the run at {at}" + (f" ({why})" if why else "")
+        return f"phase {number}: {paused}; this peer continues by itself when the run is resumed"
+    if event.get("state") == "stopped":
+        return f"phase {number}: the organiser has stopped the run at {at}"
+    changes = ", ".join(map(str, event.get("changes") or []))
+    verbs = {"rewind": "rewound the run to", "extend": "extended the run at", "resume": "resumed the run at"}
+    did = verbs.get(str(event.get("kind")), "changed the run at")
+    return f"phase {number}: the organiser has {did} {at}" + (f", with new values of {changes}" if changes else "")
+
+
+def is_outdated(version: str, needed: Any) -> bool:
+    """Return whether a version of atoll is older than the one that an announcement asks for, if it asks for any."""
+    found, wanted = (re.match(r"\d{1,32}(\.\d{1,32})*", str(text or "")) for text in (version, needed))
+    if found is None or wanted is None:
+        return False
+    pairs = list(zip_longest(map(int, found[0].split(".")), map(int, wanted[0].split(".")), fillvalue=0))
+    return next((own < other for own, other in pairs if own != other), False)
+
+
+def describe_announcement(event: dict[str, Any]) -> str:
+    """Describe an ``announcement`` event."""
+    text, version = event.get("text"), event.get("min_version")
+    if not text and not version:
+        return "the organiser has withdrawn the announcement"
+    upgrade = ""
+    if is_outdated(atoll.__version__, version):
+        upgrade = f", and this is {atoll.__version__}: to upgrade it, {how_to_update()}"
+    return f"the organiser announces: {text}" + (f" (nodes need atoll {version} or newer{upgrade})" if version else "")
+
+
+def describe_reachable(event: dict[str, Any]) -> str:
+    """Describe a ``reachable`` event, with instructions if other peers cannot connect to this node."""
+    ports = " and ".join(str(port) for port in event.get("ports") or [])
+    if event.get("reachable"):
+        return f"peers can open connections to this node, at TCP port {ports}"
+    answers, seen = event.get("answers", "?"), " or ".join(event.get("seen") or ["its address"])
+    through = "the run's relay" if event.get("relayed") else "reachable peers, which do its share of the averaging"
+    return (
+        f"peers cannot open connections to this node: {answers} tried and failed at {seen}, TCP port {ports}. It "
+        f"still takes part through {through}. To make it reachable, "
+        "allow incoming TCP connections to that port: forward it in the router and open it in the firewall. "
+        "--listen 31337 keeps the port the same at every start"
+    )
+
+
+def describe_unreachable(event: dict[str, Any]) -> str:
+    """Describe an ``unreachable`` event: the other node, what happened at each of its addresses, and the remedies."""
+    reports = [report for report in event.get("addresses") or [] if isinstance(report, dict)]
+    found = "; ".join(f"{report.get('address')}: {report.get('detail')}" for report in reports)
+    remedies = [remedy for remedy in dict.fromkeys(str(report.get("remedy") or "") for report in reports) if remedy]
+    return (
+        f"cannot reach the node {event.get('name') or '-'} ({short(event.get('from'))}), which is in the run: "
+        f"{found or 'it announces no address'}. To fix this, "
+        + "; ".join([*remedies, "one of the two nodes must accept connections, or the bootstrap peer needs --relay"])
+    )
+
+
+def below_quorum(event: dict[str, Any]) -> bool:
+    """Return whether a ``state`` event reports too few peers for a round."""
+    return is_missing(str(event.get("reason") or ""))
+
+
+def describe_resync(event: dict[str, Any], of: Any = None) -> str:
+    """Describe a switch to another head, and the work that was lost by it."""
+    commits, averaged, dropped = (int(event.get(f"lost_{what}") or 0) for what in ("commits", "averaged", "tokens"))
+    lost = []
+    if commits:
+        more = " or more" if event.get("lost_more") else ""
+        lost.append(f"{commits}{more} commits that the others do not have, with {averaged:,} of this node's tokens")
+    elif event.get("lost_more"):
+        lost.append("commits that the others do not have")
+    if dropped:
+        lost.append(f"{dropped:,} tokens that this node had not contributed yet")
+    if event.get("left_round") == 0:
+        did = "fetched the state of the others"
+    elif commits or event.get("lost_more"):
+        did = "continues from the model of the others"
+    else:
+        did = "caught up with the others"
+    return f"{outer_step(event, of)}: {did}" + (f"; lost: {' and '.join(lost)}" if lost else "")
+
+
+def _describe_commit(event: dict[str, Any], of: Any) -> str:
+    from atoll.protocol.rules.shares import LIMITS
+
+    members = event.get("members") or []
+    who = f"{len(members)} member{'' if len(members) == 1 else 's'}"
+    took_part = event.get("took_part", True)
+    if not event.get("averaged", event.get("outer_step") != 0):
+        # The commit only grants leases, as the first one of a run or of a new peer does.
+        later = "" if took_part else " (caught up)"
+        alone = "; alone, no other peer is here" if event.get("lone") and took_part else ""
+        return f"round {event.get('round')}: hands out samples to {who}, no outer step{later}{alone}"
+    alone = f"; alone, nobody else took part: {ALONE}" if event.get("lone") else ""
+    if not took_part:
+        return (
+            f"round {event.get('round')}: caught up with {outer_step(event, of)}, averaged by {who} without this node"
+            f"{alone}"
+        )
+    counted = ""
+    if event.get("counted") is not None:
+        counted = f"; {_number(event, 'counted', '.0%')} of this node's work counts"
+        if limit := LIMITS.get(str(event.get("limit"))):
+            counted += f" ({limit})"
+    return (
+        f"round {event.get('round')}: committed {outer_step(event, of)} with {who} "
+        f"in {_number(event, 'seconds', '.1f')} s{alone}{counted}"
+    )
+
+
+def describe_progress(event: dict[str, Any], of: Any = None, unit: str = "tokens") -> str:
+    """Describe a ``progress`` event in one short line. ``unit`` is what the run counts."""
+    if event.get("state") in ("paused", "standing by") and not event.get("steps") and event.get("loss") is None:
+        return f"{event['state']}: last heard of {outer_step(event, of)}" + _credit(event, unit)
+    skipped = f", {event['skipped']} steps skipped (gradient not finite)" if event.get("skipped") else ""
+    return (
+        f"{event.get('state', '?')}: {outer_step(event, of)}, step {event.get('steps', 0)}, "
+        f"loss {_number(event, 'loss', '.3f')}, {_number(event, 'tokens_per_s', ',.0f')} {unit}/s{skipped}, "
+        f"out {human_bytes(event.get('bytes_sent') or 0)}, in {human_bytes(event.get('bytes_received') or 0)}, "
+        + (several(peers, "peer") if isinstance(peers := event.get("peers"), int) else "? peers")
+        + _credit(event, unit)
+    )
+
+
+def box_progress(events: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Combine the newest ``progress`` events of a box's nodes into one, with the state of one that works."""
+    by_stage: dict[Any, list[dict[str, Any]]] = {}
+    for event in events:
+        by_stage.setdefault(event.get("stage"), []).append(event)
+
+    def total(name: str, nodes: Iterable[dict[str, Any]]) -> float:
+        return sum(event.get(name) or 0 for event in nodes)
+
+    # The line shows the state and the loss of a node that works, and that has a loss, if there is one.
+    shown = min(events, key=lambda event: (event["state"] not in WORKING, event.get("loss") is None))
+    one_per_stage = [nodes[0] for nodes in by_stage.values()]
+    return shown | {
+        "outer_step": min(event["outer_step"] for event in events),
+        # Each token passes through every stage, so the speeds add up only within a stage.
+        "tokens_per_s": max(total("tokens_per_s", nodes) for nodes in by_stage.values()),
+        "bytes_sent": total("bytes_sent", events),
+        "bytes_received": total("bytes_received", events),
+        # Every node of a stage reports the credit of the whole box.
+        "credited": total("credited", one_per_stage),
+        "share": total("share", one_per_stage),
+    }
+
+
+def _credit(event: dict[str, Any], unit: str) -> str:
+    """Return the part of the progress line about the node's own tokens and the end of the run."""
+    parts = []
+    if tokens := event.get("credited"):
+        share = 100 * (event.get("share") or 0)
+        parts.append(f"contributed {format_count(tokens)} {unit} ({share:.{0 if share >= 10 else 2}f} % of all so far)")
+    if (eta := event.get("eta")) is not None:
+        parts.append(f"the run ends in about {format_duration(max(round(eta), 1))}")
+    return "".join(f"; {part}" for part in parts)
+
+
+def describe_use(event: dict[str, Any]) -> str:
+    """Describe how the trainer spent its time, or return "" if the ``progress`` event does not say."""
+    try:
+        seconds = [float(event[name]) for name in ("trained", "held", "waited")]
+    except (KeyError, TypeError, ValueError):
+        return ""
+    if (total := sum(seconds)) <= 0:
+        return ""
+    trained, held, waited = (f"{100 * part / total:.0f} %" for part in seconds)
+    return f"of {total:.0f} s: {trained} training, {held} paused for rounds, {waited} without samples"

@@ -1,0 +1,257 @@
+"""The state of a run at one moment, as :mod:`.run_client` reads it and ``atoll status`` shows it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from atoll.protocol.watch.lies import LieRow
+from atoll.protocol.watch.links import Link, link_fields, pace_setter
+from atoll.protocol.watch.messages import known_reachability
+from atoll.protocol.watch.suspects import Suspect, removal_of, suspects
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.connection import Connection, connection_of, has_relay
+from atoll.protocol.wire.messages import GENESIS, Head, better
+from atoll.protocol.wire.peer_records import is_helper
+
+if TYPE_CHECKING:
+    from atoll.protocol.pipeline.census import Census
+    from atoll.protocol.rules.offenders import Riding
+    from atoll.protocol.rules.phases import Phase
+    from atoll.protocol.watch.updates import AnnouncementRow
+    from atoll.protocol.wire.anchor import Anchor
+    from atoll.protocol.wire.peer_records import Record
+
+    from .survey import Survey
+
+TRAINERS = ("joining", "training", "averaging", "waiting", "finished", "leaving", "starting", "standby")
+"""The states of nodes, as opposed to bootstrap peers and observers."""
+LIVE = ("training", "averaging", "waiting")
+"""The states of nodes that count towards the quorum."""
+OVERDUE = 25.0
+"""Seconds within which a running peer renews its record."""
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """The peers of a run according to their signed records, and the best head among them."""
+
+    address: RunAddress
+    records: tuple[Record, ...]
+    refused: int
+    """The number of records that failed verification."""
+    anchor: Anchor | None = None
+    """The organiser's newest valid anchor in the records."""
+    sealed: bytes = b""
+    """That anchor in its signed, encoded form."""
+    quorum: int | None = None
+    """The number of peers that a round needs, or None if the manifest is unavailable."""
+    capacity: int | None = None
+    """The number of peers that the run is sized for, if known."""
+    admitted: frozenset[str] | None = None
+    """The ids of the peers in ``records`` that the manifest admits, if known."""
+    over: bool = False
+    """Whether all outer steps of the run have been taken."""
+    lone: int | None = None
+    """The number of consecutive single-peer commits that end in the best head, as far as a log reaches, if known."""
+    offenders: list[dict[str, Any]] | None = None
+    """The peers that robust merging has clipped repeatedly, or None if it is off or no commit log is available."""
+    divergences: Mapping[str, str] = field(default_factory=dict)
+    """For each peer that answered, why its training counts as diverged, or an empty string."""
+    reasons: Mapping[str, str] = field(default_factory=dict)
+    """For each peer that answered, why it waits, or an empty string."""
+    stages: tuple[Snapshot, ...] = ()
+    """In a run with stages, the snapshot of each. ``records`` then holds only those of the bootstrap peers."""
+    census: Census | None = None
+    """The records of all stages, if the run has any."""
+    phase: Phase | None = None
+    """The newest phase, which all other fields describe, if it is known."""
+    announcement: AnnouncementRow | None = None
+    start: Head = GENESIS
+    """The head before the phase's first commit."""
+    links: Mapping[str, Link] = field(default_factory=dict)
+    """For each node that answered, how its link keeps up with the rounds."""
+    rests: Mapping[str, str] = field(default_factory=dict)
+    """For each node that rests, the state to show."""
+    unit: str = "tokens"
+    """What the commits count: ``tokens``, or the ``samples`` of a user's own loop."""
+    is_steerable: bool = False
+    boxes: Mapping[str, str] = field(default_factory=dict)
+    """The id of each peer's box, or else its own."""
+    lies: Sequence[LieRow] = ()
+    """The lies of which a bootstrap peer has a proof."""
+    riders: Mapping[str, Riding] = field(default_factory=dict)
+    names: Mapping[str, str] = field(default_factory=dict)
+    """The names that the bootstrap peers remember. They are fetched only if a liar is absent."""
+    restorable: Sequence[tuple[int, int]] = ()
+    """The ranges of outer steps to which the archives can rewind the run."""
+    reachable: Mapping[str, bool | None] = field(default_factory=dict)
+    """For each peer that answered, whether it can be dialled, or None if nobody has tested that."""
+    full_disks: Sequence[str] = ()
+    """A warning for each server whose disk is full."""
+    survey: Survey | None = None
+    """The measurement of the recent rounds, if the run trains without stages and its nodes tell of a whole round."""
+
+    def connection_of(self, record: Record) -> Connection:
+        """Return how others connect to a peer."""
+        is_reachable = self.reachable.get(record.peer, known_reachability(None, record))
+        return connection_of(is_reachable, has_relay(record.addresses))
+
+    @property
+    def suspects(self) -> list[Suspect]:
+        """The liars, free riders and repeat offenders of the whole run."""
+        names = dict(self.names)
+        for chain in (self, *self.stages):
+            names |= {record.peer: record.name for record in chain.records}
+        manifest = None if self.phase is None else self.phase.manifest
+        banned = () if manifest is None else manifest.access.banned
+        removal = None if manifest is None else removal_of(manifest)
+        return suspects(self.lies, self.riders, self.offenders or (), names=names, banned=banned, removal=removal)
+
+    @property
+    def pace_setter(self) -> str | None:
+        """The peer whose link sets the pace of the rounds, if any does."""
+        return pace_setter(self.links.values())
+
+    def link_of(self, record: Record) -> dict[str, Any]:
+        """Return the JSON fields about a peer's link."""
+        return link_fields(self.links.get(record.peer), record.upload, record.download, has_work=record.tokens > 0)
+
+    @property
+    def is_halted(self) -> bool:
+        """Whether the run is paused or stopped."""
+        return self.phase is not None and self.phase.state != "running"
+
+    @property
+    def state(self) -> str:
+        """``running``, ``paused``, ``stopped`` or ``finished``."""
+        if self.phase and self.is_halted:
+            return self.phase.state
+        return "finished" if self.over else "running"
+
+    @property
+    def diverged(self) -> bool | None:
+        """Whether more than half of the peers that answered have diverged, or None if none answered."""
+        if not self.divergences:
+            return None
+        diverged = sum(1 for reason in self.divergences.values() if reason)
+        return 2 * diverged > len(self.divergences)
+
+    def holds(self, record: Record) -> bool:
+        """Return whether a peer claims that its chain contains the anchor."""
+        return self.anchor is not None and record.anchored and record.anchor == self.sealed
+
+    @property
+    def best(self) -> Head:
+        """The best head. With stages, it is that of the stage that has taken the fewest outer steps."""
+        if self.stages:
+            return min((stage.best for stage in self.stages), key=lambda head: head.outer_step)
+        best = self.start
+        for record in self.records:
+            if better(record.head, best):
+                best = record.head
+        return best
+
+    def live(self, now: float) -> int:
+        """Return the number of peers whose records show that they could join a round, in the thinnest stage."""
+        if self.stages:
+            return min(stage.live(now) for stage in self.stages)
+        return sum(
+            record.state in LIVE and now - record.issued <= OVERDUE
+            for record in self.records
+            if self.admitted is None or record.peer in self.admitted
+        )
+
+    def below_quorum(self, now: float) -> bool | None:
+        """Return whether too few peers are present for a round, or None if the quorum is unknown."""
+        return None if self.quorum is None else self.state == "running" and self.live(now) < self.quorum
+
+    def to_json(self, now: float) -> dict[str, Any]:
+        fields = self._own_json(now) | {
+            "state": self.state,
+            "announcement": msgspec.to_builtins(self.announcement),
+            "phase": self.phase and self.phase.number,
+            "restorable": self.restorable,
+            "full_disks": list(self.full_disks),
+            "compute": self.survey and self.survey.use.to_json(),
+            "suspects": self.suspects,
+            "banned": self.phase and list(self.phase.manifest.access.banned),
+        }
+        if self.census is not None:
+            stages = [stage._own_json(now) for stage in self.stages]
+            fields["peers"] += [peer | {"stage": n} for n, stage in enumerate(stages) for peer in stage.pop("peers")]
+            fields |= {"stages": stages, "lanes": self.census.lanes, "problems": self.census.problems()}
+        return fields
+
+    def _own_json(self, now: float) -> dict[str, Any]:
+        best = self.best
+        return {
+            "run_id": self.address.run_id.hex(),
+            "best": _head(best),
+            "quorum": self.quorum,
+            "capacity": self.capacity,
+            "live": self.live(now),
+            "below_quorum": self.below_quorum(now),
+            "lone_commits": self.lone,
+            "offenders": self.offenders,
+            "diverged": self.diverged,
+            "pace_setter": self.pace_setter,
+            "unit": self.unit,
+            "anchor": self.anchor and {"number": self.anchor.number, "head": _head(self.anchor.head)},
+            "peers": [
+                {
+                    "peer": record.peer,
+                    "name": record.name,
+                    "box": self.boxes.get(record.peer, record.peer),
+                    "state": self.rests.get(record.peer, record.state),
+                    "reason": self.reasons.get(record.peer) or None,
+                    "helper": is_helper(record),
+                    "divergence": self.divergences.get(record.peer) or None,
+                    "head": _head(record.head),
+                    "behind": best.height - record.head.height,
+                    "anchored": self.holds(record),
+                    "step_time": record.step_time,
+                    "tokens": record.tokens,
+                    "reachable": record.reachable,
+                    "connection": self.connection_of(record),
+                    "addresses": list(record.addresses),
+                    "version": record.version,
+                    "age": round(now - record.issued, 1),
+                    **self.link_of(record),
+                }
+                for record in self.records
+            ],
+            "refused": self.refused,
+        }
+
+
+def _head(head: Head) -> dict[str, Any]:
+    return {
+        "id": head.id.hex(),
+        "round": head.round,
+        "outer_step": head.outer_step,
+        "height": head.height,
+        "weight": head.weight,
+    }
+
+
+def with_stages(whole: Snapshot, stages: tuple[Snapshot, ...], census: Census) -> Snapshot:
+    """Return the snapshot of a whole run with what its stages show. A finding in one stage holds for the run."""
+    lone = max(stage.lone or 0 for stage in stages)
+    offenders = [row for stage in stages for row in stage.offenders or ()]
+    anchors = [stage.anchor for stage in stages if stage.anchor is not None]
+    return replace(
+        whole,
+        stages=stages,
+        census=census,
+        over=all(stage.over for stage in stages),
+        refused=whole.refused + sum(census.refused),
+        anchor=min(anchors, key=lambda anchor: anchor.head.outer_step) if len(anchors) == len(stages) else None,
+        lone=lone if lone or all(stage.lone is not None for stage in stages) else None,
+        offenders=offenders if offenders or all(stage.offenders is not None for stage in stages) else None,
+        riders={peer: riding for stage in stages for peer, riding in stage.riders.items()},
+        divergences={peer: reason for stage in stages for peer, reason in stage.divergences.items()},
+    )
