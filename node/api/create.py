@@ -124,7 +124,9 @@ def create_run(
         raw["round"].setdefault("pace", "majority")
     if nodes is not None and peers not in (None, nodes):
         raise UsageError("nodes and peers are two names for one number; give only one of them")
-    _add_merging(raw, peers if nodes is None else nodes, quorum)
+    if nodes is not None:
+        peers = nodes
+    _add_merging(raw, peers, quorum)
     if batch_size is None and isinstance(steps := raw["round"]["inner_steps"], int) and steps > 0:
         room = 4 * steps * LARGEST_BATCH
         raw["round"] = {"weight_cap": room, "max_lease": room} | raw["round"]
@@ -177,7 +179,8 @@ def _add_merging(raw: dict[str, Any], peers: int | None, quorum: int | None) -> 
             raise UsageError(f"peers must be a whole number of at least 1, found {peers!r}")
         rules.setdefault("robust", True)
         if all(isinstance(rules.get(key, 0), int) for key in ("max_group", "nodes")):
-            rules = raw["round"] = swarm_settings(peers, rules, may_divide=raw["access"]["steerable"]) | rules
+            rules = swarm_settings(peers, rules, may_divide=raw["access"]["steerable"]) | rules
+            raw["round"] = rules
     if rules.get("robust") and raw["access"]["steerable"]:
         raw["round"] = {key.removeprefix("round."): NEW_RUN[key] for key in WITH_ROBUST if key in NEW_RUN} | rules
 

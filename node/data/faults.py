@@ -76,7 +76,7 @@ def held_out_faults(config: DataConfig, index: Index) -> list[str]:
     has_card = any(os.path.isfile(os.path.join(path, "README.md")) for path in split_paths(config.path))
     if config.reader and (config.weights or not has_card):  # The second reader differs only in how it reads cards.
         return []
-    held_out = set()
+    held_out: set[str] = set()
     for shard, members in zip(index.shards, index.members(), strict=True):
         if shard.is_validation:
             held_out |= {member.file.name for member in members}

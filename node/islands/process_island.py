@@ -33,8 +33,10 @@ from .trainer.leases import Leases, Orders, Spending, Tally
 from .trainer.supervisor import IN_VAIN, Hooks, Supervisor
 from .trainer_config import TrainerConfig, takes_config
 
-COPY_EVERY, COPY_SHARE = 10.0, 0.01
-"""The fewest seconds between two copies of a world's weights to the host, and the most of its time that they take."""
+COPY_EVERY = 10.0
+"""The fewest seconds between two copies of a world's weights to the host."""
+COPY_SHARE = 0.01
+"""The largest share of a world's time that those copies take. A copy of 2 s is repeated after 200 s."""
 Order = TypeVar("Order", bound=Callable[..., Any])
 
 
@@ -72,12 +74,15 @@ class TrainerProcess(Island):
         """The number of CPU threads that the trainer uses on this machine, once it is ready."""
         self.folder = config.folder
         self.encoder: TrainerEncoder | None = None
-        self._world, self._several = config.world, config.several
+        self._world = config.world
+        self._several = config.several
         setup, self._memory = config.allocate()
         self.local, self.frozen = self._memory.array, self._memory.frozen
         self.is_retired = False
         """Whether a parked island has nothing more to hand in, so that its peer joins no further round."""
-        self._orders, self._turn = Orders(), asyncio.Lock()
+        self._orders = Orders()
+        self._turn = asyncio.Lock()
+        """Held by the methods that are marked with :func:`_in_turn`."""
         self._orders_before = 0
         """The number of orders that preceded the current chain."""
         self._tally = Tally(self._memory)
@@ -151,11 +156,14 @@ class TrainerProcess(Island):
             ResourceError: The child was restarted too many times in a row.
             AtollError: The child reported an error that a restart cannot fix, such as missing data.
         """
-        supervisor, pause = self._supervisor, COPY_EVERY
-        while isinstance(supervisor, WorldSupervisor):
+        supervisor = self._supervisor
+        pause = COPY_EVERY
+        while isinstance(supervisor, WorldSupervisor):  # Meanwhile, a world's weights are copied to the host.
             with contextlib.suppress(TimeoutError):
                 raise await asyncio.wait_for(supervisor.given_up(), pause)
-            pause = max(COPY_EVERY, await self._secure(regroup=await supervisor.can_grow()) / COPY_SHARE)
+            can_grow = await supervisor.can_grow()
+            copy_seconds = await self._secure(regroup=can_grow)
+            pause = max(COPY_EVERY, copy_seconds / COPY_SHARE)
         raise await supervisor.given_up()
 
     @_in_turn
@@ -166,7 +174,8 @@ class TrainerProcess(Island):
         """
         if self.is_paused or not self._supervisor.is_connected:
             return 0.0
-        took, orders = await self._store(), self._orders
+        took = await self._store()
+        orders = self._orders
         if regroup:
             self._supervisor.is_parked = True
             await self._end_child()
@@ -178,7 +187,9 @@ class TrainerProcess(Island):
     def progress(self) -> Progress:
         counters = self._tally.read()
         step_time = 0.0 if self.lacks or self.is_paused else counters.step_time
-        rate = self._leases.share * self._supervisor.setup.model["context"] / step_time if step_time else 0.0
+        tokens_per_s = 0.0
+        if step_time:
+            tokens_per_s = self._leases.share * self._supervisor.setup.model["context"] / step_time
         now = time.monotonic()
         trained = counters.stepping + counters.ran + (now - counters.begun if counters.begun else 0.0)
         held = counters.held + (now - counters.held_since if counters.held_since else 0.0)
@@ -191,7 +202,7 @@ class TrainerProcess(Island):
             step_time=step_time,
             loss=counters.loss if counters.loss == counters.loss and counters.in_vain < IN_VAIN else None,
             fields={
-                "tokens_per_s": rate,
+                "tokens_per_s": tokens_per_s,
                 "rate": counters.rate,
                 "micro_batch": counters.micro_batch,
                 "skipped": counters.skipped,
@@ -234,8 +245,10 @@ class TrainerProcess(Island):
     async def _freeze(self, order: Freeze) -> Frozen:
         """Return the child's answer. While the island is parked, the weights are already in ``local``."""
         if self.is_paused:
-            now = self._tally.read()
-            return Frozen(order.number, now.steps, now.tokens, now.units, now.drawn, now.epoch, 0.0)
+            counters = self._tally.read()
+            return Frozen(
+                order.number, counters.steps, counters.tokens, counters.units, counters.drawn, counters.epoch, 0.0
+            )
         answer = await self._supervisor.ask(order)
         assert isinstance(answer, Frozen)
         self._orders.last_freeze = (answer.number, self.life)

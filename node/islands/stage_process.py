@@ -33,7 +33,7 @@ def step_shape(manifest: StageManifest) -> StepShape:
     spec = spec_of(read_model_table(manifest.model))
     assert isinstance(spec, StagedSpec)
     batch, micro_batch = int(manifest.inner["batch"]), manifest.whole.stages.micro_batch
-    if manifest.batch:
+    if manifest.batch:  # A lane's share is at most the whole divided batch, rounded up to whole micro-batches.
         batch = -(-manifest.batch // micro_batch) * micro_batch
     sizes = batch, micro_batch, spec.config.context, spec.width, spec.vocabulary
     return StepShape(

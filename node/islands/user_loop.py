@@ -249,7 +249,8 @@ class LoopIsland(Island):
         self._tokens = left(self._tokens, spent, of.tokens if of is not None else None)
         self._units = left(self._units, spent, of.units if of is not None else None)
         self._is_stale |= reload
-        self._advances += outer_step != self._outer_step
+        if outer_step != self._outer_step:
+            self._advances += 1
         self._is_training, self._outer_step = True, outer_step
         self._limit(before, ahead, until)
 
@@ -381,8 +382,10 @@ class LoopIsland(Island):
 
     def _is_obsolete(self) -> bool:
         """Return whether the steps that the loop has not handed over belong to an abandoned chain or are too old."""
-        passed = self._advances if self._manifest.is_elastic else self._outer_step - self._seen_outer_step
-        missed = passed // self._manifest.round.fragments
+        outer_steps = self._outer_step - self._seen_outer_step
+        if self._manifest.is_elastic:  # Such a chain may skip outer steps, and those are no missed rounds.
+            outer_steps = self._advances
+        missed = outer_steps // self._manifest.round.fragments
         return self._is_finished or self._generation != self._seen_generation or self._manifest.stale.drops(missed)
 
     def _may_step(self) -> bool:

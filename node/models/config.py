@@ -213,7 +213,8 @@ class HFModelConfig(_ModelFiles):
         _check_repository("name", self.name, self.revision)
         if self.layer_hashes is not None and self.layer_hashes.count(",") + 1 != len(self.spans):
             raise ValueError('layer_hashes does not list the stages that cuts makes; write "auto" for both')
-        if len(set(trained := self.token_ids("lora_tokens"))) < len(trained):
+        lora_tokens = self.token_ids("lora_tokens")
+        if len(set(lora_tokens)) < len(lora_tokens):
             raise ValueError("lora_tokens lists a token twice")
         if self.lora_rank is None:
             for key in ("lora_alpha", "lora_targets", "lora_tokens", "base_dtype"):
@@ -337,10 +338,14 @@ def to_toml(manifest: Manifest, auto: Collection[tuple[str, str]] = (), keep: Co
 def manifest_fields() -> Mapping[str, FieldInfo]:
     """Return every field that a manifest can have, by its dotted name. ``[model]`` has those of both kinds."""
     own: dict[str, Any] = {"model": (ModelConfig, HFModelConfig), "data": (DataConfig,), "inner": (InnerConfig,)}
-    found: dict[str, FieldInfo] = {}
+    fields: dict[str, FieldInfo] = {}
     for key, field in fields_of(Manifest):
-        found.update([pair for kind in own[key] for pair in fields_of(kind, f"{key}.")] if key in own else {key: field})
-    return found
+        if key in own:
+            for kind in own[key]:
+                fields.update(fields_of(kind, f"{key}."))
+        else:
+            fields[key] = field
+    return fields
 
 
 def descriptions() -> dict[str, dict[str, str]]:

@@ -110,7 +110,8 @@ class DataConfig(Table):
     @classmethod
     def _readable(cls, columns: str | None) -> str | None:
         if columns is not None:
-            parse_columns(columns.strip("|").partition("|")[0])
+            first_source = columns.strip("|").partition("|")[0]  # The others are checked once the weights are known.
+            parse_columns(first_source)
         return columns
 
     @model_validator(mode="after")
@@ -120,22 +121,28 @@ class DataConfig(Table):
         for name in ("val_path", "val_tokens", "text_field", "columns", "epoch_units", "reader"):
             if getattr(self, name) is not None and not self.is_sharded:
                 raise ValueError(f'{name} does not apply to source = "{self.source}"; write source = "files"')
-        for name in ("revision", "tokens_per_byte"):
-            if getattr(self, name) is not None and self.source != "hub" and (name == "revision" or not self.reader):
-                raise ValueError(f'{name} is only for source = "hub"; remove it')
+        if self.source != "hub":
+            # With a reader, Hub data sets may be among the paths of source = "files".
+            hub_fields = ("revision",) if self.reader else ("revision", "tokens_per_byte")
+            for name in hub_fields:
+                if getattr(self, name) is not None:
+                    raise ValueError(f'{name} is only for source = "hub"; remove it')
         for name in ("columns", "loss_on", "chat_template", "packing", "overlong", "reader"):
             if getattr(self, name) is not None and not self.examples:
                 raise ValueError(f"{name} needs examples = true and protocol = 4; set them, or remove it")
-        if self.source == "hub" and re.search(r"(^|\|)\s*(?!hf://)[^\s|]", f"{self.path or ''}|{self.val_path or ''}"):
+        paths = f"{self.path or ''}|{self.val_path or ''}"
+        has_local_path = re.search(r"(^|\|)\s*(?!hf://)[^\s|]", paths) is not None
+        if self.source == "hub" and has_local_path:
             raise ValueError('source = "hub" takes only hf://OWNER/NAME; with local paths, write source = "files"')
         for name in ("weights", "positions"):
             if getattr(self, name) is not None and (not self.reader or self.source == "private"):
                 raise ValueError(f"{name} needs files or Hub data, a reader and protocol 5; set them, or remove it")
-        for number in range(most := 1 if self.weights is None else len(parse_weights(self.weights)) + 1):
+        sources = 1 if self.weights is None else len(parse_weights(self.weights)) + 1  # The last is for validation.
+        for number in range(sources):
             roles = parse_columns(self.of_source(number).columns or "text=")
             if roles.keys() & {"choices", "index", "number"} and not self.has_third_reader:
                 raise ValueError("the roles choices, index and number need reader = 3 and protocol = 6")
-        if self.weights and (self.columns or "").count("|") >= most:
+        if self.weights and (self.columns or "").count("|") >= sources:
             raise ValueError("columns has too many entries; give one for each source, and one for the validation data")
         if self.columns is not None and self.text_field is not None:
             raise ValueError("columns and text_field both choose the columns; give only one of them")
@@ -155,8 +162,9 @@ class DataConfig(Table):
         """Return the settings with which a source is read. With weights, | separates the ``columns`` of each."""
         if not self.weights or "|" not in (self.columns or ""):
             return self
-        own = str(self.columns).split("|")[number : number + 1]
-        return self.model_copy(update={"columns": "".join(own).strip() or None})
+        entries = str(self.columns).split("|")
+        columns = entries[number].strip() if number < len(entries) else ""
+        return self.model_copy(update={"columns": columns or None})
 
     @classmethod
     def from_table(cls, table: Mapping[str, Any]) -> DataConfig:

@@ -101,7 +101,8 @@ def hub_errors(
     except AtollError:
         raise
     except Exception as error:
-        if (explained := proxy_error(error)) is not None:
+        explained = proxy_error(error)
+        if explained is not None:
             raise explained from None
         if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFull(f"the disk is too full to download the {kind} {name}; free space or set HF_HOME") from None
@@ -145,7 +146,8 @@ def _asked_wait(status: int, headers: Mapping[str, str]) -> float | None:
     """Return the seconds that an answer asks to wait, in ``Retry-After`` or as in ``RateLimit: "api";r=0;t=55``."""
     from huggingface_hub.utils import parse_ratelimit_headers
 
-    if re.fullmatch("[0-9]{1,9}", asked := headers.get("Retry-After", "")):
+    asked = headers.get("Retry-After", "")
+    if re.fullmatch("[0-9]{1,9}", asked):
         return min(int(asked), RATE_WINDOW)
     limit = parse_ratelimit_headers(headers)
     if status != 429 or limit is None:  # Every answer has this header, also one that reports another fault.
@@ -218,7 +220,9 @@ def read_range(repository: str, revision: str, name: str, wanted: range, write: 
         http_get(url, sink, headers=build_hf_headers() | rest, expected_size=sink.left, tqdm_class=bar)
 
     with hub_errors(repository):
-        url, sink, bar = hf_hub_url(repository, name, revision=revision), Sink(), _progress_bar(name, lambda *_: None)
+        url = hf_hub_url(repository, name, revision=revision)
+        sink = Sink()
+        bar = _progress_bar(name, lambda *_: None)
         retried(read_rest)
 
 

@@ -164,20 +164,25 @@ class WeightFiles:
         import torch
 
         types = {"BF16": torch.bfloat16, "F16": torch.float16, "F32": torch.float32}
-        tables = {
-            bool(re.search(r"(head|out|output|decoder|projection)\.weight$", name)): found
-            for file in self._files()
-            for name, found in self._tensors(file).items()
-            if found[1].shape == shape and found[1].dtype in types and not re.search(r"\.\d+\.|per_layer", name)
-        }
-        if (table := tables.get(is_head) or tables.get(True)) is None:
+        tables: dict[bool, tuple[_Range, _Entry]] = {}  # By whether its name is that of a head.
+        for file in self._files():
+            for name, (place, entry) in self._tensors(file).items():
+                is_in_layer = re.search(r"\.\d+\.|per_layer", name)
+                if entry.shape == shape and entry.dtype in types and not is_in_layer:
+                    has_head_name = bool(re.search(r"(head|out|output|decoder|projection)\.weight$", name))
+                    tables[has_head_name] = place, entry
+        table = tables.get(is_head) or tables.get(True)
+        if table is None:
             raise ConfigError(f"{self._name} stores no plain table of shape {shape}; add --set model.lora_tokens=")
-        (file, start, stop), data = table[0], bytearray()
-        size = (stop - start) // shape[0]
-        for _, group in groupby(enumerate(tokens), lambda pair: pair[1] - pair[0]):  # Neighbours are read together.
+        place, entry = table
+        table_file, start, stop = place
+        row_bytes = (stop - start) // shape[0]
+        data = bytearray()
+        # Consecutive tokens are read together. Among them, the id minus the position in the list is constant.
+        for _, group in groupby(enumerate(tokens), lambda pair: pair[1] - pair[0]):
             run = [token for _, token in group]
-            self._read(_Range(file, start + size * run[0], start + size * (run[-1] + 1)), data.extend)
-        return torch.frombuffer(data, dtype=types[table[1].dtype]).view(len(tokens), -1).float().numpy()
+            self._read(_Range(table_file, start + row_bytes * run[0], start + row_bytes * (run[-1] + 1)), data.extend)
+        return torch.frombuffer(data, dtype=types[entry.dtype]).view(len(tokens), -1).float().numpy()
 
     def _copy(self, layer: str, write: Write, advance: Callable[[int], object]) -> None:
         def counted(data: bytes) -> None:

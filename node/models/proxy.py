@@ -31,7 +31,9 @@ def proxy_error(error: Exception) -> NetworkError | None:
         return NetworkError(f"the SOCKS proxy in {names} needs the package socksio; run `pip install socksio`")
     if type(error).__module__.startswith("socksio"):
         return NetworkError(f"the proxy in {names} does not speak SOCKS5; check its port, or try http:// in its URL")
-    for name, value in proxies().items() if isinstance(error, ValueError) else ():
+    if not isinstance(error, ValueError):
+        return None
+    for name, value in proxies().items():
         scheme, separator, _ = value.partition("://")
         if separator and scheme.lower() not in SCHEMES:
             return NetworkError(f"{name} names an unsupported kind of proxy; use http://, https:// or socks5:// in it")

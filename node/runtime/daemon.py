@@ -80,7 +80,7 @@ async def run_node(options: NodeOptions) -> int:
                 message = f"this box leaves out {several(left_out, 'GPU')} with less memory or another precision"
                 session.event("warning", message=f"{message}; --gpus {len(offered) + left_out} uses all")
             devices = offered if is_box else (arranged or ranks())
-            node_world = None
+            node_world: World | None = None
             if machines > 1:
                 node_world = world
             elif len(devices) > 1:

@@ -175,7 +175,8 @@ def _reason(error: object) -> str:
 def _cuda_gpu(index: int, free_by_uuid: dict[str, int | None], driver: str) -> Gpu:
     device = torch.device("cuda", index)
     name, total, free, dtype, problem, capability = "GPU", 0, 0, torch.float32, "", None
-    half, is_shared = "", False
+    half = ""
+    is_shared = False
     try:
         properties = torch.cuda.get_device_properties(device)
         name, total, capability = properties.name, properties.total_memory, (properties.major, properties.minor)

@@ -48,15 +48,18 @@ class Evaluator:
         self._device = choose_device(device)
         self._config, self._data = model, data
         spec = spec_of(model)
-        self._samples = samples = samples or open_samples(data, spec)
+        samples = samples or open_samples(data, spec)
+        self._samples = samples
         sets = samples.validation_sets() if isinstance(samples, ShardSamples) else {"": samples.validation()}
         with within_memory(self._device):
             self._flat = torch.empty(spec.parameters, device=self._device)
             self._model = spec.build(self._flat, precision(self._device))
         self._model.eval()
         at_once = BATCH_TOKENS if model.tokenizer_hash is None else BATCH_TOKENS_WITH_TOKENIZER
-        rows, most = max(at_once // model.context, 1), max_tokens and max(max_tokens // len(sets), 1)
-        self._sets = {name: _rebatched(held_out, rows, most) for name, held_out in sets.items()}
+        rows = max(at_once // model.context, 1)
+        tokens_per_set = max(max_tokens // len(sets), 1) if max_tokens else max_tokens
+        self._sets = {name: _rebatched(held_out, rows, tokens_per_set) for name, held_out in sets.items()}
+        """The batches of each weighted source by its name, and under "" those of the whole run."""
         self._batches = self._sets.get("") or [batch for batches in self._sets.values() for batch in batches]
         self.source_losses: dict[str, float] = {}
         """The last loss on each weighted source, by the name of its metric."""
@@ -77,16 +80,20 @@ class Evaluator:
         from .device_model import to_device
         from .learner import within_memory
 
-        totals, counts = dict.fromkeys(self._sets, 0.0), dict.fromkeys(self._sets, 0)
+        totals = dict.fromkeys(self._sets, 0.0)
+        counts = dict.fromkeys(self._sets, 0)
         with within_memory(self._device), torch.inference_mode():
             self._flat.copy_(torch.from_numpy(params))
-            for name, batch in ((key, one) for key, batches in self._sets.items() for one in batches[::every]):
-                tokens, mask, positions = to_device(batch, self._device)
-                totals[name] += float(self._model.loss(tokens, "sum", mask, positions))
-                counts[name] += predictions(batch)
+            for name, batches in self._sets.items():
+                for batch in batches[::every]:
+                    tokens, mask, positions = to_device(batch, self._device)
+                    totals[name] += float(self._model.loss(tokens, "sum", mask, positions))
+                    counts[name] += predictions(batch)
         losses = {name: totals[name] / max(counts[name], 1) for name in totals}
         self.source_losses = {f"validation/{name}": loss for name, loss in losses.items() if name}
-        return losses.get("", sum(totals.values()) / max(sum(counts.values()), 1))
+        if "" in losses:
+            return losses[""]
+        return sum(totals.values()) / max(sum(counts.values()), 1)
 
     def ngrams(self) -> dict[str, float]:
         """Return the losses of the unigram, bigram and trigram baselines. Only bytes in memory have them."""

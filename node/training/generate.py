@@ -95,7 +95,8 @@ def answer(
 def generation_settings(model: AnyModelConfig, tokenizer: Tokenizer, data: DataConfig) -> dict[str, Any]:
     """Return the base's generation configuration, extended to stop where the run's texts and turns end."""
     settings = base_generation_settings(model)
-    return settings | {"eos_token_id": list(dict.fromkeys([*settings["eos_token_id"], *stop_tokens(tokenizer, data)]))}
+    stops = [*settings["eos_token_id"], *stop_tokens(tokenizer, data)]
+    return settings | {"eos_token_id": list(dict.fromkeys(stops))}
 
 
 def base_generation_settings(model: AnyModelConfig) -> dict[str, Any]:

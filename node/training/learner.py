@@ -130,7 +130,8 @@ class Learner(DeviceModel):
         """Return the largest pass to compile for. It exceeds the micro-batch if that may grow, and memory allows."""
         shape = replace(ModelShape.from_spec(spec), is_packed=fit.settings.is_packed)
         room = min(fit.capacity, available_memory()) if device.type == "cpu" else fit.capacity
-        for size in range(int(min(ANY_SIZE, largest, self._at_once.limit)), self.micro_batch, -1):
+        first_size = int(min(ANY_SIZE, largest, self._at_once.limit))
+        for size in range(first_size, self.micro_batch, -1):
             if device_memory(shape, replace(fit.settings, micro_batch=size)).total <= room:
                 return size
         return min(self.micro_batch, ANY_SIZE)
@@ -178,7 +179,8 @@ class Learner(DeviceModel):
     ) -> None:
         """Continue with the settings of a new phase, whose optimizer is the same. ``reset`` drops its state."""
         if inner.batch != self.inner.batch:
-            limit, self._at_once = self._at_once.limit, MicroBatch(self.micro_batch, inner.batch)
+            limit = self._at_once.limit
+            self._at_once = MicroBatch(self.micro_batch, inner.batch)
             if limit < math.inf:
                 self._at_once.cap(int(limit))
             self.tokens_per_step = inner.batch * self._spec.config.context

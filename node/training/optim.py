@@ -252,7 +252,8 @@ def orthogonalise(x: Tensor, dtype: torch.dtype | None = None) -> Tensor:
     which the device is fastest. Emulated bfloat16, as on a CPU, takes three times as long as float32.
     """
     # The Frobenius norm bounds the spectral norm. Dividing before rounding brings any gradient into float16's range.
-    norm, dtype = x.norm(dim=(-2, -1), keepdim=True) + 1e-7, dtype or training_precision(x.device)
+    norm = x.norm(dim=(-2, -1), keepdim=True) + 1e-7
+    dtype = dtype or training_precision(x.device)
     # CUDA rounds in the same kernel, and MPS cannot.
     work = torch.div(x, norm, out=torch.empty_like(x, dtype=dtype)) if x.is_cuda else (x / norm).to(dtype)
     for a, b, c in NEWTON_SCHULZ:

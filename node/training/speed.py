@@ -69,8 +69,9 @@ def timed_precision(device: torch.device, candidates: tuple[torch.dtype, ...]) -
     """Return the candidate that has proved fastest on this kind of card, if it was timed. This opens no context."""
     kind = _kind(device)
     if kind not in _fastest:
+        by_name = {str(dtype): dtype for dtype in candidates}
         with contextlib.suppress(OSError, StateError, KeyError, UnicodeDecodeError):
-            _fastest[kind] = {str(dtype): dtype for dtype in candidates}[_file(kind).read_text()]
+            _fastest[kind] = by_name[_file(kind).read_text()]
     return _fastest.get(kind)
 
 

@@ -49,7 +49,7 @@ def choose_with_answers(name: str, values: Values, config: DataConfig) -> str:
     is_chat = any(is_turns(cell) for cells in values.values() for cell in cells)
     if not is_chat and not filled.keys() & {"input_ids", *NAMES["chosen"]}:
         outer = {key: filled[key] for key in values if key in filled}
-        detected = None
+        detected: dict[str, str] | None = None
         if "choices" not in named:
             detected = _multiple_choice_roles(name, outer, filled)
         detected = detected or _nested_answer_roles(filled)

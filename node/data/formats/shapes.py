@@ -253,7 +253,7 @@ def _turn(given: Turn) -> list[Turn]:
     if not given.keys() & _TEXT_KEYS and turn.keys() - {"role", "name", "weight", "tool_call_id"}:
         return [turn]  # It has something else in place of text, such as tool calls.
     text_keys = [key for key in _TEXT_KEYS if key in turn]
-    content = None
+    content: Any = None
     if text_keys:
         text_key = next((key for key in text_keys if not is_empty(turn[key])), text_keys[0])
         content = turn.pop(text_key)

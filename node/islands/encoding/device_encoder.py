@@ -265,7 +265,7 @@ class TrainerEncoder(protocol.Encoder):
         try:
             return await trainer._supervisor.answer(waiting, type(order).__name__, limit)
         except TimeoutError as late:
-            limit = late.args[0]
+            limit = late.args[0]  # The watchdog may have doubled it.
             what = "encode a contribution" if isinstance(order, Encode) else "return its state for saving"
             error = ResourceError(f"the trainer did not {what} within {limit:.0f} s")
             del self._waiting[order.number]  # Nothing awaits this future any more.

@@ -75,7 +75,9 @@ async def _attempt(devices: Sequence[str], fallbacks: Fallbacks) -> float:
     """Return the speed of the slowest rank, or raise :class:`ResourceError`."""
     async with contextlib.AsyncExitStack() as stack:
         store = stack.enter_context(listen(LOOPBACK))
-        port, size, children = store.getsockname()[1], len(devices), []
+        port = store.getsockname()[1]
+        size = len(devices)
+        children = []
         for number, device in enumerate(devices):
             listener = store.fileno() if number == 0 else None
             try:
@@ -119,23 +121,27 @@ def _exchange(ranks: Ranks) -> float:
     import torch
     import torch.distributed as dist
 
-    mine = torch.full((VALUES,), ranks.rank + 1.0, device=ranks.device)
-    gathered, reduced = mine.new_empty(ranks.size, VALUES), torch.empty_like(mine)
+    own = torch.full((VALUES,), ranks.rank + 1.0, device=ranks.device)
+    gathered = own.new_empty(ranks.size, VALUES)
+    reduced = torch.empty_like(own)
     expected = torch.arange(1, ranks.size + 1, device=ranks.device)[:, None]
     seconds = []
     for _ in range(REPEATS):
         began = time.perf_counter()
-        dist.all_gather_single(gathered.view(-1), mine)
+        dist.all_gather_single(gathered.view(-1), own)
         dist.reduce_scatter_single(reduced, gathered.view(-1))
-        is_right = bool((gathered == expected).all() & (reduced == ranks.size * mine).all())
+        # Row r of the gathered values is r + 1, and each rank gets back its own row, summed over all ranks.
+        is_right = bool((gathered == expected).all() & (reduced == ranks.size * own).all())
         seconds.append(time.perf_counter() - began)
         if not is_right:
             raise ResourceError("a collective delivered wrong values")
-    return 2 * (ranks.size - 1) * mine.nbytes / min(seconds)
+    received_bytes = 2 * (ranks.size - 1) * own.nbytes  # One row from each other rank, in both collectives.
+    return received_bytes / min(seconds)
 
 
 def _serve() -> None:
-    parent, orders = Parent(), queue.SimpleQueue[_Order]()
+    parent = Parent()
+    orders = queue.SimpleQueue[_Order]()
     parent.listen(orders.put, _Order)
     order = orders.get()
     try:
@@ -143,9 +149,11 @@ def _serve() -> None:
 
         from ..trainer.base_worker import use
 
-        use(device := choose_device(order.device))
+        device = choose_device(order.device)
+        use(device)
         parent.send(_Result())
-        parent.send(_Result(_exchange(join(order.rank, device))))
+        ranks = join(order.rank, device)
+        parent.send(_Result(speed=_exchange(ranks)))
     except (ResourceError, RuntimeError) as error:
         parent.send(_Result(error=" ".join(str(error).split())[:300] or type(error).__name__))
     orders.get()  # The other ranks may still need this one. The parent ends it.

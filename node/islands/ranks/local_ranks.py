@@ -121,8 +121,8 @@ async def working(devices: Sequence[str]) -> list[str]:
     if len(devices) == 1 or devices[0] == "cpu":
         return list(devices)
     with contextlib.suppress(ResourceError):
-        found = suitable_gpus(await aside(survey_devices))[0]
-        return [device for device in devices if int(device.partition(":")[2]) in found]
+        indices = suitable_gpus(await aside(survey_devices))[0]
+        return [device for device in devices if int(device.partition(":")[2]) in indices]
     return []
 
 

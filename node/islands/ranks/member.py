@@ -60,7 +60,11 @@ class Member:
         assert options.endpoint is not None
         assert options.machine is not None
         self._endpoint, self._timeout = options.endpoint, options.timeout
-        self._offered, self._devices, self._threads, self._log = devices, devices, threads, log
+        self._offered = devices
+        self._devices = devices
+        """Those of the offered devices that worked when the ranks were last prepared."""
+        self._threads = threads
+        self._log = log
         self._hello = Hello(
             run, options.id, versions(), options.machines, options.machine, "cpu" if devices[0] == "cpu" else "cuda",
             len(devices),

@@ -246,7 +246,9 @@ class Rendezvous:
     @property
     def own_address(self) -> str:
         """The address at which the last machine, which is rarely this one again, has reached this one."""
-        return self.team[max(self.team)].connection.own_address if self.team else self.host.replace("0.0.0.0", LOOPBACK)
+        if not self.team:
+            return self.host.replace("0.0.0.0", LOOPBACK)
+        return self.team[max(self.team)].connection.own_address
 
     async def gather(self, model: dict[str, Any], log: Log) -> None:
         """Wait until enough machines are connected and have the files of ``model``, and make them the team.
@@ -258,9 +260,10 @@ class Rendezvous:
         self._files = {digest for pin in pins for digest in (pin.digest, *(file.sha256 for file in listing(pin)))}
         options, now = self._options, asyncio.get_running_loop().time
         deadline, sent, report = now() + options.timeout, self._sent, now() + 1.0
-        last_call, most_missing = now() + self._last_call, options.machines - (options.least or options.machines)
+        last_call = now() + self._last_call
+        most_missing = options.machines - (options.least or options.machines)
         while missing := self._prepare(model):
-            is_awaited = now() < last_call or any(self.team.get(n, n) is self._members.get(n) for n in missing)
+            is_awaited = now() < last_call or any(map(self._is_connected_teammate, missing))
             if len(missing) <= most_missing and (not is_awaited or now() >= deadline):
                 break
             if self._sent > sent:
@@ -282,12 +285,18 @@ class Rendezvous:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(min(deadline, report, now() + 1.0)):
                     await self._changed.wait()
-        self._problem, self._last_call = "", 0.0
+        self._problem = ""
+        self._last_call = 0.0  # Only the first start waits for further machines.
         self.team = {number: member for number, member in self._members.items() if member.is_prepared}
+
+    def _is_connected_teammate(self, number: int) -> bool:
+        """Return whether a machine was in the last team, and has kept its connection since."""
+        return number in self.team and self.team[number] is self._members.get(number)
 
     def has_newcomer(self, model: dict[str, Any]) -> bool:
         """Return whether a machine outside the team is ready to join it."""
-        return self._options.machines - len(self._prepare(model)) > 1 + len(self.team)
+        ready = self._options.machines - len(self._prepare(model))
+        return ready > 1 + len(self.team)  # This machine is not in the team.
 
     def _prepare(self, model: dict[str, Any]) -> list[int]:
         """Tell new members to prepare, and return the numbers of the machines that are not ready."""
@@ -381,7 +390,8 @@ class Rendezvous:
                 if isinstance(message, Want) and message.digest in self._files:
                     await self._send_file(member.connection, message.digest)
                 elif isinstance(message, Prepared):
-                    member.is_prepared, member.ranks = member.is_asked, message.ranks or member.ranks
+                    member.is_prepared = member.is_asked
+                    member.ranks = message.ranks or member.ranks
                     self._changed.set()
                 elif isinstance(message, Failed):
                     text = f"on machine {number}, {printable(message.message)}"

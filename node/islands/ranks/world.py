@@ -52,7 +52,8 @@ class World:
 
     async def working(self) -> list[str]:
         """Return the devices that work now. The first trainer takes all, because they have just been chosen."""
-        is_first, self.surveyed = self.surveyed is None, time.monotonic()
+        is_first = self.surveyed is None
+        self.surveyed = time.monotonic()
         return list(self.devices) if is_first else await working(self.devices)
 
 
@@ -87,7 +88,9 @@ class WorldSupervisor(Supervisor):
         self._world, self._ranks = world, LocalRanks()
         self._lost: Failed | None = None
         """The failure of another rank that ended the current world."""
-        self._fallbacks, self._devices = Fallbacks(no_peer_to_peer=world.no_peer_to_peer), world.devices
+        self._fallbacks = Fallbacks(no_peer_to_peer=world.no_peer_to_peer)
+        self._devices = world.devices
+        """Those of the world's devices on this machine that the current ranks use."""
         speed = SLOWEST_COPY if world.rendezvous is None else SLOWEST_LINK
         # An order that collects the weights may have to wait for one that distributes them.
         self._watchdog.more = 2 * 4 * self.setup.parameters / speed
@@ -102,13 +105,18 @@ class WorldSupervisor(Supervisor):
         world = self._world
         if world.rendezvous is not None and self.is_connected and world.rendezvous.has_newcomer(self.setup.model):
             return True
-        is_due = len(self._devices) < len(world.devices) and time.monotonic() - (world.surveyed or 0) >= SURVEY_EVERY
-        return is_due and not set(await world.working()) <= set(self._devices)
+        if len(self._devices) >= len(world.devices):
+            return False
+        if time.monotonic() - (world.surveyed or 0) < SURVEY_EVERY:
+            return False
+        return any(device not in self._devices for device in await world.working())
 
     async def _run_child(self) -> tuple[AtollError, bool]:
         self._devices = await self._world.working() or self._devices
-        devices, rendezvous = self._devices, self._world.rendezvous
-        self._lost, stepping = None, self._memory.read().stepping
+        devices = self._devices
+        rendezvous = self._world.rendezvous
+        self._lost = None
+        stepping = self._memory.read().stepping
         if rendezvous is None and len(self._world.devices) == 1:  # The way out of a broken NCCL must not need NCCL.
             self._change(device=devices[0], rank=None)
             return await super()._run_child()
@@ -139,10 +147,11 @@ class WorldSupervisor(Supervisor):
                     rendezvous.stop()
                 await self._ranks.stop()
         has_stepped = self._memory.read().stepping > stepping
-        self._world.has_stepped |= has_stepped
-        is_stuck = bool(self._silence) and not has_stepped
-        is_broken = any(sign in str(failure) for sign in NCCL_FAILURES) and not memory
-        if devices[0].startswith("cuda") and size > 1 and (is_stuck or is_broken):
+        if has_stepped:
+            self._world.has_stepped = True
+        hung_at_first_step = bool(self._silence) and not has_stepped
+        has_nccl_failed = any(sign in str(failure) for sign in NCCL_FAILURES) and not memory
+        if devices[0].startswith("cuda") and size > 1 and (hung_at_first_step or has_nccl_failed):
             self._remedy = self._avoid_link()
         if OVERFLOWS in str(failure):
             self._fallbacks = msgspec.structs.replace(self._fallbacks, float32=True)
@@ -164,7 +173,8 @@ class WorldSupervisor(Supervisor):
             )
         if world.rendezvous is not None or world.has_stepped:
             return ""
-        self._devices = world.devices = self._devices[:1]
+        self._devices = self._devices[:1]
+        world.devices = self._devices
         return f"the GPUs cannot work together, so the node tries {world.devices[0]} alone; `atoll doctor` tests them"
 
     def _shrink(self, stepping: float) -> bool:
@@ -194,7 +204,10 @@ class WorldSupervisor(Supervisor):
     def _describe(self, ready: Ready) -> dict[str, Any]:
         if self.setup.rank is None:
             return super()._describe(ready)
-        size, machines = self.setup.rank.size, 1 + (len(self._world.rendezvous.team) if self._world.rendezvous else 0)
+        size = self.setup.rank.size
+        machines = 1
+        if self._world.rendezvous:
+            machines += len(self._world.rendezvous.team)
         where = f"{machines} machines" if machines > 1 else ", ".join(dict.fromkeys(self._devices))
         self._log("island", {"message": f"training as one peer with {size} ranks on {where}", "pids": self.pids})
         if self._batch % size and not self.restarts:

@@ -20,10 +20,13 @@ MAX_ID = 200
 
 def read_nnodes(text: str | int) -> tuple[int, int]:
     """Read ``N`` or ``MIN:MAX``, and return the fewest and the most machines. Raises :class:`UsageError`."""
-    found = re.fullmatch(r"(\d{1,4})(?::(\d{1,4}))?", str(text).strip(), re.ASCII)
-    if found is None or not 0 < int(found[1]) <= int(found[2] or found[1]) <= MAX_MACHINES:
-        raise UsageError(f"--nnodes takes a number or MIN:MAX from 1 to {MAX_MACHINES}, not {str(text)[:40]!r}")
-    return int(found[1]), int(found[2] or found[1])
+    match = re.fullmatch(r"(\d{1,4})(?::(\d{1,4}))?", str(text).strip(), re.ASCII)
+    if match:
+        fewest = int(match[1])
+        most = int(match[2] or match[1])
+        if 0 < fewest <= most <= MAX_MACHINES:
+            return fewest, most
+    raise UsageError(f"--nnodes takes a number or MIN:MAX from 1 to {MAX_MACHINES}, not {str(text)[:40]!r}")
 
 
 class Endpoint(NamedTuple):

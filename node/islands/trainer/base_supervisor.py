@@ -224,7 +224,8 @@ class BaseSupervisor(ABC):
         # A SIGKILL that the supervisor did not send is attributed to the kernel's out-of-memory killer.
         self._killed = code == -signal.SIGKILL and self._ended_here is None and reported is None
         reported = reported or Failed("ResourceError", f"the trainer {exit_text(code, words)}", self._killed)
-        if (shortage := thread_shortage(reported.message)) is not None:
+        shortage = thread_shortage(reported.message)
+        if shortage is not None:
             reported = Failed("ResourceError", f"the trainer has failed: {shortage}", False)
         self.needs_host_encoding |= reported.crowded
         self.failure = self._ended_here or error_named(reported.kind, reported.message)
@@ -233,19 +234,26 @@ class BaseSupervisor(ABC):
     async def _listen(self, child: ChildProcess) -> Failed | None:
         """Handle a child's messages until its channel closes. Return its failure, if one is known."""
         reported: Failed | None = None
-        kind, patience, text_size = "import", START_TIMEOUT, 0
+        kind = "import"  # What a child that is not ready is doing. The watchdog counts missed limits by this kind.
+        patience = START_TIMEOUT
+        text_size = 0
         while True:
             receiving = child.receive(ToParent, Reply)
             try:
-                message = await (receiving if self._is_listening else self.answer(receiving, kind, patience))
+                if self._is_listening:
+                    message = await receiving
+                else:
+                    message = await self.answer(receiving, kind, patience)
             except TimeoutError as late:
-                self._silence = {"silent": late.args[0], "limit": late.args[0]}
+                limit = late.args[0]
+                self._silence = {"silent": limit, "limit": limit}
                 of = f" of starting to read {text_size / 1e9:.1f} GB of text" if text_size else ""
-                return Failed("ResourceError", f"the trainer was not ready within {late.args[0]:.0f} s{of}")
+                return Failed("ResourceError", f"the trainer was not ready within {limit:.0f} s{of}")
             if message is None:
                 return reported
             if isinstance(message, Reading):
-                kind, text_size = "load", message.bytes
+                kind = "load"
+                text_size = message.bytes
                 patience = START_TIMEOUT + self._load_time + text_size / SLOWEST_READ
                 if text_size >= TOLD_FROM and not self._is_listening:
                     self._log("reading", {"bytes": text_size})

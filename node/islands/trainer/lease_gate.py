@@ -35,7 +35,8 @@ class LeaseGate:
     """
 
     def __init__(self, feed: Feed, batch: int) -> None:
-        self.feed, self.batch = feed, batch
+        self.feed = feed
+        self.batch = batch
         self.released = 0
         """The units of the current generation of leases that the child has been granted."""
         self._starved_since: float | None = None

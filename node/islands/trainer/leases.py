@@ -53,8 +53,10 @@ class Leases:
 
     def use(self, batch: int, feed: Feed | None) -> None:
         """Set the batch and the feed. Nothing may be leased."""
-        self.batch, self.share = batch, float(batch)
-        """The most units in a step, and their mean number."""
+        self.batch = batch
+        """The most units in a step."""
+        self.share = float(batch)
+        """The mean number of units in a step."""
         self._is_resized = False
         self._gate = LeaseGate(feed, batch) if feed is not None else None
         if feed is not None:
@@ -62,7 +64,9 @@ class Leases:
 
     def resize(self, share: float) -> None:
         """Change the mean number of units in a step."""
-        self.batch, self.share, self._is_resized = math.ceil(share), share, True
+        self.batch = math.ceil(share)
+        self.share = share
+        self._is_resized = True
         self._send(Resize(share))
         if self._gate is not None:
             self._gate.batch = self.batch
@@ -107,7 +111,8 @@ class Leases:
     def release(self) -> None:
         """Grant the child the leased units whose data has become readable."""
         if self._gate is not None and self._is_connected():
-            drawn, spans = self._drawn(), self.undrawn(self.last_batch)
+            drawn = self._drawn()
+            spans = self.undrawn(self.last_batch)
             if ready := self._gate.release(spans, self.granted - sum(count for _, count in spans), drawn):
                 self._send(Grant(ready))
 

@@ -156,7 +156,8 @@ class Supervisor(BaseSupervisor):
             await self.wait_settled()
             raise _gone(self.failure or ResourceError("it is being restarted"))
         counters = self._memory.read()
-        step, kind = counters.step_time, type(order).__name__.lower()
+        step = counters.step_time
+        kind = type(order).__name__.lower()
         running = time.monotonic() - counters.begun if counters.begun else 0.0
         if counters.stepping > self._stepped_before:
             limit = FREEZE_TIMEOUT + FREEZE_STEPS * step + self._watchdog.more + more
@@ -168,7 +169,8 @@ class Supervisor(BaseSupervisor):
         try:
             return await self.answer(self._answer, kind, limit)
         except TimeoutError as late:
-            limit, pace = late.args[0], f"a step takes {step:.2f} s" if step else "it has not finished a step yet"
+            limit = late.args[0]  # The watchdog may have doubled it.
+            pace = f"a step takes {step:.2f} s" if step else "it has not finished a step yet"
             error = ResourceError(
                 f"the trainer did not answer a {kind} within {limit:.0f} s ({pace}); it is restarted with more time"
             )
@@ -310,7 +312,8 @@ class Supervisor(BaseSupervisor):
             self._memory.write(counters)
             self._tally.is_owned, self._stepped_before = False, counters.stepping
             await super()._on_ready(ready)
-            self.is_parked &= not self.wanted.is_set()
+            if self.wanted.is_set():
+                self.is_parked = False
             if self.optimizer is not None and self.optimizer.exists():
                 self.send(Perform(-1, "load_optimizer", [str(self.optimizer)]))
             self.optimizer = None

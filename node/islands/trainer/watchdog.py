@@ -44,13 +44,18 @@ async def answer_within(answer: asyncio.Future[T], limit: float, share: Callable
     Time in which the child waited for a CPU does not count, going by its ``share``. Nor does time in which this process
     stalled, because the answer may be waiting to be read.
     """
-    loop, left, usage = asyncio.get_running_loop(), limit, None
+    loop = asyncio.get_running_loop()
+    left = limit
+    usage: Share | None = None
     while True:
-        piece, began = min(max(left, LOOK / 10), LOOK), loop.time()
+        piece = min(max(left, LOOK / 10), LOOK)
+        began = loop.time()
         await asyncio.wait([answer], timeout=piece)
         if answer.done():
             return answer.result()
-        passed, before, usage = loop.time() - began, usage, share()
+        passed = loop.time() - began
+        before = usage
+        usage = share()
         if passed <= piece + LATE:
             left -= _counted(passed, before, usage)
             if left <= 0:
@@ -153,15 +158,19 @@ class Watchdog:
         if seen.stepping != before.stepping:
             if not self._disturbed:
                 self._recent.append(max(seen.took, self.silent))
-            self._stepped, self._missed["step"], self._disturbed = True, 0, False
+            self._stepped = True
+            self._missed["step"] = 0
+            self._disturbed = False
         if seen.writes != before.writes or not seen.ought or passed > LOOK + LATE:
             self.silent, self._share = 0.0, None
             return False
-        earlier, self._share = self._share, share() if self.silent >= UNSEEN else None
+        earlier = self._share
+        self._share = share() if self.silent >= UNSEEN else None
         self.silent += _counted(passed, earlier, self._share)
         if self.silent <= self.limit:
             return False
-        self._missed["step"] += not self._stepped
+        if not self._stepped:
+            self._missed["step"] += 1
         return True
 
     async def wait(self, answer: asyncio.Future[T], kind: str, limit: float, share: Callable[[], Share | None]) -> T:
@@ -169,13 +178,16 @@ class Watchdog:
 
         It is reset by an answer that needed no doubling.
         """
-        began = asyncio.get_running_loop().time()
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        doublings = min(self._missed[kind], MAX_DOUBLINGS)
         try:
-            result = await answer_within(answer, limit * 2 ** min(self._missed[kind], MAX_DOUBLINGS), share)
+            result = await answer_within(answer, limit * 2**doublings, share)
         except TimeoutError:
             self._missed[kind] += 1
             raise
-        self._missed[kind] *= asyncio.get_running_loop().time() - began > limit
+        if loop.time() - began <= limit:
+            self._missed[kind] = 0
         return result
 
 

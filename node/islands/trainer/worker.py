@@ -217,7 +217,7 @@ class Worker(BaseWorker):
             self.spans.extend(message.spans)
             self.leased += sum(count for _, count in message.spans)
         elif isinstance(message, Resize):
-            if self.stepped:
+            if self.stepped:  # The step time is scaled to the new batch until further steps have measured it.
                 counters = self.memory.read()
                 counters.step_time *= message.batch / (self.share or self.batch)
                 self.memory.write(counters)
@@ -257,7 +257,10 @@ class Worker(BaseWorker):
         if message.method != "save_optimizer":
             # A new chain begins, for which this child is like a new one.
             self.training = self.resumed = self.told = False
-            self.until, self.still, self.stopped, self.share = None, None, 0.0, 0.0
+            self.until = None
+            self.still = None
+            self.stopped = 0.0
+            self.share = 0.0
         send(self.control, Placed(message.number))
 
     def load(self, again: bool = False) -> None:
@@ -391,10 +394,12 @@ class Worker(BaseWorker):
     def draw(self) -> list[int]:
         """Remove the next batch of sample units from the lease and return it."""
         units: list[int] = []
-        size, self.owed = divmod(self.owed + (self.share or self.batch), 1)
+        # The fraction is carried over: with a share of 2.5, the steps take 2, 3, 2, 3 … units.
+        whole, self.owed = divmod(self.owed + (self.share or self.batch), 1)
+        size = int(whole)
         while len(units) < size:
             start, count = self.spans.popleft()
-            taken = min(count, int(size) - len(units))
+            taken = min(count, size - len(units))
             units.extend(range(start, start + taken))
             if taken < count:
                 self.spans.appendleft((start + taken, count - taken))
@@ -406,7 +411,8 @@ class Worker(BaseWorker):
 
         memory, counters = self.memory, self.memory.read()
         units = self.draw()
-        counters.drawn, counters.batch = counters.drawn + len(units), len(units)
+        counters.drawn += len(units)
+        counters.batch = len(units)
         counters.let_go()
         counters.begun = time.monotonic()
         self.learner.grow(counters.begun)

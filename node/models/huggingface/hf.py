@@ -219,7 +219,7 @@ class HFSpec(ModelSpec):
         from .hf_loading import embedding_names, max_context, trained_parameters
 
         unused = set(self._unused_parameters(base))
-        sizes = {name: one.numel() for name, one in base.named_parameters() if one not in unused}
+        sizes = {name: parameter.numel() for name, parameter in base.named_parameters() if parameter not in unused}
         tables = sum(sizes.get(name, 0) for name in embedding_names(base))
         experts = sum(size for name, size in sizes.items() if re.search(ROUTED, name))
         vocab, limit = base.get_input_embeddings().weight.shape[0], max_context(base.config)

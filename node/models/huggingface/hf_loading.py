@@ -91,7 +91,8 @@ def load_pretrained(
 
         config = read_configuration(folder)
         options: dict[str, Any] = {}
-        if dequantize is not False and (stored := stored_quantization(folder)):
+        stored = {} if dequantize is False else stored_quantization(folder)
+        if stored:
             check_dequantizable(stored, is_four_bit=four_bit_on is not None)
             config.quantization_config = stored | {"dequantize": True}
             if stored["quant_method"] != "mxfp4":
@@ -169,9 +170,10 @@ def from_config(config: Any, multimodal: bool) -> Any:
 def stored_quantization(folder: Path) -> dict[str, Any]:
     """Return how the ``config.json`` in ``folder`` says that the weights are quantized. It is empty if they are not."""
     settings = read_settings(folder / "config.json", "the model's config.json")
-    parts = [part for part in (settings, settings.get("text_config")) if isinstance(part, dict)]
-    found: Any = next(filter(None, (part.get("quantization_config") for part in parts)), {})
-    return found if isinstance(found, dict) else {"quant_method": found}
+    for part in (settings, settings.get("text_config")):
+        if isinstance(part, dict) and (stored := part.get("quantization_config")):
+            return stored if isinstance(stored, dict) else {"quant_method": stored}
+    return {}
 
 
 def check_dequantizable(stored: dict[str, Any], *, is_four_bit: bool) -> None:
@@ -201,8 +203,10 @@ def unsuitable_transformers(task: str) -> ResourceError:
 
 @functools.cache
 def _allow_partial_blocks() -> None:
-    """transformers takes the size of a block from the number of scales. That fails for DeepSeek-V3, whose last block
-    of some matrices is smaller, so such a matrix is padded first."""
+    """Make transformers dequantize FP8 matrices whose last block is smaller than the others, as in DeepSeek-V3.
+
+    transformers takes the size of a block from the number of scales, so such a matrix is padded first.
+    """
     try:
         from transformers.integrations.finegrained_fp8 import Fp8Dequantize
 
@@ -213,9 +217,13 @@ def _allow_partial_blocks() -> None:
     def padded(self: Any, values: torch.Tensor, scales: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
         block = self.hf_quantizer.quantization_config.weight_block_size
         if block and values.dim() == 2 and values.dtype is torch.float8_e4m3fn:
-            (rows, columns), (high, wide) = values.shape, block
-            if (rows % high or columns % wide) and scales.shape == (-(-rows // high), -(-columns // wide)):
-                whole = nn.functional.pad(values.float(), (0, -columns % wide, 0, -rows % high))
+            rows, columns = values.shape
+            block_rows, block_columns = block
+            missing_rows = -rows % block_rows
+            missing_columns = -columns % block_columns
+            blocks = ((rows + missing_rows) // block_rows, (columns + missing_columns) // block_columns)
+            if (missing_rows or missing_columns) and scales.shape == blocks:
+                whole = nn.functional.pad(values.float(), (0, missing_columns, 0, missing_rows))
                 return original(self, whole, scales, *args, **kwargs)[:rows, :columns].contiguous()
         return original(self, values, scales, *args, **kwargs)
 
@@ -274,11 +282,11 @@ def _loading() -> Iterator[None]:
             raise MemoryError("the model does not fit") from None
         if isinstance(error, OSError) and error.errno is not None:
             raise
-        if isinstance(error, ImportError) and (
-            found := re.search(r"(?:pip install|module named) '?(\w[\w-]*)", str(error))
-        ):
+        missing = re.search(r"(?:pip install|module named) '?(\w[\w-]*)", str(error))
+        if isinstance(error, ImportError) and missing:
+            package = missing[1]
             raise ConfigError(
-                f"this model needs the package {found[1]}; run `{pip_install(found[1])}` on every machine of the run"
+                f"this model needs the package {package}; run `{pip_install(package)}` on every machine of the run"
             ) from None
         reason = " ".join(str(error).split())[:300]
         raise ConfigError(f"transformers cannot load the model ({type(error).__name__}: {reason})") from None

@@ -220,13 +220,14 @@ def avoid_quadratic_attention() -> None:
 def autocast_experts(model: Any) -> None:
     """Make the experts of a mixture compute in the precision of autocast, which ``grouped_mm`` ignores."""
     has_experts = any("expert" in name and parameter.dim() == 3 for name, parameter in model.named_parameters())
-    if not _round_grouped_products() and has_experts:
+    is_corrected = _round_grouped_products()
+    if has_experts and not is_corrected:
         raise unsuitable_transformers("train a mixture of experts")
 
 
 @functools.cache
 def _round_grouped_products() -> bool:
-    """Return whether this release of transformers has the function that needs it."""
+    """Make transformers round the experts' weights for autocast. Return whether this release has that function."""
     try:
         from transformers.integrations import moe
 
@@ -235,7 +236,8 @@ def _round_grouped_products() -> bool:
         return False
 
     def rounded(values: Tensor, weight: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-        kind, is_aligned = weight.device.type, weight.shape[-1] % 8 == weight.shape[-2] % 8 == 0  # To 16 bytes.
+        kind = weight.device.type
+        is_aligned = weight.shape[-1] % 8 == 0 and weight.shape[-2] % 8 == 0  # 8 values of 16 bits are 16 bytes.
         if is_aligned and torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind):
             weight = weight.to(torch.get_autocast_dtype(kind))
         return original(values, weight, *args, **kwargs)

@@ -42,21 +42,31 @@ def default_targets(model: Any) -> str | None:
         is_mamba = hasattr(parent, "A_log") and re.search("Mamba|Mixer", type(parent).__name__)
         for name, child in parent.named_children():
             if isinstance(child, nn.Linear) and child is not head:
-                is_router = re.search(r"\.(\w*router|gate|shared_expert_gate)\.", f"{path}.{name}.")
-                is_left_out = (is_mamba and name != "in_proj") or is_router or re.search(ROUTED, f"{path}.{name}.")
-                (left_out if is_left_out else called).append(f"{path}.{name}")
+                full_name = f"{path}.{name}"
+                is_router = re.search(r"\.(\w*router|gate|shared_expert_gate)\.", f"{full_name}.")
+                is_expert = re.search(ROUTED, f"{full_name}.")
+                is_fused = is_mamba and name != "in_proj"
+                if is_router or is_expert or is_fused:
+                    left_out.append(full_name)
+                else:
+                    called.append(full_name)
     if not left_out:
         return None
-    # peft takes these names for those of the experts and the router too, as they were called in transformers 4.
-    taken = {"gate_proj", "up_proj", "down_proj", "w1", "w2", "w3"} if re.search(ROUTED, " ".join(left_out)) else set()
-    taken |= {ending for name in left_out for ending in _endings(name)}
-    return ",".join(sorted({next(end for end in _endings(name) if end not in taken) for name in called}))
+
+    # Each adapted layer is named by its shortest ending that selects nothing that is left out.
+    taken = {ending for name in left_out for ending in _endings(name)}
+    if re.search(ROUTED, " ".join(left_out)):
+        # peft takes these names for those of the experts and the router too, as they were called in transformers 4.
+        taken |= {"gate_proj", "up_proj", "down_proj", "w1", "w2", "w3"}
+    targets = {next(ending for ending in _endings(name) if ending not in taken) for name in called}
+    return ",".join(sorted(targets))
 
 
 def _endings(name: str) -> list[str]:
     """Return the targets that select a module, shortest first. A number alone is not among them."""
     parts = name.split(".")
-    return [".".join(parts[-count:]) for count in range(1 + parts[-1].isdigit(), len(parts) + 1)]
+    fewest = 2 if parts[-1].isdigit() else 1
+    return [".".join(parts[-count:]) for count in range(fewest, len(parts) + 1)]
 
 
 class LoraSpec(HFSpec):
@@ -119,20 +129,27 @@ class LoraSpec(HFSpec):
         """Return the rows of some tokens in each of :func:`.token_rows.token_tables`. Nothing else is read."""
         from .token_rows import token_tables
 
-        config, added, found = self.config, self.config.token_ids("added_rows"), {}
-        is_remote = self._weights and self._weights[0].repository is not None
-        source = WeightFiles(config.name, config.revision) if is_remote else WeightFiles(str(self.weights_folder()))
+        added = self.config.token_ids("added_rows")
+        if self._weights and self._weights[0].repository is not None:
+            source = WeightFiles(self.config.name, self.config.revision)
+        else:
+            source = WeightFiles(str(self.weights_folder()))
+        rows = {}
         for number, (name, module) in enumerate(token_tables(self.empty_base()).items()):
-            shape = [len(module.weight) - len(added), module.weight.shape[1]]
-            stored = [token if token < shape[0] else added[token - shape[0]] for token in tokens]
-            found[name] = source.token_rows(shape, stored, is_head=number == 1)
-        return found
+            stored_rows = len(module.weight) - len(added)
+            # An added token is not in the files. It starts with the row of another token.
+            stored_tokens = [token if token < stored_rows else added[token - stored_rows] for token in tokens]
+            rows[name] = source.token_rows([stored_rows, module.weight.shape[1]], stored_tokens, is_head=number == 1)
+        return rows
 
     def _trained_rows(self) -> Iterator[tuple[str, str, Floats, float]]:
         """Yield the name of each table's changes here and in peft, the base's rows, and the factor of the changes."""
         from .token_rows import CHANGES, gain
 
-        for name, rows in self.base_rows(tokens).items() if (tokens := self.config.token_ids("lora_tokens")) else ():
+        tokens = self.config.token_ids("lora_tokens")
+        if not tokens:
+            return
+        for name, rows in self.base_rows(tokens).items():
             yield f"{_PEFT_PREFIX}{name}.{CHANGES}", _PEFT_PREFIX + name + _PEFT_ROWS, rows, gain(rows.shape[1])
 
     def _with_weights(self, params: Floats) -> tuple[Any, float]:
@@ -145,7 +162,9 @@ class LoraSpec(HFSpec):
         layers = [module for module in model.modules() if isinstance(module, LoraLayer)]
         change = sum(squared_norm(layer.get_delta_weight("default")) for layer in layers)
         model = merged(model)
-        return model, change + (merge_rows(model) if self.config.lora_tokens else 0.0)
+        if self.config.lora_tokens:
+            change += merge_rows(model)
+        return model, change
 
     def load(
         self, device: torch.device | None = None, frozen_dtype: torch.dtype | None = None, span: Span | None = None

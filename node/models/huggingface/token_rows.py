@@ -20,38 +20,49 @@ CHANGES = "token_changes"
 
 
 def gain(width: int) -> float:
-    """Return the factor of a trained change. An Adam step moves a logit in proportion to the width, so without it, a
-    narrow model would learn a token too slowly at the rate of its adapters."""
+    """Return the factor of a trained change.
+
+    An Adam step moves a logit in proportion to the width. Without this factor, a narrow model would learn a token too
+    slowly at the rate of its adapters.
+    """
     return max(4096 / width, 1.0)
 
 
 def token_tables(model: Any) -> dict[str, Any]:
     """Return the embedding and then, unless it is tied to that, the head, by their names."""
     names = {module: name for name, module in model.named_modules()}
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
-    is_own = head is not None and head.weight is not embedding.weight
-    return {names[module]: module for module in [embedding, head][: 1 + is_own]}
+    embedding = model.get_input_embeddings()
+    head = model.get_output_embeddings()
+    tables = {names[embedding]: embedding}
+    if head is not None and head.weight is not embedding.weight:
+        tables[names[head]] = head
+    return tables
 
 
 def add_rows(model: Any, sources: Sequence[int]) -> Any:
     """Return ``model`` with a copy of the rows of ``sources`` at the end of its embedding and its head."""
     if not sources:
         return model
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    embedding = model.get_input_embeddings()
+    head = model.get_output_embeddings()
     _check(embedding, head, sources, "added_rows")
-    grown: dict[nn.Parameter, nn.Parameter] = {}
+    grown: dict[nn.Parameter, nn.Parameter] = {}  # Tied tables get the same new parameter, and so stay tied.
     for module in (embedding, head):
         for name, old in list(module.named_parameters(recurse=False)):
             if old not in grown:
                 grown[old] = nn.Parameter(torch.cat([old.data, old.data[list(sources)]]))
             setattr(module, name, grown[old])
-    embedding.num_embeddings = head.out_features = model.config.get_text_config().vocab_size = len(embedding.weight)
+    vocabulary = len(embedding.weight)
+    embedding.num_embeddings = vocabulary
+    head.out_features = vocabulary
+    model.config.get_text_config().vocab_size = vocabulary
     return model
 
 
 def train_rows(model: Any, tokens: Sequence[int]) -> None:
     """Give the embedding and the head a parameter :data:`CHANGES`, which they share if they are tied."""
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    embedding = model.get_input_embeddings()
+    head = model.get_output_embeddings()
     _check(embedding, head, tokens, "lora_tokens")
     changes: dict[nn.Parameter, nn.Parameter] = {}
     for module, hook in ((embedding, _embedded), (head, _scored)):
@@ -66,7 +77,8 @@ def merge_rows(model: Any) -> float:
     """Add the changes to the weights of a model that is about to be saved, and return their squared norm."""
     total = 0.0
     for module in token_tables(model).values():
-        module.weight.data[module.token_ids] += (change := _change(module).detach())
+        change = _change(module).detach()
+        module.weight.data[module.token_ids] += change
         total += float(change.square().sum())
     for module in (model.get_input_embeddings(), model.get_output_embeddings()):
         delattr(module, CHANGES)
@@ -85,10 +97,14 @@ def _change(module: Any) -> Tensor:
 
 
 def _embedded(module: Any, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
+    """The embedding's forward hook, which adds a trained token's change wherever that token occurs."""
     change = _change(module) * getattr(module, "embed_scale", 1.0)
-    return output + ((inputs[0][..., None] == module.token_ids).to(change.dtype) @ change).to(output.dtype)
+    one_hot = (inputs[0][..., None] == module.token_ids).to(change.dtype)
+    return output + (one_hot @ change).to(output.dtype)
 
 
 def _scored(module: Any, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
+    """The head's forward hook, which adds the effect of the changes to the logits of the trained tokens."""
     change = _change(module)
-    return output.index_add_(-1, module.token_ids, F.linear(inputs[0].to(change.dtype), change).to(output.dtype))
+    added_logits = F.linear(inputs[0].to(change.dtype), change).to(output.dtype)
+    return output.index_add_(-1, module.token_ids, added_logits)

@@ -18,8 +18,10 @@ from .hf_network import HFNetwork
 from .multimodal import remove_towers
 from .token_rows import CHANGES, add_rows
 
-SMALL, LARGEST = 3_000_000, 200_000_000
-"""The most parameters of a model that is tried as it is, and of one that is tried at all."""
+SMALL = 3_000_000
+"""The most parameters of a model that is tried as it is."""
+LARGEST = 200_000_000
+"""The most parameters of a model that is tried at all."""
 _LAYERS = ("num_hidden_layers", "n_layer", "n_layers", "num_layers", "decoder_layers")
 _WIDTHS = ("hidden_size", "n_embd", "d_model", "n_embed", "emb_dim")
 _HEADS = ("num_attention_heads", "n_head", "n_heads", "num_heads", "decoder_attention_heads", "attention_heads")
@@ -40,34 +42,54 @@ _LIMITS = {
 """The largest value of each size that nothing else depends on."""
 
 
+def _size(settings: dict[str, Any], keys: tuple[str, ...]) -> int:
+    """Return the first positive whole number under one of ``keys``, or else 0."""
+    for key in keys:
+        value = settings.get(key)
+        if type(value) is int and value > 0:
+            return value
+    return 0
+
+
 def shrunk(settings: dict[str, Any], *, keeps_layers: bool = False) -> dict[str, Any]:
     """Return the contents of a ``config.json`` with tiny sizes, and by default with only the first of its layers."""
-    sizes = {key: value for key, value in settings.items() if type(value) is int and value > 0}
-    layers, heads = (next((sizes[key] for key in keys if key in sizes), 0) for keys in (_LAYERS, _HEADS))
-    factor = 2 / heads if heads else 128 / next((sizes[key] for key in _WIDTHS if key in sizes), 128)
+    layers = _size(settings, _LAYERS)
+    heads = _size(settings, _HEADS)
+    width = _size(settings, _WIDTHS) or 128
+    factor = 2 / heads if heads else 128 / width  # The tiny model has two heads, or else a width of 128.
+
+    # Lists such as layer_types have an entry for each layer. Four layers are kept, or more to have one of each kind.
     by_layer = {key: value for key, value in settings.items() if isinstance(value, list) and len(value) == layers > 0}
-    firsts = [kinds.index(kind) for kinds in by_layer.values() for kind in kinds if isinstance(kind, str)]
-    kept = layers if keeps_layers else min(max(3, *firsts, 0) + 1, layers)
+    first_of_kind = [kinds.index(kind) for kinds in by_layer.values() for kind in kinds if isinstance(kind, str)]
+    last_needed = max([3, *first_of_kind])
+    kept_layers = layers if keeps_layers else min(last_needed + 1, layers)
 
     def small(key: str, value: Any) -> Any:
         if key == "per_layer_config" and value:
-            return {n: {k: small(k, v) for k, v in own.items()} for n, own in value.items() if int(n) < kept}
+            kept = {layer: overrides for layer, overrides in value.items() if int(layer) < kept_layers}
+            return {layer: all_small(overrides) for layer, overrides in kept.items()}
         if isinstance(value, dict):
             return shrunk(value, keeps_layers=keeps_layers)
         if isinstance(value, list) and key in by_layer:
-            return [small(key, one) for one in value[:kept]]
+            return [small(key, entry) for entry in value[:kept_layers]]
         if type(value) is not int or value <= 0:
             return value
         if key in _LAYERS:
-            return min(value, kept)
+            return min(value, kept_layers)
         if re.fullmatch("(pad|bos|eos)_token_id", key):
             return value % 256
         if _SCALED.fullmatch(key):
             scaled = max(round(value * min(factor, 1)), 1)
-            return scaled + -scaled % 4 * (key in _WIDTHS)  # The kernel of experts needs rows of 16 bytes.
-        return min([value, *(most for pattern, most in _LIMITS.items() if re.fullmatch(pattern, str(key)))])
+            if key in _WIDTHS:  # The kernel of experts needs rows of 16 bytes, so round up to a multiple of 4.
+                scaled += -scaled % 4
+            return scaled
+        limits = [limit for pattern, limit in _LIMITS.items() if re.fullmatch(pattern, str(key))]
+        return min([value, *limits])
 
-    return {key: small(key, value) for key, value in settings.items()}
+    def all_small(values: dict[str, Any]) -> dict[str, Any]:
+        return {key: small(key, value) for key, value in values.items()}
+
+    return all_small(settings)
 
 
 def try_step(spec: HFSpec) -> str | None:
@@ -76,7 +98,8 @@ def try_step(spec: HFSpec) -> str | None:
     Raises:
         ConfigError: The step fails.
     """
-    config, failure = read_configuration(folder_of(spec.config.pins()["config"])), None
+    config = read_configuration(folder_of(spec.config.pins()["config"]))
+    failure: str | None = None
     with warnings.catch_warnings(action="ignore"), torch.random.fork_rng(devices=[]):
         for model in _tiny_models(spec, config):
             try:
@@ -115,19 +138,27 @@ def _tiny_models(spec: HFSpec, config: Any) -> Iterator[Any]:
 
 
 def _step(whole: HFSpec, model: Any) -> None:
-    rows = {key: "1" for key in ("lora_tokens", "added_rows") if getattr(whole.config, key)}
-    spec = type(whole)(whole.config.model_copy(update=rows))
+    """Take a forward and a backward pass with a tiny model. Raises an error of any type if that goes wrong."""
+    # The run's token ids may lie beyond the tiny vocabulary, so token 1 stands in for them.
+    token_fields = {key: "1" for key in ("lora_tokens", "added_rows") if getattr(whole.config, key)}
+    spec = type(whole)(whole.config.model_copy(update=token_fields))
     if spec.config.multimodal:
         remove_towers(model)
-    found, model = spec.describe(add_rows(model, spec.config.token_ids("added_rows")))
-    tensors, trained = [tensor for layer in found.layers for tensor in layer], trained_parameters(model)
+    description, model = spec.describe(add_rows(model, spec.config.token_ids("added_rows")))
+    tensors = [tensor for layer in description.layers for tensor in layer]
+    trained = trained_parameters(model)
     flat = torch.cat([trained[tensor.name].detach().flatten() for tensor in tensors])
-    network = HFNetwork(model, tensors, found.embeddings, flat, spec.config.router_aux_loss_coef)
-    tokens = torch.arange(-1, 17).view(2, 9) % found.vocab
+    network = HFNetwork(model, tensors, description.embeddings, flat, spec.config.router_aux_loss_coef)
+    tokens = torch.arange(-1, 17).view(2, 9) % description.vocab
     network.loss(tokens).backward()
-    if unused := [name for name, one in network.named.items() if one.grad is None and name.endswith(CHANGES)]:
-        raise ValueError(f"{unused[0]} gets no gradient")
+    for name, parameter in network.named.items():
+        if name.endswith(CHANGES) and parameter.grad is None:
+            raise ValueError(f"{name} gets no gradient")
+
+    # Swapping the ends of the two sequences must not change the logits of their first five tokens.
+    swapped = torch.cat([tokens[:, :5], tokens[:, 5:].flip(0)], dim=1)
     with torch.no_grad():
-        before, after = network.eval()(tokens), network(torch.cat([tokens[:, :5], tokens[:, 5:].flip(0)], dim=1))
-    if (before - after)[:, :5].abs().max() > 1e-3 * (before - after).abs().max() + 1e-6:
+        network.eval()
+        difference = (network(tokens) - network(swapped)).abs()
+    if difference[:, :5].max() > 1e-3 * difference.max() + 1e-6:
         raise ValueError("a prediction depends on later tokens")
