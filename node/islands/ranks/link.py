@@ -152,8 +152,8 @@ def _serve() -> None:
         device = choose_device(order.device)
         use(device)
         parent.send(_Result())
-        ranks = join(order.rank, device)
-        parent.send(_Result(speed=_exchange(ranks)))
+        speed = _exchange(join(order.rank, device))
+        parent.send(_Result(speed))
     except (ResourceError, RuntimeError) as error:
         parent.send(_Result(error=" ".join(str(error).split())[:300] or type(error).__name__))
     orders.get()  # The other ranks may still need this one. The parent ends it.
