@@ -83,49 +83,59 @@ def with_data(given: RunSettings, model: ModelShape) -> tuple[ModelShape, int | 
     lost = [] if survey is None else [*broken_rows(survey), *survey_warnings(survey)]
     has_examples = survey is None or survey.tally is None or survey.tally.has_examples
     model = replace(model, is_packed=has_examples and data.packing == "best-fit")
-    return model, epoch_tokens(data, folder, context, survey.index if survey else None), lost
+    epoch = epoch_tokens(data, folder, context, survey.index if survey else None)
+    return model, epoch, lost
 
 
 def guards(given: RunSettings) -> dict[str, Any]:
     """Return the fields of :class:`Job` that follow from the features of new runs."""
     values = given.with_new_features().values
-    counts = (values.get("round.by", "tokens"), values.get("budget.by", "tokens")) == ("tokens", "tokens")
-    found = {"is_divided": bool(values.get("round.nodes")), "counts_tokens": counts and given.allows("budget.by")}
-    if not values.get("round.robust"):
-        return found
-    allowance, quorum = values.get("round.allowance", 0), values.get("round.quorum", 1)
-    contributors = quorum if allowance and quorum > 2 else 1
-    return found | {
-        "allowance": allowance,
-        "contributors": contributors,
-        "is_checked": values.get("round.check", False),
+    is_by_tokens = values.get("round.by", "tokens") == "tokens" and values.get("budget.by", "tokens") == "tokens"
+    job_fields: dict[str, Any] = {
+        "is_divided": bool(values.get("round.nodes")),
+        "counts_tokens": is_by_tokens and given.allows("budget.by"),
     }
+    if values.get("round.robust"):
+        allowance = values.get("round.allowance", 0)
+        quorum = values.get("round.quorum", 1)
+        job_fields["allowance"] = allowance
+        job_fields["contributors"] = quorum if allowance and quorum > 2 else 1
+        job_fields["is_checked"] = values.get("round.check", False)
+    return job_fields
 
 
 def check(given: RunSettings, found: Prediction, *, is_written: bool) -> Iterator[str]:
     """Refuse a quorum that the machines cannot reach, and yield a warning for each setting that the plan ignores."""
     if given.values.get("round.quorum", 1) > found.replicas:
         raise UsageError(f"round.quorum exceeds the {found.replicas} copies of the model that these machines hold")
-    most = found.job.allowance * found.settings.stages
-    if most and given.values.get("access.admit", "open") != "open" and any(kind.peers > most for kind in found.needs):
-        yield f"the plan uses all GPUs, but a box uses only {most} unless its ticket's --speed grants it more lanes"
-    for key in sorted(given.assigned - _PREDICTED - (_SIZES.keys() if given.model.preset else set())):
-        if key.startswith(_COSTLY) and (key, given.values[key]) != ("round.nodes", 0):
+    max_gpus = found.job.allowance * found.settings.stages
+    is_closed = given.values.get("access.admit", "open") != "open"
+    if max_gpus and is_closed and any(kind.peers > max_gpus for kind in found.needs):
+        yield f"the plan uses all GPUs, but a box uses only {max_gpus} unless its ticket's --speed grants it more lanes"
+
+    ignored = given.assigned - _PREDICTED
+    if given.model.preset:
+        ignored = ignored - set(_SIZES)
+    for key in sorted(ignored):
+        is_undivided = key == "round.nodes" and given.values[key] == 0
+        is_read_by_plan = key == "access.admit" or (key.startswith("data.") and "data.path" in given.values)
+        if key.startswith(_COSTLY) and not is_undivided:
             yield f"the prediction ignores {key}, so the run's speed and memory may differ from it"
-        elif not is_written and key != "access.admit" and not (key.startswith("data.") and "data.path" in given.values):
+        elif not is_written and not is_read_by_plan:
             yield f"{key} has no effect without -o"
 
 
-def learning_rates(given: RunSettings, found: Prediction) -> dict[str, float]:
+def learning_rates(given: RunSettings, prediction: Prediction) -> dict[str, float]:
     """Return the peak rates that a plan's manifest gets, by their keys in ``[inner]``. No model is loaded for that."""
-    job, choice = found.job, given.model
+    job = prediction.job
+    choice = given.model
     # A model of --parameters has no table of its own, and counts as the built-in one.
     model = replace(choice, lora=None, base_dtype=None, context=None).table()
     if choice.lora is not None:
         model["lora_rank"] = choice.lora
     rates = INNER | inner_defaults(model)
     if scaling.is_pretraining(model) and "lora_rank" not in model:
-        steps = max(job.tokens / (found.settings.batch * job.shape.context * found.replicas), 1)
+        steps = max(job.tokens / (prediction.settings.batch * job.shape.context * prediction.replicas), 1)
         rates |= scaling.learning_rates(job.shape, job.tokens, steps, job.optimizer)
     keys = ("lr", "adamw_lr") if job.optimizer == "muon" else ("adamw_lr",)
     return {key: given.values.get(f"inner.{key}", rates[key]) for key in keys}

@@ -22,17 +22,17 @@ LOSS_EXPONENT = 0.08
 """The loss falls with this power of the tokens, so 1 % of loss takes 13 % more tokens to make up."""
 
 
-def loss_cost(found: Prediction, rounds: float, codec_rounds: float | None = None) -> float:
+def loss_cost(prediction: Prediction, rounds: float, codec_rounds: float | None = None) -> float:
     """Return the share by which the settings of a prediction raise the final loss. Only differences mean anything.
 
     Args:
-        found: The prediction.
+        prediction: The predicted run.
         rounds: The rounds of the whole run, if all were as long as the predicted ones.
         codec_rounds: The rounds in which the codec is used, if those are fewer.
     """
-    timing = (AVERAGING + DELAY * found.delay) / math.sqrt(max(rounds, 1))
-    codec = CODECS.get(found.settings.format, 0.0) / math.sqrt(max(codec_rounds or rounds, 1))
-    return timing + codec + CROWD * math.log(found.replicas)
+    timing = (AVERAGING + DELAY * prediction.delay) / math.sqrt(max(rounds, 1))
+    codec = CODECS.get(prediction.settings.format, 0.0) / math.sqrt(max(codec_rounds or rounds, 1))
+    return timing + codec + CROWD * math.log(prediction.replicas)
 
 
 def token_value(cost: float) -> float:
@@ -40,6 +40,7 @@ def token_value(cost: float) -> float:
     return math.exp(-cost / LOSS_EXPONENT)
 
 
-def learning_speed(found: Prediction) -> float:
+def learning_speed(prediction: Prediction) -> float:
     """Return the tokens per second of a planned run, each weighed by what it teaches."""
-    return found.tokens_per_second * token_value(loss_cost(found, found.rounds / found.stretch))
+    rounds = prediction.rounds / prediction.stretch
+    return prediction.tokens_per_second * token_value(loss_cost(prediction, rounds))

@@ -28,13 +28,21 @@ from atoll.protocol.rules.manifest_sections import MAX_LAYERS
 PARAMETERS = (10_000, 2**40)
 MAX_WIDTH = 1 << 20
 _COUNTED = ("lora_targets", "lora_tokens", "added_rows", "multimodal")
+"""The further fields of ``[model]`` that change the number of parameters."""
 
 
 def shape_of(
-    *, preset: str | None, model: str | None, parameters: int | None, context: int | None, lora: int | None,
-    base_dtype: FrozenType | None, layers: int | None = None, width: int | None = None,
+    *,
+    preset: str | None,
+    model: str | None,
+    parameters: int | None,
+    context: int | None,
+    lora: int | None,
+    base_dtype: FrozenType | None,
+    layers: int | None = None,
+    width: int | None = None,
     fields: Mapping[str, Any] | None = None,
-) -> ModelShape:  # fmt: skip
+) -> ModelShape:
     """Return the shape for the model options of ``atoll plan``. One of the first three must be given.
 
     ``fields`` are further ones of the ``[model]`` table of a Hugging Face model.
@@ -73,12 +81,15 @@ def _counted(model: str, context: int | None, fields: Mapping[str, Any]) -> Mode
     """Return the shape of a new run of a Hugging Face model, which is built without weights to count them."""
     from transformers import CONFIG_MAPPING
 
-    settings = read_settings(path := _config_file(model), f"the config.json of {model}")
+    path = _config_file(model)
+    settings = read_settings(path, f"the config.json of {model}")
     table = {"source": "hf", "name": model} | {key: value for key, value in fields.items() if value is not None}
     if str(settings.get("model_type")) not in CONFIG_MAPPING:
         warn([f"transformers does not know the architecture of {model}, so its size is only a rough estimate"])
         shape = ModelShape.from_hf_config(settings, context or DEFAULT_CONTEXT)
-        return shape.with_lora(table["lora_rank"], table.get("base_dtype")) if "lora_rank" in table else shape
+        if "lora_rank" in table:
+            return shape.with_lora(table["lora_rank"], table.get("base_dtype"))
+        return shape
     table["config_hash"] = add_part({"config.json": path})
     table = new_model_settings(table) | table
     add_default_targets(table)
@@ -97,16 +108,20 @@ def planned_shape(given: RunSettings, **sizes: int | None) -> ModelShape:
 
 def resolved(given: RunSettings) -> RunSettings:
     """Return the settings to predict with: those that ``--init-from`` stands for, and the tokenizer of the run."""
-    given, table = given.with_continued(), given.model.table() if given.model.init_from else {}
-    given = given.with_defaults({f"model.{key}": value for key, value in table.items() if key != "from_scratch"})
-    given = given.with_defaults({"stages.count": table["cuts"].count(",") + 2} if "cuts" in table else {})
+    continued = given.with_continued()
+    old_model = given.model.table() if given.model.init_from else {}
+    inherited = {f"model.{key}": value for key, value in old_model.items() if key != "from_scratch"}
+    given = continued.with_defaults(inherited)
+    if "cuts" in old_model:  # The cuts "4,8" make three stages.
+        given = given.with_defaults({"stages.count": old_model["cuts"].count(",") + 2})
     values = dict(given.values)
-    if values.pop("model.init_from", None) and "lora_rank" in table and "init_from" in table:
+    init_from = values.pop("model.init_from", None)
+    if init_from and "lora_rank" in old_model and "init_from" in old_model:
         values.setdefault("model.lora_targets", ALL_LINEAR)  # Continued adapters do not get the targets of a new run.
-    if "model.name" in values and "data.chat_template" in values and not table:
+    if "model.name" in values and "data.chat_template" in values and not old_model:
         marked = with_markers(given, given.model_table())
         values |= {f"model.{key}": marked[key] for key in ("tokenizer", "added_rows") if key in marked}
-    elif "model.preset" in values and "model.tokenizer" in values and not table:
+    elif "model.preset" in values and "model.tokenizer" in values and not old_model:
         values.setdefault("model.vocab", pin_model({"tokenizer": values["model.tokenizer"]})["vocab"])
     return replace(given, values=values, assigned=given.assigned - {f"model.{key}" for key in _COUNTED})
 
@@ -158,4 +173,6 @@ def _config_file(model: str) -> Path:
 
     with hub_errors(model):
         cached = try_to_load_from_cache(model, "config.json")
-        return Path(cached if isinstance(cached, str) else retried(lambda: hf_hub_download(model, "config.json")))
+        if isinstance(cached, str):
+            return Path(cached)
+        return Path(retried(lambda: hf_hub_download(model, "config.json")))

@@ -75,9 +75,9 @@ class Round:
 @lru_cache
 def _bytes_per_parameter(codec: str, members: int) -> tuple[float, float]:
     """Return the encoded bytes per parameter of a contribution and of an average."""
-    return get_codec(codec).encoded_size(_SAMPLE) / _SAMPLE, averages_codec(codec).expected_size(
-        _SAMPLE, members
-    ) / _SAMPLE
+    contribution = get_codec(codec).encoded_size(_SAMPLE)
+    average = averages_codec(codec).expected_size(_SAMPLE, members)
+    return contribution / _SAMPLE, average / _SAMPLE
 
 
 def predict_round(
@@ -116,15 +116,21 @@ def predict_round(
     contribution, average = (parameters * size for size in _bytes_per_parameter(codec, members))
     chunks = parameters / suggested_chunk(math.ceil(parameters))
     load = Load(contribution, average, math.ceil(chunks))
+
+    # Each member of the group is an index into ``roster``, and the helper has the index after the last.
     total = sum(machine.count for machine in machines)
     counts = [max(round(machine.count * members / total), 1) for machine in machines]
     kinds = [kind for kind, count in enumerate(counts) for _ in range(count)]
     roster = [machines[kind] for kind in kinds]
+    helper_index = len(roster)
     links = [Link(node.up / LINK_OVERHEAD, node.down / LINK_OVERHEAD) for node in roster]
     hidden = frozenset(member for member, node in enumerate(roster) if node.is_behind_nat)
     routes = Routes(hidden, Relay(rate=relay / LINK_OVERHEAD, share=relayed))
     if helper and members > 2:
-        routes = routes._replace(helpers=((len(roster), min(helper / LINK_OVERHEAD, DAEMON_RATE)),), server=len(roster))
+        helper_rate = min(helper / LINK_OVERHEAD, DAEMON_RATE)
+        routes = routes._replace(helpers=((helper_index, helper_rate),), server=helper_index)
+
+    # The coordinator's own rules choose the slow members and the share of each reducer.
     pacing = Pacing(0.0, 0.0, {})
     if slack is not None and len(machines) > 1:
         pacing = choose_pace(
@@ -132,43 +138,62 @@ def predict_round(
         )
     portions = {kinds[member]: portion / load.chunks for member, portion in pacing.slow.items()}
     awaited = [member for member in range(len(roster)) if member not in pacing.slow]
-    found = divide({member: min(links[member]) for member in awaited}, awaited, routes)
-    reduced = {kinds[member]: found[member] for member in awaited}
-    slow = len(pacing.slow) * members / len(roster)
-    partial = sum(pacing.slow.values()) / load.chunks * members / len(roster)
+    shares = divide({member: min(links[member]) for member in awaited}, awaited, routes)
+    share_of_kind = {kinds[member]: shares[member] for member in awaited}
+
+    # Rounding can give the roster another size than the group, so its counts are scaled.
+    slow_members = len(pacing.slow) * members / len(roster)
+    slow_contributions = sum(pacing.slow.values()) / load.chunks * members / len(roster)
+    other_contributions = members - 1 - slow_members + slow_contributions
+    # Besides the chunks of its own round, a node moves commits and the averages of other groups.
     control = COPIES * (members - 1) * (members * MEMBER_BYTES + chunks * CHUNK_BYTES)
     control += (groups - 1) * average
-    sample = SAMPLED * (is_checked and members > 1)
-    sent, received, limits, busy = [], [], [], 0.0
+    sample = SAMPLED if is_checked and members > 1 else 0.0
+
+    sent: list[float] = []
+    received: list[float] = []
+    limits: list[tuple[float, str]] = []  # The seconds that the round needs on each link, and the link's name.
+    busy = 0.0
     for kind, machine in enumerate(machines):
-        share = reduced.get(kind, 0.0) if members > 1 else 1.0
         if kind in portions:
             sent.append(portions[kind] * contribution)
             received.append(average + control + sample * contribution)
             continue
-        sent.append((1 - share) * contribution + (members - 1) * share * average + control)
-        received.append((1 - share) * average + (members - 1 - slow + partial) * share * contribution + control)
-        sent[-1] += sample * members * share * contribution
-        received[-1] += sample * contribution
+        # A member contributes to the other reducers' partitions, and sends everybody the average of its own.
+        share = share_of_kind.get(kind, 0.0) if members > 1 else 1.0
+        upload = (1 - share) * contribution + (members - 1) * share * average + control
+        download = (1 - share) * average + other_contributions * share * contribution + control
+        # It also serves and fetches the contributions with which reducers are checked.
+        upload += sample * members * share * contribution
+        download += sample * contribution
+        sent.append(upload)
+        received.append(download)
         # Slow members get their averages after the others.
-        limits += [((sent[-1] - slow * share * average) * LINK_OVERHEAD / machine.up, "upload")]
-        limits += [(received[-1] * LINK_OVERHEAD / machine.down, "download")]
-        limits += [(max(sent[-1], received[-1]) / DAEMON_RATE, "daemon")]
-        busy = max(busy, sent[-1] * LINK_OVERHEAD / machine.up)
-    shared = shared_seconds(load, awaited, found, routes) if members > 1 else {RELAY: 0.0}
-    is_relayed, helped = shared[RELAY] > 0, found.get(len(roster), 0.0)
-    # The model leaves out the members' sample, their messages and the averages of other groups.
+        awaited_upload = upload - slow_members * share * average
+        limits.append((awaited_upload * LINK_OVERHEAD / machine.up, "upload"))
+        limits.append((download * LINK_OVERHEAD / machine.down, "download"))
+        limits.append((max(upload, download) / DAEMON_RATE, "daemon"))
+        busy = max(busy, upload * LINK_OVERHEAD / machine.up)
+
+    # The coordinators' cost model leaves out the members' sample, their messages and the averages of other groups.
+    shared = shared_seconds(load, awaited, shares, routes) if members > 1 else {RELAY: 0.0}
     messages = routes.relayed(awaited) * len(hidden) * control / max(members - 1, 1) / routes.relay.rate
-    limits += [(shared[RELAY] * (1 + sample / 2) + messages, "relay")]
-    limits += [(shared[len(roster)] * (1 + sample), "helper")] if helped else []
-    server = max(seconds for seconds, link in limits if link in ("relay", "helper"))
-    if helped and groups > 1:
-        # Nodes behind NAT fetch the other groups' averages through the link that the helper uses too.
-        fetched = routes.relayed(awaited) * (groups - 1) * average * LINK_OVERHEAD
-        server = max(server, shared[len(roster)] * (1 + sample) + fetched / max(relay, helper))
+    relay_seconds = shared[RELAY] * (1 + sample / 2) + messages
+    limits.append((relay_seconds, "relay"))
+    server = relay_seconds
+    helped = shares.get(helper_index, 0.0)
+    if helped:
+        helper_seconds = shared[helper_index] * (1 + sample)
+        limits.append((helper_seconds, "helper"))
+        server = max(server, helper_seconds)
+        if groups > 1:
+            # Nodes behind NAT fetch the other groups' averages through the link that the helper uses too.
+            fetched = routes.relayed(awaited) * (groups - 1) * average * LINK_OVERHEAD
+            server = max(server, helper_seconds + fetched / max(relay, helper))
     busy = max(busy, max(shared.values()) * len(roster) / len(awaited))
+
     transfer, limit = max(limits)
-    if any(portion < 1 for portion in portions.values()):
+    if any(portion < 1 for portion in portions.values()):  # The round stays open for slow members as long as it may.
         transfer = max(transfer, MARGIN * (pacing.seconds + pacing.spare))
     return Round(
         sent=tuple(sent),
@@ -182,7 +207,7 @@ def predict_round(
         portions=portions,
         sufficient_up=LINK_OVERHEAD * sufficient_upload(load, pacing.seconds or transfer or math.inf, pacing.spare),
         busy=max(busy, transfer),
-        is_relayed=is_relayed,
+        is_relayed=shared[RELAY] > 0,
         helped=helped,
         server=server,
     )

@@ -15,6 +15,7 @@ from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.scaling import TOKENS_PER_PARAMETER
 from atoll.node.organiser.drafts.summaries import Notes
 from atoll.node.organiser.drafts.tokenizer_choice import with_tokenizer
+from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
@@ -27,9 +28,10 @@ from .search import choose
 
 HOSTED_LINK = {"up": "20Mbit", "down": "100Mbit"}
 """The volunteers' link in a plan of ``atoll host`` that names none."""
-HOME_UP, HOME_SILENCE = 6.25e6, 15
-"""While a round saturates an uplink of at most so many bytes per second, single TCP connections lose packets and stall
-for several seconds. The failure timeout is then raised to at most so many seconds."""
+HOME_UP = 6.25e6
+"""The fastest uplink that counts as a home's, in bytes per second: 50 Mbit/s."""
+HOME_SILENCE = 15
+"""The longest failure timeout in seconds that a plan chooses for such uplinks."""
 HOSTED_EPOCHS = 3.0
 """The length of a fine-tuning run without ``--tokens``, as in transformers' Trainer."""
 
@@ -72,7 +74,8 @@ class PlanOptions:
     def read(cls, arguments: Mapping[str, Any]) -> PlanOptions:
         """Return the options for arguments of the command, by parameter name. Raises :class:`UsageError`."""
         values = {name: value for name, value in arguments.items() if value is not None}
-        machine = {key: values[name] for key in FIELDS if (name := "nodes" if key == "count" else key) in values}
+        parameter_of = {key: key for key in FIELDS} | {"count": "nodes"}
+        machine = {key: values[name] for key, name in parameter_of.items() if name in values}
         own = {field.name: values[field.name] for field in fields(cls) if field.name in values}
         return cls(RunSettings.read(values, values.get("settings")), machine, **own)
 
@@ -89,6 +92,7 @@ class PlanOptions:
 
     @property
     def is_tuned(self) -> bool:
+        """Whether the run fine-tunes trained weights."""
         choice = self.given.model
         return (
             choice.lora is not None
@@ -117,16 +121,17 @@ class Plan:
 
     def lines(self) -> list[str]:
         """Return the report. A draft states the epochs itself."""
-        epochs = [] if self.epoch is None or self.is_written else describe_epochs(self.found.job.tokens, self.epoch)[0]
+        epochs: list[str] = []
+        if self.epoch is not None and not self.is_written:
+            epochs, _ = describe_epochs(self.found.job.tokens, self.epoch)
         tokenizer = self.options.tokenizer_notes or Notes()
         return tokenizer.lines + report.to_text(self.found, self.learning_rates) + epochs
 
     def draft_options(self) -> DraftOptions:
         """Return the settings of the planned run, for ``make_draft``."""
-        options, found = self.options, self.found
-        is_counted = "count" in options.machine or options.machines is not None
-        given, tokens = given_settings.planned(options.given, found, is_counted=is_counted)
-        return DraftOptions(given, tokens, found.replicas * found.settings.stages)
+        is_counted = "count" in self.options.machine or self.options.machines is not None
+        given, tokens = given_settings.planned(self.options.given, self.found, is_counted=is_counted)
+        return DraftOptions(given, tokens, peers=self.found.replicas * self.found.settings.stages)
 
 
 def plan_for_host(options: PlanOptions) -> Plan:
@@ -146,53 +151,83 @@ def plan_for_host(options: PlanOptions) -> Plan:
 
 def make_plan(options: PlanOptions) -> Plan:
     """Choose the settings of a run, and predict its speed. This writes nothing. Raises :class:`AtollError`."""
-    if options.is_tuned and options.tokens is None and options.epochs is None and "data.path" in options.given.values:
+    has_length = options.tokens is not None or options.epochs is not None
+    if options.is_tuned and not has_length and "data.path" in options.given.values:
         options = replace(options, epochs=HOSTED_EPOCHS)
     _check(options, given_settings.fixed(options.given))
     options = options.with_tokenizer()
-    given, has_output = resolved(options.given), options.output is not None
-    fixed, model, lora = given_settings.fixed(given), given.model.model, given.model.lora
+    given = resolved(options.given)
+    fixed = given_settings.fixed(given)
+    model = given.model.model
     kinds = _machines(options)
+
     sizes = {"parameters": options.parameters, "layers": options.layers, "width": options.width}
     shape = planned_shape(given, **sizes) if model else given_settings.shape(given, **sizes)
-    shape, epoch, lost = given_settings.with_data(given, shape) if options.has_data else (shape, None, [])
+    epoch: int | None = None
+    data_warnings: list[str] = []
+    if options.has_data:
+        shape, epoch, data_warnings = given_settings.with_data(given, shape)
     tokens = options.tokens if options.epochs is None else tokens_for(options.epochs, epoch)
     if options.is_tuned and tokens is None:
         raise UsageError("--tokens: missing; give a budget such as 50M, or --data to fine-tune for three epochs")
+    job = _job(options, given, shape, kinds, tokens or TOKENS_PER_PARAMETER * shape.trained)
+
+    if given.values.get("access.admit") == "ticket" and "max_group" not in fixed and job.nodes > MAX_TICKET_GROUP * 0.8:
+        fixed["max_group"] = MAX_TICKET_GROUP
+    may_cut = can_be_cut(model, given.model.lora)
+    if not may_cut and fixed.get("stages", 1) > 1:
+        raise UsageError(f"--stages: the architecture of {model} cannot be cut into stages; the nearest is 1")
+    prediction = choose(job, fixed, may_cut=may_cut)
+    # While a round saturates a home's uplink, single TCP connections lose packets and stall for several seconds.
+    is_saturated = prediction.slowest_up <= HOME_UP and prediction.round.transfer > job.silence
+    if is_saturated and "round.silence" not in given.values:
+        silence = min(math.ceil(2 * prediction.round.transfer), HOME_SILENCE)
+        prediction = predict(replace(job, silence=silence), prediction.settings)
+
+    has_output = options.output is not None
+    # A draft warns about its data itself.
+    plan = Plan(options, prediction, epoch, [] if has_output else data_warnings)
+    plan.warnings.extend((options.tokenizer_notes or Notes()).warnings)
+    plan.warnings.extend(given_settings.check(given, prediction, is_written=has_output))
+    if epoch is not None and not plan.is_written:
+        _, epoch_warnings = describe_epochs(job.tokens, epoch)
+        plan.warnings.extend(epoch_warnings)
+    return plan
+
+
+def _job(options: PlanOptions, given: RunSettings, shape: ModelShape, kinds: Sequence[Machine], tokens: int) -> Job:
+    """Return what is to be predicted. ``given`` are the :func:`resolved` settings. Raises :class:`UsageError`."""
     if options.relayed is not None and not any(kind.is_behind_nat for kind in kinds):
         raise UsageError("--relayed: no machine is behind NAT; add --relay-rate, or set nat = true in --machines")
     relay, helper = _server_rates(options)
-    job = Job(
-        shape, tuple(kinds), tokens or TOKENS_PER_PARAMETER * shape.trained,
-        optimizer=given.values.get("inner.optimizer", "adamw" if model or options.is_tuned else "muon"),
+    choice = given.model
+    default_optimizer = "adamw" if choice.model or options.is_tuned else "muon"
+    default_pace = Job.pace if given.allows("round.pace") else "slowest"
+    return Job(
+        shape,
+        tuple(kinds),
+        tokens,
+        optimizer=given.values.get("inner.optimizer", default_optimizer),
         silence=given.values.get("round.silence", Job.silence),
-        pace=given.values.get("round.pace", Job.pace if given.allows("round.pace") else "slowest"),
-        relay=relay, helper=helper, relayed=1.0 if options.relayed is None else options.relayed,
-        is_pretrained=model is not None or lora is not None, mfu=options.mfu or MFU, is_mfu_fixed=bool(options.mfu),
+        pace=given.values.get("round.pace", default_pace),
+        relay=relay,
+        helper=helper,
+        relayed=1.0 if options.relayed is None else options.relayed,
+        is_pretrained=choice.model is not None or choice.lora is not None,
+        mfu=options.mfu or MFU,
+        is_mfu_fixed=bool(options.mfu),
         rtt=units.read_seconds(options.rtt, "--rtt", may_be_zero=True),
         step_time=None if options.step_time is None else units.read_seconds(options.step_time, "--step-time"),
         mtbf=math.inf if options.mtbf is None else units.read_seconds(options.mtbf, "--mtbf"),
-        downtime=units.read_seconds(options.downtime, "--downtime", may_be_zero=True), **given_settings.guards(given),
-    )  # fmt: skip
-    if given.values.get("access.admit") == "ticket" and "max_group" not in fixed and job.nodes > MAX_TICKET_GROUP * 0.8:
-        fixed["max_group"] = MAX_TICKET_GROUP
-    may_cut = can_be_cut(model, lora)
-    if not may_cut and fixed.get("stages", 1) > 1:
-        raise UsageError(f"--stages: the architecture of {model} cannot be cut into stages; the nearest is 1")
-    found = choose(job, fixed, may_cut=may_cut)
-    if "round.silence" not in given.values and found.slowest_up <= HOME_UP and found.round.transfer > job.silence:
-        found = predict(replace(job, silence=min(math.ceil(2 * found.round.transfer), HOME_SILENCE)), found.settings)
-    plan = Plan(options, found, epoch, [] if has_output else lost)
-    plan.warnings.extend((options.tokenizer_notes or Notes()).warnings)
-    plan.warnings.extend(given_settings.check(given, plan.found, is_written=has_output))
-    if epoch is not None and not plan.is_written:
-        plan.warnings.extend(describe_epochs(job.tokens, epoch)[1])
-    return plan
+        downtime=units.read_seconds(options.downtime, "--downtime", may_be_zero=True),
+        **given_settings.guards(given),
+    )
 
 
 def write_plan(plan: Plan) -> Draft | None:
     """Write the plot and, if the model fits, the draft that the options ask for. Raises :class:`AtollError`."""
-    output, plot = plan.options.output, plan.options.plot
+    output = plan.options.output
+    plot = plan.options.plot
     if plot is not None:
         try:
             report.plot(plan.found, plot)
@@ -208,7 +243,9 @@ def write_plan(plan: Plan) -> Draft | None:
 
 def _check(options: PlanOptions, fixed: Mapping[str, Any]) -> None:
     """Raise :class:`UsageError` if options are invalid or contradict each other."""
-    choice, mfu, plot = options.given.model, options.mfu, options.plot
+    choice = options.given.model
+    mfu = options.mfu
+    plot = options.plot
     if sum(source is not None for source in (choice.preset, choice.model, choice.init_from, options.parameters)) != 1:
         raise UsageError(
             "choose the model with one of --preset 150m, --model NAME, --init-from PATH and --parameters 12B"
@@ -228,8 +265,10 @@ def _check(options: PlanOptions, fixed: Mapping[str, Any]) -> None:
     if plot is not None and plot.suffix.lower() != ".png":
         raise UsageError(f"--plot: the plot is a PNG file; the nearest name is {plot.parent / plot.stem}.png")
     check_length(epochs=options.epochs, tokens=options.tokens)
-    has_flags = (options.given.values.keys() - options.given.assigned) & set(EXAMPLE_FLAGS.values())
-    if not options.has_data and (has_flags or options.epochs is not None or "data.val_path" in options.given.values):
+    keys_of_flags = options.given.values.keys() - options.given.assigned
+    has_example_flags = not keys_of_flags.isdisjoint(EXAMPLE_FLAGS.values())
+    describes_data = has_example_flags or options.epochs is not None or "data.val_path" in options.given.values
+    if describes_data and not options.has_data:
         raise UsageError(
             "--epochs, --val-data, --columns, --chat-template and --loss-on describe the data; give --data too"
         )
@@ -245,18 +284,24 @@ def _server_rates(options: PlanOptions) -> tuple[float, float]:
     has_helpers = options.given.with_new_features().values.get("round.helpers")
     if options.helper_rate is not None and not has_helpers:
         raise UsageError("--helper-rate: a run takes helpers only with round.helpers and protocol 5; leave it out")
-    return min(relay, caps.upload, caps.download), helper if has_helpers else 0.0
+    if not has_helpers:
+        helper = 0.0
+    return min(relay, caps.upload, caps.download), helper
 
 
 def _machines(options: PlanOptions) -> Sequence[Machine]:
     """Return the listed machines, or else the one kind that the options describe."""
-    kinds, values = options.machines, {**options.machine, **({"nat": True} if options.relay_rate else {})}
+    kinds = options.machines
+    values = dict(options.machine)
+    if options.relay_rate:
+        values["nat"] = True
     if kinds is None:
         names = {key: "--" + key.replace("_", "-") for key in FIELDS} | {"count": "--nodes"}
         return [make_machine({"count": DEFAULT_NODES, **values}, names)]
     if "count" in values:
         raise UsageError("--nodes: the file of --machines has a count for each kind of machine; leave out --nodes")
-    kinds = read_machines(kinds, values) if isinstance(kinds, Path) else kinds
+    if isinstance(kinds, Path):
+        kinds = read_machines(kinds, values)
     if options.step_time is not None and len({(kind.gpu, kind.gpus) for kind in kinds}) > 1:
         raise UsageError("--step-time: one time cannot hold for unequal GPUs; set tflops for each machine instead")
     return kinds

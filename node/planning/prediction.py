@@ -48,6 +48,7 @@ STARTUP = 30.0
 MACHINE_GPUS = 8
 """A node with more GPUs is taken to span several machines."""
 BISECTIONS = 30
+"""How often the search for the common duration of a step halves its interval."""
 SETTLING = 4
 """How often the portions of slow members and the length of a round are derived from each other."""
 FLOAT32_SLOWDOWN = 8
@@ -246,8 +247,8 @@ class Prediction:
     @property
     def rounds(self) -> int:
         """The number of cycles in the run."""
-        each = self.settings.batch * self.job.shape.context * self.settings.inner_steps
-        return math.ceil(self.job.tokens / (each * (self.settings.nodes or self.replicas)))
+        tokens_per_node = self.settings.batch * self.job.shape.context * self.settings.inner_steps
+        return math.ceil(self.job.tokens / (tokens_per_node * (self.settings.nodes or self.replicas)))
 
     @property
     def finish(self) -> float:
@@ -274,27 +275,33 @@ def _host_settings(job: Job, settings: Settings, peer: Machine) -> host.HostSett
 
 def _device_fits(job: Job, settings: Settings, peer: Machine) -> dict[ModelShape, Fit]:
     """Return how each distinct stage, or else the whole model, fits the devices of a peer with default options."""
-    gpu, on_host = peer.gpu, _host_settings(job, settings, peer)
+    on_host = _host_settings(job, settings, peer)
+    has_stages = settings.stages > 1
     has_one_round = settings.fragments == 1 or settings.overlap * settings.fragments <= settings.inner_steps
-    may_encode = on_host.on_gpu and settings.codec in DEVICE_CODECS and has_one_round
+    encoding_vectors = 0
+    if on_host.on_gpu and settings.codec in DEVICE_CODECS and has_one_round:
+        encoding_vectors = 2 if on_host.has_residual else 1
     run = Workload(
         settings.batch,
         job.optimizer,
-        micro_batch=1 if settings.stages > 1 else None,
-        in_flight=IN_FLIGHT_PER_STAGE * settings.stages if settings.stages > 1 else 0,
-        encoding_vectors=may_encode * (1 + on_host.has_residual),
-        snapshot_share=on_host.overlap / settings.fragments,
+        micro_batch=1 if has_stages else None,
+        in_flight=IN_FLIGHT_PER_STAGE * settings.stages if has_stages else 0,
+        encoding_vectors=encoding_vectors,
+        snapshot_share=1 / settings.fragments if on_host.overlap else 0.0,
         is_batch_variable=settings.nodes > 0,
     )
     kind = "cuda" if on_host.on_gpu else "cpu"
-    card = Hardware(kind, int(gpu.gigabytes * 2**30), gpu.precision, has_bitsandbytes=True)
+    card = Hardware(kind, int(peer.gpu.gigabytes * 2**30), peer.gpu.precision, has_bitsandbytes=True)
     return _fits(run, job.shape, settings.stages, card, peer.gpus)
 
 
 def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
     """Return the memory and the speed of a node with default options. Each of its stages counts as the hardest one."""
-    peer, shape = as_nodes(machine, settings.stages), stage_of(job.shape, settings.stages)
-    peers, stages = machine.gpus // peer.gpus, stages_of(job.shape, settings.stages)
+    peer = as_nodes(machine, settings.stages)
+    peers = machine.gpus // peer.gpus
+    shape = stage_of(job.shape, settings.stages)
+    stages = stages_of(job.shape, settings.stages)
+
     fits = _device_fits(job, settings, peer)
     device = max(fits.values(), key=lambda fit: fit.hardship)
     on_host = replace(_host_settings(job, settings, peer), encodes_on_device=device.settings.encoding_vectors > 0)
@@ -303,18 +310,35 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
     )
     ram = peers * host.host_memory(shape, on_host, device.settings, is_pretrained=job.is_pretrained).total
     disk = peers * host.disk_space(shape, on_host, is_pretrained=job.is_pretrained).total
-    passes, updates = stage_seconds(job, settings, machine), [0.0]
+
+    # The seconds of each stage: for one sequence, for the repeated part of that, and for the optimizer's update.
+    passes = stage_seconds(job, settings, machine)
+    repeats = [
+        seconds * _repeats(fits[stage]) / _passes(stage, fits[stage])
+        for seconds, stage in zip(passes, stages, strict=True)
+    ]
+    updates = [0.0]
     if job.optimizer == "muon" and not shape.frozen and not job.step_time:
         updates = [MUON_OPERATIONS * shape.width * stage.trained / _speed(job, peer, device) for stage in stages]
     compute = settings.batch * statistics.fmean(passes) + statistics.fmean(updates)
-    repeats = (each * _repeats(fits[one]) / _passes(one, fits[one]) for each, one in zip(passes, stages, strict=True))
-    repeated = settings.batch * statistics.fmean(repeats) / compute
     needs = Needs(
-        machine, device, ram, on_host.is_offloaded, disk, compute, compute, repeated, update_seconds=max(updates)
+        machine,
+        device,
+        ram,
+        on_host.is_offloaded,
+        disk,
+        step_seconds=compute,
+        compute_seconds=compute,
+        repeated=settings.batch * statistics.fmean(repeats) / compute,
+        update_seconds=max(updates),
     )
     if settings.stages == 1:
         return needs
-    relay = job.relay / (job.gpus // settings.stages) if job.is_behind_nat else math.inf
+
+    relay = math.inf
+    if job.is_behind_nat:
+        lanes = job.gpus // settings.stages
+        relay = job.relay / lanes
     lane = Pipeline(machine, passes, job.shape.context * job.shape.width * ACTIVATION_BYTES, job.rtt, relay)
     step = lane.seconds(settings.batch) + max(updates)
     return replace(needs, step_seconds=step, link_seconds=settings.batch * lane.link_seconds, peers=peers)
@@ -385,147 +409,282 @@ def _trains_through(job: Job, settings: Settings) -> bool:
     return may_train_through(job, settings) and settings.overlap == settings.inner_steps // settings.fragments
 
 
-def _hidden_seconds(settings: Settings, one: Round, step: float) -> float:
+def _hidden_seconds(settings: Settings, averaging: Round, step: float) -> float:
     """Return the seconds of a round in which training goes on and counts."""
     # Each stage's commit makes its lane repeat the step in progress, of which half is done on average.
     repeated = settings.stages * step / 2 if settings.stages > 1 else 0
-    return max(min(one.seconds, settings.overlap * step) - repeated, 0)
+    return max(min(averaging.seconds, settings.overlap * step) - repeated, 0)
 
 
 def _within_allowance(needs: list[Needs], counts: list[float], allowance: int) -> list[Needs]:
-    """Return ``needs`` with the share of each kind's work that counts, given the number of its nodes that train."""
+    """Return ``needs`` with the share of each kind's work that counts, given the number of its nodes that train.
+
+    With an allowance of 4, half of the work counts for a node that is 8 times as fast as the median one.
+    """
     if not allowance:
         return needs
-    steps, faster = sorted(zip((kind.step_seconds / kind.size for kind in needs), counts, strict=True)), 0.0
-    median = next(step for step, count in steps if (faster := faster + count) >= sum(counts) / 2)
+    median = _median_batch_seconds(needs, counts)
     return [replace(kind, counted=min(allowance * kind.step_seconds / kind.size / median, 1.0)) for kind in needs]
 
 
+def _median_batch_seconds(needs: list[Needs], counts: list[float]) -> float:
+    """Return the seconds in which the median node trains one planned batch."""
+    fastest_first = sorted((kind.step_seconds / kind.size, count) for kind, count in zip(needs, counts, strict=True))
+    half = sum(counts) / 2
+    nodes = 0.0
+    for seconds, count in fastest_first[:-1]:
+        nodes += count
+        if nodes >= half:
+            return seconds
+    return fastest_first[-1][0]
+
+
+def _with_step_time(kind: Needs, seconds: float, batch: int) -> Needs:
+    """Return ``kind`` with the batch at which its step takes ``seconds``, but with at least one sequence."""
+    batch_seconds = kind.step_seconds - kind.update_seconds
+    size = max((seconds - kind.update_seconds) / batch_seconds, 1 / batch)
+    step_seconds = kind.update_seconds + size * batch_seconds
+    return replace(
+        kind,
+        size=size,
+        step_seconds=step_seconds,
+        compute_seconds=kind.compute_seconds * step_seconds / kind.step_seconds,
+        link_seconds=kind.link_seconds * size,
+    )
+
+
 def _divided(needs: list[Needs], counts: list[float], settings: Settings, allowance: int) -> list[Needs]:
-    """Return ``needs`` with the batches at which all steps take the same time, as far as one sequence allows."""
+    """Return ``needs`` with the batches at which all steps take the same time, as far as one sequence allows.
 
-    def at(seconds: float) -> list[Needs]:
-        found = []
-        for kind in needs:
-            fixed, whole = kind.update_seconds, kind.step_seconds
-            size = max((seconds - fixed) / (whole - fixed), 1 / settings.batch)
-            step = fixed + size * (whole - fixed)
-            compute, link = kind.compute_seconds * step / whole, kind.link_seconds * size
-            found.append(replace(kind, size=size, step_seconds=step, compute_seconds=compute, link_seconds=link))
-        return _within_allowance(found, counts, allowance and max(allowance, OPEN_SPEED))
-
-    low, high = 0.0, max(kind.step_seconds for kind in needs) * settings.nodes * settings.stages
+    A bisection finds the time at which the work that counts and arrives adds up to the run's batch.
+    """
+    if allowance:
+        allowance = max(allowance, OPEN_SPEED)
+    wanted_batches = settings.nodes * settings.stages
+    low = 0.0
+    high = max(kind.step_seconds for kind in needs) * settings.nodes * settings.stages
     for _ in range(BISECTIONS):
-        kinds = at(middle := (low + high) / 2)
-        total = sum(count * kind.size * kind.counted * kind.arrived for count, kind in zip(counts, kinds, strict=True))
-        low, high = (middle, high) if total < settings.nodes * settings.stages else (low, middle)
+        seconds = (low + high) / 2
+        kinds = [_with_step_time(kind, seconds, settings.batch) for kind in needs]
+        kinds = _within_allowance(kinds, counts, allowance)
+        batches = sum(
+            count * kind.size * kind.counted * kind.arrived for count, kind in zip(counts, kinds, strict=True)
+        )
+        if batches < wanted_batches:
+            low = seconds
+        else:
+            high = seconds
     return kinds
 
 
 def predict(job: Job, settings: Settings) -> Prediction:
     """Return the prediction for a job. There must be at least as many GPUs as stages."""
     arrived = [1.0] * len(job.machines)
-    found = whole = _predict(job, settings, arrived)
+    lossless = _predict(job, settings, arrived)
     if not may_train_through(job, settings):
-        return found
+        return lossless
     # Only what arrives makes a round due. Slow members so lengthen the round, in which they can then send more.
+    prediction = lossless
     for _ in range(SETTLING):
-        shares = [found.share(kind) for kind in range(len(arrived))]
+        shares = [prediction.share(kind) for kind in range(len(arrived))]
         if shares == arrived:
             break
         arrived = shares
-        found = _predict(job, settings, arrived)
+        prediction = _predict(job, settings, arrived)
     # With sufficient links everything would arrive, and so the rounds would be shorter.
-    one = replace(found.round, sufficient_up=whole.round.sufficient_up)
-    return replace(found, round=one, advised_down=whole.advised_down)
+    averaging = replace(prediction.round, sufficient_up=lossless.round.sufficient_up)
+    return replace(prediction, round=averaging, advised_down=lossless.advised_down)
+
+
+def _needs_together(
+    job: Job, settings: Settings, arrived: Sequence[float], working: list[float], replicas: int
+) -> list[Needs]:
+    """Return the needs of each kind of machine when it shares lanes and the batch with the others."""
+    needs = [needs_of(job, settings, machine) for machine in job.machines]
+    needs = [replace(kind, arrived=share) for kind, share in zip(needs, arrived, strict=True)]
+    # A lane is as slow as its slowest node, and lanes between machines form without regard to speed.
+    in_shared_lanes = [index for index, kind in enumerate(needs) if cuts_on_link(kind.machine, settings.stages)]
+    slowest = max((needs[index].step_seconds for index in in_shared_lanes), default=0.0)
+    for index in in_shared_lanes:
+        needs[index] = replace(needs[index], step_seconds=slowest)
+    needs = _within_allowance(needs, working, job.allowance)
+    # Equal nodes, in the planned number, each take the planned batch.
+    if settings.nodes and (len(needs) > 1 or settings.nodes != replicas):
+        return _divided(needs, working, settings, job.allowance)
+    return needs
+
+
+def _averaging(
+    job: Job, settings: Settings, machines: list[Machine], needs: list[Needs], replicas: int, groups: int
+) -> Round:
+    """Return the cost of averaging one fragment of the largest stage. All stages share the relay and the helper."""
+    step = statistics.median_low(kind.step_seconds for kind in needs)
+    interval = settings.inner_steps / settings.fragments * step
+    window = window_of(interval, settings.fragments) if _trains_through(job, settings) else 0.0
+    slack = Slack(interval, min(settings.overlap * step, interval), window)
+    return predict_round(
+        machines,
+        stage_of(job.shape, settings.stages).trained / settings.fragments,
+        settings.format,
+        math.ceil(replicas / groups),
+        groups,
+        job.rtt,
+        slack=slack if job.pace == "majority" else None,
+        silence=job.silence,
+        relay=job.relay / settings.stages,
+        contributors=job.contributors,
+        is_checked=job.is_checked,
+        relayed=job.relayed,
+        helper=job.helper / settings.stages,
+    )
+
+
+@dataclass(frozen=True)
+class _Cycle:
+    """The time in which every fragment is averaged once. The lists have an entry for each kind of machine."""
+
+    seconds: float
+    stretch: float
+    """See :attr:`Prediction.stretch`."""
+    hidden_seconds: list[float]
+    """The seconds of each round in which a node trains on."""
+    batch_rates: list[float]
+    """The planned batches a second that count for all nodes of a kind together, averaged over training and pauses."""
+
+
+def _cycle(
+    job: Job,
+    settings: Settings,
+    machines: list[Machine],
+    needs: list[Needs],
+    working: list[float],
+    averaging: Round,
+    groups: int,
+) -> _Cycle:
+    """Return the length of a cycle, and what the nodes train in it."""
+    fragments = settings.fragments
+    trains_through = _trains_through(job, settings)
+    if trains_through:
+        hidden = [averaging.seconds] * len(needs)
+    else:
+        hidden = [_hidden_seconds(settings, averaging, kind.step_seconds) for kind in needs]
+    # A round copies the fragment twice between the device and the host, in float32.
+    copying = 8 * stage_of(job.shape, settings.stages).trained / fragments / COPY_RATE
+    pauses = [
+        fragments * (averaging.seconds - hidden_seconds + copying / machine.gpus)
+        for hidden_seconds, machine in zip(hidden, machines, strict=True)
+    ]
+
+    # A round is due when all nodes together have trained its tokens, so a faster node takes more of the steps.
+    rates = [count * kind.counted * kind.size / kind.step_seconds for count, kind in zip(working, needs, strict=True)]
+    arriving = [rate * kind.arrived for rate, kind in zip(rates, needs, strict=True)]
+    batches = (settings.nodes * settings.stages or math.fsum(working)) * settings.inner_steps
+    lost_in_pauses = sum(rate * pause for rate, pause in zip(arriving, pauses, strict=True))
+    due_after = (batches + lost_in_pauses) / sum(arriving)
+
+    seconds = max(due_after, _shortest_cycle(settings, needs, averaging, groups))
+    stretch = 1.0
+    if trains_through:
+        seconds = max(seconds, fragments * averaging.seconds)
+        # The nodes train on past the planned tokens, up to a limit like the weight cap of a new run.
+        stretch = min(seconds / due_after, max(CAP_ROUNDS, LEASE_ROUNDS * settings.nodes))
+    batch_rates = [
+        max(stretch * due_after - pause, 0) / seconds * rate for pause, rate in zip(pauses, rates, strict=True)
+    ]
+    return _Cycle(seconds, stretch, hidden, batch_rates)
+
+
+def _shortest_cycle(settings: Settings, needs: list[Needs], averaging: Round, groups: int) -> float:
+    """Return the seconds that a cycle takes however much is overlapped: links, hosts and the server must keep up."""
+    activations = settings.inner_steps / settings.fragments * max(kind.link_seconds for kind in needs)
+    per_fragment = max(averaging.busy + activations, groups * averaging.host)
+    if groups > 1:  # The groups commit one after another.
+        per_fragment = max(per_fragment, groups * averaging.own_seconds)
+    return max(settings.fragments * per_fragment, settings.fragments * groups * averaging.server)
 
 
 def _predict(job: Job, settings: Settings, arrived: Sequence[float]) -> Prediction:
     """Return the prediction if these shares of each kind's work count towards the batch and the budget."""
-    stages, fragments = settings.stages, settings.fragments
+    stages = settings.stages
+    fragments = settings.fragments
     machines = [as_nodes(machine, stages) for machine in job.machines]
-    needs = [needs_of(job, settings, machine) for machine in job.machines]
-    needs = [replace(kind, arrived=share) for kind, share in zip(needs, arrived, strict=True)]
     nodes = sum(machine.count for machine in machines)
     replicas = nodes // stages
-    # A lane is as slow as its slowest node, and lanes between machines form without regard to speed.
-    slowest = max((kind.step_seconds for kind in needs if cuts_on_link(kind.machine, stages)), default=0.0)
-    needs = [replace(kind, step_seconds=slowest) if cuts_on_link(kind.machine, stages) else kind for kind in needs]
+    groups = math.ceil(replicas / settings.max_group)
+    # The nodes of each kind that are not spares.
     shares = working_shares(job.machines, stages)
     working = [share * machine.count for share, machine in zip(shares, machines, strict=True)]
-    needs = _within_allowance(needs, working, job.allowance)
-    if settings.nodes and (len(needs) > 1 or settings.nodes != replicas):
-        needs = _divided(needs, working, settings, job.allowance)
-    groups = math.ceil(replicas / settings.max_group)
-    largest = stage_of(job.shape, stages)
-    parameters = largest.trained
-    step = statistics.median_low(kind.step_seconds for kind in needs)
-    interval, is_through = settings.inner_steps / fragments * step, _trains_through(job, settings)
-    slack = Slack(interval, min(settings.overlap * step, interval), is_through * window_of(interval, fragments))
-    one = predict_round(
-        machines, parameters / fragments, settings.format, math.ceil(replicas / groups), groups, job.rtt,
-        slack=slack if job.pace == "majority" else None, silence=job.silence, relay=job.relay / stages,
-        contributors=job.contributors, is_checked=job.is_checked, relayed=job.relayed, helper=job.helper / stages,
-    )  # fmt: skip
-    copying = 8 * parameters / fragments / COPY_RATE
-    # A round is due when all nodes together have trained its tokens, so a faster node takes more of the steps.
-    rates = [count * kind.counted * kind.size / kind.step_seconds for count, kind in zip(working, needs, strict=True)]
-    hidden = [one.seconds if is_through else _hidden_seconds(settings, one, kind.step_seconds) for kind in needs]
-    pauses = [
-        fragments * (one.seconds - seconds + copying / machine.gpus)
-        for seconds, machine in zip(hidden, machines, strict=True)
-    ]
-    work = (settings.nodes * stages or math.fsum(working)) * settings.inner_steps
-    arriving = [rate * kind.arrived for rate, kind in zip(rates, needs, strict=True)]
-    unpaused = (work + sum(map(math.prod, zip(arriving, pauses, strict=True)))) / sum(arriving)
-    # However much is overlapped, the links and the host must keep up, and the groups commit one after another.
-    activations = settings.inner_steps / fragments * max(kind.link_seconds for kind in needs)
-    shortest = fragments * max(one.busy + activations, groups * one.host, groups * one.own_seconds * (groups > 1))
-    shortest = max(shortest, fragments * groups * one.server)
-    cycle = max(unpaused, shortest, is_through * fragments * one.seconds)
-    stretch = min(cycle / unpaused, max(CAP_ROUNDS, LEASE_ROUNDS * settings.nodes)) if is_through else 1.0
-    steps = [max(stretch * unpaused - pause, 0) / cycle * rate for pause, rate in zip(pauses, rates, strict=True)]
-    busy = [
-        rate / kind.counted / kind.size * kind.compute_seconds / nodes for rate, kind in zip(steps, needs, strict=True)
-    ]
-    averages = groups * fragments * one.average / cycle
-    state = 8 * parameters + 2 * largest.frozen
-    in_use, relay = min(fragments * one.busy / cycle, 1), job.relay if one.is_relayed else math.inf
 
-    def join(kinds: Iterable[int]) -> float:
-        return job.startup + join_seconds([machines[kind] for kind in kinds], state, averages, in_use, relay)
+    needs = _needs_together(job, settings, arrived, working, replicas)
+    averaging = _averaging(job, settings, machines, needs, replicas, groups)
+    cycle = _cycle(job, settings, machines, needs, working, averaging, groups)
+    # The part of the mean utilisation that each kind makes up.
+    busy = [
+        rate / kind.counted / kind.size * kind.compute_seconds / nodes
+        for rate, kind in zip(cycle.batch_rates, needs, strict=True)
+    ]
+
+    largest = stage_of(job.shape, stages)
+    checkpoint_bytes = 8 * largest.trained  # The weights and the outer momentum, in float32.
+    state_bytes = checkpoint_bytes + 2 * largest.frozen
+    averages_rate = groups * fragments * averaging.average / cycle.seconds
+    links_busy = min(fragments * averaging.busy / cycle.seconds, 1)
+    relay = job.relay if averaging.is_relayed else math.inf
+
+    def time_to_join(kinds: Iterable[int]) -> float:
+        serving = [machines[kind] for kind in kinds]
+        return job.startup + join_seconds(serving, state_bytes, averages_rate, links_busy, relay)
 
     # A slow member's failure costs the run little, however long it takes to return.
-    awaited = [kind for kind in range(len(needs)) if kind not in one.portions]
-    whole = replace(job, machines=tuple(job.machines[kind] for kind in awaited))
-    kept = _share_kept(whole, settings, one, cycle, averages, join(awaited), replicas / groups)
+    awaited = [kind for kind in range(len(needs)) if kind not in averaging.portions]
+    awaited_job = replace(job, machines=tuple(job.machines[kind] for kind in awaited))
+    kept = _share_kept(
+        awaited_job, settings, averaging, cycle.seconds, averages_rate, time_to_join(awaited), replicas / groups
+    )
+
     # A member must have a round's averages before the next call.
-    sufficient = LINK_OVERHEAD * averages / max(1 - fragments * one.seconds / cycle, 0.25)
-    found = Prediction(job, settings, tuple(needs), one, replicas, groups, cycle, sum(busy), 0.0, 0.0, 0.0, sufficient)
-    # A node that falls behind never reaches a round, so the others have to train its tokens.
-    present = [kind for kind in range(len(needs)) if not found.is_behind(kind)]
-    good = {kind: found.share(kind) * needs[kind].counted * busy[kind] * kept for kind in present}
-    power = [machine.gpus * machine.gpu.tflops * machine.speed for machine in machines]
-    usual = statistics.fmean(power, [machine.count for machine in machines])
-    counted_steps = sum(steps[kind] * needs[kind].arrived for kind in present)
+    between_rounds = max(1 - fragments * averaging.seconds / cycle.seconds, 0.25)
+    sufficient_down = LINK_OVERHEAD * averages_rate / between_rounds
+    in_rounds = max(sufficient_down, averaging.sufficient_up) / LINK_OVERHEAD
     # A stretched round skips outer steps, and so reaches the next checkpoint in fewer commits.
-    commits = max(Manifest.SUGGESTED["state"]["checkpoint_every"] / stretch, 1)
-    in_rounds = max(sufficient, one.sufficient_up) / LINK_OVERHEAD
-    checkpoint_seconds = commits * cycle / fragments / groups
+    commits = max(Manifest.SUGGESTED["state"]["checkpoint_every"] / cycle.stretch, 1)
+    checkpoint_seconds = commits * cycle.seconds / fragments / groups
+
+    # The fields that are 0 here depend on which kinds fall behind, which this first version can tell.
+    prediction = Prediction(
+        job,
+        settings,
+        tuple(needs),
+        averaging,
+        replicas,
+        groups,
+        cycle.seconds,
+        utilisation=sum(busy),
+        goodput=0.0,
+        tokens_per_second=0.0,
+        join=0.0,
+        sufficient_down=sufficient_down,
+        stretch=cycle.stretch,
+        delay=statistics.fmean(cycle.hidden_seconds, working) / cycle.seconds,
+        advised_down=advised_download(in_rounds, averages_rate, checkpoint_bytes, checkpoint_seconds),
+    )
+    # A node that falls behind never reaches a round, so the others have to train its tokens.
+    present = [kind for kind in range(len(needs)) if not prediction.is_behind(kind)]
+    goodput = {kind: prediction.share(kind) * needs[kind].counted * busy[kind] * kept for kind in present}
+    power = [machine.gpus * machine.gpu.tflops * machine.speed for machine in machines]
+    mean_power = statistics.fmean(power, [machine.count for machine in machines])
+    batch_rate = sum(cycle.batch_rates[kind] * needs[kind].arrived for kind in present)
     return replace(
-        found,
-        goodput=sum(good.values()),
-        compute_share=sum(share * power[kind] / usual for kind, share in good.items()),
-        tokens_per_second=counted_steps / stages * settings.batch * job.shape.context * kept,
-        join=join(present),
-        stretch=stretch,
-        delay=statistics.fmean(hidden, working) / cycle,
-        advised_down=advised_download(in_rounds, averages, 8 * parameters, checkpoint_seconds),
+        prediction,
+        goodput=sum(goodput.values()),
+        compute_share=sum(share * power[kind] / mean_power for kind, share in goodput.items()),
+        tokens_per_second=batch_rate / stages * settings.batch * job.shape.context * kept,
+        join=time_to_join(present),
     )
 
 
 def _share_kept(
-    job: Job, settings: Settings, one: Round, cycle: float, averages: float, join: float, members: float
+    job: Job, settings: Settings, averaging: Round, cycle: float, averages_rate: float, join: float, members: float
 ) -> float:
     """Return the share of the work that remains after failures.
 
@@ -540,10 +699,10 @@ def _share_kept(
         return (job.mtbf - lost) / (job.mtbf + job.startup + job.downtime * MACHINE_GPUS / gpus)
     away = job.downtime + job.startup
     download = min(as_nodes(machine, settings.stages).down for machine in job.machines) / LINK_OVERHEAD
-    missed = away * averages / (download - averages) if download > averages else math.inf
+    missed = away * averages_rate / (download - averages_rate) if download > averages_rate else math.inf
     away += min(missed, join) + min(job.silence, cycle / 2)
     lost = min(cycle / 2, job.mtbf * 0.9)
-    slack = max(settings.overlap * cycle / settings.inner_steps - one.seconds, 0)
-    in_round = min(settings.fragments * one.seconds / cycle, 1)
-    stall = in_round * max(job.silence + one.transfer / members - slack, 0) * (members - 1) / job.mtbf
+    slack = max(settings.overlap * cycle / settings.inner_steps - averaging.seconds, 0)
+    in_round = min(settings.fragments * averaging.seconds / cycle, 1)
+    stall = in_round * max(job.silence + averaging.transfer / members - slack, 0) * (members - 1) / job.mtbf
     return (job.mtbf - lost) / (job.mtbf + away * job.machines_in_lane(settings.stages)) / (1 + stall)

@@ -33,58 +33,91 @@ def _finite(seconds: float) -> float | None:
     return round(seconds, 1) if math.isfinite(seconds) else None
 
 
-def _sent(found: Prediction) -> list[float]:
+def _sent(prediction: Prediction) -> list[float]:
     """Return the bytes that a node of each kind sends while every fragment is averaged once."""
     return [
-        found.settings.fragments * sent * kind.peers for kind, sent in zip(found.needs, found.round.sent, strict=True)
+        prediction.settings.fragments * sent * kind.peers
+        for kind, sent in zip(prediction.needs, prediction.round.sent, strict=True)
     ]
 
 
-def _behind(found: Prediction) -> int:
-    return sum(kind.machine.count for index, kind in enumerate(found.needs) if found.is_behind(index))
+def _behind(prediction: Prediction) -> int:
+    return sum(kind.machine.count for index, kind in enumerate(prediction.needs) if prediction.is_behind(index))
 
 
-def _useful(found: Prediction) -> int:
+def _useful(prediction: Prediction) -> int:
     """Return the number of nodes beyond which more do not help."""
-    return max(found.settings.max_group, found.replicas) * found.settings.stages
+    return max(prediction.settings.max_group, prediction.replicas) * prediction.settings.stages
 
 
 def to_json(found: Prediction) -> dict[str, Any]:
     """Return the report of ``atoll plan --json``. Sizes are in bytes, times in seconds and rates in bit/s."""
-    job, one, fragments, limit = found.job, found.round, found.settings.fragments, bottleneck(found)
+    job = found.job
+    averaging = found.round
+    limit, explanation = bottleneck(found) or (None, None)
     settings = asdict(found.settings)
     if found.settings.codec != "sparse":
         del settings["density"]
-    machines = [
-        {
-            "count": kind.machine.count, "gpu": kind.machine.gpu.name, "gpus": kind.machine.gpus,
-            "up": 8 * kind.machine.up, "down": 8 * kind.machine.down, "fits": kind.fits,
-            "device_memory": kind.device.memory.total, "device_capacity": kind.device.capacity,
-            "device_settings": str(kind.device.settings), "host_memory": kind.ram, "offload": kind.offloads,
-            "disk": kind.disk, "step_seconds": kind.step_seconds, "bytes_sent_per_round": round(sent),
-            "repeated": round(kind.repeated, 4), "counted": round(kind.counted, 4),
-            "batch": round(kind.size * found.settings.batch, 2),
-            "mfu": None if job.step_time else round(reachable_mfu(job, kind.machine.gpu), 4),
-            "nat": kind.machine.is_behind_nat, "slow": index in one.portions, "share": round(found.share(index), 4),
-            "behind": found.is_behind(index), "sets_pace": index == found.pacer,
-        }
-        for index, (kind, sent) in enumerate(zip(found.needs, _sent(found), strict=True))
-    ]  # fmt: skip
     return {
-        "fits": found.fits, "utilisation": round(found.utilisation, 4), "goodput": round(found.goodput, 4),
-        "bottleneck": limit and limit[0], "explanation": limit and limit[1],
-        "parameters": job.shape.trained, "tokens": job.tokens, "nodes": job.nodes, "rounds": found.rounds,
-        "groups": found.groups, "settings": settings, "machines": machines,
-        "bytes_per_round": round(max(_sent(found))), "seconds_per_round": round(found.cycle, 3),
-        "averaging_seconds": round(fragments * one.seconds, 3), "tokens_per_second": round(found.tokens_per_second, 1),
-        "seconds_to_join": _finite(found.join), "seconds_to_finish": _finite(found.finish), "warnings": warnings(found),
-        "sufficient_up": round(8 * acceptable(one.sufficient_up)), "sufficient_down": round(8 * found.advised_down),
+        "fits": found.fits,
+        "utilisation": round(found.utilisation, 4),
+        "goodput": round(found.goodput, 4),
+        "bottleneck": limit,
+        "explanation": explanation,
+        "parameters": job.shape.trained,
+        "tokens": job.tokens,
+        "nodes": job.nodes,
+        "rounds": found.rounds,
+        "groups": found.groups,
+        "settings": settings,
+        "machines": [_machine_json(found, index, sent) for index, sent in enumerate(_sent(found))],
+        "bytes_per_round": round(max(_sent(found))),
+        "seconds_per_round": round(found.cycle, 3),
+        "averaging_seconds": round(found.settings.fragments * averaging.seconds, 3),
+        "tokens_per_second": round(found.tokens_per_second, 1),
+        "seconds_to_join": _finite(found.join),
+        "seconds_to_finish": _finite(found.finish),
+        "warnings": warnings(found),
+        "sufficient_up": round(8 * acceptable(averaging.sufficient_up)),
+        "sufficient_down": round(8 * found.advised_down),
         "open_ports": _open_ports(job),
-        "relay_rate": 8 * job.relay if one.is_relayed and math.isfinite(job.relay) else None,
-        "compute_share": round(found.compute_share, 4), "useful_nodes": _useful(found),
-        "helper_share": round(one.helped, 4), "stretch": round(found.stretch, 2),
+        "relay_rate": 8 * job.relay if averaging.is_relayed and math.isfinite(job.relay) else None,
+        "compute_share": round(found.compute_share, 4),
+        "useful_nodes": _useful(found),
+        "helper_share": round(averaging.helped, 4),
+        "stretch": round(found.stretch, 2),
         "curve": [{"up": round(8 * up), "utilisation": round(value, 4)} for up, value in curve(found)],
-    }  # fmt: skip
+    }
+
+
+def _machine_json(prediction: Prediction, index: int, sent: float) -> dict[str, Any]:
+    job = prediction.job
+    kind = prediction.needs[index]
+    return {
+        "count": kind.machine.count,
+        "gpu": kind.machine.gpu.name,
+        "gpus": kind.machine.gpus,
+        "up": 8 * kind.machine.up,
+        "down": 8 * kind.machine.down,
+        "fits": kind.fits,
+        "device_memory": kind.device.memory.total,
+        "device_capacity": kind.device.capacity,
+        "device_settings": str(kind.device.settings),
+        "host_memory": kind.ram,
+        "offload": kind.offloads,
+        "disk": kind.disk,
+        "step_seconds": kind.step_seconds,
+        "bytes_sent_per_round": round(sent),
+        "repeated": round(kind.repeated, 4),
+        "counted": round(kind.counted, 4),
+        "batch": round(kind.size * prediction.settings.batch, 2),
+        "mfu": None if job.step_time else round(reachable_mfu(job, kind.machine.gpu), 4),
+        "nat": kind.machine.is_behind_nat,
+        "slow": index in prediction.round.portions,
+        "share": round(prediction.share(index), 4),
+        "behind": prediction.is_behind(index),
+        "sets_pace": index == prediction.pacer,
+    }
 
 
 def _open_ports(job: Job) -> int:
@@ -92,7 +125,8 @@ def _open_ports(job: Job) -> int:
 
 
 def _describe_ports(job: Job) -> str:
-    if not (opened := _open_ports(job)):
+    opened = _open_ports(job)
+    if not opened:
         return "all nodes are assumed to be behind NAT"
     if opened < job.nodes:
         return f"{opened} of the {job.nodes} nodes are assumed to have an open port"
@@ -116,25 +150,28 @@ def _describe_speed(job: Job) -> str:
     return f"{job.mfu:.0%} of the peak speed{limits} (see --mfu and --step-time)"
 
 
-def _large_batch(found: Prediction) -> list[str]:
+def _large_batch(prediction: Prediction) -> list[str]:
     """Return a warning if the nodes together take far more tokens in a step than suits the budget."""
-    job = found.job
-    tokens = found.settings.batch * job.shape.context * found.replicas
+    job = prediction.job
+    tokens = prediction.settings.batch * job.shape.context * prediction.replicas
     suited = scaling.suited_batch(job.tokens)
     # The rule was fitted to pre-training, and a few short sequences exceed it in any small run.
     if job.is_pretrained or job.shape.trained <= scaling.SMALL or tokens <= LARGE_BATCH * suited:
         return []
-    nodes = max(math.floor(found.replicas * LARGE_BATCH * suited / tokens), 1)
-    fewer = f"plan for at most {several(nodes * found.settings.stages, 'GPU')}, " if nodes < found.replicas else ""
+    nodes = max(math.floor(prediction.replicas * LARGE_BATCH * suited / tokens), 1)
+    fewer = ""
+    if nodes < prediction.replicas:
+        gpus = nodes * prediction.settings.stages
+        fewer = f"plan for at most {several(gpus, 'GPU')}, "
     return [
         f"a step of all nodes has {count(tokens)} tokens, {tokens / suited:.0f} times as many as suit this budget, so "
         f"each token teaches less; {fewer}lower --batch, or raise --tokens"
     ]
 
 
-def _four_bits(found: Prediction) -> list[str]:
+def _four_bits(prediction: Prediction) -> list[str]:
     """Return a hint if frozen weights of four bits would spare a LoRA run its stages, or make it fit."""
-    job = found.job
+    job = prediction.job
     if not job.shape.frozen or job.shape.frozen_dtype == "nf4" or fits_in(job, 1):
         return []
     if not fits_in(replace(job, shape=replace(job.shape, frozen_dtype="nf4")), 1):
@@ -142,9 +179,27 @@ def _four_bits(found: Prediction) -> list[str]:
     return ["with --base-dtype nf4, which holds the frozen weights in four bits, every node would hold the whole model"]
 
 
-def _actual_rounds(found: Prediction) -> int:
+def _actual_rounds(prediction: Prediction) -> int:
     """Return the rounds that the run will take, which are fewer than planned if the links make them longer."""
-    return math.ceil(found.rounds / found.stretch)
+    return math.ceil(prediction.rounds / prediction.stretch)
+
+
+def _unequal_speeds(prediction: Prediction) -> list[str]:
+    """Return a warning if the allowance or robust merging would discard much work of the fastest nodes."""
+    allowance = prediction.job.allowance
+    max_speed = MAX_GRANT if prediction.job.is_divided else MAX_SPEED
+    counted = min(kind.counted for kind in prediction.needs)
+    if counted < 2 / 3 and allowance < max_speed:
+        without_grant = max(allowance, OPEN_SPEED) if prediction.settings.nodes else allowance
+        speed = min(math.ceil(without_grant / counted), max_speed)
+        return [
+            f"only {counted:.0%} of the fastest nodes' work counts, because they are far above the median; grant them "
+            f"more with `atoll ticket issue --speed {speed}`, or raise round.allowance if you trust all nodes"
+        ]
+    steps = [kind.step_seconds for kind in prediction.needs]
+    if not allowance and max(steps) > 2 * min(steps):
+        return ["robust merging clips the work of a few much faster nodes; if you trust all, set round.robust = false"]
+    return []
 
 
 def warnings(found: Prediction) -> list[str]:
@@ -155,7 +210,8 @@ def warnings(found: Prediction) -> list[str]:
             "the sparse codec raised the loss by about 6 % in small trials with density 64, and by 1 % with 256; "
             "faster links avoid it"
         )
-    if (rounds := _actual_rounds(found)) < FEW_ROUNDS:
+    rounds = _actual_rounds(found)
+    if rounds < FEW_ROUNDS:
         remedy = "set a lower --inner-steps or --batch, which may cost utilisation"
         if rounds < found.rounds:
             remedy = "use faster links or a smaller model"
@@ -167,18 +223,7 @@ def warnings(found: Prediction) -> list[str]:
         notes.append(f"{several(behind, 'node')} cannot download the averages as fast as they are made")
     if math.isinf(found.join):
         notes.append("a newcomer on the slowest link downloads more slowly than the run advances, so it cannot join")
-    steps = [kind.step_seconds for kind in found.needs]
-    allowance, most = found.job.allowance, MAX_GRANT if found.job.is_divided else MAX_SPEED
-    if (counted := min(kind.counted for kind in found.needs)) < 2 / 3 and allowance < most:
-        speed = min(math.ceil(max(allowance, OPEN_SPEED * bool(found.settings.nodes)) / counted), most)
-        notes.append(
-            f"only {counted:.0%} of the fastest nodes' work counts, because they are far above the median; grant them "
-            f"more with `atoll ticket issue --speed {speed}`, or raise round.allowance if you trust all nodes"
-        )
-    elif not found.job.allowance and max(steps) > 2 * min(steps):
-        notes.append(
-            "robust merging clips the work of a few much faster nodes; if you trust all, set round.robust = false"
-        )
+    notes += _unequal_speeds(found)
     if any(kind.device.settings.precision != kind.machine.gpu.precision for kind in found.needs):
         notes.append("this run cannot use float16, so cards without bfloat16 train in float32, several times slower")
     if min(found.replicas, found.settings.max_group) > 64:
@@ -188,7 +233,9 @@ def warnings(found: Prediction) -> list[str]:
 
 def to_text(found: Prediction, rates: Mapping[str, float] | None = None) -> list[str]:
     """Return the lines of the report. ``rates`` are the run's peak learning rates, by their keys in ``[inner]``."""
-    job, settings, one, limit = found.job, found.settings, found.round, bottleneck(found)
+    job = found.job
+    settings = found.settings
+    limit = bottleneck(found)
     frozen = f" and {count(job.shape.frozen)} frozen" if job.shape.frozen else ""
     lines = [
         f"{count(job.shape.trained)} trained{frozen} parameters, context {job.shape.context}, {count(job.tokens)} "
@@ -198,68 +245,100 @@ def to_text(found: Prediction, rates: Mapping[str, float] | None = None) -> list
     for index, kind in enumerate(found.needs):
         lines += [*_machine(kind), *_link(found, index)]
         if settings.nodes and len(found.needs) > 1:
-            lines.append(
-                f"  takes {kind.size * settings.batch:.3g} of the {settings.nodes * settings.batch} sequences of a step"
-            )
+            sequences = kind.size * settings.batch
+            lines.append(f"  takes {sequences:.3g} of the {settings.nodes * settings.batch} sequences of a step")
     if not found.fits and limit is not None:
         cut = f" in {settings.stages} stages" if settings.stages > 1 else ""
         hints = [f"However, {hint}." for hint in _four_bits(found)]
         return [*lines, "", f"The model does not fit{cut}: {limit[1]}.", *hints]
-    failures = "no failures are assumed; see --mtbf"
-    if math.isfinite(job.mtbf):
-        failures = f"each node fails every {duration(job.mtbf)} and is away for {duration(job.downtime)}"
-    density = f" with density {settings.density}" if settings.codec == "sparse" else ""
-    layout = f", {settings.stages} stages in {several(found.replicas, 'lane')}" if settings.stages > 1 else ""
-    layout += f", {found.groups} groups" if found.groups > 1 else ""
-    repeated = max(kind.repeated for kind in found.needs)
-    repeats = f" ({repeated:.0%} of the computation repeats forward passes to save memory)" if repeated else ""
-    join = duration(found.join) if math.isfinite(found.join) else "never"
-    if behind := _behind(found):
-        join += f" (without the {several(behind, 'node')} that cannot keep up)"
-    rounds = _actual_rounds(found)
-    rows = {
-        "settings": f"batch {settings.batch}, {settings.inner_steps} inner steps, "
-        f"{several(settings.fragments, 'fragment')}, overlap {settings.overlap}, {settings.codec}{density}{layout}",
-        **({"optimizer": _describe_optimizer(job, rates)} if rates else {}),
-        "round": f"{duration(found.cycle)}, with {duration(settings.fragments * one.seconds)} of averaging; a node "
-        f"sends up to {human_bytes(max(_sent(found)))}",
-        "ports": _describe_ports(job),
-        **({"relay": f"the nodes behind NAT share its cap of {format_rate(job.relay)}"} if one.is_relayed else {}),
-        **({"helper": f"averages {one.helped:.0%} within {format_rate(job.helper)}"} if one.helped else {}),
-        "utilisation": f"{found.utilisation:.1%}{repeats}",
-        "goodput": f"{found.goodput:.1%} ({failures})",
-        "compute used": f"{found.compute_share:.1%} of all the nodes' compute reaches the model",
-        "more nodes": f"help up to {_useful(found)}; further ones "
-        + ("stand by" if settings.nodes and settings.stages == 1 else "take turns, which raises the loss"),
-        **({"rewind": _rewind(found)} if math.isfinite(found.finish) else {}),
-        "time to join": join,
-        "time to finish": "never" if math.isinf(found.finish) else
-        f"{duration(found.finish)} ({several(rounds, 'round')}, {found.tokens_per_second:,.0f} tokens/s)",
-    }  # fmt: skip
-    lines += ["", *(f"{name:<16}{text}" for name, text in rows.items()), ""]
-    rate = "the slowest upload rate" + " that rounds wait for" * bool(one.portions)
-    length = ", if rounds kept their planned length," * found.trains_through
-    lines += [f"Utilisation of these settings{length} against {rate}:", *_bars(curve(found)[2:-2:2]), ""]
+
+    lines += ["", *(f"{name:<16}{text}" for name, text in _rows(found, rates).items()), ""]
+    awaited = " that rounds wait for" if found.round.portions else ""
+    length = ", if rounds kept their planned length," if found.trains_through else ""
+    lines.append(f"Utilisation of these settings{length} against the slowest upload rate{awaited}:")
+    lines += [*_bars(curve(found)[2:-2:2]), ""]
     if limit is not None:
-        if found.utilisation < TARGET:
-            lines.append(f"The run stays below {TARGET:.0%} utilisation. The bottleneck is {limit[0]}: {limit[1]}.")
-        else:
-            lines.append(f"The bottleneck is {limit[0]}: {limit[1]}.")
+        shortfall = f"The run stays below {TARGET:.0%} utilisation. " if found.utilisation < TARGET else ""
+        lines.append(f"{shortfall}The bottleneck is {limit[0]}: {limit[1]}.")
     if found.stretch * TARGET > 1:
         lines.append(f"Rounds hold {found.stretch:.1f} times their planned tokens, so each token teaches less.")
     lines += [f"Warning: {note}." for note in warnings(found)]
     return [*lines, f"These figures are calculated, and assume {_describe_speed(job)}."]
 
 
-def _rewind(found: Prediction) -> str:
+def _rows(prediction: Prediction, rates: Mapping[str, float] | None) -> dict[str, str]:
+    """Return the table in the middle of the report, by the title of each row."""
+    job = prediction.job
+    settings = prediction.settings
+    averaging = prediction.round
+
+    rows = {"settings": _describe_settings(prediction)}
+    if rates:
+        rows["optimizer"] = _describe_optimizer(job, rates)
+    rows["round"] = (
+        f"{duration(prediction.cycle)}, with {duration(settings.fragments * averaging.seconds)} of averaging; a node "
+        f"sends up to {human_bytes(max(_sent(prediction)))}"
+    )
+    rows["ports"] = _describe_ports(job)
+    if averaging.is_relayed:
+        rows["relay"] = f"the nodes behind NAT share its cap of {format_rate(job.relay)}"
+    if averaging.helped:
+        rows["helper"] = f"averages {averaging.helped:.0%} within {format_rate(job.helper)}"
+
+    rows["utilisation"] = f"{prediction.utilisation:.1%}"
+    if repeated := max(kind.repeated for kind in prediction.needs):
+        rows["utilisation"] += f" ({repeated:.0%} of the computation repeats forward passes to save memory)"
+    failures = "no failures are assumed; see --mtbf"
+    if math.isfinite(job.mtbf):
+        failures = f"each node fails every {duration(job.mtbf)} and is away for {duration(job.downtime)}"
+    rows["goodput"] = f"{prediction.goodput:.1%} ({failures})"
+    rows["compute used"] = f"{prediction.compute_share:.1%} of all the nodes' compute reaches the model"
+    further = "stand by" if settings.nodes and settings.stages == 1 else "take turns, which raises the loss"
+    rows["more nodes"] = f"help up to {_useful(prediction)}; further ones {further}"
+
+    if math.isfinite(prediction.finish):
+        rows["rewind"] = _rewind(prediction)
+    rows["time to join"] = duration(prediction.join) if math.isfinite(prediction.join) else "never"
+    if behind := _behind(prediction):
+        rows["time to join"] += f" (without the {several(behind, 'node')} that cannot keep up)"
+    if math.isinf(prediction.finish):
+        rows["time to finish"] = "never"
+    else:
+        rounds = several(_actual_rounds(prediction), "round")
+        speed = f"{prediction.tokens_per_second:,.0f} tokens/s"
+        rows["time to finish"] = f"{duration(prediction.finish)} ({rounds}, {speed})"
+    return rows
+
+
+def _describe_settings(prediction: Prediction) -> str:
+    settings = prediction.settings
+    density = f" with density {settings.density}" if settings.codec == "sparse" else ""
+    parts = [
+        f"batch {settings.batch}",
+        f"{settings.inner_steps} inner steps",
+        several(settings.fragments, "fragment"),
+        f"overlap {settings.overlap}",
+        f"{settings.codec}{density}",
+    ]
+    if settings.stages > 1:
+        parts.append(f"{settings.stages} stages in {several(prediction.replicas, 'lane')}")
+    if prediction.groups > 1:
+        parts.append(f"{prediction.groups} groups")
+    return ", ".join(parts)
+
+
+def _rewind(prediction: Prediction) -> str:
     """Return how far back the default archive lets the organiser go at the end of the run."""
-    size, every = wanted_budget(found.job.shape.trained), Manifest.SUGGESTED["state"]["checkpoint_every"]
-    outer_steps = found.rounds * found.groups * found.settings.fragments
-    steps = kept_steps(checkpoints_within(size, 8 * found.job.shape.trained), outer_steps, every)
+    parameters = prediction.job.shape.trained
+    archive_bytes = wanted_budget(parameters)
+    checkpoints = checkpoints_within(archive_bytes, 8 * parameters)
+    outer_steps = prediction.rounds * prediction.groups * prediction.settings.fragments
+    steps = kept_steps(checkpoints, outer_steps, Manifest.SUGGESTED["state"]["checkpoint_every"])
     if len(steps) < 2:
         return "to any outer step"
-    back = duration(found.finish * (1 - steps[0] / outer_steps))
-    return f"to the start, or to {len(steps)} states up to {back} back, within {human_bytes(size)} on the server"
+    back = duration(prediction.finish * (1 - steps[0] / outer_steps))
+    size = human_bytes(archive_bytes)
+    return f"to the start, or to {len(steps)} states up to {back} back, within {size} on the server"
 
 
 def _machine(kind: Needs) -> list[str]:
@@ -274,18 +353,20 @@ def _machine(kind: Needs) -> list[str]:
     ]
 
 
-def _link(found: Prediction, kind: int) -> list[str]:
+def _link(prediction: Prediction, kind: int) -> list[str]:
     """Return a line about the part that a kind of machine plays among unequal ones, if it has a special one."""
-    peers = found.needs[kind].peers
-    if found.is_behind(kind):
-        enough = format_rate(peers * found.advised_down)
+    peers = prediction.needs[kind].peers
+    if prediction.is_behind(kind):
+        enough = format_rate(peers * prediction.advised_down)
         return [f"  slow link: none of its work arrives; it needs {enough} down to keep up"]
-    if found.share(kind) < 1:
-        enough = format_rate(peers * acceptable(found.round.sufficient_up))
-        return [f"  slow link: {100 * found.share(kind):.2g}% of its work arrives; {enough} up would carry all of it"]
-    if kind in found.round.portions:
+    if prediction.share(kind) < 1:
+        enough = format_rate(peers * acceptable(prediction.round.sufficient_up))
+        return [
+            f"  slow link: {100 * prediction.share(kind):.2g}% of its work arrives; {enough} up would carry all of it"
+        ]
+    if kind in prediction.round.portions:
         return ["  slow link: rounds do not wait for its download, and all of its work arrives"]
-    return ["  its link sets the pace of the rounds"] if kind == found.pacer and len(found.needs) > 1 else []
+    return ["  its link sets the pace of the rounds"] if kind == prediction.pacer and len(prediction.needs) > 1 else []
 
 
 def _bars(points: Sequence[tuple[float, float]]) -> list[str]:

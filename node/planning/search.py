@@ -34,6 +34,7 @@ Its error feedback needs many rounds (docs/reference/results.md).
 FRAGMENTS = 4
 """With this many fragments, the link can be busy all the time while the overlap is only a quarter of a round."""
 GROWTH = 1.25
+"""The factor from one length of a round that is tried to the next."""
 MARGIN = 1.25
 """The overlap relative to the predicted time of a round. Overlap that is not needed is not used."""
 MICRO_BATCHES_PER_STAGE = 20
@@ -41,6 +42,7 @@ MICRO_BATCHES_PER_STAGE = 20
 STAGE_GAIN = 1.05
 """More stages must train this many times as fast as fewer, because every further one can stop its lane."""
 USEFUL = 0.25
+"""The least share of a node's speed that each further node must add for a run to get a large group."""
 CURVE = tuple(2 ** (exponent / 2) for exponent in range(-10, 11))
 """The factors on the links for which the utilisation is plotted."""
 
@@ -58,12 +60,14 @@ def choose(job: Job, fixed: Mapping[str, Any], *, may_cut: bool = True) -> Predi
     """
     _check(job, fixed)
     densities = [fixed["density"]] if "density" in fixed else DENSITIES[::-1]
-    found = _choose_among(job, fixed, may_cut, densities)
-    if found.settings.codec != "sparse" or "codec" in fixed:
-        return found
-    # The sparse codec raises the loss, so its gain in speed must be worth more than that.
-    milder = [densities[:count] for count in range(densities.index(found.settings.density) + 1)]
-    return max([*(_choose_among(job, fixed, may_cut, some) for some in milder), found], key=learning_speed)
+    fastest = _choose_among(job, fixed, may_cut, densities)
+    if fastest.settings.codec != "sparse" or "codec" in fixed:
+        return fastest
+    # The sparse codec raises the loss, so its gain in speed must be worth more than that. A choice of density 128
+    # competes with the best settings without the sparse codec, and with the best that may use density 256.
+    position = densities.index(fastest.settings.density)
+    milder = [_choose_among(job, fixed, may_cut, densities[:count]) for count in range(position + 1)]
+    return max([*milder, fastest], key=learning_speed)
 
 
 def _choose_among(job: Job, fixed: Mapping[str, Any], may_cut: bool, densities: Sequence[int]) -> Prediction:
@@ -72,9 +76,9 @@ def _choose_among(job: Job, fixed: Mapping[str, Any], may_cut: bool, densities: 
     best = _search(_at_planned_length(job), fixed, may_cut, densities)
     settings = best.settings
     if "overlap" not in fixed and may_train_through(job, settings):
-        through = predict(job, replace(settings, overlap=settings.inner_steps // settings.fragments))
-        if through.fits and not any(map(_is_harder, through.needs, best.needs)):
-            return through
+        training_through = predict(job, replace(settings, overlap=settings.inner_steps // settings.fragments))
+        if training_through.fits and not any(map(_is_harder, training_through.needs, best.needs)):
+            return training_through
     return predict(job, settings)
 
 
@@ -91,24 +95,30 @@ def _search(job: Job, fixed: Mapping[str, Any], may_cut: bool, densities: Sequen
     stages = fixed.get("stages") or (_best_stages(job, fixed) if may_cut else 1)
     best: Prediction | None = None
     for settings in _candidates(job, fixed, stages, densities):
-        found = predict(job, settings)
-        if found.utilisation >= TARGET:
-            best = found
+        prediction = predict(job, settings)
+        if prediction.utilisation >= TARGET:
+            best = prediction
             break
-        if best is None or found.utilisation > best.utilisation * 1.01:  # A cost in learning must buy something.
-            best = found
+        if best is None or prediction.utilisation > best.utilisation * 1.01:  # A cost in learning must buy something.
+            best = prediction
     assert best is not None
     if best.settings.nodes and stages == 1 and "max_group" not in fixed:
         return replace(best, settings=replace(best.settings, max_group=_useful_nodes(best)))
     return best
 
 
-def _useful_nodes(found: Prediction) -> int:
+def _useful_nodes(prediction: Prediction) -> int:
     """Return the seats of the run. It has few spare ones if a further node adds under :data:`USEFUL` of its speed."""
-    planned, most = found.replicas, scaling.seats(found.replicas, found.settings.batch)
-    job = replace(found.job, machines=tuple(replace(one, count=2 * one.count) for one in found.job.machines))
-    gain = predict(job, replace(found.settings, max_group=2 * planned)).tokens_per_second / found.tokens_per_second - 1
-    return most if gain >= USEFUL else min(planned + max(planned // 4, 1), most)
+    planned = prediction.replicas
+    max_seats = scaling.seats(planned, prediction.settings.batch)
+    # With twice the nodes, the relative gain of the run is also that of each further node.
+    machines = tuple(replace(machine, count=2 * machine.count) for machine in prediction.job.machines)
+    doubled = predict(replace(prediction.job, machines=machines), replace(prediction.settings, max_group=2 * planned))
+    gain = doubled.tokens_per_second / prediction.tokens_per_second - 1
+    if gain >= USEFUL:
+        return max_seats
+    spare_seats = max(planned // 4, 1)
+    return min(planned + spare_seats, max_seats)
 
 
 def _check(job: Job, fixed: Mapping[str, Any]) -> None:
@@ -139,21 +149,24 @@ def _best_stages(job: Job, fixed: Mapping[str, Any]) -> int:
 
     If no number fits, return the largest, so that the report shows which machines are still too small.
     """
-
     if fits_in(job, 1):
         return 1
-    if not (counts := [stages for stages in range(2, _most_stages(job) + 1) if fits_in(job, stages)]):
+    counts = [stages for stages in range(2, _most_stages(job) + 1) if fits_in(job, stages)]
+    if not counts:
         return _most_stages(job)
     # With a second lane, each stage's state has a second copy, and training survives the loss of a machine.
     counts = [stages for stages in counts if 2 * stages <= job.gpus] or counts
     box = max(machine.gpus for machine in job.machines)
-    best, fastest = counts[0], 0.0
-    for stages in [stages for stages in counts if stages % box == 0 or box % stages == 0] or counts:
-        speed = predict(
-            job, next(_candidates(job, fixed, stages, [fixed.get("density", max(DENSITIES))]))
-        ).tokens_per_second
-        if speed > fastest * STAGE_GAIN:
-            best, fastest = stages, speed
+    suited_to_box = [stages for stages in counts if stages % box == 0 or box % stages == 0]
+    densities = [fixed.get("density", max(DENSITIES))]
+    best = counts[0]
+    best_speed = 0.0
+    for stages in suited_to_box or counts:
+        cheapest = next(_candidates(job, fixed, stages, densities))
+        speed = predict(job, cheapest).tokens_per_second
+        if speed > best_speed * STAGE_GAIN:
+            best = stages
+            best_speed = speed
     return best
 
 
@@ -188,37 +201,46 @@ def _candidates(job: Job, fixed: Mapping[str, Any], stages: int, densities: Sequ
 def _overlapped(job: Job, plain: Settings, fixed: Mapping[str, Any]) -> Iterator[Settings]:
     """Yield ``plain`` without overlap, with up to a quarter of a round of overlap, and with fragments as well."""
     length = plain.inner_steps
-    most = min(FRAGMENTS, length // max(fixed.get("overlap", 1), 1), math.ceil(job.shape.layers / plain.stages) + 2)
-    for fragments in [fixed["fragments"]] if "fragments" in fixed else dict.fromkeys((1, min(most, MAX_FRAGMENTS))):
+    max_fragments = min(
+        FRAGMENTS, length // max(fixed.get("overlap", 1), 1), math.ceil(job.shape.layers / plain.stages) + 2
+    )
+    for fragments in (
+        [fixed["fragments"]] if "fragments" in fixed else dict.fromkeys((1, min(max_fragments, MAX_FRAGMENTS)))
+    ):
         settings = replace(plain, fragments=fragments, overlap=fixed.get("overlap", 0))
         yield settings
         if "overlap" not in fixed:
-            found = predict(job, settings)
-            needed = math.ceil(MARGIN * found.round.seconds / min(kind.step_seconds for kind in found.needs))
+            prediction = predict(job, settings)
+            needed = math.ceil(MARGIN * prediction.round.seconds / min(kind.step_seconds for kind in prediction.needs))
             yield replace(settings, overlap=min(needed, length // max(fragments, min(FRAGMENTS, length))))
 
 
 def curve(found: Prediction) -> list[tuple[float, float]]:
     """Return the utilisation with rounds of the planned length against the slowest awaited upload in B/s."""
-    slowest, job = found.slowest_up, _at_planned_length(found.job)
+    slowest = found.slowest_up
+    job = _at_planned_length(found.job)
     return [(slowest * factor, predict(job.with_links(factor), found.settings).utilisation) for factor in CURVE]
 
 
-def _enough(job: Job, settings: Settings) -> float | None:
-    """Return the smallest factor on the nodes' links that reaches :data:`TARGET`, or None if none does."""
-    factors = (2 ** (exponent / 4) for exponent in range(1, 57))
-    return next((factor for factor in factors if predict(job.with_links(factor), settings).utilisation >= TARGET), None)
+def _sufficient_factor(job: Job, settings: Settings) -> float | None:
+    """Return the smallest factor on the nodes' links that reaches :data:`TARGET`, or None if none up to 2¹⁴ does."""
+    for exponent in range(1, 57):
+        factor = 2 ** (exponent / 4)
+        if predict(job.with_links(factor), settings).utilisation >= TARGET:
+            return factor
+    return None
 
 
-def _beyond_links(found: Prediction) -> str:
+def _beyond_links(prediction: Prediction) -> str:
     """Return the remedy for a run that slow links hold back, although faster ones alone would not reach the target."""
-    job = found.job
+    job = prediction.job
     if any(machine.is_behind_nat for machine in job.machines):
-        opened = replace(job, machines=tuple(replace(machine, is_behind_nat=False) for machine in job.machines))
-        if enough := _enough(replace(opened, helper=0.0), found.settings):
+        reachable = tuple(replace(machine, is_behind_nat=False) for machine in job.machines)
+        factor = _sufficient_factor(replace(job, machines=reachable, helper=0.0), prediction.settings)
+        if factor:
             return (
-                f"; links with {format_rate(found.slowest_up * enough)} of upload reach {TARGET:.0%}, but only with "
-                "open ports or a higher --relay-rate too"
+                f"; links with {format_rate(prediction.slowest_up * factor)} of upload reach {TARGET:.0%}, but only "
+                "with open ports or a higher --relay-rate too"
             )
     return (
         f"; faster links help, but {TARGET:.0%} also needs more training between two rounds: raise --tokens or "
@@ -228,52 +250,80 @@ def _beyond_links(found: Prediction) -> str:
 
 def bottleneck(found: Prediction) -> tuple[str, str] | None:
     """Return the name of what keeps the run from its target and a sentence about it, or None if nothing does."""
-    if short := next((kind for kind in found.needs if not kind.device.fits), None):
-        name, stages = short.machine.gpu.name, found.settings.stages
-        if stages == 1:
-            what, fix = f"a node with {short.machine.gpus} × {name}", "more GPUs in a node, more nodes for stages"
-        else:
-            may_grow = stages < min(found.job.shape.layers, MAX_STAGES)
-            what = f"the hardest stage on one {name}"
-            fix = f"GPUs with more memory{', more stages with a GPU for each' * may_grow}"
-        return "device memory", f"{what} needs {short.device}; use {fix}, a shorter context or LoRA"
-    if short := next((kind for kind in found.needs if not kind.fits), None):
-        return "host memory", f"a node needs {short.ram / 1e9:,.1f} GB of RAM even with --offload disk"
+    if shortage := _memory_bottleneck(found):
+        return shortage
+    # Rounds that grow longer keep the devices busy, but cost learning. The run is judged at the planned length.
     if found.utilisation / found.stretch >= TARGET:
         return None
-    found = predict(_at_planned_length(found.job), found.settings)
-    job, one, stages = found.job, found.round, found.settings.stages
-    enough = _enough(job, found.settings)
-    remedy = f"; links with {format_rate(found.slowest_up * enough)} of upload reach {TARGET:.0%}" if enough else ""
-    busy = min(kind.compute_seconds / kind.step_seconds for kind in found.needs)
-    if stages > 1 and busy**2 < found.utilisation * 1.01:
-        if job.is_behind_nat and any(kind.link_seconds for kind in found.needs):
+    return _speed_bottleneck(predict(_at_planned_length(found.job), found.settings))
+
+
+def _memory_bottleneck(prediction: Prediction) -> tuple[str, str] | None:
+    stages = prediction.settings.stages
+    for kind in prediction.needs:
+        if kind.device.fits:
+            continue
+        if stages == 1:
+            what = f"a node with {kind.machine.gpus} × {kind.machine.gpu.name}"
+            fix = "more GPUs in a node, more nodes for stages"
+        else:
+            what = f"the hardest stage on one {kind.machine.gpu.name}"
+            fix = "GPUs with more memory"
+            if stages < min(prediction.job.shape.layers, MAX_STAGES):
+                fix += ", more stages with a GPU for each"
+        return "device memory", f"{what} needs {kind.device}; use {fix}, a shorter context or LoRA"
+    for kind in prediction.needs:
+        if not kind.fits:
+            return "host memory", f"a node needs {kind.ram / 1e9:,.1f} GB of RAM even with --offload disk"
+    return None
+
+
+def _speed_bottleneck(prediction: Prediction) -> tuple[str, str]:
+    job = prediction.job
+    stages = prediction.settings.stages
+    factor = _sufficient_factor(job, prediction.settings)
+    remedy = ""
+    if factor:
+        remedy = f"; links with {format_rate(prediction.slowest_up * factor)} of upload reach {TARGET:.0%}"
+
+    # The utilisation is ``busy`` times what rounds leave, so with busy² below it the pipeline loses more than they do.
+    busy = min(kind.compute_seconds / kind.step_seconds for kind in prediction.needs)
+    if stages > 1 and busy**2 < prediction.utilisation * 1.01:
+        if job.is_behind_nat and any(kind.link_seconds for kind in prediction.needs):
             remedy += f"; all lanes share the relay's cap of {format_rate(job.relay)}"
-        if not enough:
+        if not factor:
             remedy += "; a larger --batch shortens the waits, and GPUs with more memory need fewer stages"
         return "pipeline", f"a stage computes for only {busy:.0%} of a step, and waits for its neighbours{remedy}"
-    if stages > 1 and (spare := job.gpus % stages) and not enough:
+    spare = job.gpus % stages
+    if spare and not factor:
         return "spare nodes", (
             f"{spare} of the GPUs are left over from lanes of {stages}, and only stand by; add {stages - spare} more, "
             "or choose other --stages"
         )
-    if one.transfer >= max(one.latency, found.groups * one.host) and one.limit == "relay":
-        return "relay", (
-            f"a round needs {duration(one.transfer)} to pass the relay's cap of {format_rate(job.relay)}; raise "
-            "--relay-rate on the bootstrap peer, or make a fast node reachable"
-        )
-    if one.transfer >= max(one.latency, found.groups * one.host) and one.limit == "helper":
-        return "helper", (
-            f"a round needs {duration(one.transfer)} to pass the server's {format_rate(job.helper)}; raise its "
-            "--relay-rate or --max-upload, or start `atoll helper` on another server"
-        )
-    if one.transfer >= max(one.latency, found.groups * one.host) and one.limit != "daemon":
-        link = "the link that sets the pace" if one.portions else "the slowest link"
-        remedy = remedy or _beyond_links(found)
-        return one.limit, f"{link} needs {duration(one.transfer)} for each {one.limit} of a round{remedy}"
-    if one.latency >= max(one.transfer, found.groups * one.host):
-        return "latency", f"a round needs {duration(one.latency)} for round trips alone; raise --batch or --tokens"
+
+    # Otherwise it is the longest part of a round: the transfer, the round trips or the work of the host.
+    averaging = prediction.round
+    host_seconds = prediction.groups * averaging.host
+    if averaging.transfer >= max(averaging.latency, host_seconds):
+        transfer = duration(averaging.transfer)
+        if averaging.limit == "relay":
+            return "relay", (
+                f"a round needs {transfer} to pass the relay's cap of {format_rate(job.relay)}; raise --relay-rate on "
+                "the bootstrap peer, or make a fast node reachable"
+            )
+        if averaging.limit == "helper":
+            return "helper", (
+                f"a round needs {transfer} to pass the server's {format_rate(job.helper)}; raise its --relay-rate or "
+                "--max-upload, or start `atoll helper` on another server"
+            )
+        if averaging.limit != "daemon":
+            link = "the link that sets the pace" if averaging.portions else "the slowest link"
+            remedy = remedy or _beyond_links(prediction)
+            return averaging.limit, f"{link} needs {transfer} for each {averaging.limit} of a round{remedy}"
+    if averaging.latency >= max(averaging.transfer, host_seconds):
+        latency = duration(averaging.latency)
+        return "latency", f"a round needs {latency} for round trips alone; raise --batch or --tokens"
     return "host", (
-        f"one process per node encodes, sends and applies every update, which takes {duration(one.seconds)} a round; "
-        "raise --batch or --inner-steps, or divide the model with --stages"
+        f"one process per node encodes, sends and applies every update, which takes {duration(averaging.seconds)} a "
+        "round; raise --batch or --inner-steps, or divide the model with --stages"
     )
