@@ -53,7 +53,8 @@ def advice_in(output: bytes, now: float) -> Advice | None:
     """Return the advice in a planner's JSON if it is notable. Raises ``msgspec.DecodeError`` for other bytes."""
     report = msgspec.json.decode(output, type=_Report)
     advised = report.advice
-    gain = (1 + advised.gain) * (1 + (advised.server.gain if advised.server else 0.0)) - 1
+    server_gain = advised.server.gain if advised.server else 0.0
+    gain = (1 + advised.gain) * (1 + server_gain) - 1  # The server's gain comes on top of that of the settings.
     if report.measured is None or gain < NOTABLE:
         return None
     return Advice(report.measured.phase, now + LASTS, gain, advised.summary)
@@ -71,7 +72,7 @@ async def keep_advising(
         say: Prints a line.
     """
     pause = FIRST_LOOK
-    told: dict[int, float] = {}
+    told_at: dict[int, float] = {}  # When the terminal last showed advice, by phase.
     while True:
         await asyncio.sleep(pause)
         pause = min(2 * pause, LOOK_EVERY)
@@ -80,7 +81,7 @@ async def keep_advising(
         except msgspec.DecodeError:
             continue  # No peer has answered. The last advice expires by itself.
         write_advice(folder, advice)
-        if advice is not None and time.time() - told.get(advice.phase, 0.0) > REPEAT_AFTER:
-            told = {advice.phase: time.time()}
+        if advice is not None and time.time() - told_at.get(advice.phase, 0.0) > REPEAT_AFTER:
+            told_at = {advice.phase: time.time()}
             say(f"{advice.summary} For the details:")
             say(f"    {command}")

@@ -48,14 +48,17 @@ def disk_error(spare: int, folder: Path) -> ResourceError:
 
 def archive_size(spare: int, parameters: int = 0) -> str:
     """Return the ``--archive-size`` for so many trained parameters that leaves half of the spare disk space free."""
-    return f"{max(min(spare // 2, wanted_budget(parameters)) // 10**6, 1)}MB"
+    size = min(spare // 2, wanted_budget(parameters))
+    return f"{max(size // 10**6, 1)}MB"
 
 
 def node_hardware(manifest: Manifest, *, on_gpu: bool | None = None) -> str:
     """Describe the least that a node needs, for the web page. With stages, that is what the largest one needs."""
     chain = max(manifest.chains, key=lambda one: ModelShape.from_manifest(one).total)
     shape = ModelShape.from_manifest(chain)
-    settings = host.HostSettings.from_manifest(chain, on_gpu=shape.total > CPU_PARAMETERS if on_gpu is None else on_gpu)
+    if on_gpu is None:
+        on_gpu = shape.total > CPU_PARAMETERS
+    settings = host.HostSettings.from_manifest(chain, on_gpu=on_gpu)
     is_pretrained = "weights_hash" in manifest.model or "layer_hashes" in manifest.model
     frugal = Settings(checkpointing=True, optimizer=str(manifest.inner.get("optimizer", "muon")))
     return describe_hardware(

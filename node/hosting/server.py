@@ -26,10 +26,13 @@ LEAVE_WITHIN = 12.0
 """Seconds for a process to end after SIGTERM."""
 RESTART_AFTER = (10.0, 1800.0)
 """The least and the most seconds before an observer that has failed is started again."""
-TICKET_SECONDS, TICKET_TIMEOUT = 10 * 365 * 86400.0, 20.0
-"""How long the observer's ticket lasts, and the seconds for the bootstrap peer to answer."""
+TICKET_SECONDS = 10 * 365 * 86400.0
+"""How long the observer's ticket lasts."""
+TICKET_TIMEOUT = 20.0
+"""The seconds for the bootstrap peer to answer when that ticket is issued."""
 LOOK_EVERY = 2.0
 PLAN_WITHIN = 300.0
+"""The seconds after which a planner that has not finished is stopped."""
 STDERR = 2
 """Where the observer prints, because standard output may hold JSON."""
 
@@ -85,7 +88,8 @@ async def serve(server: Server, on_serving: Callable[[dict[str, Any]], None], wa
                 for duty in duties:
                     with contextlib.suppress(asyncio.CancelledError):
                         await duty
-        if (code := await bootstrap.wait()) <= 0:
+        code = await bootstrap.wait()
+        if code <= 0:
             raise ResourceError(f"the bootstrap peer {_cause(code)}; start `atoll host` again")
         return code
 
@@ -113,7 +117,8 @@ async def _observe(server: Server, address: RunAddress, warn: Callable[[str], No
     while server.observer is not None:
         await _until(lambda: not server.has_tickets or folder.invitation.exists())
         await _until(lambda: last_event(folder.path / EVENT_FILE, ["state"]).get("state") != "waiting")
-        phases, run_once = _phases_written(folder), partial(_observe_once, server, address)
+        phases = _phases_written(folder)
+        run_once = partial(_observe_once, server, address)
         await keep_running(run_once, RESTART_AFTER, lambda message: warn(f"{message}; --no-observer turns it off"))
         # The run is over, until its owner extends it.
         await _until(lambda seen=phases: _phases_written(folder) != seen)  # type: ignore[misc]
@@ -132,7 +137,10 @@ async def _observe_once(server: Server, address: RunAddress) -> str | None:
     except AtollError as error:
         return f"the observer cannot start: {error}"
     report = last_event(file.parent / EVENT_FILE, ["exit"])
-    return None if report != earlier and report.get("finished") else f"the observer {_cause(code)}"
+    # SIGTERM also gives exit code 0, so only a new report shows that the observer has finished.
+    if report != earlier and report.get("finished"):
+        return None
+    return f"the observer {_cause(code)}"
 
 
 async def _plan_once(server: Server, address: RunAddress) -> bytes:
@@ -145,9 +153,11 @@ async def _plan_once(server: Server, address: RunAddress) -> bytes:
         elif server.has_tickets:
             invited = RunAddress.parse(read_address(f"@{folder.invitation}"))
             text = RunAddress(address.run_id, address.peers, invited.invitation).with_secret()
-            words = ["plan", f"@{folder.write('planner-address', text, is_secret=True)}"]
+            file = folder.write("planner-address", text, is_secret=True)
+            words = ["plan", f"@{file}"]
         async with _running(server, [*words, "--json"], subprocess.PIPE, subprocess.DEVNULL) as process:
-            return (await asyncio.wait_for(process.communicate(), PLAN_WITHIN))[0]
+            output, _ = await asyncio.wait_for(process.communicate(), PLAN_WITHIN)
+            return output
     return b""
 
 

@@ -146,11 +146,18 @@ def _quoted(text: object) -> str:
 
 
 def _unit(template: str, run_id: str, words: list[str], variables: Iterable[str], **more: str) -> str:
-    directory, start = os.getcwd(), command("atoll", *(word.replace("$", "$$") for word in words))
-    directory = "-" + (directory if directory.isprintable() else "/").replace("%", "%%")
-    kept = " ".join(_quoted(f"{key}={os.environ[key]}") for key in variables if key in os.environ)
-    start_line = " ".join(map(_quoted, start))
-    return template.format(run=run_id[:12], environment=kept, directory=directory, start=start_line, **more)
+    """Fill in a unit that runs ``atoll`` with ``words``. systemd would expand a single ``$`` or ``%``."""
+    directory = os.getcwd()
+    if not directory.isprintable():
+        directory = "/"
+    start = command("atoll", *(word.replace("$", "$$") for word in words))
+    return template.format(
+        run=run_id[:12],
+        environment=" ".join(_quoted(f"{key}={os.environ[key]}") for key in variables if key in os.environ),
+        directory="-" + directory.replace("%", "%%"),  # With the dash, the unit also starts if the folder is gone.
+        start=" ".join(map(_quoted, start)),
+        **more,
+    )
 
 
 def write_user_unit(run_id: str, words: list[str], state: Path | None = None) -> Service:
@@ -158,7 +165,9 @@ def write_user_unit(run_id: str, words: list[str], state: Path | None = None) ->
 
     Each ``state`` folder gets its own unit, so that a machine can run several nodes of a run.
     """
-    name = f"atoll-node-{run_id[:12]}" + (f"-{zlib.crc32(bytes(state.resolve())):08x}" if state else "")
+    name = f"atoll-node-{run_id[:12]}"
+    if state:
+        name += f"-{zlib.crc32(bytes(state.resolve())):08x}"
     file = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config", "systemd", "user", f"{name}.service")
     for_gpus = [key for key in sorted(os.environ) if GPU_VARIABLES.fullmatch(key) and not SECRET.search(key)]
     variables = (*VARIABLES, *for_gpus, "TZ")
@@ -177,11 +186,18 @@ def write_user_unit(run_id: str, words: list[str], state: Path | None = None) ->
 
 def write_unit(folder: HostFolder, run_id: str) -> Service:
     """Write a systemd unit that runs this installation of atoll as this user, in the current directory."""
-    name, words = f"atoll-{run_id[:12]}", ["host", "--state", str(folder.path)]
+    name = f"atoll-{run_id[:12]}"
+    words = ["host", "--state", str(folder.path)]
     text = _unit(
-        UNIT, run_id, words, VARIABLES, folder=_quoted(folder.path), user=getpass.getuser(), load_driver=LOAD_DRIVER,
+        UNIT,
+        run_id,
+        words,
+        VARIABLES,
+        folder=_quoted(folder.path),
+        user=getpass.getuser(),
+        load_driver=LOAD_DRIVER,
         root_path=ROOT_PATH,
-    )  # fmt: skip
+    )
     file = folder.write(f"{name}.service", text)
     start = f"sudo cp {shlex.quote(str(file))} /etc/systemd/system/ && sudo systemctl enable --now {name}"
     return Service(file, start, f"sudo journalctl -f -u {name}")

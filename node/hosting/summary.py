@@ -102,9 +102,12 @@ class Summary:
         """Return the command with which the owner adds this server, unless that is done or impossible."""
         phase = PhaseLog.read(self.folder.path, self.manifest, Ed25519Signer.generate()).newest
         given = [text for texts in self.options.get("peer", ()) for text in texts.split(",")]
-        is_further = self.manifest.access.steerable and (given or own in phase.servers.removed)
-        if not is_further or any(peer_of(text) == own for text in phase.bootstrap):
+        is_further_server = bool(given) or own in phase.servers.removed
+        if not (self.manifest.access.steerable and is_further_server):
             return None
+        if any(peer_of(text) == own for text in phase.bootstrap):
+            return None
+        # `--peer` replaces the whole list, so the command must name the servers that stay too.
         others = [text for text in given if peer_of(text) not in phase.servers.removed] or phase.bootstrap
         mine = [text for text in address.peers if peer_of(text) == own] or [f"{self.public}/p2p/{own}"]
         everyone = ",".join([*mine, *others])

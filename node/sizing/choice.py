@@ -79,16 +79,18 @@ def choose_fit(run: Workload, shape: ModelShape, card: Hardware, *, limit: int |
         limit: The bytes of ``--device-memory``.
         shards: The number of such devices that share a whole model.
     """
-    cards = [card]
+    # The ways to use the device, best first. If none fits, the result is that of the last.
+    cards = []
     if card.is_unified and card.free is not None and limit is None:
-        cards.insert(0, replace(card, free=int((1 - HOST_SHARE) * card.free)))
+        cards.append(replace(card, free=int((1 - HOST_SHARE) * card.free)))
+    cards.append(card)
     if card.precision == "float32" and card.half is not None:
         cards.append(replace(card, precision=card.half))
     for candidate in cards:
-        found = _fit_on(run, shape, candidate, limit, shards)
-        if found.fits:
+        result = _fit_on(run, shape, candidate, limit, shards)
+        if result.fits:
             break
-    return found
+    return result
 
 
 def _fit_on(run: Workload, shape: ModelShape, card: Hardware, limit: int | None, shards: int) -> Fit:

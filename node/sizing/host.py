@@ -64,10 +64,19 @@ class HostSettings:
         """Return the settings of a node in this run that keeps everything in RAM."""
         rules = manifest.round
         return cls(
-            manifest.codec.format, manifest.codec.error_feedback > 0, rules.max_group, rules.fragments, rules.in_flight,
-            rules.overlap > 0, manifest.state.checkpoint_every, on_gpu, encodes_on_device, processes,
-            is_robust=rules.robust, is_checked=rules.is_checked,
-        )  # fmt: skip
+            manifest.codec.format,
+            manifest.codec.error_feedback > 0,
+            rules.max_group,
+            rules.fragments,
+            rules.in_flight,
+            rules.overlap > 0,
+            manifest.state.checkpoint_every,
+            on_gpu,
+            encodes_on_device,
+            processes,
+            is_robust=rules.robust,
+            is_checked=rules.is_checked,
+        )
 
     @property
     def has_residual(self) -> bool:
@@ -182,7 +191,7 @@ def host_memory(
         rounds=settings.in_flight * commit_bytes(shape, settings),
         fixed=FIXED,
         trainer=trainer,
-        reducer=settings.is_robust * min(WINDOW * _group_bytes(shape, settings) // 128, HELD_BYTES),
+        reducer=min(WINDOW * _group_bytes(shape, settings) // 128, HELD_BYTES) if settings.is_robust else 0,
     )
 
 
@@ -201,7 +210,7 @@ def disk_space(shape: ModelShape, settings: HostSettings, *, is_pretrained: bool
         temporary=2 * vector if shape.trained > SMALL else 0,
         offloaded=offloaded,
         model=2 * shape.total + vector * (not shape.frozen) if is_pretrained else 0,
-        evidence=settings.is_checked * settings.in_flight * _group_bytes(shape, settings),
+        evidence=settings.in_flight * _group_bytes(shape, settings) if settings.is_checked else 0,
     )
 
 

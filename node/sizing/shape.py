@@ -174,9 +174,9 @@ class ModelShape:
         if isinstance(config, HFModelConfig):
             whole = spec.base if isinstance(spec, StagedSpec) else spec
             assert isinstance(whole, HFSpec)
-            found = whole.description
-            base = replace(_configured(config), experts=found.experts, frozen_dtype=config.base_dtype)
-            return replace(base, trained=trained, frozen=frozen, embeddings=found.tables if frozen else tables)
+            description = whole.description
+            base = replace(_configured(config), experts=description.experts, frozen_dtype=config.base_dtype)
+            return replace(base, trained=trained, frozen=frozen, embeddings=description.tables if frozen else tables)
         return replace(cls.from_parameters(trained, context=1), frozen=frozen, frozen_dtype="float32")
 
     @classmethod

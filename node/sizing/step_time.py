@@ -23,18 +23,21 @@ def step_seconds(shape: ModelShape, settings: Settings, batch: int, speed: float
         speed: The operations per second of the slowest device in matrix products.
         link: The bytes per second that a device receives from the others.
     """
-    shards, sequences = settings.shards, -(-batch // settings.shards)
+    shards = settings.shards
+    sequences = -(-batch // shards)
     forward = 2 * (shape.total + shape.layers * shape.width * shape.context)
     # The backward pass repeats those products for the inputs, and again for the weights that are trained.
     operations = forward * (2 + settings.checkpointing) + 2 * shape.trained
     seconds = sequences * shape.context * operations / (EFFICIENCY * speed)
     if shards == 1:
         return seconds
-    element = 4 if settings.precision == "float32" else 2
+    bytes_per_weight = 4 if settings.precision == "float32" else 2
     gathered = shape.trained if shape.frozen_dtype == "nf4" else shape.total  # Each device keeps a 4-bit base whole.
     passes = -(-sequences // settings.micro_batch)
     # A pass gathers the weights twice, and reduces the gradients in float32.
-    traffic = passes * (2 * element * gathered + 4 * shape.trained)
+    traffic = passes * (2 * bytes_per_weight * gathered + 4 * shape.trained)
     if settings.optimizer == "muon":  # A matrix travels to one device and back.
         traffic += 8 * shape.trained // shards
-    return seconds + traffic * (shards - 1) / shards / link + passes * shape.layers * BLOCK_SECONDS
+    transfer = traffic * (shards - 1) / shards / link  # A device has its own shard already.
+    overhead = passes * shape.layers * BLOCK_SECONDS
+    return seconds + transfer + overhead

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import product
 
 from atoll.node.organiser.drafts import scaling
@@ -38,7 +38,8 @@ class Choice:
 
     @classmethod
     def of(cls, manifest: Manifest) -> Choice:
-        rules, codec = manifest.round, manifest.codec
+        rules = manifest.round
+        codec = manifest.codec
         density = codec.density if codec.name == "sparse" else KEPT
         return cls(codec.name, density, rules.inner_steps, rules.overlap, rules.nodes, rules.max_group)
 
@@ -48,19 +49,22 @@ class Choice:
 
     def directions_from(self, before: Choice) -> dict[str, int]:
         """Return 1 for each thing that has grown since ``before``, and -1 for each that has shrunk."""
-        overlap = self.overlap - before.overlap * self.inner_steps / before.inner_steps
+        # The overlap follows the length of a round, up to rounding: 5 of 20 steps and 10 of 40 are the same overlap.
+        scaled_overlap = before.overlap * self.inner_steps / before.inner_steps
+        overlap_growth = self.overlap - scaled_overlap
+        rounding = max(self.inner_steps / before.inner_steps, 1)
         growth = {
             "compression": _rank(self.format) - _rank(before.format),
             "length": self.inner_steps - before.inner_steps,
-            # The overlap follows the length of a round, up to rounding.
-            "overlap": overlap if abs(overlap) > max(self.inner_steps / before.inner_steps, 1) else 0,
+            "overlap": overlap_growth if abs(overlap_growth) > rounding else 0,
             "seats": self.max_group - before.max_group,
         }
         return {name: 1 if value > 0 else -1 for name, value in growth.items() if value}
 
     def values(self, manifest: Manifest) -> dict[str, int | float | str]:
         """Return the settings of ``atoll run set`` that give a run these values, by key."""
-        rules, now = manifest.round, Choice.of(manifest)
+        rules = manifest.round
+        now = Choice.of(manifest)
         values: dict[str, int | float | str] = {}
         if self.codec != now.codec:
             values["codec.name"] = self.codec
@@ -68,8 +72,8 @@ class Choice:
             values["codec.density"] = self.density
         if self.inner_steps != now.inner_steps:
             values["round.inner_steps"] = self.inner_steps
-        if self.inner_steps != now.inner_steps and rules.by == "time":
-            values["round.every"] = round(rules.every * self.inner_steps / now.inner_steps, 1)
+            if rules.by == "time":
+                values["round.every"] = round(rules.every * self.inner_steps / now.inner_steps, 1)
         if self.overlap != now.overlap:
             values["round.overlap"] = self.overlap
         if self.max_group != now.max_group:
@@ -82,48 +86,51 @@ class Choice:
 
 def choices(manifest: Manifest, present: int, total_steps: float) -> Iterator[Choice]:
     """Yield the choices for a run with so many nodes and inner steps in all. The current one is among them."""
-    now = Choice.of(manifest)
     for (codec, density), (nodes, seats) in product(_codecs(manifest), _seats(manifest, present)):
         for steps in _lengths(manifest, nodes, total_steps):
             for overlap in _overlaps(manifest, steps):
-                yield replace(
-                    now, codec=codec, density=density, inner_steps=steps, overlap=overlap, nodes=nodes, max_group=seats
-                )
+                yield Choice(codec, density, inner_steps=steps, overlap=overlap, nodes=nodes, max_group=seats)
 
 
 def _rank(name: str) -> int:
+    """Return a number that is higher for a format that compresses more."""
     return FORMATS.index(name) if name in FORMATS else len(FORMATS)
 
 
 def _codecs(manifest: Manifest) -> list[tuple[str, int]]:
+    """Return pairs of a codec and its density, beginning with the current one."""
     now = Choice.of(manifest)
-    # The nodes of an older run may not know the higher densities.
-    densities = [one for one in DENSITIES if lowest_version({"codec": {"density": one}}) <= manifest.first.protocol]
-    codecs = [(now.codec, now.density), ("int8", KEPT), ("int4", KEPT), *(("sparse", one) for one in densities)]
+    codecs = [(now.codec, now.density), ("int8", KEPT), ("int4", KEPT)]
+    for density in DENSITIES:
+        # The nodes of an older run may not know the higher densities.
+        if lowest_version({"codec": {"density": density}}) <= manifest.first.protocol:
+            codecs.append(("sparse", density))
     return list(dict.fromkeys(codecs))
 
 
 def _seats(manifest: Manifest, present: int) -> list[tuple[int, int]]:
     """Return pairs of ``round.nodes`` and ``round.max_group``. No node is ever sent away."""
     rules = manifest.round
-    found = [(rules.nodes, rules.max_group)]
+    pairs = [(rules.nodes, rules.max_group)]
     if not manifest.has_seats:
-        return found
-    most = min(present, scaling.TESTED_GROUP)
-    for seats in sorted({round(math.sqrt(most * rules.max_group)), most}):
-        if seats >= max((1 + MANY) * rules.max_group, rules.max_group + FEWEST_SEATS):
+        return pairs
+    min_seats = max((1 + MANY) * rules.max_group, rules.max_group + FEWEST_SEATS)
+    max_seats = min(present, scaling.TESTED_GROUP)
+    # With 16 seats and 64 nodes present, 32 and 64 seats are tried.
+    halfway = round(math.sqrt(max_seats * rules.max_group))
+    for seats in sorted({halfway, max_seats}):
+        if seats >= min_seats:
             # The batch of all nodes grows with the seats. A smaller share of it would slow each node's steps.
-            nodes = next(
-                n for n in range(rules.nodes, seats + 1) if scaling.seats(n, int(manifest.inner["batch"])) >= seats
-            )
-            found.append((nodes, seats))
-    return found
+            batch = int(manifest.inner["batch"])
+            nodes = next(count for count in range(rules.nodes, seats + 1) if scaling.seats(count, batch) >= seats)
+            pairs.append((nodes, seats))
+    return pairs
 
 
 def _lengths(manifest: Manifest, nodes: int, steps: float) -> list[int]:
     """Return the inner steps of a round, within the limits that a new run would have."""
     rules = manifest.round
-    if nodes:
+    if nodes:  # A larger batch of all nodes trains the same tokens in fewer steps.
         steps *= rules.nodes / nodes
     shortest = max(scaling.inner_steps(steps), rules.fragments)
     lengths = {round(rules.inner_steps * factor) for factor in LENGTHS}
@@ -131,10 +138,12 @@ def _lengths(manifest: Manifest, nodes: int, steps: float) -> list[int]:
 
 
 def _overlaps(manifest: Manifest, steps: int) -> list[int]:
-    """Return the present share of a round, and the larger ones that keep a single round in flight."""
+    """Return overlaps for rounds of ``steps``: the present share, and larger ones that keep one round in flight."""
     rules = manifest.round
-    most = steps // rules.fragments
+    max_overlap = steps // rules.fragments
     if rules.overlap == rules.inner_steps // rules.fragments:
-        return [most]
-    kept = rules.overlap * steps // rules.inner_steps
-    return sorted({kept, *(overlap for overlap in (steps // FRAGMENTS, steps // 2, most) if kept < overlap <= most)})
+        return [max_overlap]
+    same_share = rules.overlap * steps // rules.inner_steps
+    candidates = (steps // FRAGMENTS, steps // 2, max_overlap)
+    larger = [overlap for overlap in candidates if same_share < overlap <= max_overlap]
+    return sorted({same_share, *larger})

@@ -28,7 +28,8 @@ from .tuning import Tuning, tune
 
 SETTLING_ROUNDS = 4
 """The rounds that a phase must have had. In the first ones, the nodes are still learning their rates."""
-OVERDUE_ROUNDS, OVERDUE_SECONDS = 3, 60.0
+OVERDUE_ROUNDS = 3
+OVERDUE_SECONDS = 60.0
 """A measurement is out of date if no commit has followed it for so many rounds, and for so many seconds."""
 RECENT = 86400.0
 """The seconds for which a change counts as recent."""
@@ -75,7 +76,8 @@ async def examine(
 ) -> tuple[Verdict, Tuning | None]:
     """Measure a run. Return the report, and the tuning unless the run cannot be measured now."""
     snapshot = await client.read(timeout)
-    if (phase := snapshot.phase) is None:
+    phase = snapshot.phase
+    if phase is None:
         raise NetworkError("no peer has told the run's settings; check that the bootstrap peer is up")
     _check(phase.manifest)
     try:
@@ -83,7 +85,8 @@ async def examine(
     except TooEarly as error:
         line = f"Nothing can be advised now, because {error}."
         advice = {"settings": {}, "gain": 0.0, "loss_change": 0.0, "server": None, "summary": "", "explanation": [line]}
-        return Verdict(phase, [line], {"measured": None, "current": None, "tuned": None, "advice": advice}), None
+        fields = {"measured": None, "current": None, "tuned": None, "advice": advice}
+        return Verdict(phase, [line], fields), None
     epoch_tokens = _no_epoch if keeps_budget else await _epoch_reader(client, survey, folder)
     tuning = await aside(partial(tune, survey, _recent_settings(phase, client.wall()), epoch_tokens))
     lines = [*report.describe_measurement(tuning), "", *report.describe_advice(tuning)]
@@ -110,13 +113,15 @@ def _survey_of(snapshot: Snapshot, now: float) -> Survey:
     if survey is None or not _has_settled(survey):
         raise TooEarly(f"the nodes that answer have not had {SETTLING_ROUNDS} rounds with the present settings")
     seated = sum(volunteer.presence == "seated" for volunteer in survey.volunteers)
-    if (witnesses := survey.testimony.witnesses) < min(WITNESSES, seated) or not seated:
+    witnesses = survey.testimony.witnesses
+    if not seated or witnesses < min(WITNESSES, seated):
         raise TooEarly(f"only {several(witnesses, 'node')} could be asked for the recent rounds")
     if survey.age > max(OVERDUE_ROUNDS * survey.use.seconds / survey.use.rounds, OVERDUE_SECONDS):
         raise TooEarly("the run does not advance; `atoll status` shows why")
     if not survey.use.merged_speed:
         raise TooEarly("no work has reached the model lately; `atoll status` shows why")
-    if survey.testimony.window.commits[-1].outer_step + survey.manifest.round.fragments > survey.manifest.regular_steps:
+    outer_step = survey.testimony.window.commits[-1].outer_step
+    if outer_step + survey.manifest.round.fragments > survey.manifest.regular_steps:
         raise TooEarly("the run is in its last round")
     return survey
 
@@ -143,6 +148,7 @@ async def _epoch_reader(client: RunClient, survey: Survey, folder: Path) -> Call
     """Return a function that tells the tokens of an epoch, or None if this machine cannot know them."""
     manifest = survey.manifest
     has_waiting = any(volunteer.presence == "standby" for volunteer in survey.volunteers)
+    # Only new seats add tokens, so the index of the data is needed only if nodes stand by.
     if has_waiting and manifest.data.get("source") in ("files", "hub"):
         with contextlib.suppress(AtollError):  # The organiser's own cache may have the index too.
             await fetch_data_list(client.transport, client.bootstrap, manifest.data, folder)

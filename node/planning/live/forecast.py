@@ -18,6 +18,7 @@ MAX_LINK_ERROR = 8.0
 CLOSE = 0.05
 """The stated rates stand if they explain the measured time of the averaging within this share."""
 FITTING_STEPS = 10
+"""How often the search for the factor on the stated rates halves its interval."""
 MAX_LOSS_ERROR = 2.0
 """The most by which the measured loss of compute may scale the predicted one. Any further loss is taken to stay."""
 FULL = 0.8
@@ -106,22 +107,24 @@ class Forecaster:
         server = server or self.server
         # Links that the server has held back may be as much faster as it becomes.
         headroom = server.relay / self.server.relay if self.is_server_full else 1.0
-        found = self._predict(choice, server, self._link_factor, headroom)
-        merged = self._merged_speed(found)
+        prediction = self._predict(choice, server, self._link_factor, headroom)
+        # The model only gives ratios to the present settings, which then scale the measured figures.
+        merged = self._merged_speed(prediction)
         speedup = merged / self._merged_speed(self._now)
         # A budget of tokens is used up by what counts, and a budget of rounds by all that is trained.
-        pace = speedup if self._has_token_budget else found.tokens_per_second / self._now.tokens_per_second
+        pace = speedup if self._has_token_budget else prediction.tokens_per_second / self._now.tokens_per_second
         seconds_left = self._seconds_left() / pace
-        rounds_left = seconds_left / (self.round_seconds * found.cycle / self._now.cycle)
+        round_seconds = self.round_seconds * prediction.cycle / self._now.cycle
+        rounds_left = seconds_left / round_seconds
         rounds = rounds_left * self._run_length()
         return Forecast(
             choice,
-            found,
+            prediction,
             speed=self.survey.use.merged_speed * speedup,
             merged_share=merged / self.swarm.speed(len(self.swarm.nodes)),
             seconds_left=seconds_left,
             rounds_left=rounds_left,
-            loss_cost=loss_cost(found, rounds, rounds_left),
+            loss_cost=loss_cost(prediction, rounds, rounds_left),
         )
 
     def _run_length(self) -> float:
@@ -136,20 +139,32 @@ class Forecaster:
             return self.planned_rounds_left * self.manifest.round_tokens * window.seconds / counted
         return self.planned_rounds_left * self.round_seconds
 
-    def _merged_speed(self, found: Prediction) -> float:
+    def _merged_speed(self, prediction: Prediction) -> float:
         """Return the tokens per second that reach the model, with the prediction's losses fitted to the measured."""
         shares = self.survey.use.shares
-        seated = max(1 - shares["standing_by"], 1e-3)
-        measured = (shares["paused"] + shares["slow_links"]) / seated
-        predicted = max(1 - self._now.compute_share, 1e-3)
-        error = min(measured / predicted, MAX_LOSS_ERROR)
-        unexplained = measured - error * predicted
-        # Where the model foresees more loss than there is, it is still believed about any loss on top of that.
-        loss = max(1 - found.compute_share, 1e-3)
-        loss = unexplained + error * min(loss, predicted) + max(error, 1.0) * max(loss - predicted, 0.0)
         # Failures and clipping take the same share with any settings.
         kept = shares["merged"] / max(shares["merged"] + shares["clipped"] + shares["failures"], 1e-3)
-        return self.swarm.speed(found.job.nodes) * max(kept * (1 - loss), 1e-3)
+        merged_share = max(kept * (1 - self._lost_share(prediction)), 1e-3)
+        return self.swarm.speed(prediction.job.nodes) * merged_share
+
+    def _lost_share(self, prediction: Prediction) -> float:
+        """Return the share of the seated nodes' compute that pauses and slow links would cost.
+
+        If the run loses 30 % where the model predicts 10 %, predicted losses count twice (:data:`MAX_LOSS_ERROR`),
+        and the other 10 % stay with any settings.
+        """
+        shares = self.survey.use.shares
+        seated = max(1 - shares["standing_by"], 1e-3)
+        measured_now = (shares["paused"] + shares["slow_links"]) / seated
+        predicted_now = max(1 - self._now.compute_share, 1e-3)
+        correction = min(measured_now / predicted_now, MAX_LOSS_ERROR)
+        unexplained = measured_now - correction * predicted_now
+
+        predicted = max(1 - prediction.compute_share, 1e-3)
+        within_present = correction * min(predicted, predicted_now)
+        # Where the model foresees more loss than there is, it is still believed about any loss on top of that.
+        beyond_present = max(correction, 1.0) * max(predicted - predicted_now, 0.0)
+        return unexplained + within_present + beyond_present
 
     def _fit_links(self) -> float:
         """Return the factor on all stated rates with which the model's averaging takes the measured time."""
@@ -160,7 +175,8 @@ class Forecaster:
         # A round that stays open for slow members lasts as long as it may, whatever the other links are.
         if stated.round.portions:
             return 1.0
-        low, high = 1 / MAX_LINK_ERROR, MAX_LINK_ERROR
+        low = 1 / MAX_LINK_ERROR
+        high = MAX_LINK_ERROR
         for _ in range(FITTING_STEPS):
             middle = math.sqrt(low * high)
             if self._predict(self._choice, self.server, middle).round.seconds > measured:
@@ -184,7 +200,7 @@ class Forecaster:
             step_time=self._batch * self._context,  # That of a machine with a speed of one token a second.
             silence=rules.silence,
             pace=rules.pace,
-            relay=link_factor * server.relay or math.inf,
+            relay=link_factor * server.relay if server.relay else math.inf,
             contributors=rules.contributors,
             is_checked=rules.is_checked,
             relayed=self.swarm.relayed,
@@ -209,7 +225,9 @@ class Forecaster:
         if rules.by == "steps" or (rules.by == "tokens" and rules.nodes):
             return settings
         # Such a round is due after its tokens or its time, however many nodes share them.
-        tokens = rules.every if rules.by == "tokens" else rules.every * self.swarm.speed(count)
+        tokens = rules.every
+        if rules.by != "tokens":
+            tokens *= self.swarm.speed(count)  # Here ``every`` is in seconds.
         tokens *= choice.inner_steps / rules.inner_steps
         steps = tokens / (self._batch * self._context * (choice.nodes or count))
         return replace(settings, inner_steps=max(round(steps), rules.fragments))

@@ -31,13 +31,16 @@ STRETCHED = 1.25
 
 def describe_measurement(tuning: Tuning) -> list[str]:
     """Return the lines about the run as it is."""
-    forecaster, current = tuning.forecaster, tuning.current
-    survey, swarm, unit = forecaster.survey, forecaster.swarm, unit_of(forecaster.manifest)
+    forecaster = tuning.forecaster
+    current = tuning.current
+    survey = forecaster.survey
+    swarm = forecaster.swarm
+    unit = unit_of(forecaster.manifest)
     seated = swarm.nodes[: swarm.seated]
-    hidden = sum(node.is_behind_nat for node in seated)
+    behind_nat = sum(node.is_behind_nat for node in seated)
     speeds = [node.speed for node in seated]
     rows = {
-        "nodes": f"{swarm.seated} with a seat, of which {hidden} behind NAT, and {swarm.standing_by} standing by",
+        "nodes": f"{swarm.seated} with a seat, of which {behind_nat} behind NAT, and {swarm.standing_by} standing by",
         "speed of a node": f"{count(min(speeds))} to {count(max(speeds))} {unit}/s",
         "upload": _spread([node.up for node in seated]),
         "download": _spread([node.down for node in seated]),
@@ -45,7 +48,8 @@ def describe_measurement(tuning: Tuning) -> list[str]:
     }
     if averaging := survey.testimony.averaging:
         rows["round"] += f", with {duration(averaging * forecaster.manifest.round.fragments)} of averaging"
-    if forecaster.server.relay and (load := _server_load(current)):
+    load = _server_load(current)
+    if forecaster.server.relay and load:
         rows["server"] = f"about {load:.0%} of its {format_rate(forecaster.server.relay)} are in use"
     rows["time to finish"] = f"{duration(current.seconds_left)} ({count(current.speed)} {unit}/s reach the model)"
     return [*compute_bar(survey.use).plain.splitlines(), "", *(f"{name:<16}{text}" for name, text in rows.items())]
@@ -65,30 +69,29 @@ def describe_advice(tuning: Tuning) -> list[str]:
 def warnings(tuning: Tuning) -> list[str]:
     """Return the ways in which the volunteers could have falsified the advice."""
     survey = tuning.forecaster.survey
-    found = []
+    notes = []
     if survey.testimony.witnesses < WITNESSES:
-        found.append("with fewer than three nodes, a single one can falsify this measurement")
+        notes.append("with fewer than three nodes, a single one can falsify this measurement")
     if "round.max_group" in tuning.values and survey.manifest.access.admit == "open":
-        found.append(
+        notes.append(
             "the nodes on standby have shown no work, and in an open run one person can pose as many; if the new "
             "seats stay empty, undo the change with `atoll run set`"
         )
-    return found
+    return notes
 
 
 def summary(tuning: Tuning) -> str:
     """Return the advice in a sentence or two, for the page and the server's terminal."""
-    if not tuning.values:
-        return " ".join(_remedy(tuning))
-    change = (
-        f"The run would learn about {tuning.gain:.0%} faster if you changed {_changes(tuning.best, tuning.current)}."
-    )
-    return " ".join([change, *_remedy(tuning)])
+    sentences = []
+    if tuning.values:
+        changes = _changes(tuning.best, tuning.current)
+        sentences.append(f"The run would learn about {tuning.gain:.0%} faster if you changed {changes}.")
+    return " ".join(sentences + _remedy(tuning))
 
 
 def to_json(tuning: Tuning) -> dict[str, Any]:
     """Return the fields of ``--json``. Times are in seconds, and rates in bit/s."""
-    forecaster, remedy = tuning.forecaster, tuning.remedy
+    forecaster = tuning.forecaster
     swarm = forecaster.swarm
     measured = {
         "phase": forecaster.manifest.phase,
@@ -108,12 +111,18 @@ def to_json(tuning: Tuning) -> dict[str, Any]:
             for node in swarm.nodes[: swarm.seated]
         ],
     }
+    server = None
+    if remedy := tuning.remedy:
+        server = {
+            "relay_rate": 8 * remedy.server.relay,
+            "helps": remedy.server.helper > 0,
+            "gain": round(remedy.gain, 4),
+        }
     advice = {
         "settings": dict(tuning.values),
         "gain": round(tuning.gain, 4),
         "loss_change": round(tuning.best.loss_cost - tuning.current.loss_cost, 4),
-        "server": remedy
-        and {"relay_rate": 8 * remedy.server.relay, "helps": remedy.server.helper > 0, "gain": round(remedy.gain, 4)},
+        "server": server,
         "summary": summary(tuning),
         "explanation": describe_advice(tuning),
     }
@@ -142,13 +151,15 @@ def _spread(rates: Sequence[float]) -> str:
 
 def _server_load(forecast: Forecast) -> float:
     """Return the share of the time in which rounds keep the server's relay and helper busy."""
-    found = forecast.prediction
-    return min(found.settings.fragments * found.groups * found.round.server / found.cycle, 1.0)
+    prediction = forecast.prediction
+    busy_seconds = prediction.settings.fragments * prediction.groups * prediction.round.server
+    return min(busy_seconds / prediction.cycle, 1.0)
 
 
 def _changes(forecast: Forecast, current: Forecast) -> str:
     """Name the settings in which a forecast differs from the current one."""
-    choice, now = forecast.choice, current.choice
+    choice = forecast.choice
+    now = current.choice
     changed = choice.directions_from(now)
     parts = []
     if "compression" in changed:
@@ -160,12 +171,15 @@ def _changes(forecast: Forecast, current: Forecast) -> str:
         parts.append(f"the overlap to {several(choice.overlap, 'step')}")
     if "seats" in changed:
         parts.append(f"the seats to {choice.max_group}")
-    return " and ".join(filter(None, [", ".join(parts[:-1]), *parts[-1:]]))
+    if len(parts) < 2:
+        return "".join(parts)
+    return f"{', '.join(parts[:-1])} and {parts[-1]}"
 
 
 def _gains(tuning: Tuning) -> list[str]:
-    best, current, manifest = tuning.best, tuning.current, tuning.forecaster.manifest
-    unit = unit_of(manifest)
+    best = tuning.best
+    current = tuning.current
+    unit = unit_of(tuning.forecaster.manifest)
     done = tuning.forecaster.tokens_done
     before = done + current.tokens_left
     after = done + best.tokens_left + tuning.added_tokens
@@ -197,7 +211,8 @@ def _loss_change(forecast: Forecast, other: Forecast) -> str:
 
 def _limits(tuning: Tuning) -> list[str]:
     """Say why the proposed settings leave much compute unused, or the rounds longer than planned."""
-    best, fullest = tuning.best, tuning.fullest
+    best = tuning.best
+    fullest = tuning.fullest
     lines = []
     if best.prediction.stretch >= STRETCHED:
         lines.append(
@@ -220,32 +235,41 @@ def _limits(tuning: Tuning) -> list[str]:
 
 def _causes(tuning: Tuning) -> list[str]:
     """Return a clause for each notable way in which compute is still lost with the proposed settings."""
-    found, swarm = tuning.best.prediction, tuning.forecaster.swarm
-    shares = tuning.forecaster.survey.use.shares
+    prediction = tuning.best.prediction
+    job = prediction.job
+    present = len(tuning.forecaster.swarm.nodes)
+    measured = tuning.forecaster.survey.use.shares
+    # What was measured about links and pauses holds only while the settings stay.
+    is_unchanged = tuning.best.choice == tuning.current.choice
     causes = []
-    if (waiting := len(swarm.nodes) - found.job.nodes) >= NOTABLE * len(swarm.nodes):
-        untested = f", and groups of more than {TESTED_GROUP} are untested" if found.job.nodes >= TESTED_GROUP else ""
+
+    waiting = present - job.nodes
+    if waiting >= NOTABLE * present:
+        untested = f", and groups of more than {TESTED_GROUP} are untested" if job.nodes >= TESTED_GROUP else ""
         causes.append(f"there is no seat for {several(waiting, 'node')}{untested}")
-    slow = sum(machine.count for kind, machine in enumerate(found.job.machines) if found.share(kind) < 1)
+
+    slow = sum(machine.count for kind, machine in enumerate(job.machines) if prediction.share(kind) < 1)
     # The stated rates are lower bounds, so the model can find links too slow that have lost nothing.
-    if tuning.best.choice == tuning.current.choice and shares["slow_links"] < LEAST_LOSS:
+    if is_unchanged and measured["slow_links"] < LEAST_LOSS:
         slow = 0
     if slow:
-        up = format_rate(acceptable(found.round.sufficient_up))
-        down = format_rate(found.advised_down)
+        up = format_rate(acceptable(prediction.round.sufficient_up))
+        down = format_rate(prediction.advised_down)
         causes.append(f"the links of {several(slow, 'node')} are too slow, and would need {up} up and {down} down")
-    elif tuning.best.choice == tuning.current.choice and shares["slow_links"] >= NOTABLE:
-        causes.append(f"{shares['slow_links']:.0%} is lost on slow links, which `atoll status` names")
-    if 1 - found.utilisation >= NOTABLE:
-        causes.append(f"the nodes pause while each round waits for {_LIMITS[found.round.limit]}")
-    elif tuning.best.choice == tuning.current.choice and shares["paused"] >= NOTABLE:
+    elif is_unchanged and measured["slow_links"] >= NOTABLE:
+        causes.append(f"{measured['slow_links']:.0%} is lost on slow links, which `atoll status` names")
+
+    if 1 - prediction.utilisation >= NOTABLE:
+        causes.append(f"the nodes pause while each round waits for {_LIMITS[prediction.round.limit]}")
+    elif is_unchanged and measured["paused"] >= NOTABLE:
         causes.append(
-            f"the nodes do not train for {shares['paused']:.0%} of the time, which their links do not explain"
+            f"the nodes do not train for {measured['paused']:.0%} of the time, which their links do not explain"
         )
-    if shares["failures"] >= NOTABLE:
-        causes.append(f"{shares['failures']:.0%} is lost to nodes that fail and to aborted rounds")
-    if shares["clipped"] >= NOTABLE:
-        causes.append(f"{shares['clipped']:.0%} is clipped or above the allowance; see `atoll ticket issue --speed`")
+
+    if measured["failures"] >= NOTABLE:
+        causes.append(f"{measured['failures']:.0%} is lost to nodes that fail and to aborted rounds")
+    if measured["clipped"] >= NOTABLE:
+        causes.append(f"{measured['clipped']:.0%} is clipped or above the allowance; see `atoll ticket issue --speed`")
     return causes
 
 
@@ -259,14 +283,17 @@ _LIMITS = {
 
 
 def _remedy(tuning: Tuning) -> list[str]:
-    if (remedy := tuning.remedy) is None:
+    remedy = tuning.remedy
+    if remedy is None:
         return []
     server = tuning.forecaster.server
     options = []
     if remedy.server.relay > server.relay:
-        options.append(f"--relay-rate {math.ceil(round(8e-6 * remedy.server.relay, 3))}Mbit")
+        megabits = math.ceil(round(8e-6 * remedy.server.relay, 3))
+        options.append(f"--relay-rate {megabits}Mbit")
     if remedy.server.helper and not server.helper:
         options.append("--helper")
+    # Behind a full server the nodes' own links are unknown, so the gain is an upper bound.
     about = "up to" if tuning.forecaster.is_server_full else "about"
     further = f"{about} a further" if tuning.values else about
     return [

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from atoll.node.monitor.survey import Survey
 from atoll.protocol.rules.cost import Link, completed
-from atoll.protocol.watch.compute.volunteers import without_extremes
+from atoll.protocol.watch.compute.volunteers import Volunteer, without_extremes
 
 from ..machines import Gpu, Machine
 from ..units import RATES
@@ -45,13 +45,18 @@ class Swarm:
     @classmethod
     def of(cls, survey: Survey) -> Swarm:
         volunteers = [volunteer for volunteer in survey.volunteers if volunteer.presence != "away"]
-        rounds = survey.testimony.window.commits[-survey.manifest.round.fragments :]
-        contributors = {peer for row in rounds for peer in row.work}
-        volunteers.sort(key=lambda one: (one.presence != "seated", one.peer not in contributors, one.peer))
+        last_rounds = survey.testimony.window.commits[-survey.manifest.round.fragments :]
+        contributors = {peer for commit in last_rounds for peer in commit.work}
+
+        def precedence(volunteer: Volunteer) -> tuple[bool, bool, str]:
+            # If more nodes claim a seat than there are seats, those whose work was committed lately are believed.
+            return volunteer.presence != "seated", volunteer.peer not in contributors, volunteer.peer
+
+        volunteers.sort(key=precedence)
         seated = sum(volunteer.presence == "seated" for volunteer in volunteers)
         if survey.manifest.has_seats:
             seated = min(seated, survey.manifest.round.max_group)
-        links = completed([Link(one.upload, one.download) for one in volunteers[:seated]])
+        links = completed([Link(volunteer.upload, volunteer.download) for volunteer in volunteers[:seated]])
         ups = without_extremes([_possible(link.upload) for link in links])
         downs = without_extremes([_possible(link.download) for link in links])
         nodes = [
@@ -60,10 +65,9 @@ class Swarm:
         ]
         # A node on standby has measured nothing, so it is taken to be like the median one with a seat.
         if nodes:
-            usual = Node(*(statistics.median_low(values) for values in zip(*nodes, strict=True)))
-            nodes += [usual] * (len(volunteers) - seated)
-        told = [one.link.relayed for one in volunteers if one.link is not None and one.link.relayed is not None]
-        return cls(nodes, seated, statistics.median(told) if len(told) > 2 else max(told, default=1.0))
+            median_node = Node(*(statistics.median_low(values) for values in zip(*nodes, strict=True)))
+            nodes += [median_node] * (len(volunteers) - seated)
+        return cls(nodes, seated, _relayed_share(volunteers))
 
     @property
     def standing_by(self) -> int:
@@ -80,6 +84,16 @@ class Swarm:
             classes = (round(math.log(value, SAME_KIND)) for value in (node.speed, node.up, node.down))
             kinds[(*classes, node.is_behind_nat)].append(node)
         return tuple(map(_machine_of, kinds.values()))
+
+
+def _relayed_share(volunteers: Sequence[Volunteer]) -> float:
+    """Return the share of the pairs behind NAT that need the relay, from what the nodes report."""
+    links = [volunteer.link for volunteer in volunteers if volunteer.link is not None]
+    reported = [link.relayed for link in links if link.relayed is not None]
+    if len(reported) > 2:
+        return statistics.median(reported)
+    # So few reports cannot outvote a liar, so the worst case holds.
+    return max(reported, default=1.0)
 
 
 def _possible(rate: float) -> float:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
@@ -30,6 +30,7 @@ WORTH_A_SETTING = 0.01
 SPARSE_ROUNDS = 30
 """The fewest rounds for which the sparse codec is brought in. No shorter trial has measured what it costs."""
 SERVER_FACTORS = (2, 4, 8)
+"""The factors on the server's rates that are tried."""
 NEARLY = 0.8
 """The lowest server rate is named that brings this share of what the highest would gain."""
 
@@ -83,22 +84,32 @@ def tune(
         recent: The settings that the run has had lately, oldest first and without the current ones.
         epoch_tokens: Returns the tokens in one pass over the data. With None, the budget stays as it is.
     """
-    manifest, swarm = survey.manifest, Swarm.of(survey)
+    manifest = survey.manifest
+    swarm = Swarm.of(survey)
     forecaster = Forecaster(survey, swarm)
     current = forecaster.current
     forecasts = [forecaster.forecast(choice) for choice in choices(manifest, len(swarm.nodes), forecaster.total_steps)]
     forecasts = [forecast for forecast in forecasts if _has_enough_rounds(forecast, current)]
     forecasts = [forecast for forecast in forecasts if not _overloads_links(forecast, current)]
 
-    def merit(forecast: Forecast) -> float:
-        settings = len(forecast.choice.directions_from(current.choice))
-        return _gain(forecast, forecaster) - WORTH_A_SETTING * settings
-
-    worthwhile = sorted((one for one in forecasts if _gain(one, forecaster) >= WORTH), key=merit, reverse=True)
     history = [*map(Choice.of, recent), current.choice]
-    steady = (one for one in worthwhile if _gain(one, forecaster) >= WORTH_REVERSING or not _undoes(one, history))
-    best = next((one for one in steady if _is_valid(one.choice, manifest)), current)
-    by_share = sorted(forecasts, key=lambda one: (round(one.merged_share, 2), one.learning_speed), reverse=True)
+
+    def merit(forecast: Forecast) -> float:
+        changed_settings = len(forecast.choice.directions_from(current.choice))
+        return _gain(forecast, forecaster) - WORTH_A_SETTING * changed_settings
+
+    def is_steady(forecast: Forecast) -> bool:
+        return _gain(forecast, forecaster) >= WORTH_REVERSING or not _undoes(forecast, history)
+
+    def fullness(forecast: Forecast) -> tuple[float, float]:
+        return round(forecast.merged_share, 2), forecast.learning_speed
+
+    def first_valid(ranked: Iterable[Forecast]) -> Forecast:
+        return next((forecast for forecast in ranked if _is_valid(forecast.choice, manifest)), current)
+
+    worthwhile = [forecast for forecast in forecasts if _gain(forecast, forecaster) >= WORTH]
+    worthwhile.sort(key=merit, reverse=True)
+    best = first_valid(filter(is_steady, worthwhile))
     added = _added_tokens(best, forecaster, epoch_tokens)
     return Tuning(
         forecaster,
@@ -106,8 +117,8 @@ def tune(
         values={**best.choice.values(manifest), **_budget(best, forecaster, added)},
         gain=0.0 if best is current else _gain(best, forecaster),
         added_tokens=added,
-        fullest=next((one for one in by_share if _is_valid(one.choice, manifest)), current),
-        is_held_back=best is current and any(_undoes(one, history) for one in worthwhile),
+        fullest=first_valid(sorted(forecasts, key=fullness, reverse=True)),
+        is_held_back=best is current and any(_undoes(forecast, history) for forecast in worthwhile),
         remedy=_remedy(best, forecaster),
     )
 
@@ -121,18 +132,23 @@ def _gain(forecast: Forecast, forecaster: Forecaster) -> float:
 
 
 def _has_enough_rounds(forecast: Forecast, current: Forecast) -> bool:
-    choice, now = forecast.choice, current.choice
-    if choice.codec == "sparse" and choice.format != now.format and forecast.rounds_left < SPARSE_ROUNDS:
+    """Return whether enough rounds would be left for a new sparse format, or for longer rounds."""
+    choice = forecast.choice
+    is_newly_sparse = choice.codec == "sparse" and choice.format != current.choice.format
+    if is_newly_sparse and forecast.rounds_left < SPARSE_ROUNDS:
         return False
-    return choice.inner_steps <= now.inner_steps or forecast.rounds_left >= MIN_ROUNDS
+    return choice.inner_steps <= current.choice.inner_steps or forecast.rounds_left >= MIN_ROUNDS
 
 
 def _overloads_links(forecast: Forecast, current: Forecast) -> bool:
     """Return whether a choice only adds traffic, although slow links already lose work. That would shut them out."""
     changed = forecast.choice.directions_from(current.choice)
-    is_heavier = changed.get("compression", 0) < 0 or (changed.get("length", 0) < 0 and "compression" not in changed)
-    found = forecast.prediction
-    return is_heavier and any(found.share(kind) < 1 for kind in range(len(found.needs)))
+    compresses_less = changed.get("compression", 0) < 0
+    only_averages_more_often = changed.get("length", 0) < 0 and "compression" not in changed
+    if not (compresses_less or only_averages_more_often):
+        return False
+    prediction = forecast.prediction
+    return any(prediction.share(kind) < 1 for kind in range(len(prediction.needs)))
 
 
 def _undoes(forecast: Forecast, history: Sequence[Choice]) -> bool:
@@ -154,21 +170,29 @@ def _is_valid(choice: Choice, manifest: Manifest) -> bool:
 
 def _added_tokens(best: Forecast, forecaster: Forecaster, epoch_tokens: Callable[[], int | None]) -> float:
     """Return the further tokens that new seats train by the present end of the run, as far as the data reaches."""
-    manifest, current = forecaster.manifest, forecaster.current
+    manifest = forecaster.manifest
+    current = forecaster.current
     # A fine-tuning run has as many epochs as its organiser wants, and more would not make it better.
     is_scalable = manifest.round_tokens and is_pretraining(manifest.model) and not has_own_loop(manifest)
-    if best.choice.max_group == current.choice.max_group or not is_scalable or (epoch := epoch_tokens()) is None:
+    if best.choice.max_group == current.choice.max_group or not is_scalable:
         return 0.0
+    epoch = epoch_tokens()
+    if epoch is None:
+        return 0.0
+    seconds_saved = current.seconds_left - best.seconds_left
     planned = forecaster.tokens_done + best.tokens_left
-    added = min(best.speed * (current.seconds_left - best.seconds_left), MANY_EPOCHS * epoch - planned)
+    data_left = MANY_EPOCHS * epoch - planned
+    added = min(best.speed * seconds_saved, data_left)
     return added if added >= WORTH * best.tokens_left else 0.0
 
 
 def _budget(best: Forecast, forecaster: Forecaster, added: float) -> Values:
     """Return the rounds that hold the tokens that are left and the ``added`` ones, if ``run set`` would not."""
-    manifest, now = forecaster.manifest, forecaster.current.choice
+    manifest = forecaster.manifest
+    now = forecaster.current.choice
     if not added and (best.choice.inner_steps == now.inner_steps or manifest.round_tokens):
         return {}  # `run set` keeps the tokens by itself, if the manifest says how many a round has.
+    # The factor by which the tokens of a round grow.
     growth = best.choice.inner_steps / now.inner_steps
     if now.nodes and manifest.round.by != "time":
         growth *= best.choice.nodes / now.nodes
@@ -189,5 +213,5 @@ def _remedy(best: Forecast, forecaster: Forecaster) -> Remedy | None:
         faster = Server(factor * server.relay, factor * server.helper)
         gain = forecaster.forecast(best.choice, faster).learning_speed / best.learning_speed - 1
         remedies.append(Remedy(faster, gain))
-    least = max(NEARLY * max(remedy.gain for remedy in remedies), WORTH_A_RESTART)
-    return next((remedy for remedy in remedies if remedy.gain >= least), None)
+    min_gain = max(NEARLY * max(remedy.gain for remedy in remedies), WORTH_A_RESTART)
+    return next((remedy for remedy in remedies if remedy.gain >= min_gain), None)
