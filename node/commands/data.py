@@ -119,9 +119,11 @@ def show(
     if other := [key for key in given.assigned if not key.startswith("data.")]:
         raise UsageError(f"{other[0]} does not change how data is read; --set takes only fields of [data] here")
     paths = given.values["data.path"]
-    table, seen = sharded_table(paths, val_data, given.values.get("data.text_field")) | given.data_fields(), {}
+    table = sharded_table(paths, val_data, given.values.get("data.text_field")) | given.data_fields()
+    seen: dict[str, Any] = {}
     with reporting():
-        tokenizer = None if given.wants_bytes else tokenizer
+        if given.wants_bytes:
+            tokenizer = None
         if (model or tokenizer) and chat_template:
             tokenizer = with_markers(given, given.model_table()).get("tokenizer")
         if model or tokenizer or given.wants_bytes:
@@ -131,7 +133,10 @@ def show(
         elif context or chat_template or loss_on:
             raise UsageError("--context, --chat-template and --loss-on concern tokens; give --model or --tokenizer too")
         else:
-            survey, folder, context = survey_of(config := DataConfig.from_table(table), None), None, 1
+            config = DataConfig.from_table(table)
+            survey = survey_of(config, None)
+            folder = None
+            context = 1
     epoch = checks.epoch_tokens(config, folder, context, survey.index) or 0
     if seen:
         seen["epoch_tokens"] = int(epoch)
@@ -157,7 +162,8 @@ def show(
     if seen:
         print_view(seen, is_mixture=bool(config.weights))
     elif survey.first is not None:
-        typer.echo(f"first document:\n{readable(survey.first[:1000])}{'…' * (len(survey.first) > 1000)}")
+        ellipsis = "…" if len(survey.first) > 1000 else ""
+        typer.echo(f"first document:\n{readable(survey.first[:1000])}{ellipsis}")
     return 0
 
 

@@ -29,7 +29,8 @@ def view(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int,
     counted = sum(sum(shard.sequences) for shard in index.shards)
     # A sequence of plain text shares one token with the next, and all others are trained.
     text = min((units - counted) * context, sum(shard.tokens for shard in uncounted))
-    tokens, room = text + tally.tokens, units * context + counted
+    tokens = text + tally.tokens
+    room = units * context + counted
     counts = {
         "trained_tokens": text + tally.trained,
         "padding_tokens": room - tokens,
@@ -38,8 +39,8 @@ def view(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int,
         "dropped_examples": tally.dropped + tally.rejected,
     }
     starts = [part.first_shard for name, part in zip(index.sources, survey.parts, strict=False) if name] or [0]
-    first = [first_documents(survey, config, tokenizer, context, max(count, 1), shard) for shard in starts]
-    has_examples = tally.has_examples or any(is_example for own in first for _, is_example in own)
+    by_source = [first_documents(survey, config, tokenizer, context, max(count, 1), shard) for shard in starts]
+    has_examples = tally.has_examples or any(is_example for documents in by_source for _, is_example in documents)
     return {
         "context": context,
         "packing": config.packing if has_examples else None,
@@ -47,7 +48,7 @@ def view(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int,
         "sequences": units,
         "tokens": tokens,
         **(dict.fromkeys(counts) if has_examples and survey.tally is None else counts),
-        "examples": [_example(ids, tokenizer) for own in first for ids, _ in own[:count]],
+        "examples": [_example(ids, tokenizer) for documents in by_source for ids, _ in documents[:count]],
     }
 
 
@@ -73,7 +74,7 @@ def print_view(found: dict[str, Any], *, is_mixture: bool = False) -> None:
             text = readable(span["text"])
             typer.echo(typer.style(OPEN + text + CLOSE, fg="green") if span["trained"] else text, nl=False)
         typer.echo()
-    about = "about " * found["is_estimated"]
+    about = "about " if found["is_estimated"] else ""
     how = {"best-fit": ", packed by best fit", "single": ", one example each"}.get(found["packing"], "")
     sequences = f"{about}{found['sequences']:,} sequences at a context of {found['context']:,}{how}"
     epoch = f"{about}{found['epoch_tokens']:,} tokens with prompts and padding"

@@ -37,22 +37,25 @@ def evaluate(
     """
     from atoll.node.organiser.exports.model_export import read_record
 
-    if (record := read_record(model)).get("format") not in ("transformers", "peft"):
+    record = read_record(model)
+    if record.get("format") not in ("transformers", "peft"):
         raise UsageError(f"{model} is not an exported transformers or peft model; write one with `atoll export`")
     if not (tasks or questions) or (questions is not None and not os.path.isfile(questions)):
         raise UsageError("name tasks of the harness with --tasks hellaswag,piqa, or an existing file with --questions")
     if importlib.util.find_spec("lm_eval") is None:
         raise ResourceError(f"this command needs lm-evaluation-harness; run `{pip_install('lm-eval')}`")
     chosen: list[Any] = [name.strip() for name in tasks.split(",")] if tasks else []
+    if questions:
+        chosen.append(_task(questions))
     try:
         with contextlib.redirect_stdout(sys.stderr):
-            found = _results(model, record, chosen + ([_task(questions)] if questions else []), limit, device)
+            results_by_task = _results(model, record, chosen, limit, device)
     except (AtollError, MemoryError):
         raise
     except Exception as error:  # An unknown task, a missing data set and a faulty row each have their own type.
         reason = f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
         raise ConfigError(f"the evaluation failed ({reason}); check --tasks and --questions") from None
-    for task, results in found.items():
+    for task, results in results_by_task.items():
         # The harness names a result "metric,filter", and lists other facts beside them.
         names = [name for name in results if "," in name and "_stderr" not in name]
         print(json.dumps({task: {name.removesuffix(",none"): results[name] for name in names}}))
@@ -60,10 +63,18 @@ def evaluate(
 
 
 def _task(questions: Path) -> dict[str, Any]:
-    source = {"dataset_path": "json", "dataset_kwargs": {"data_files": {"test": str(questions)}}, "test_split": "test"}
-    fields = {"doc_to_text": "question", "doc_to_choice": "choices", "doc_to_target": "answer"}
-    metrics = [{"metric": "acc"}, {"metric": "acc_norm"}]
-    return {"task": questions.stem, "output_type": "multiple_choice", "metric_list": metrics} | source | fields
+    """Return the harness's configuration of a multiple-choice task for a file of ``--questions``."""
+    return {
+        "task": questions.stem,
+        "output_type": "multiple_choice",
+        "metric_list": [{"metric": "acc"}, {"metric": "acc_norm"}],
+        "dataset_path": "json",
+        "dataset_kwargs": {"data_files": {"test": str(questions)}},
+        "test_split": "test",
+        "doc_to_text": "question",
+        "doc_to_choice": "choices",
+        "doc_to_target": "answer",
+    }
 
 
 def _results(folder: Path, record: dict[str, Any], tasks: list[Any], limit: int | None, device: str) -> dict[str, Any]:
@@ -75,8 +86,9 @@ def _results(folder: Path, record: dict[str, Any], tasks: list[Any], limit: int 
     from atoll.node.organiser.exports.model_card import loader_of
     from atoll.node.training.device import choose_device
 
-    loader = loader_of({"multimodal": False} | record)[1]
-    model = getattr(importlib.import_module(record["format"]), loader).from_pretrained(folder)
+    _, class_name = loader_of({"multimodal": False} | record)
+    loader = getattr(importlib.import_module(record["format"]), class_name)
+    model = loader.from_pretrained(folder)
     # The harness ties the weights again, which fails with trained rows. Merging would round the training away.
     model.tie_weights = lambda: None
     scorer = HFLM(model.to(choose_device(device)), tokenizer=AutoTokenizer.from_pretrained(folder), batch_size=8)

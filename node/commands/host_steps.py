@@ -69,8 +69,7 @@ class Host:
         }
         """The options that the user has given, as JSON values with absolute paths."""
         if "data" in given:
-            words = zip(given["data"], split_weights(given["data"])[0], strict=True)
-            given["data"] = [absolute([p])[0] + word[len(p) :] if os.path.lexists(p) else word for word, p in words]
+            given["data"] = _absolute_sources(given["data"])
         if "val_data" in given:
             given["val_data"] = absolute(given["val_data"])
         if os.path.isdir(given.get("tokenizer", "")):
@@ -216,7 +215,8 @@ class Host:
         spare = needs.spare_disk(shape, self._folder.path, has_observer=has_observer, stages=stages)
         if spare < 0 and not self._options.get("skip_check"):
             raise needs.disk_error(spare, self._folder.path)
-        size = self._settings.options["archive_size"] = needs.archive_size(spare, shape.trained)
+        size = needs.archive_size(spare, shape.trained)
+        self._settings.options["archive_size"] = size
         count = checkpoints_within(units.parse_size(size, "--archive-size"), 8 * shape.trained)
         if count < SERIES and "archive_size" not in self._options:
             print_warning(f"this disk has room for only {count} of the {SERIES} old states that a rewind should have")
@@ -281,14 +281,16 @@ class Host:
         from atoll.node.planning.models import planned_shape, resolved
         from atoll.node.planning.planner import PlanOptions, plan_for_host, write_plan
 
-        folder, values = self._folder, dict(self._planned)
+        folder = self._folder
+        values = dict(self._planned)
         name = values.pop("name", None)
         values |= {key: Path(values[key]) for key in ("machines", "plot") if key in values}
         values |= {"relay_rate": self._options.get("relay_rate"), "output": folder.manifest, "force": True}
         caps = read_caps(self._options.get("max_upload"), self._options.get("max_download"))
         values |= {"server": replace(caps, is_helper=self._options.get("helper", True))}
         given = PlanOptions.read(values).given
-        if len(named := list(filter(None, (given.model.preset, given.model.model, given.model.init_from)))) != 1:
+        named = [source for source in (given.model.preset, given.model.model, given.model.init_from) if source]
+        if len(named) != 1:
             raise UsageError("choose the model with one of --model NAME, --preset 150m and --init-from PATH")
         if given.values.get("access.admit") == "list" and folder.peer_id() not in given.values.get("access.peers", ()):
             raise UsageError(f"access.peers must list this server, which is {folder.peer_id()}; or use --admit ticket")
@@ -305,14 +307,17 @@ class Host:
         with reporting():
             plan = plan_for_host(options)
             print_notes(Notes(plan.lines(), plan.warnings), self._say)
-            if (draft := write_plan(plan)) is None:
+            draft = write_plan(plan)
+            if draft is None:
                 return ResourceError.exit_code
             print_notes(draft.notes, self._say)
             self._say("signing the run, which downloads the model and reads the data")
             notes = sign_draft(folder.manifest, self._key).notes
-        told = {*draft.notes.warnings, *(f"{folder.manifest}: {one}" for one in draft.notes.warnings)}
-        warnings = [one for one in notes.warnings if one not in told]
-        print_notes(Notes([line for line in notes.lines if line not in draft.notes.lines], warnings), self._say)
+        # Signing repeats much of what the draft has said, some of it after the file's name.
+        told = {*draft.notes.warnings, *(f"{folder.manifest}: {warning}" for warning in draft.notes.warnings)}
+        new_lines = [line for line in notes.lines if line not in draft.notes.lines]
+        new_warnings = [warning for warning in notes.warnings if warning not in told]
+        print_notes(Notes(new_lines, new_warnings), self._say)
         return 0
 
     # --- serving
@@ -389,8 +394,22 @@ class Host:
         return 0
 
 
+def _absolute_sources(words: list[str]) -> list[str]:
+    """Make the paths in the values of ``--data`` absolute, and keep their weights: ``books:2`` to ``/srv/books:2``."""
+    paths, _ = split_weights(words)
+    sources = []
+    for word, path in zip(words, paths, strict=True):
+        if os.path.lexists(path):
+            sources.append(absolute([path])[0] + word[len(path) :])
+        else:
+            sources.append(word)
+    return sources
+
+
 def _local_data(options: dict[str, Any]) -> list[str]:
-    return [path for path in split_weights(options.get("data", ()))[0] if not path.startswith(SCHEME)]
+    """Return the paths of ``--data`` that are not on the Hub, without their weights."""
+    paths, _ = split_weights(options.get("data", ()))
+    return [path for path in paths if not path.startswith(SCHEME)]
 
 
 def _needs_copy(settings: Settings) -> bool:

@@ -153,9 +153,11 @@ def node(
         from atoll.node.hosting.service import write_user_unit
         from atoll.protocol.wire.address import RunAddress
 
-        usual = defaults_of(node) | {"service": service}
-        words = as_words(ctx.command, {key: value for key, value in ctx.params.items() if value != usual.get(key)})
-        unit = write_user_unit(RunAddress.parse(options.address).run_id.hex(), [*words, "--", address], state)
+        # The unit gets the options that differ from their defaults, but not --service itself.
+        left_out = defaults_of(node) | {"service": service}
+        words = as_words(ctx.command, {key: value for key, value in ctx.params.items() if value != left_out.get(key)})
+        run_id = RunAddress.parse(options.address).run_id.hex()
+        unit = write_user_unit(run_id, [*words, "--", address], state)
         typer.echo(f"Wrote {unit.file}. Start it with:\n  {unit.start}\nFollow it with:\n  {unit.logs}")
         return 0
     from atoll.node.runtime.daemon import run_node
@@ -171,13 +173,21 @@ def node_options(arguments: Mapping[str, Any]) -> NodeOptions:
 
     given = SimpleNamespace(**arguments)
     endpoint = Endpoint.parse(given.rdzv_endpoint) if given.rdzv_endpoint is not None else None
-    least, most = read_nnodes(given.nnodes)
+    min_machines, max_machines = read_nnodes(given.nnodes)
     world = WorldOptions(
-        given.gpus, given.processes, most, given.node_rank, endpoint, given.rdzv_id, given.rdzv_timeout, least
+        given.gpus,
+        given.processes,
+        max_machines,
+        given.node_rank,
+        endpoint,
+        given.rdzv_id,
+        given.rdzv_timeout,
+        min_machines,
     )
     address, data = "" if given.address is None else read_address(given.address), given.data
     world.check(given.device, given.encode)
-    minutes_of(given.hours or "0-24")
+    if given.hours:
+        minutes_of(given.hours)  # This refuses invalid hours before anything starts.
     if world.is_member and (given.hours or given.max_traffic):
         raise UsageError("--hours and --max-traffic apply to all machines of a node; give them with --node-rank 0")
     for flag, places in (("--listen", given.listen), ("--announce", given.announce)):

@@ -15,7 +15,9 @@ from atoll.protocol.base.errors import StateError
 from .options.arguments import OptionalAddressArgument, print_json
 
 CONFIRM_WITHIN = 30.0
+"""The seconds for which ``atoll pause`` waits for the nodes to free their GPUs."""
 RESUME_WITHIN = 5.0
+"""The seconds for which ``atoll resume`` waits for the nodes to notice."""
 
 
 def pause(address: OptionalAddressArgument = None, state: StateOption = None, json: JsonOption = False) -> int:
@@ -44,40 +46,63 @@ def resume(address: OptionalAddressArgument = None, state: StateOption = None, j
 
 
 def _switch(address: str | None, state: Path | None, json: bool, *, is_paused: bool) -> int:
-    from atoll.node.monitor.events import EVENT_FILE, last_event
+    from atoll.node.monitor.events import EVENT_FILE
     from atoll.node.monitor.local_nodes import local_nodes
-    from atoll.protocol.base.file_lock import is_locked
-    from atoll.protocol.base.state_folder import LOCK_FILE, state_home
+    from atoll.protocol.base.state_folder import state_home
 
-    state = state or (run_state(read_address(address), None) if address else None)
+    if state is None and address:
+        state = run_state(read_address(address), None)
     try:
-        folders = [one for one in ([state] if state else local_nodes()) if (one / EVENT_FILE).exists()]
-        for folder in (one for first in folders for one in (first, *first.glob("node-[0-9]*"))):
-            (folder / PAUSE_FILE).touch() if is_paused else (folder / PAUSE_FILE).unlink(missing_ok=True)
+        candidates = [state] if state else local_nodes()
+        folders = [folder for folder in candidates if (folder / EVENT_FILE).exists()]
+        for folder in folders:
+            _set_pause_files(folder, is_paused=is_paused)
     except OSError as error:
         raise StateError(f"cannot use {error.filename}: {error.strerror}; is this the node's user?") from None
     if not folders:
         raise StateError(f"{state or state_home()} holds no node's state; give the node's folder with --state")
+    return _report_paused(folders, json) if is_paused else _report_resumed(folders, json)
 
-    if not is_paused:
-        return _report_resumed(folders, json)
 
-    def state_of(folder: Path) -> str:
-        if not is_locked(folder / LOCK_FILE):
-            return "not running"
-        is_free = last_event(folder / EVENT_FILE, ["rest", "looking"]).get("step") in ("freed", "left")
-        is_free |= last_event(folder / EVENT_FILE, ["progress", "looking"]).get("state") == "paused"
-        return "paused" if is_free else "pausing"
+def _set_pause_files(folder: Path, *, is_paused: bool) -> None:
+    """Create or remove the file that pauses a node, also for the further nodes of a box."""
+    for node_folder in (folder, *folder.glob("node-[0-9]*")):
+        if is_paused:
+            (node_folder / PAUSE_FILE).touch()
+        else:
+            (node_folder / PAUSE_FILE).unlink(missing_ok=True)
 
+
+def _report_paused(folders: list[Path], json: bool) -> int:
+    """Wait for the nodes to free their GPUs, and print the state of each."""
     deadline = time.monotonic() + CONFIRM_WITHIN
-    while (
-        "pausing" in (states := {str(one): state_of(one) for one in folders}).values() and time.monotonic() < deadline
-    ):
+    while True:
+        states = {str(folder): _pause_state(folder) for folder in folders}
+        if "pausing" not in states.values() or time.monotonic() >= deadline:
+            break
         time.sleep(0.2)
-    print_json({"nodes": states}) if json else typer.echo("\n".join(map(": ".join, states.items())))
+    if json:
+        print_json({"nodes": states})
+    else:
+        typer.echo("\n".join(f"{folder}: {state}" for folder, state in states.items()))
     if "pausing" in states.values():
         typer.echo("atoll: a node may be in a long step. A script with its own loop does not pause; stop it", err=True)
     return 0
+
+
+def _pause_state(folder: Path) -> str:
+    """Return how far a node that was told to pause has come."""
+    from atoll.node.monitor.events import EVENT_FILE, last_event
+    from atoll.protocol.base.file_lock import is_locked
+    from atoll.protocol.base.state_folder import LOCK_FILE
+
+    if not is_locked(folder / LOCK_FILE):
+        return "not running"
+    rest = last_event(folder / EVENT_FILE, ["rest", "looking"])
+    progress = last_event(folder / EVENT_FILE, ["progress", "looking"])
+    if rest.get("step") in ("freed", "left") or progress.get("state") == "paused":
+        return "paused"
+    return "pausing"
 
 
 def _report_resumed(folders: list[Path], json: bool) -> int:
@@ -87,7 +112,8 @@ def _report_resumed(folders: list[Path], json: bool) -> int:
     deadline = time.monotonic() + RESUME_WITHIN
     while any(_obstacle(folder)[1] == BY_OWNER for folder in folders) and time.monotonic() < deadline:
         time.sleep(0.1)
-    states, reasons = {}, {}
+    states: dict[str, str] = {}
+    reasons: dict[str, str | None] = {}
     for folder in folders:
         state, reason = _obstacle(folder)
         if reason == BY_OWNER:

@@ -190,8 +190,13 @@ def plan(
     if draft is not None and output is not None:
         print_draft(draft, output, partial(typer.echo, err=as_json))
     if as_json:
-        epochs = planned.epoch and planned.found.job.tokens / planned.epoch
-        more: dict[str, Any] = {"epochs": epochs, "sources": source_uses(planned.found.job.tokens, planned.epoch)}
-        more |= {"optimizer": planned.found.job.optimizer, "learning_rates": planned.learning_rates}
-        print(json.dumps(report.to_json(planned.found) | {"manifest": draft and str(output)} | more))
+        job = planned.found.job
+        further: dict[str, Any] = {
+            "manifest": None if draft is None else str(output),
+            "epochs": planned.epoch and job.tokens / planned.epoch,
+            "sources": source_uses(job.tokens, planned.epoch),
+            "optimizer": job.optimizer,
+            "learning_rates": planned.learning_rates,
+        }
+        print(json.dumps(report.to_json(planned.found) | further))
     return 0 if planned.found.fits else ResourceError.exit_code

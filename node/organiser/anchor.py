@@ -173,11 +173,8 @@ async def find(
     from atoll.protocol.sync.server import GetHeads, Heads, ask
 
     # A bootstrap peer has a head only if it is an archive.
-    records = [
-        r
-        for r in snapshot.records
-        if (r.state != "serving" or r.head.height) and manifest.admits(r.peer, transport.passes)
-    ]
+    records = [record for record in snapshot.records if record.state != "serving" or record.head.height]
+    records = [record for record in records if manifest.admits(record.peer, transport.passes)]
     if not manifest.admits(transport.peer_id):
         heads = Counter(record.head for record in records if record.head.height)
         if not heads:

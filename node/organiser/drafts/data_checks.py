@@ -47,8 +47,12 @@ def epoch_tokens(data: DataConfig, tokenizer: Path | None, context: int, index: 
         index: The index of sharded data.
     """
     if data.is_sharded:
-        schedule = schedule_for(data, index, context, is_bytes=tokenizer is None) if index else None
-        return schedule.epoch() if isinstance(schedule, Mixture) else schedule.units * context if schedule else None
+        if not index:
+            return None
+        schedule = schedule_for(data, index, context, is_bytes=tokenizer is None)
+        if isinstance(schedule, Mixture):
+            return schedule.epoch()
+        return schedule.units * context
     try:
         text = load(data, context).train
     except DataError:
@@ -63,7 +67,8 @@ def epoch_tokens(data: DataConfig, tokenizer: Path | None, context: int, index: 
 
 def check_length(**lengths: object) -> None:
     """Raise :class:`UsageError` if more than one of the options with these names sets the length of a run."""
-    if len(used := [name for name, value in lengths.items() if value is not None]) > 1:
+    used = [name for name, value in lengths.items() if value is not None]
+    if len(used) > 1:
         raise UsageError(f"--{used[0]} and --{used[1]} both set the length of the run; give only one of them")
 
 
@@ -90,10 +95,8 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
     if epoch is None:
         return [], []
     if rules.by == "time":
-        return [
-            f"epochs: one for every {epoch:,} tokens that the nodes train in the run's time",
-            *source_lines(epoch, epoch),
-        ], []
+        line = f"epochs: one for every {epoch:,} tokens that the nodes train in the run's time"
+        return [line, *source_lines(epoch, epoch)], []
     if manifest.round_tokens:
         return describe_epochs(manifest.round_tokens * manifest.budget.rounds, epoch)
     peers = peers or rules.quorum
@@ -162,7 +165,10 @@ def data_warnings(manifest: Manifest, folder: Path | None = None) -> list[str]:
         return []
     tokenizer = load_tokenizer(spec_of(tables.model).tokenizer_folder())
     sources = _sources(data, index) if index and data.source == "files" else []
-    return [*old_faults(data, tokenizer, index, sources), *(() if data.examples else model_faults(manifest))]
+    faults = list(old_faults(data, tokenizer, index, sources))
+    if not data.examples:
+        faults += model_faults(manifest)
+    return faults
 
 
 def survey_for(

@@ -225,7 +225,8 @@ def complete_rules(raw: Mapping[str, Any], full: dict[str, Any], tables: Tables)
     if isinstance(full["codec"], Mapping):
         full["codec"] = with_version(full["codec"])
     if isinstance(full["round"], dict):
-        if isinstance(nodes := full["round"].get("nodes"), int) and nodes > 0 and "max_group" not in raw["round"]:
+        nodes = full["round"].get("nodes")
+        if isinstance(nodes, int) and nodes > 0 and "max_group" not in raw["round"]:
             full["round"]["max_group"] = seats(nodes, tables.inner.batch)
         if "overlap" not in raw.get("round", {}):
             _complete_overlap(full)
@@ -236,11 +237,14 @@ def complete_rules(raw: Mapping[str, Any], full: dict[str, Any], tables: Tables)
 def budget_units(tables: Mapping[str, Any]) -> int:
     """Return the fewest sequences that a run trains, or 0 if its tables do not tell. They need not be valid."""
     try:
-        rules, rounds = tables["round"], int(tables["budget"]["rounds"])
+        rules = tables["round"]
+        rounds = int(tables["budget"]["rounds"])
         if rules.get("by", "steps") == "steps":
             nodes = rules.get("nodes") or rules["quorum"]
             return rounds * int(rules["inner_steps"]) * int(tables["inner"]["batch"]) * int(nodes)
-        return rounds * int(rules["every"]) // tables["model"]["context"] if rules["by"] == "tokens" else 0
+        if rules["by"] == "tokens":
+            return rounds * int(rules["every"]) // tables["model"]["context"]
+        return 0
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError):
         return 0
 
@@ -277,8 +281,11 @@ def without(raw: Mapping[str, Any], fields: Collection[tuple[str, str]]) -> dict
 
 
 def _complete_round(section: dict[str, Any], tables: Tables) -> None:
-    steps, nodes = section["inner_steps"], section.get("nodes")
-    nodes = nodes if isinstance(nodes, int) and nodes > 0 else 0  # One of them may take almost the whole batch.
+    """Set the default weight cap and lease sizes. They grow with ``round.nodes``: one may take most of the batch."""
+    steps = section["inner_steps"]
+    nodes = section.get("nodes")
+    if not isinstance(nodes, int) or nodes < 0:
+        nodes = 0
     if isinstance(steps, int) and steps > 0:
         units = steps * tables.inner.batch
         rounds = SQUARED_CAP_ROUNDS if section.get("weights") == "tokens2/steps" else CAP_ROUNDS

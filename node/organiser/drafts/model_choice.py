@@ -106,7 +106,7 @@ class ModelChoice:
             for key, parts in (("tokenizer", ["tokenizer"]), ("name", ["config", "weights"])):
                 is_local = all(part in pins and pins[part].revision is None for part in parts)
                 if is_local and not os.path.isdir(str(table[key])):  # The old run was made on another machine.
-                    table[key] = str(folder_of(*map(pins.__getitem__, parts)))
+                    table[key] = str(folder_of(*(pins[part] for part in parts)))
             table.pop("initial_hash", None)
             table.pop("stage_hashes", None)
             if self.stages not in (None, str(table.get("cuts")).count(",") + 2):
@@ -155,9 +155,11 @@ def _adapter_table(folder: Path, old: Mapping[str, Any]) -> dict[str, Any]:
     # For fused experts, peft rewrites the targets and adds patterns. The run's own settings give the same result again.
     derived = ("rank_pattern", "alpha_pattern") if old else ()
     unsupported = [key for key in UNSUPPORTED_ADAPTER_SETTINGS if settings.get(key) and key not in derived]
-    rows = settings.get("trainable_token_indices") or []
-    rows, *others = rows.values() if isinstance(rows, dict) else [rows]
-    unsupported += ["trainable_token_indices"] * (not isinstance(rows, list) or any(one != rows for one in others))
+    # peft has one list of trained rows, or one for each table. A run trains the same rows in all tables.
+    indices = settings.get("trainable_token_indices") or []
+    rows, *others = indices.values() if isinstance(indices, dict) else [indices]
+    if not isinstance(rows, list) or any(other != rows for other in others):
+        unsupported.append("trainable_token_indices")
     if settings.get("peft_type") != "LORA" or unsupported or not isinstance(targets, list) or not isinstance(base, str):
         feature = f" with {unsupported[0]}" if unsupported else ""
         raise ConfigError(
@@ -171,7 +173,8 @@ def _adapter_table(folder: Path, old: Mapping[str, Any]) -> dict[str, Any]:
         "lora_alpha": settings.get("lora_alpha"),
         "lora_targets": ",".join(sorted(map(str, targets))),
     }
-    table |= {"lora_tokens": ",".join(map(str, rows))} if rows else {}
+    if rows:
+        table["lora_tokens"] = ",".join(map(str, rows))
     if old:
         del table["lora_targets"]
         table |= {key: old[key] for key in ("lora_targets", "base_dtype", "multimodal", "added_rows") if key in old}

@@ -244,7 +244,9 @@ def pin_without_weights(table: dict[str, Any]) -> _Source:
 def add_default_targets(table: dict[str, Any]) -> None:
     """Write the ``lora_targets`` of a new run into a table with a pinned configuration, unless ``all-linear`` suits."""
     is_new_lora = "lora_rank" in table and not table.keys() & {"lora_targets", "init_from", "weights_hash"}
-    if is_new_lora and (targets := default_targets(_hf_spec(table).empty_base())):
+    if not is_new_lora:
+        return
+    if targets := default_targets(_hf_spec(table).empty_base()):
         table["lora_targets"] = targets
 
 
@@ -252,12 +254,23 @@ def check_step(table: Mapping[str, Any]) -> None:
     """Raise :class:`ConfigError` unless a tiny model with the settings of a ``[model]`` table takes a training step."""
     if table.get("source") != "hf":
         return
-    fields = ("config_hash", "lora_rank", "lora_targets", "multimodal", "router_aux_loss_coef", "added_rows")
-    if (note := derived_file(".step", *map(table.get, (*fields, "lora_tokens")))).exists():
+    # An empty file in the cache records that the step has worked with these settings.
+    fields = (
+        "config_hash",
+        "lora_rank",
+        "lora_targets",
+        "multimodal",
+        "router_aux_loss_coef",
+        "added_rows",
+        "lora_tokens",
+    )
+    note = derived_file(".step", *map(table.get, fields))
+    if note.exists():
         return
     from atoll.node.models.huggingface.trial import try_step
 
-    if (warning := try_step(_hf_spec(table))) is not None:
+    warning = try_step(_hf_spec(table))
+    if warning is not None:
         print(f"atoll: warning: {warning}", file=sys.stderr)
         return
     with files.cache_errors(), files.new_file(note) as temporary:

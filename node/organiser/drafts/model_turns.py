@@ -44,15 +44,23 @@ def new_run(given: RunSettings, model: Mapping[str, Any], **options: Any) -> Man
     """Like :meth:`RunSettings.manifest`, with the tokens and the trained rows that the chat template needs."""
     manifest = given.manifest(with_markers(given, model), **options)
     tables = Tables.of(manifest.model_dump())
-    config, data = tables.model, tables.data
-    is_open = isinstance(config, HFModelConfig) and config.lora_rank and config.lora_tokens is None
-    if not (is_open and (data.packing or "added_rows" in manifest.model) and (tokens := _untrained(config, data))):
+    config = tables.model
+    is_lora_without_rows = isinstance(config, HFModelConfig) and config.lora_rank and config.lora_tokens is None
+    uses_markers = tables.data.packing or "added_rows" in manifest.model  # Only a run with examples has a packing.
+    if not (is_lora_without_rows and uses_markers):
+        return manifest
+    tokens = _untrained(config, tables.data)
+    if not tokens:
         return manifest
     if not _may_train_rows(given, model) or "init_from" in model:
         if "head" not in str(model.get("lora_targets")):
-            warn(["the base has not learned the chat template's tokens, so this run may not learn to end its turns; "
-                  "a new run of protocol 5 with the default lora_targets trains them"])  # fmt: skip
+            warning = (
+                "the base has not learned the chat template's tokens, so this run may not learn to end its turns; "
+                "a new run of protocol 5 with the default lora_targets trains them"
+            )
+            warn([warning])
         return manifest
+    # The trained rows are further parameters, so all that follows from their number is derived again.
     raw = manifest.model_dump(exclude={"owner", "signature"})
     raw = without(raw, [*_SIZED, ("stages", "parameters"), ("stages", "theta0")])
     raw["model"]["lora_tokens"] = ",".join(map(str, tokens))
@@ -62,45 +70,58 @@ def new_run(given: RunSettings, model: Mapping[str, Any], **options: Any) -> Man
 
 def with_markers(given: RunSettings, model: Mapping[str, Any]) -> dict[str, Any]:
     """Return a ``[model]`` table whose tokenizer has a token for each marker of the chosen chat template."""
-    table, chosen = dict(model), given.values.get("data.chat_template")
+    table = dict(model)
+    template = given.values.get("data.chat_template")
     is_builtin = "source" not in table
     has_tokenizer = "tokenizer" in table if is_builtin else table["source"] == "hf"
     is_new = has_tokenizer and not table.keys() & {"init_from", "tokenizer_hash"}
-    if chosen is None or not is_new or not _may_train_rows(given, table):
+    if template is None or not is_new or not _may_train_rows(given, table):
         return table
     from atoll.node.models.huggingface.hf_loading import embedding_names
 
-    data = pin_template(DataConfig(examples=True, chat_template=chosen))
+    data = pin_template(DataConfig(examples=True, chat_template=template))
     pinned = dict(table)
     if not is_builtin:
-        pinned.setdefault("tokenizer", table["name"])
-        pinned |= {"tokenizer_revision": table["revision"]} if "revision" in table and "tokenizer" not in table else {}
+        if "tokenizer" not in table:
+            pinned["tokenizer"] = table["name"]
+            if "revision" in table:
+                pinned["tokenizer_revision"] = table["revision"]
         pin_model_config(pinned)
     pin_tokenizer(pinned)
     config = read_model_table(pinned)
-    tokenizer = PretrainedTokenizer(source := files.folder_of(config.pins()["tokenizer"]))
+    source = files.folder_of(config.pins()["tokenizer"])
+    tokenizer = PretrainedTokenizer(source)
+
     known = " ".join(tokenizer.backend.get_added_vocab())
     if not is_builtin:  # A model whose own template has a marker has learned it as several tokens.
         known += _sample(tokenizer, None)
-    markers = [one for one in dict.fromkeys(_MARKER.findall(_sample(tokenizer, data))) if one not in known]
+    in_template = dict.fromkeys(_MARKER.findall(_sample(tokenizer, data)))
+    markers = [marker for marker in in_template if marker not in known]
     if not (markers and (source / "tokenizer.json").exists()):
         return table
     folder = _with_tokens(source, tokenizer, markers)
-    extended = {key: table[key] for key in table if key != "tokenizer_revision"} | {"tokenizer": str(folder)}
+    extended = table | {"tokenizer": str(folder)}
+    extended.pop("tokenizer_revision", None)
     if is_builtin:  # Its embedding gets the size of its tokenizer.
         return extended
+
+    # An embedding may have spare rows for the new tokens. Only the missing ones are added.
     assert isinstance(config, HFModelConfig)
     base = uncut(config).empty_base()  # type: ignore[union-attr]
     rows = len(base.get_input_embeddings().weight)
-    if tokenizer.size <= rows < (size := PretrainedTokenizer(folder).size):
+    if rows < tokenizer.size:
+        return extended
+    missing = PretrainedTokenizer(folder).size - rows
+    if missing > 0:
         if any("per_layer" in name for name in embedding_names(base)):  # peft could not load such further rows.
             return table
-        extended["added_rows"] = ",".join([str(tokenizer.end_of_text)] * (size - rows))
+        extended["added_rows"] = ",".join([str(tokenizer.end_of_text)] * missing)
     return extended
 
 
 def _may_train_rows(given: RunSettings, model: Mapping[str, Any]) -> bool:
-    """Return whether nothing rules that out. peft cannot train rows of a table that has an adapter."""
+    """Return whether the run's protocol and its model let this module choose rows of the embedding to train."""
+    # peft cannot train rows of a table that has an adapter.
     is_adapted = re.search("embed|head|wte", str(model.get("lora_targets")))
     return given.allows("model.lora_tokens") and "lora_tokens" not in model and not is_adapted
 
@@ -109,7 +130,9 @@ def _sample(tokenizer: PretrainedTokenizer, data: DataConfig | None) -> str:
     """Return the text of a conversation in a run's chat template, which is empty if it has none."""
     if template_of(tokenizer, data) is None:
         return ""
-    chat, turns = Chat(tokenizer, data), [{"role": role, "content": "Yes"} for role in ("user", "assistant") * 2]
+    chat = Chat(tokenizer, data)
+    turns = [{"role": role, "content": "Yes"} for role in ("user", "assistant") * 2]
+    # Some templates reject a system prompt.
     for messages in ([{"role": "system", "content": "Yes"}, *turns], turns):
         with contextlib.suppress(LeftOut, DataError):
             return chat.render(messages, {}).text
@@ -131,9 +154,10 @@ def _with_tokens(source: Path, tokenizer: PretrainedTokenizer, markers: list[str
         for file in filter(Path.is_file, source.iterdir()):
             files.link(file, folder / file.name, copy=True)
         backend.save(str(folder / "tokenizer.json"))
-        settings = files.read_settings(path, path.name) if (path := folder / TOKENIZER_CONFIG).exists() else {}
+        path = folder / TOKENIZER_CONFIG
+        settings = files.read_settings(path, path.name) if path.exists() else {}
         if "added_tokens_decoder" in settings:
-            added = {str(key): one.__getstate__() for key, one in backend.get_added_tokens_decoder().items()}
+            added = {str(number): token.__getstate__() for number, token in backend.get_added_tokens_decoder().items()}
             write_json(path, settings | {"added_tokens_decoder": added | settings["added_tokens_decoder"]})
     return folder
 
@@ -145,15 +169,26 @@ def _untrained(config: Any, data: DataConfig) -> list[int]:
     tokenizer = PretrainedTokenizer(files.folder_of(config.pins()["tokenizer"]))
     added = set(tokenizer.backend.added_tokens_decoder)
     markers = sorted(added.intersection(tokenizer.encode(_sample(tokenizer, data))))
-    own = tokenizer.encode(_sample(tokenizer, None)) if data.chat_template is not None else markers
-    if set(markers).difference(own, tokenizer.start, [tokenizer.end_of_text]):
-        return markers
+    if data.chat_template is not None:
+        in_own_template = tokenizer.encode(_sample(tokenizer, None))
+        new_to_base = set(markers).difference(in_own_template, tokenizer.start, [tokenizer.end_of_text])
+        if new_to_base:
+            return markers
+    if not markers:
+        return []
     # A base may come with a template. Even tuned models never predict the start of a turn, so only its end tells.
-    stops = [token for token in stop_tokens(tokenizer, data) if token in markers] if markers else []
+    stops = [token for token in stop_tokens(tokenizer, data) if token in markers]
     if not stops:
         return []
-    others = sorted({*added, *range(tokenizer.size, spec.vocabulary)}.difference(stops))[-256:]
-    rows = list(spec.base_rows([*stops, *others]).values())[-1]
-    rows = rows / np.maximum(norms := np.linalg.norm(rows, axis=1, keepdims=True), 1e-12)
-    is_alike = (rows[: len(stops)] @ rows[len(stops) :].T > ALIKE).any() or not norms[: len(stops)].all()
-    return markers if is_alike else []
+    unused = range(tokenizer.size, spec.vocabulary)
+    others = sorted({*added, *unused}.difference(stops))[-256:]
+    return markers if _has_untrained_row(spec, stops, others) else []
+
+
+def _has_untrained_row(spec: LoraSpec, tokens: list[int], others: list[int]) -> bool:
+    """Return whether the head's row for one of ``tokens`` is zero, or :data:`ALIKE` that for one of ``others``."""
+    rows = list(spec.base_rows([*tokens, *others]).values())[-1]
+    norms = np.linalg.norm(rows, axis=1, keepdims=True)
+    directions = rows / np.maximum(norms, 1e-12)
+    cosines = directions[: len(tokens)] @ directions[len(tokens) :].T
+    return bool((cosines > ALIKE).any()) or not norms[: len(tokens)].all()

@@ -40,8 +40,9 @@ class DraftOptions:
     @property
     def folders(self) -> list[str]:
         """The paths of the data, in which nothing may be written."""
-        values = self.given.values
-        return [] if self.given.data[0] in NAMED_DATA else values["data.path"] + values.get("data.val_path", [])
+        if self.given.data[0] in NAMED_DATA:
+            return []
+        return self.given.values["data.path"] + self.given.values.get("data.val_path", [])
 
 
 class Draft(NamedTuple):
@@ -65,14 +66,16 @@ def write_draft(output: Path, options: DraftOptions) -> Draft:
         check_apart(folder, output, "-o")
     made = make_draft(options, repair_text(output.stem or "run"))
     write_manifest(output, made.text)
-    size, rounds = made.manifest.state.parameters, made.manifest.budget.rounds
-    made.notes.lines.insert(0, f"wrote {output}: {size:,} parameters, {several(rounds, 'round')}")
+    rounds = several(made.manifest.budget.rounds, "round")
+    made.notes.lines.insert(0, f"wrote {output}: {made.manifest.state.parameters:,} parameters, {rounds}")
     return made
 
 
 def make_draft(options: DraftOptions, name: str = "run") -> Draft:
     """Return the draft of a new run. This reads the data and the model's configuration. Raises :class:`AtollError`."""
-    values, tokens, epochs = options.given.values, options.tokens, options.epochs
+    values = options.given.values
+    tokens = options.tokens
+    epochs = options.epochs
     if tokens is not None and "budget.rounds" in values:
         raise UsageError("--tokens and --rounds (budget.rounds) both set the length of the run; give only one of them")
     check_length(epochs=epochs, tokens=tokens, rounds=values.get("budget.rounds"))
@@ -86,8 +89,9 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
     given.check(manifest)
     if manifest.data["source"] == "text" and "|" not in given.data[0]:
         surveys = [survey_of(DataConfig.from_table(sharded_table(given.data)), None)]
-    notes, quorum = Notes([], [*unused_settings(manifest), *untying_notice(model, manifest)]), manifest.round.quorum
-    notes.warnings += crowding(manifest)
+
+    notes = Notes(warnings=[*unused_settings(manifest), *untying_notice(model, manifest), *crowding(manifest)])
+    quorum = manifest.round.quorum
     if lanes is not None:
         sets_quorum = ("round.quorum" not in values and quorum > 2) or manifest.batch > 0
         notes.warnings += _unused_peers(
@@ -100,9 +104,10 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
             f"up to {manifest.round.max_group} nodes divide a batch of {manifest.batch} by speed, and more stand by; "
             "--nodes sets how many you expect"
         )
-    for survey in surveys[-1:]:
-        notes.lines += summary(survey).splitlines()
-    if protocol_needed(tables := Tables.of(manifest.model_dump())) > 1:
+    if surveys:
+        notes.lines += summary(surveys[-1]).splitlines()
+    tables = Tables.of(manifest.model_dump())
+    if protocol_needed(tables) > 1:
         notes.lines += model_lines(manifest, tables)
     notes.add(data_use(manifest, peers=lanes))
     key = outside(next(iter(options.folders), None), Path("owner.key"))

@@ -8,9 +8,11 @@ from atoll.protocol.rules.manifest import Manifest
 def weak_quorum(manifest: Manifest) -> str | None:
     """Return why the quorum of a run with robust merging and allowances cannot outvote anybody, or None."""
     rules = manifest.round
-    if not rules.is_guarded or (rules.contributors > 1 and 4 * rules.quorum > rules.nodes):
+    if not rules.is_guarded:
         return None
     if rules.contributors > 1:
+        if 4 * rules.quorum > rules.nodes:  # A dishonest quarter of the planned nodes is no quorum.
+            return None
         return f"with round.quorum = {rules.quorum}, as many dishonest members can commit without the others"
     return f"with round.quorum = {rules.quorum}, a single dishonest member can spoil the model"
 
@@ -20,7 +22,8 @@ def describe_protection(manifest: Manifest) -> list[str]:
     lines = []
     if weakness := weak_quorum(manifest):
         remedy = "For a public run, expect 4 or more nodes with --nodes, or set round.quorum to more than half of them"
-        if (nodes := manifest.round.nodes) > 3:
+        nodes = manifest.round.nodes
+        if nodes > 3:
             remedy = f"Against a quarter of {nodes} nodes, set round.quorum={nodes // 4 + 1}; fewer then commit nothing"
         lines.append(f"not protected: {weakness}. {remedy}")
     if manifest.round.is_guarded and manifest.access.admit == "open":

@@ -70,8 +70,8 @@ def sign_draft(file: Path, key: Path) -> Signed:
     filled = filled_fields(raw, signed)
     notes = Notes([f"filled in {', '.join(filled)}"] if filled else [])
     notes.lines += [*model_lines(signed, tables), data_line(tables)]
-    for survey in surveys[-1:]:
-        notes.lines += summary(survey).splitlines()
+    if surveys:
+        notes.lines += summary(surveys[-1]).splitlines()
     notes.add(data_use(signed, file))
     unused = [*unused_settings(signed), *untying_notice(raw.get("model", {}), signed)]
     notes.warnings += [f"{file}: {warning}" for warning in unused]
@@ -103,4 +103,6 @@ def _data_paths(raw: Mapping[str, Any]) -> list[str]:
     if not isinstance(table, Mapping):
         return []
     fields = [table[key] for key in ("path", "val_path") if isinstance(table.get(key), str)]
-    return fields if table.get("source") == "text" else [path for field in fields for path in split_paths(field)]
+    if table.get("source") == "text":
+        return fields
+    return [path for field in fields for path in split_paths(field)]

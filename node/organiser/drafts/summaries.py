@@ -37,9 +37,12 @@ def model_lines(manifest: Manifest, tables: Tables) -> list[str]:
     from .protection import describe_protection
     from .stage_drafts import describe_stages
 
-    model, inner = spec_of(tables.model), tables.inner
+    model = spec_of(tables.model)
+    inner = tables.inner
     frozen = model.total_parameters - model.parameters
-    size = f"{model.parameters:,} " + (f"trained and {frozen:,} frozen parameters" if frozen else "parameters")
+    size = f"{model.parameters:,} parameters"
+    if frozen:
+        size = f"{model.parameters:,} trained and {frozen:,} frozen parameters"
     lines = [printable(f"model: {size}, {model.summary}"), *describe_stages(manifest)]
     if manifest.model.get("source") == "module":
         lines.append("training: each peer's own loop, which joins with atoll.join(address, model)")
@@ -66,7 +69,8 @@ def _pause_lines(manifest: Manifest) -> list[str]:
 
 def data_line(tables: Tables) -> str:
     """Describe the data that a manifest pins."""
-    if (data := tables.data).source == "private":
+    data = tables.data
+    if data.source == "private":
         return "data: private, each node brings its own files"
     return f"data: {data.source}, {several(data.count or 0, 'file')}, hash {(data.files or '')[:16]}…"
 
@@ -87,12 +91,15 @@ def data_use(manifest: Manifest, file: Path | None = None, peers: int | None = N
 
 def summary(survey: Survey) -> str:
     """Return a few lines that describe a data set."""
-    lines, skipped = totals(survey), survey.selection.skipped
-    if skipped:
-        some = "; ".join(f"{name} ({reason})" for name, reason in list(skipped.items())[:3])
-        lines.append(printable(f"skipped {several(len(skipped), 'file')}: {some}{'; …' * (len(skipped) > 3)}"))
+    lines = totals(survey)
+    if skipped := survey.selection.skipped:
+        examples = [f"{name} ({reason})" for name, reason in list(skipped.items())[:3]]
+        if len(skipped) > 3:
+            examples.append("…")
+        lines.append(printable(f"skipped {several(len(skipped), 'file')}: {'; '.join(examples)}"))
     if survey.first is not None:
-        lines.append(f"first document: {survey.first[:70]!r}{'…' * (len(survey.first) > 70)}")
+        ellipsis = "…" if len(survey.first) > 70 else ""
+        lines.append(f"first document: {survey.first[:70]!r}{ellipsis}")
     return "\n".join(lines)
 
 
@@ -102,7 +109,8 @@ def totals(survey: Survey) -> list[str]:
 
     lines = []
     for split, title in (("train", "training data"), ("validation", "validation data")):
-        files, count = [file for file in survey.selection.files if file.split == split], survey.count(split)
+        files = [file for file in survey.selection.files if file.split == split]
+        count = survey.count(split)
         documents = "" if count is None else f"{several(count, 'document')} in "
         amount = f"{documents}{several(len(files), 'file')}, {human_bytes(sum(file.size for file in files))}"
         lines.append(f"{title}: {amount if files else 'held out from the training data'}")

@@ -22,7 +22,8 @@ def keep_configuration(base: Path, folder: Path, dtype: str) -> None:
     """Replace the ``config.json`` in ``folder`` by that in ``base``, with what the run and the export have changed."""
     from atoll.node.models.huggingface.hf_loading import read_configuration
 
-    before, after = read_configuration(base), read_configuration(folder)
+    before = read_configuration(base)
+    after = read_configuration(folder)
     if type(before) is not type(after):  # Only the language model of a multimodal base was exported.
         return
     settings = read_settings(base / CONFIG, CONFIG) | {"architectures": after.architectures}
@@ -34,9 +35,13 @@ def keep_configuration(base: Path, folder: Path, dtype: str) -> None:
         for key in ("vocab_size", "tie_word_embeddings"):
             if getattr(old, key, None) != getattr(new, key, None):
                 part[key] = getattr(new, key)
-    for part in (settings, *(value for value in settings.values() if isinstance(value, dict))):
-        part |= dict.fromkeys(part.keys() & {"dtype", "torch_dtype"}, dtype)
-    write_json(folder / CONFIG, settings if "dtype" in settings else settings | {"torch_dtype": dtype})
+    nested = [value for value in settings.values() if isinstance(value, dict)]
+    for part in (settings, *nested):
+        for key in part.keys() & {"dtype", "torch_dtype"}:
+            part[key] = dtype
+    if "dtype" not in settings:
+        settings["torch_dtype"] = dtype
+    write_json(folder / CONFIG, settings)
 
 
 def copy_tokenizer(source: Path, folder: Path, tokenizer: PretrainedTokenizer) -> None:
@@ -44,7 +49,8 @@ def copy_tokenizer(source: Path, folder: Path, tokenizer: PretrainedTokenizer) -
     for file in source.iterdir():
         if file.is_file() and file.name != CONFIG:
             shutil.copyfile(file, folder / file.name)
-    path, kind = folder / TOKENIZER_CONFIG, type(tokenizer.backend)
+    path = folder / TOKENIZER_CONFIG
+    kind = type(tokenizer.backend)
     write_json(path, {"tokenizer_class": kind.__name__} | _read_if_present(path))
     with contextlib.suppress(ConfigError):
         if type(PretrainedTokenizer(folder).backend) is kind:
@@ -89,21 +95,32 @@ def set_end_of_turn(folder: Path, tokenizer: PretrainedTokenizer, token: int, te
 
 def add_older_forms(folder: Path) -> None:
     """Make settings that transformers 5 has written mean the same under version 4."""
-    if (path := folder / CONFIG).exists():
+    path = folder / CONFIG
+    if path.exists():
         settings = read_settings(path, path.name)
-        for part in (settings, settings.get("text_config") or {}):
-            rope = part.get("rope_parameters") or {}
-            if "rope_theta" in rope and "rope_theta" not in part:
-                part |= {key: rope[key] for key in ("rope_theta", "partial_rotary_factor") if key in rope}
-                part |= {"rope_scaling": rope} if rope.get("rope_type", "default") != "default" else {}
+        _add_older_rope(settings)
+        _add_older_rope(settings.get("text_config") or {})
         write_json(path, settings)
-    if (path := folder / TOKENIZER_CONFIG).exists():
+    path = folder / TOKENIZER_CONFIG
+    if path.exists():
         settings = read_settings(path, path.name)
         if settings.get("tokenizer_class") == "TokenizersBackend":
             settings["tokenizer_class"] = "PreTrainedTokenizerFast"
         if isinstance(settings.get("extra_special_tokens"), list):
             settings.setdefault("additional_special_tokens", settings.pop("extra_special_tokens"))
         write_json(path, settings)
+
+
+def _add_older_rope(settings: dict[str, Any]) -> None:
+    """Copy the ``rope_parameters`` of version 5 to the keys that version 4 reads."""
+    rope = settings.get("rope_parameters") or {}
+    if "rope_theta" not in rope or "rope_theta" in settings:
+        return
+    settings["rope_theta"] = rope["rope_theta"]
+    if "partial_rotary_factor" in rope:
+        settings["partial_rotary_factor"] = rope["partial_rotary_factor"]
+    if rope.get("rope_type", "default") != "default":
+        settings["rope_scaling"] = rope
 
 
 def _read_if_present(path: Path) -> dict[str, Any]:

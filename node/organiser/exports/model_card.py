@@ -76,15 +76,17 @@ def usage_of(record: Mapping[str, Any], location: str) -> list[str]:
 
 def _sources(data: Mapping[str, Any]) -> list[str]:
     """Return a table of the data's sources, if it has several."""
-    paths, held_out = split_paths(data.get("path")), split_paths(data.get("val_path"))
     if not _has_sources(data):
         return []
+    paths = split_paths(data.get("path"))
     uses = ["training"] * len(paths)
     if "weights" in data:
         weights = parse_weights(data["weights"])
         uses = [f"{weight / sum(weights):.1%} of the sequences" for weight in weights]
     rows = ["| Source | Use |", "| --- | --- |"]
-    for path, use in [*zip(paths, uses, strict=False), *((path, "validation") for path in held_out)]:
+    sources = list(zip(paths, uses, strict=False))
+    sources += [(path, "validation") for path in split_paths(data.get("val_path"))]
+    for path, use in sources:
         origin = "" if path.startswith(SCHEME) else " (the organiser's files)"
         rows.append(f"| {_code(path)}{origin} | {use} |")
     return rows

@@ -108,7 +108,9 @@ def export_model(
     check_target(folder, force=force)
     spec = spec_of(checkpoint.model)
     is_adapter = _lora_of(checkpoint.model) is not None and not merge
-    is_chosen, dtype = dtype is not None, dtype or ("float32" if is_adapter else _base_dtype(checkpoint.model))
+    is_chosen = dtype is not None
+    if not dtype:
+        dtype = "float32" if is_adapter else _base_dtype(checkpoint.model)
     size = DTYPES[dtype] * (spec.parameters if is_adapter else spec.total_parameters)
     check_space(folder, size, "the exported model", "-o")
     try:
@@ -135,7 +137,8 @@ def export_model(
                 os.replace(Path(temporary, name), folder / name)
     except OSError as error:
         raise ResourceError(f"cannot write {folder}: {error.strerror or error}; name another folder with -o") from None
-    if os.path.exists(converted := folder / GGUF_FILE):
+    converted = folder / GGUF_FILE
+    if os.path.exists(converted):
         warn([f"{converted} still has the earlier weights; convert the folder again for llama.cpp and Ollama"])
     return record
 
@@ -160,14 +163,15 @@ def _base_dtype(config: AnyModelConfig) -> str:
 
 def _write_weights(checkpoint: Checkpoint, temporary: Path, is_adapter: bool, dtype: str, is_chosen: bool) -> str:
     """Write the weights and return their type, which is ``dtype`` unless that is a default and loses the training."""
-    spec, lora = spec_of(checkpoint.model), _lora_of(checkpoint.model)
+    spec = spec_of(checkpoint.model)
+    lora = _lora_of(checkpoint.model)
     rounding = spec.export(checkpoint.params, temporary, merge=not is_adapter, dtype=dtype)
     if rounding >= NOTICEABLE_ROUNDING and not is_chosen:
         print(f"writing float32, because {dtype} would lose part of the trained changes", file=sys.stderr)
         for file in temporary.iterdir():
             file.unlink()
         check_space(temporary, DTYPES["float32"] * spec.total_parameters, "the model in float32", "-o")
-        return _write_weights(checkpoint, temporary, is_adapter, "float32", True)
+        return _write_weights(checkpoint, temporary, is_adapter, "float32", is_chosen=True)
     if not rounding < NOTICEABLE_ROUNDING:
         share = "" if math.isnan(rounding) else f" (its error is {rounding:.0%} of their size)"
         remedy = "--dtype float32" + (", or an adapter without --merge," if lora is not None else "")
@@ -176,7 +180,9 @@ def _write_weights(checkpoint: Checkpoint, temporary: Path, is_adapter: bool, dt
 
 
 def _write_settings(checkpoint: Checkpoint, temporary: Path, final: Path, is_adapter: bool, dtype: str) -> Written:
-    config, lora, folders = checkpoint.model, _lora_of(checkpoint.model), [temporary]
+    config = checkpoint.model
+    lora = _lora_of(config)
+    folders = [temporary]
     if isinstance(config, HFModelConfig) and not is_adapter:
         keep_configuration(folder_of(config.pins()["config"]), temporary, dtype)
     if is_adapter and lora is not None and lora.config.revision is None:
@@ -237,7 +243,10 @@ def _write_for_converters(checkpoint: Checkpoint, tokenizer: Tokenizer, folder: 
     """Write what llama.cpp and Ollama need to chat as transformers does."""
     data = checkpoint.data
     (folder / MODELFILE).write_text(modelfile(tokenizer, data), "utf-8")
-    if not isinstance(tokenizer, PretrainedTokenizer) or (template := template_of(tokenizer, data)) is None:
+    if not isinstance(tokenizer, PretrainedTokenizer):
+        return
+    template = template_of(tokenizer, data)
+    if template is None:
         return
     stop = stop_tokens(tokenizer, data)[0]
     # Only a run with examples has a packing. Plain text teaches nothing about the tokenizer's own template.

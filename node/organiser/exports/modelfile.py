@@ -45,9 +45,12 @@ def modelfile(tokenizer: Tokenizer, data: DataConfig) -> str:
     if joints is None:
         warn([f"the chat template cannot be translated for Ollama; to use Ollama, add a TEMPLATE to the {MODELFILE}"])
         return _SOURCE
-    # Some templates reject a system prompt or move it. It then opens the first question.
-    fallback = {("start", "system"): joints["start", "user"], ("system", "user"): "\n\n"}
-    joints = _joints(chat, [_DIALOGUE, ("system", "user"), ("system", *_DIALOGUE)]) or joints | fallback
+    with_system = _joints(chat, [_DIALOGUE, ("system", "user"), ("system", *_DIALOGUE)])
+    if with_system:
+        joints = with_system
+    else:  # Some templates reject a system prompt or move it. It then opens the first question.
+        joints["start", "system"] = joints["start", "user"]
+        joints["system", "user"] = "\n\n"
     for role in ("system", "user"):  # Ollama adds the tokenizer's BOS itself.
         joints["start", role] = joints["start", role].removeprefix(tokenizer.decode(tokenizer.start))
     return f'{_SOURCE}TEMPLATE """{_go_template(joints)}"""\n'
@@ -57,14 +60,17 @@ def _joints(chat: Chat, conversations: Sequence[Sequence[str]]) -> Joints | None
     """Return the joints in conversations with these roles, or None if they depend on more than the two roles."""
     joints: Joints = {}
     for roles in conversations:
-        messages = [{"role": role, "content": f"{_CONTENT}{at}"} for at, role in enumerate(roles)]
+        messages = [{"role": role, "content": f"{_CONTENT}{index}"} for index, role in enumerate(roles)]
         try:
             pieces = re.split(rf"({_CONTENT}\d)", chat.render(messages, {}, is_prompt=True).text)
         except (LeftOut, DataError):
             return None
-        if pieces[1::2] != [message["content"] for message in messages]:
+        # The pieces alternate: a joint, a message, a joint, and so on.
+        between = pieces[::2]
+        contents = pieces[1::2]
+        if contents != [message["content"] for message in messages]:
             return None
-        for pair, text in zip(itertools.pairwise(("start", *roles, "end")), pieces[::2], strict=True):
+        for pair, text in zip(itertools.pairwise(("start", *roles, "end")), between, strict=True):
             if joints.setdefault(pair, text) != text:
                 return None
     return joints

@@ -99,7 +99,8 @@ class Steering:
     ) -> None:
         self.client, self._transport = client, client.transport
         self._address, self._owner, self._log = address, owner, log
-        self.folder, self.timeout = folder, timeout
+        self.folder = folder
+        self.timeout = timeout
         self._records: list[list[Record]] = []
         """The records of the peers that are present in each chain of the newest phase."""
         self._finder = BaseFinder(self._transport, log.newest, self.bootstrap(), [])
@@ -120,10 +121,9 @@ class Steering:
         return list(dict.fromkeys(found))
 
     def _is_trusted(self, peer: str) -> bool:
-        return (
-            peer not in self._distrusted
-            and self._log.first.box_of(peer, self._transport.passes) not in self._distrusted
-        )
+        if peer in self._distrusted:
+            return False
+        return self._log.first.box_of(peer, self._transport.passes) not in self._distrusted
 
     def _others(self) -> list[PeerId]:
         usable = ([record for record in records if record.addresses] for records in self._records)
@@ -131,15 +131,11 @@ class Steering:
         return [PeerId(record.peer) for records in ranked for record in records[:ASKED]]
 
     async def _present(self, phase: Phase) -> list[list[Record]]:
+        def is_present(record: Record) -> bool:
+            return record.state != "leaving" and phase.manifest.admits(record.peer, self._transport.passes)
+
         reading = (read_records(self._transport, self.client.signer, chain) for chain in phase.chain_ids)
-        return [
-            [
-                record
-                for record in records
-                if record.state != "leaving" and phase.manifest.admits(record.peer, self._transport.passes)
-            ]
-            for records, _ in await asyncio.gather(*reading)
-        ]
+        return [list(filter(is_present, records)) for records, _ in await asyncio.gather(*reading)]
 
     async def look(self) -> Phase:
         """Find the peers of the newest phase, and return that phase."""
@@ -265,15 +261,14 @@ class Steering:
             await self._replace_servers(proposal, settings, change.peers)
         proposal.check(self._transport.wall())
         known = unused_settings(phase.manifest) + crowding(phase.manifest)
-        proposal.warnings += [one for one in unused_settings(settings) + crowding(settings) if one not in known]
+        warnings = unused_settings(settings) + crowding(settings)
+        proposal.warnings += [warning for warning in warnings if warning not in known]
         if (weakness := weak_quorum(settings)) and not weak_quorum(phase.manifest):
             proposal.warnings.append(f"{weakness}; raise it again when more nodes are present")
         if is_module(settings.model) and any(key.startswith("inner.") and key != "inner.batch" for key in values):
             proposal.warnings.append("the nodes run their own training loop, which ignores [inner] unless it reads it")
-        nodes = (
-            len([peer for peer in self._nodes(self._records) if settings.admits(peer, self._transport.passes)])
-            // settings.stages.count
-        )
+        admitted = [peer for peer in self._nodes(self._records) if settings.admits(peer, self._transport.passes)]
+        nodes = len(admitted) // settings.stages.count
         if nodes < settings.round.quorum and proposal.changes().keys() & QUORUM_KEYS:
             proposal.warnings.append(f"a round needs {settings.round.quorum} peers, and {nodes} are present")
         if proposal.has_new_data:
@@ -285,15 +280,17 @@ class Steering:
 
     async def _replace_servers(self, proposal: Proposal, settings: Manifest, texts: Sequence[str]) -> None:
         """Say what a new list of bootstrap peers removes. A lost one that no list has named can only be banned."""
-        listed, signed = set(map(peer_of, texts)), set(map(peer_of, proposal.phase.bootstrap))
+        listed = set(map(peer_of, texts))
+        signed = set(map(peer_of, proposal.phase.bootstrap))
         peers = dict.fromkeys([*self.bootstrap(), *self.bootstrap(texts)])
         heard = await fetch_phases(self._transport, self._log, peers, min(self.timeout, 10.0))
         lost = [peer for peer in peers if peer not in (*heard, *listed, *signed)]
         banned = [peer for peer in (*settings.access.banned, *lost) if peer not in listed]
         proposal.settings = settings.replace(access={"banned": banned})
         proposal.warnings += [f"the bootstrap peer {peer} does not answer" for peer in sorted(listed - heard.keys())]
-        proposal.notes += [f"remove the server {peer}" for peer in (*sorted(signed - listed), *lost)]
-        proposal.warnings += [f"{peer} is running; list it to keep it" for peer in (signed - listed) & heard.keys()]
+        dropped = signed - listed
+        proposal.notes += [f"remove the server {peer}" for peer in (*sorted(dropped), *lost)]
+        proposal.warnings += [f"{peer} is running; list it to keep it" for peer in dropped & heard.keys()]
 
     async def _bases(self, to: int | None) -> tuple[list[Base], int | None]:
         """Return the states at outer step ``to``, or else the newest ones, and the step that the run has reached."""

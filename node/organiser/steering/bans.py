@@ -61,7 +61,15 @@ def _label(peer: str, names: Mapping[str, str]) -> str:
 async def propose_ban(
     steering: Steering, wanted: Sequence[str], *, reason: str = "", to: int | None = None, closes: bool = False
 ) -> Proposal:
-    """Propose to ban peers or their boxes, to rewind ``to`` a step, and with ``closes`` to close their tickets."""
+    """Propose to ban peers or their boxes. It raises like :class:`Steering`.
+
+    Args:
+        steering: The run.
+        wanted: The names or ids of the peers.
+        reason: A remark for the run's history.
+        to: The outer step to rewind to, if any.
+        closes: Whether their tickets admit nobody new from now on.
+    """
     reason = " ".join(repair_text(reason).split())
     if len(reason) > MAX_MESSAGE or not reason.isprintable():
         raise UsageError(f"--reason has at most {MAX_MESSAGE} printable characters; shorten or retype it")
@@ -84,15 +92,16 @@ async def propose_ban(
     if closes and phase.first.protocol < GRANTERS_PROTOCOL:
         raise UsageError("--close needs a run with protocol 5; `atoll ticket revoke` ends the whole invitation")
     tickets = _open_tickets(steering, peers)
-    closed = [ticket.key for ticket in tickets if closes]
-    if not (peers := [peer for peer in peers if peer not in banned]) and not closed:
+    closed = list(tickets) if closes else []
+    peers = [peer for peer in peers if peer not in banned]
+    if not peers and not closed:
         raise UsageError("every peer that you name is banned already; `atoll run bans` lists them")
     steps = sorted(((step, peer) for one in reports for peer, step in one.first_steps.items()), reverse=True)
     first_steps = {peer: step for step, peer in steps if peer in peers}
-    proposal = await steering.set_bans([*banned, *peers, *closed], to)
+    proposal = await steering.set_bans([*banned, *peers, *(ticket.key for ticket in closed)], to)
     proposal.reason = reason
     proposal.notes += [f"ban {_label(peer, names)}" for peer in peers]
-    proposal.notes += [f"close ticket {ticket.id}; its other users stay" for ticket in tickets if closes]
+    proposal.notes += [f"close ticket {ticket.id}; its other users stay" for ticket in closed]
     for peer in peers:
         if peer not in names and peer not in first_steps:
             proposal.warnings.append(f"no peer of the run is known to have the id {peer}")
@@ -130,13 +139,14 @@ async def propose_unban(steering: Steering, wanted: Sequence[str]) -> Proposal:
 
 def _open_tickets(steering: Steering, peers: Collection[str]) -> dict[Ticket, tuple[list[str], int]]:
     """Return the tickets of ``peers`` that still admit newcomers, each with those holders and the uses left."""
-    admission, found = steering.client.transport.admission, {}
+    admission = steering.client.transport.admission
+    tickets: dict[Ticket, tuple[list[str], int]] = {}
     if isinstance(admission, TicketAdmission):
         for page in admission.book.pages.values():
             holders = [peer for peer in peers if page.seat_of(peer) is not None]
             if holders and page.ticket is not None and ticket_state(admission, page.ticket) == "valid":
-                found[page.ticket] = holders, page.ticket.uses - len(page.seats)
-    return found
+                tickets[page.ticket] = holders, page.ticket.uses - len(page.seats)
+    return tickets
 
 
 def _ways_back(phase: Phase, tickets: Mapping[Ticket, tuple[list[str], int]], names: Mapping[str, str]) -> list[str]:
@@ -146,7 +156,7 @@ def _ways_back(phase: Phase, tickets: Mapping[Ticket, tuple[list[str], int]], na
             "anybody can join this run, so a banned volunteer can return under a new identity. Only an access list "
             "(`atoll run set access.admit=list access.peers=…`) or a run with tickets prevents that"
         ]
-    close = "; --close prevents it too, and keeps the others" * (phase.first.protocol >= GRANTERS_PROTOCOL)
+    close = "; --close prevents it too, and keeps the others" if phase.first.protocol >= GRANTERS_PROTOCOL else ""
     return [
         f"the invitation of {', '.join(_label(peer, names) for peer in holders)} has {several(left, 'use')} left, so "
         f"its holder can return under a new identity. `atoll ticket revoke ADDRESS {ticket.id}` prevents that, but "

@@ -46,8 +46,11 @@ class BaseFinder:
 
     def holders(self, base: Base) -> list[PeerId]:
         """Return the peers whose last answer offered this state."""
-        offered = self._offered.items()
-        return [peer for (peer, _), bases in offered if any(one.digest == base.digest for one in bases)]
+        holders = []
+        for (peer, _), offers in self._offered.items():
+            if any(offer.digest == base.digest for offer in offers):
+                holders.append(peer)
+        return holders
 
     async def newest(self) -> list[Base]:
         """Return each chain's newest state at an outer step that all chains have reached.

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, cast
+from typing import Any
 
 from atoll.node.data.pinning import absolute
 from atoll.node.models.data_config import SHARDED
@@ -27,7 +27,7 @@ from ..drafts.settings import as_tables, read_settings
 from ..drafts.stage_drafts import stage_problems
 
 _BELONGS = marked(Manifest, BelongsTo)
-BELONGING = {one.choice: tuple(key for key, other in _BELONGS if other == one) for _, one in _BELONGS}
+BELONGING = {mark.choice: tuple(key for key, other in _BELONGS if other == mark) for _, mark in _BELONGS}
 """For each choice, the fields that return to their defaults when it changes."""
 _OF_THE_FILES = ("source", "path", "val_path", "text_field", "columns", "tokens_per_byte", "weights")
 """The fields of ``[data]`` that describe particular files."""
@@ -130,45 +130,66 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
 
 
 def with_same_budget(current: Manifest, revised: Manifest, outer_step: int) -> Manifest:
-    """Return ``revised`` with rounds for the tokens that ``current`` has after ``outer_step``, and those it adds."""
-    before, after = current.round_tokens, revised.round_tokens
-    left = current.budget.rounds - outer_step // current.round.fragments
-    if not (before and after) or before == after or left <= 0:
+    """Return ``revised`` with rounds for the tokens that ``current`` has after ``outer_step``, and those it adds.
+
+    If 40 of 100 rounds are left and rounds become twice as long, the budget becomes 60 + 20 rounds.
+    """
+    old_tokens = current.round_tokens
+    new_tokens = revised.round_tokens
+    rounds_left = current.budget.rounds - outer_step // current.round.fragments
+    if not (old_tokens and new_tokens) or old_tokens == new_tokens or rounds_left <= 0:
         return revised
-    return revised.replace(budget={"rounds": revised.budget.rounds - left + max(round(left * before / after), 1)})
+    new_rounds_left = max(round(rounds_left * old_tokens / new_tokens), 1)
+    return revised.replace(budget={"rounds": revised.budget.rounds - rounds_left + new_rounds_left})
 
 
 def _round_sizes(current: Manifest, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that must follow a new length of the round, batch or number of nodes, by key."""
-    rules, found = current.round, dict[str, Any]()
-    old = {
+    rules = current.round
+    old: dict[str, Any] = {
         "round.inner_steps": rules.inner_steps,
         "inner.batch": current.inner.get("batch"),
         "round.nodes": rules.nodes,
     }
     new = {key: values.get(key, value) for key, value in old.items()}
     if not all(type(value) is int and value >= 0 for value in (*old.values(), *new.values())):
-        return {}
-    steps, batch, nodes = cast(Iterable[int], new.values())
-    growth = math.prod(new[key] / cast(int, old[key]) for key in old if old[key] and new[key])
-    if rules.by == values.get("round.by", rules.by) == "tokens":
-        found["round.every"] = max(round(rules.every * growth), 1)
-        if nodes and "round.inner_steps" not in values and (every := values.get("round.every", 0)) > 0:
-            steps = found["round.inner_steps"] = max(round(steps * every / found["round.every"]), rules.fragments)
+        return {}  # Validation reports that.
+    steps = new["round.inner_steps"]
+    nodes = new["round.nodes"]
+
+    sizes: dict[str, Any] = {}
+    if rules.by == "tokens" and values.get("round.by", "tokens") == "tokens":
+        # The tokens of a round are in proportion to each of the three.
+        growth = math.prod(new[key] / old[key] for key in old if old[key] and new[key])
+        sizes["round.every"] = max(round(rules.every * growth), 1)
+        # With a divided batch, the inner steps in turn follow a given number of tokens.
+        if nodes and "round.inner_steps" not in values and values.get("round.every", 0) > 0:
+            steps = max(round(steps * values["round.every"] / sizes["round.every"]), rules.fragments)
+            sizes["round.inner_steps"] = steps
     if rules.in_flight == 1:
-        most = steps // rules.fragments
-        found["round.overlap"] = most if current.trains_through else min(rules.overlap, most)
+        max_overlap = steps // rules.fragments  # More would put a second round in flight.
+        sizes["round.overlap"] = max_overlap if current.trains_through else min(rules.overlap, max_overlap)
     if not nodes and current.budget.by == "tokens":
-        found["budget.by"] = "steps"
-    group = rules.max_group
-    if nodes and (nodes != rules.nodes or group == seats(nodes, cast(int, old["inner.batch"]))):
-        group = found["round.max_group"] = seats(nodes, batch)
-    elif nodes and batch != old["inner.batch"]:  # Each node needs a sequence.
-        group = found["round.max_group"] = min(group, max(nodes * batch, rules.quorum))
+        sizes["budget.by"] = "steps"
+    return sizes | _group_sizes(current, values, nodes, old["inner.batch"], new["inner.batch"])
+
+
+def _group_sizes(
+    current: Manifest, values: Mapping[str, Any], nodes: int, old_batch: int, batch: int
+) -> dict[str, int]:
+    """Return the ``round.max_group`` and ``round.quorum`` that follow a new ``round.nodes`` or batch, by key."""
+    rules = current.round
+    sizes: dict[str, int] = {}
+    if nodes:
+        if nodes != rules.nodes or rules.max_group == seats(nodes, old_batch):
+            sizes["round.max_group"] = seats(nodes, batch)
+        elif batch != old_batch:  # A size that the organiser chose stays, but each node needs a sequence.
+            sizes["round.max_group"] = min(rules.max_group, max(nodes * batch, rules.quorum))
+    # Only a default quorum follows the number of nodes.
     if nodes != rules.nodes and rules.quorum == default_quorum(rules.nodes, rules.max_group, is_divided=True):
-        group = values.get("round.max_group", group)
-        found["round.quorum"] = default_quorum(nodes or rules.nodes, group, is_divided=nodes > 0)
-    return found
+        group = values.get("round.max_group", sizes.get("round.max_group", rules.max_group))
+        sizes["round.quorum"] = default_quorum(nodes or rules.nodes, group, is_divided=nodes > 0)
+    return sizes
 
 
 def _following(before: Mapping[str, Any], after: Mapping[str, Any], given: Collection[str]) -> dict[str, Any]:
@@ -211,16 +232,22 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, 
     if is_module(raw["model"]):
         raise UsageError("the nodes of this run bring their own training loop and data, so it has no data to change")
     table = raw["data"]
-    is_moved, sources = "data.path" in values, split_paths(table.get("path"))
-    paths = absolute(values.get("data.path", sources))
-    if weights := table.get("weights"):
-        has_others = any(key.startswith("data.") and key not in ("data.path", "data.weights") for key in values)
-        if paths == sources and not has_others and (not is_moved or "data.weights" in values):
-            if len((weights := values["data.weights"]).split(",")) != len(paths):
+    is_moved = "data.path" in values
+    old_paths = split_paths(table.get("path"))
+    paths = absolute(values.get("data.path", old_paths))
+    if table.get("weights"):
+        has_other_keys = any(key.startswith("data.") and key not in ("data.path", "data.weights") for key in values)
+        only_weights_change = paths == old_paths and not has_other_keys and (not is_moved or "data.weights" in values)
+        if only_weights_change:
+            weights = values["data.weights"]
+            if len(weights.split(",")) != len(paths):
                 raise UsageError(f"data.weights needs a number for each of {len(paths)} sources: {', '.join(paths)}")
             return {**table, "weights": weights}  # The pins stay, so the data need not be on this machine.
-        if paths == sources or (len(paths) == 1 and paths[0] in sources):  # These continue where they were.
-            values = {"data.weights": weights if paths == sources else "1", **values}
+        # The same sources, or a single one of them, stay a mixture, so that they continue where they were.
+        if paths == old_paths:
+            values = {"data.weights": table["weights"], **values}
+        elif len(paths) == 1 and paths[0] in old_paths:
+            values = {"data.weights": "1", **values}
     pins = {key for _, key in PINNED if f"data.{key}" not in values and (is_moved or key != "revision")}
     if table.get("packing") == "best-fit" and "data.packing" not in values:
         pins.add("packing")

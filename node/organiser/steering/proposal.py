@@ -68,23 +68,30 @@ class Proposal:
 
     @property
     def _moves_data(self) -> bool:
-        if self.settings is not None and "weights" in self.settings.data:
+        """Whether the next phase reads other data. In a mixture, any change of ``[data]`` counts."""
+        if self.settings is None:
+            return False
+        if "weights" in self.settings.data:
             return self.settings.data != self.phase.manifest.data
-        return self.settings is not None and not _has_same_data(self.settings.data, self.phase.manifest.data)
+        return not _has_same_data(self.settings.data, self.phase.manifest.data)
 
     def _mixed(self) -> Manifest | None:
         """Return the next settings, in which each source of a changed mixture continues where it is at the base."""
-        settings, old = self.settings, self.phase.manifest.data
+        settings = self.settings
         if settings is None or "weights" not in settings.data or not self._moves_data:
             return settings
+        old_data = self.phase.manifest.data
         starts = {path: self._position_in_data({"path": path}) for path in split_paths(str(settings.data["path"]))}
-        cursor = self.bases[0].cursor if old.get("source") in ("files", "hub") else 0
-        fields: dict[str, Any] = {"positions": positions_after(DataConfig.from_table(old), cursor, starts)}
-        if (units := epoch_units(settings)) and "data.epoch_units" not in self.given:
-            left = int(budget_units(settings.model_dump()) * (1 - self.outer_step / settings.outer_steps))
+        cursor = self.bases[0].cursor if old_data.get("source") in ("files", "hub") else 0
+        fields: dict[str, Any] = {"positions": positions_after(DataConfig.from_table(old_data), cursor, starts)}
+        units = epoch_units(settings)
+        if units and "data.epoch_units" not in self.given:
+            units_left = int(budget_units(settings.model_dump()) * (1 - self.outer_step / settings.outer_steps))
             data = DataConfig.from_table({**settings.data, **fields, "epoch_units": None})
-            found = with_epoch_units(data, read_model_table(settings.model), left).epoch_units
-            fields["epoch_units"] = max(found or min(units, left // WINDOWS or units), settings.round.max_lease)
+            window = with_epoch_units(data, read_model_table(settings.model), units_left).epoch_units
+            if not window:  # For example, the index of the data is not on this machine.
+                window = min(units, units_left // WINDOWS or units)
+            fields["epoch_units"] = max(window, settings.round.max_lease)
         return settings.replace(data=fields)
 
     @property
@@ -96,7 +103,8 @@ class Proposal:
 
     def scheduled(self) -> Manifest | None:
         """Return the next settings with a learning-rate schedule that continues from the base."""
-        if self.settings is None or (mixed := self._mixed()) is None:
+        mixed = self._mixed()
+        if self.settings is None or mixed is None:
             return None
         fields = continue_schedule(self._source, self.settings, self.outer_step)
         if "inner.schedule_done" in self.given:
@@ -120,14 +128,20 @@ class Proposal:
         The allotments of earlier data are not kept, so data that had some continues with a new epoch.
         """
         assert self.settings is not None
-        position, context = 0, int(self.settings.model.get("context", 1))
+        context = int(self.settings.model.get("context", 1))
         data = data or self.settings.data
-        for later in self.phase.line[1:] if "weights" not in data else ():
+        if "weights" in data:  # A mixture has the position of each source in ``data.positions``.
+            return 0
+        position = 0
+        for later in self.phase.line[1:]:
             earlier = (later.previous or later).manifest
             if _has_same_data(earlier.data, data) and "weights" not in earlier.data:
-                start, end = earlier.chains[0].start, later.bases[0]
-                used = max(leased_at(end.cursor), leased_at(start.cursor) + (end.tokens - start.tokens) // context)
-                position = max(position, used + -used % (epoch_units(earlier) or 1))
+                start = earlier.chains[0].start
+                end = later.bases[0]
+                trained = (end.tokens - start.tokens) // context
+                used = max(leased_at(end.cursor), leased_at(start.cursor) + trained)
+                rest_of_epoch = -used % (epoch_units(earlier) or 1)
+                position = max(position, used + rest_of_epoch)
         return position
 
     def check(self, now: float) -> None:
