@@ -53,8 +53,9 @@ class TicketOffice:
                 f"the run {self.manifest.name} has no allowances (round.allowance with round.robust), so a ticket "
                 "cannot grant one; leave out --speed"
             )
-        if speed > (most := self.manifest.most_speed):
-            raise UsageError(f"--speed: a run with protocol {self.manifest.protocol} allows at most {most}")
+        max_speed = self.manifest.most_speed
+        if speed > max_speed:
+            raise UsageError(f"--speed: a run with protocol {self.manifest.protocol} allows at most {max_speed}")
         taken = sum(2 + (page.ticket.uses if page.ticket else 0) for page in self.admission.book.pages.values())
         if taken + uses + 2 > MAX_ENTRIES:
             raise UsageError(

@@ -693,7 +693,8 @@ def _share_kept(
     """
     if math.isinf(job.mtbf):
         return 1.0
-    if settings.stages == 1 and (gpus := min(machine.gpus for machine in job.machines)) > MACHINE_GPUS:
+    gpus = min(machine.gpus for machine in job.machines)
+    if settings.stages == 1 and gpus > MACHINE_GPUS:
         # The peer stays, and its trainer restarts on the other machines from the weights of its last round.
         lost = min(cycle / settings.fragments / 2, job.mtbf * 0.9)
         return (job.mtbf - lost) / (job.mtbf + job.startup + job.downtime * MACHINE_GPUS / gpus)

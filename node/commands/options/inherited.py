@@ -49,5 +49,6 @@ def as_words(command: Any, values: Mapping[str, Any]) -> list[str]:
         if parameter.is_flag:
             words += (parameter.opts if value else parameter.secondary_opts)[:1]
         else:
-            words += [f"{parameter.opts[0]}={one}" for one in (value if isinstance(value, list | tuple) else [value])]
+            items = value if isinstance(value, list | tuple) else [value]
+            words += [f"{parameter.opts[0]}={item}" for item in items]
     return words

@@ -82,8 +82,9 @@ def set_end_of_turn(folder: Path, tokenizer: PretrainedTokenizer, token: int, te
     """Make the token that ends a turn in ``template`` the model's EOS, the only stop that llama.cpp converts."""
     name = tokenizer.backend.convert_ids_to_tokens(token)
     update_json(folder / TOKENIZER_CONFIG, eos_token=name)
-    if (path := folder / "special_tokens_map.json").exists():
-        update_json(path, eos_token=name)
+    special_tokens = folder / "special_tokens_map.json"
+    if special_tokens.exists():
+        update_json(special_tokens, eos_token=name)
     settings = read_settings(folder / CONFIG, CONFIG)
     if "eos_token_id" in (settings.get("text_config") or {}):
         settings["text_config"]["eos_token_id"] = token
