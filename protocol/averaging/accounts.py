@@ -14,7 +14,8 @@ def early(fragment: int, due: int, fragments: int, inner_steps: int) -> int:
     """Return how many inner steps early a peer's first contribution to ``fragment`` is due.
 
     Staggering the first contributions spreads the rounds evenly over ``inner_steps`` from the start. ``due`` is the
-    next fragment to be averaged when the peer starts. The last fragment in turn is not early.
+    next fragment to be averaged when the peer starts. With 4 fragments and 100 inner steps, they are 75, 50, 25 and 0
+    steps early in the order of their turns.
     """
     turn = (fragment - due) % fragments
     return inner_steps - (turn + 1) * inner_steps // fragments
@@ -25,6 +26,9 @@ class _Counts:
     steps: int = 0
     tokens: int = 0
     units: int = 0
+
+
+_COUNTERS = ("steps", "tokens", "units")
 
 
 class Accounts:
@@ -46,11 +50,12 @@ class Accounts:
         """Reset all counts, at the start or after progress was lost. ``due`` is the fragment of the next round."""
         count = self._layout.fragments
         self._more = [_Counts() for _ in range(count)]
+        """Per fragment, what must be added to the island's counters to get its uncommitted work."""
         self._ages = [0] * count
-        self._short = [0] * count
+        self._shortened_by = [0] * count
         """Per fragment, the steps by which its stale contribution has been shortened. It is negative while chunks that
         waited hold work whose steps are no longer counted."""
-        self._before = [0] * count
+        self._steps_before_commit = [0] * count
         """Per fragment, the uncommitted steps that were taken before its last commit."""
         self._early = [early(fragment, due, count, self.inner_steps) for fragment in range(count)]
 
@@ -62,17 +67,25 @@ class Accounts:
         # A sum is negative if this fragment had already written off work that a dead island then lost for all
         # fragments.
         return Progress(
-            max(of.steps + more.steps, 0), max(of.tokens + more.tokens, 0), max(of.units + more.units, 0), of.leased,
-            of.step_time, of.loss, of.fields,
-        )  # fmt: skip
+            max(of.steps + more.steps, 0),
+            max(of.tokens + more.tokens, 0),
+            max(of.units + more.units, 0),
+            of.leased,
+            of.step_time,
+            of.loss,
+            of.fields,
+        )
 
     def snapshot(self, of: Snapshot, fragment: int) -> Snapshot:
         """Return the counters of a frozen island as they count for one fragment."""
         more = self._more[fragment]
         return Snapshot(
-            max(of.steps + more.steps, 0), max(of.tokens + more.tokens, 0), max(of.units + more.units, 0), of.leased,
+            max(of.steps + more.steps, 0),
+            max(of.tokens + more.tokens, 0),
+            max(of.units + more.units, 0),
+            of.leased,
             of.stopped,
-        )  # fmt: skip
+        )
 
     def total(self, of: Snapshot, fragment: int) -> tuple[int, int, int]:
         """Return the steps, tokens and units of :meth:`snapshot` without clamping them at 0.
@@ -101,12 +114,12 @@ class Accounts:
         Returns:
             The length of its pseudo-gradient in steps, and the steps taken since the fragment's last commit.
         """
-        return max(steps - self._short[fragment], 0), max(steps - self._before[fragment], 0)
+        return max(steps - self._shortened_by[fragment], 0), max(steps - self._steps_before_commit[fragment], 0)
 
     def shorten(self, steps: int, fragment: int, share: float) -> None:
         """Record that the pseudo-gradient of a contribution of ``steps`` steps was scaled down to ``share``."""
         length, _ = self.length(steps, fragment)
-        self._short[fragment] = steps - round(length * share)
+        self._shortened_by[fragment] = steps - round(length * share)
 
     def grow_old(self, fragment: int, missed: bool) -> int:
         """Record whether a finished round of ``fragment`` missed this peer's work, and return the new age."""
@@ -115,13 +128,24 @@ class Accounts:
 
     def unmerged(self, of: Progress) -> int:
         """Return the tokens not yet averaged, weighting each fragment's count by its share of the model."""
-        shares = [self._layout.fragment(f).parameters / self._layout.parameters for f in range(len(self._more))]
-        return round(sum(share * self.progress(of, number).tokens for number, share in enumerate(shares)))
+        tokens = [
+            self._layout.fragment(fragment).parameters / self._layout.parameters * self.progress(of, fragment).tokens
+            for fragment in range(len(self._more))
+        ]
+        return round(sum(tokens))
 
     def commit(
-        self, fragment: int, share: float, now: Snapshot, of: Snapshot | None, *, overwrite: bool = False,
-        total: tuple[int, int, int] | None = None, leases: bool = False, waiting: float = 0.0,
-    ) -> None:  # fmt: skip
+        self,
+        fragment: int,
+        share: float,
+        now: Snapshot,
+        of: Snapshot | None,
+        *,
+        overwrite: bool = False,
+        total: tuple[int, int, int] | None = None,
+        leases: bool = False,
+        waiting: float = 0.0,
+    ) -> None:
         """Record that a commit averaged a share of this peer's contribution to a fragment.
 
         The island subtracts the same share from its own counters. For the other fragments that work is still
@@ -139,23 +163,28 @@ class Accounts:
             leases: Whether the commit only granted leases.
             waiting: The share of the fragment in which the spent work was not averaged, and stays in the local weights.
         """
-        length = 0
+        spent_length = 0
         for number, more in enumerate(self._more):
-            for at, name in enumerate(("steps", "tokens", "units")):
-                counted, since = getattr(now, name), getattr(of, name) if of is not None else None
-                kept, before = left(counted, share, since), getattr(more, name)
-                after = before + counted
+            for position, name in enumerate(_COUNTERS):
+                on_island = getattr(now, name)
+                at_freeze = getattr(of, name) if of is not None else None
+                older = getattr(more, name)
+                uncommitted = older + on_island
                 if number == fragment:
-                    handed = None
-                    if since is not None and not overwrite:
-                        handed = before + since if total is None else total[at]
-                    after = left(after, share, handed)
+                    contributed = None  # The share then applies to all of the uncommitted work.
+                    if at_freeze is not None and not overwrite:
+                        contributed = older + at_freeze if total is None else total[position]
+                    remaining = left(uncommitted, share, contributed)
                     if name == "steps":
-                        length = before + counted - after - self._short[fragment]
-                setattr(more, name, after - kept)
+                        spent_length = uncommitted - remaining - self._shortened_by[fragment]
+                    uncommitted = remaining
+                # This object holds the part of the uncommitted work that the island no longer counts.
+                setattr(more, name, uncommitted - left(on_island, share, at_freeze))
+
         if share > 0:
             self._early[fragment] = 0
-        self._short[fragment] = left(self._short[fragment], share) - round(max(length, 0) * waiting)
+        waiting_length = round(max(spent_length, 0) * waiting)
+        self._shortened_by[fragment] = left(self._shortened_by[fragment], share) - waiting_length
         if not leases:
-            kept = left(now.steps, share, of.steps if of is not None else None)
-            self._before[fragment] = kept + self._more[fragment].steps
+            steps_on_island = left(now.steps, share, of.steps if of is not None else None)
+            self._steps_before_commit[fragment] = steps_on_island + self._more[fragment].steps

@@ -61,8 +61,9 @@ def aggregator(merging: Merging, codec: Codec, layout: ChunkLayout, members: Seq
         return Mean(merging, codec, layout, members)
     if merging.part is not None:
         return ClippedRadial(merging, codec, layout, members)
-    # Sparse contributions hardly overlap, so they have no centre to clip around.
-    return (ClippedNorms if isinstance(codec, Sparse) else CenteredClipping)(merging, codec, layout, members)
+    if isinstance(codec, Sparse):  # Sparse contributions hardly overlap, so they have no centre to clip around.
+        return ClippedNorms(merging, codec, layout, members)
+    return CenteredClipping(merging, codec, layout, members)
 
 
 class Mean:
@@ -83,7 +84,8 @@ class Mean:
         into = self._sums.get(index)
         if into is None:
             size = self._layout.size(index)
-            if (into := self._spare.pop(size, None)) is None:
+            into = self._spare.pop(size, None)
+            if into is None:
                 into = np.zeros(size, np.float32)
             else:
                 into.fill(0)
@@ -125,12 +127,15 @@ class ClippedNorms:
         self._members = members
         self._held: dict[int, dict[int, BytesLike]] = {}
         largest = max(layout.size(index) for index in range(layout.count))
-        each = codec.encoded_size(largest) * max(sum(member.weight > 0 for member in members), 1)
-        self.window = min(max(HELD_BYTES // each, 1), WINDOW)
+        contributors = sum(member.weight > 0 for member in members)
+        bytes_per_chunk = codec.encoded_size(largest) * max(contributors, 1)
+        self.window = min(max(HELD_BYTES // bytes_per_chunk, 1), WINDOW)
 
     def add(self, member: int, index: int, data: BytesLike) -> None:
         self._validate(member, index, data)
-        self._held.setdefault(index, {})[member] = data if memoryview(data).readonly else bytes(data)
+        if not memoryview(data).readonly:  # Its sender may reuse the buffer.
+            data = bytes(data)
+        self._held.setdefault(index, {})[member] = data
 
     def finish(self, index: int, inside: Sequence[int]) -> Merged:
         held = self._held.pop(index, {})
@@ -163,9 +168,14 @@ class CenteredClipping(ClippedNorms):
     """Centered clipping (:func:`atoll.protocol.diloco.robust.clip_centered`)."""
 
     def _clip(self, payloads: list[BytesLike], size: int, sizes: robust.Sizes) -> robust.Clipping:
-        if isinstance(codec := self._codec, Int8 | Int4) and kernels.backend() == "numba":
-            gram = (LazyGram if len(payloads) >= MANY and isinstance(codec, Int8) else products)(codec, payloads, size)
-            if not (clipping := robust.clip_centered(gram, sizes)).is_delicate:
+        codec = self._codec
+        if isinstance(codec, Int8 | Int4) and kernels.backend() == "numba":
+            # The kernels multiply the encoded blocks. A large int8 group computes only what clipping asks for.
+            if len(payloads) >= MANY and isinstance(codec, Int8):
+                clipping = robust.clip_centered(LazyGram(codec, payloads, size), sizes)
+            else:
+                clipping = robust.clip_centered(products(codec, payloads, size), sizes)
+            if not clipping.is_delicate:
                 return clipping
         # Peers without the kernels compute this, and would take a more exact result of a delicate merge for a lie.
         gram = robust.gram_matrix(len(payloads), size, lambda i, out: codec.decode(payloads[i], size, out))
@@ -191,24 +201,34 @@ class ClippedRadial(ClippedNorms):
         self._directions.check(member, index, data, self._layout.size(index))
 
     def _merge(self, index: int, payloads: list[BytesLike], sizes: robust.Sizes) -> Merged:
-        size, pieces = self._layout.size(index), self._part.pieces(index)
+        size = self._layout.size(index)
+        pieces = self._part.pieces(index)
         stated, encoded = zip(*(split(data, len(pieces)) for data in payloads), strict=True)
+
+        # The plain values lie outside the pieces of tensors. They have no stated norm, so it is measured.
         is_plain = np.ones(size, np.bool_)
         for piece in pieces:
             is_plain[piece.place] = False
-        values, measured = np.empty(size, np.float32), np.zeros(len(payloads))
-        for number, payload in enumerate(encoded if is_plain.any() else ()):
-            self._codec.decode(payload, size, values)
-            measured[number] = robust.norm_of(values[is_plain])
+        values = np.empty(size, np.float32)
+        measured = np.zeros(len(payloads))
+        if is_plain.any():
+            for number, payload in enumerate(encoded):
+                self._codec.decode(payload, size, values)
+                measured[number] = robust.norm_of(values[is_plain])
         trim = sizes.trim(measured)
-        factors = robust.norm_factors(trim * measured, sizes.lengths, sizes.leeway)
+        plain_factors = robust.norm_factors(trim * measured, sizes.lengths, sizes.leeway)
+
+        # Take the weighted mean of the directions and of the clipped plain values.
         total = np.zeros(size, np.float32)
-        for payload, own, factor, share in zip(encoded, stated, trim * factors, sizes.shares, strict=True):
+        for payload, own_norms, factor, share in zip(encoded, stated, trim * plain_factors, sizes.shares, strict=True):
             self._codec.decode(payload, size, values)
-            normalise(values, pieces, own)
+            normalise(values, pieces, own_norms)
             np.multiply(values, np.float32(factor), out=values, where=is_plain)
             total += np.float32(share) * values
-        norms, kept = np.stack(stated, axis=1).astype(np.float64), factors * is_plain.mean()
+
+        # Clip the norms, which have a row for each piece. `kept` is each member's factor, averaged over the elements.
+        norms = np.stack(stated, axis=1).astype(np.float64)
+        kept = plain_factors * is_plain.mean()
         for piece, row in zip(pieces, norms, strict=True):
             row *= sizes.trim(row)
             factors = robust.norm_factors(row, sizes.lengths, sizes.leeway)

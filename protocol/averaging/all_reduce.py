@@ -48,7 +48,7 @@ from .notary import Notary
 
 PROTOCOL = "reduce/1"
 HELLO_LIMIT = 256 * 1024
-ALIVE, CONTRIBUTION, AVERAGE, END = 0, 1, 2, 3
+ALIVE, CONTRIBUTION, AVERAGE, END = range(4)
 FRAME_HEADER = struct.Struct(">BI")
 END_SIZE = 32
 """Bytes that follow the count in an end frame. This can exceed the size of a sparse codec's smallest chunk."""
@@ -144,11 +144,24 @@ class Progress:
 
 
 async def exchange(
-    stream: Stream, hello: Hello, roster_id: bytes, progress: Progress, *, transport: Transport, layout: ChunkLayout,
-    codec: Codec, members: list[Member], me: int, merging: Merging, silence: float,
-    own: Contribution | None, sink: Callable[[int, bytes, bytes], None], course: Course | None = None,
-    notary: Notary | None = None, gate: Callable[[int], Awaitable[None]] | None = None,
-) -> None:  # fmt: skip
+    stream: Stream,
+    hello: Hello,
+    roster_id: bytes,
+    progress: Progress,
+    *,
+    transport: Transport,
+    layout: ChunkLayout,
+    codec: Codec,
+    members: list[Member],
+    me: int,
+    merging: Merging,
+    silence: float,
+    own: Contribution | None,
+    sink: Callable[[int, bytes, bytes], None],
+    course: Course | None = None,
+    notary: Notary | None = None,
+    gate: Callable[[int], Awaitable[None]] | None = None,
+) -> None:
     """Run the member's side of a reduce stream: send our chunks of a partition and receive its averages.
 
     Args:
@@ -176,7 +189,7 @@ async def exchange(
     """
     progress.written = False
     order = course or Course(Part(0, hello.first, hello.count))
-    first = order.start(me)
+    first_owed = order.start(me)  # A slow member contributes only to the last positions.
     await stream.send(encode(hello))
     async with asyncio.timeout(waits.WELCOME(silence)):
         welcome = decode(await stream.receive(1024), Welcome, stream.peer)
@@ -184,26 +197,31 @@ async def exchange(
         raise PeerMisbehaved("a welcome to another roster", stream.peer)
 
     async def write() -> None:
-        count, sent = 0, Sent()
-
+        count = 0
+        sent = Sent()
         # Encode the next chunk while one is being sent. Only one is encoded ahead, which bounds memory.
-        memory = [chunk_buffer(codec, layout) for _ in range(2 if own is not None else 0)]
+        buffers: list[bytearray] = []
+        indices = range(0)
+        if own is not None:
+            buffers = [chunk_buffer(codec, layout), chunk_buffer(codec, layout)]
+            indices = range(max(welcome.next, first_owed), progress.end)
 
         def prepare(index: int) -> tuple[BytesLike, ...]:
             assert own is not None
-            start, payload = FRAME_HEADER.pack(CONTRIBUTION, index), own(order.chunk(index), memory[index % 2])
-            digest = record_chunk(sent, start, payload)
+            header = FRAME_HEADER.pack(CONTRIBUTION, index)
+            payload = own(order.chunk(index), buffers[index % 2])
+            digest = record_chunk(sent, header, payload)
             if notary is None:
-                return start, payload
-            return start, payload, signed_suffix(notary.sign(order.chunk(index), digest))
+                return header, payload
+            return header, payload, signed_suffix(notary.sign(order.chunk(index), digest))
 
-        indices = range(max(welcome.next, first), progress.end if own is not None else 0)
         ahead: asyncio.Task[tuple[BytesLike, ...]] | None = None
         try:
             for index in indices:
                 frame = await (ahead or transport.offload(prepare, index))
-                loop = asyncio.get_running_loop()
-                ahead = loop.create_task(transport.offload(prepare, index + 1)) if index + 1 in indices else None
+                ahead = None
+                if index + 1 in indices:
+                    ahead = asyncio.get_running_loop().create_task(transport.offload(prepare, index + 1))
                 if gate is not None:
                     await gate(index)
                 progress.sent = max(progress.sent, index + 1)
@@ -219,7 +237,8 @@ async def exchange(
 
     async def read() -> None:
         limit = FRAME_HEADER.size + max(size_limit(codec, layout.chunk, len(members), merging), END_SIZE)
-        count, sent = 0, Sent()
+        count = 0
+        sent = Sent()
 
         def take(frame: bytes | memoryview, index: int) -> tuple[Averaged, bytes, bytes]:
             data = bytes(frame[FRAME_HEADER.size :])
@@ -231,6 +250,7 @@ async def exchange(
 
         while True:
             try:
+                # While averages are missing, the round's leader decides when the reducer has failed.
                 async with asyncio.timeout(silence if progress.whole else None):
                     frame = await stream.receive_view(limit)
                     while len(frame) == 1 and frame[0] == ALIVE:
@@ -240,14 +260,16 @@ async def exchange(
             kind, index = unpack_header(frame, stream)
             due = progress.due
             if kind == END:
-                if (index, due) != (count, progress.end) or frame[FRAME_HEADER.size :] != sent.digest():
+                # An end frame has the number of averages in place of an index.
+                if index != count or due != progress.end or frame[FRAME_HEADER.size :] != sent.digest():
                     raise PeerMisbehaved("an end that does not fit what was sent", stream.peer)
                 return
             if kind != AVERAGE or index != due or due >= progress.end:
                 raise PeerMisbehaved(f"frame of kind {kind}, chunk {index} where {due} was due", stream.peer)
             averaged, data, digest = await transport.offload(take, frame, index)
             del frame  # Otherwise the frame stays in memory until the next one arrives.
-            if not first <= index < progress.sent and me in members_in(averaged.contributors, len(members)):
+            has_contributed = first_owed <= index < progress.sent
+            if not has_contributed and me in members_in(averaged.contributors, len(members)):
                 raise PeerMisbehaved(f"chunk {index} counts a contribution that was not sent", stream.peer)
             sink(order.chunk(index), data, digest)
             count += 1
@@ -277,11 +299,13 @@ async def expect_close(stream: Stream) -> None:
 
 def record_chunk(sent: Sent, start: BytesLike, payload: BytesLike) -> bytes:
     """Add a sent or received contribution to the stream's running hash, and return its own hash. CPU-heavy."""
-    sent.add(start, digest := blake3(payload).digest())
+    digest = blake3(payload).digest()
+    sent.add(start, digest)
     return digest
 
 
 def unpack_header(frame: bytes | memoryview, stream: Stream) -> tuple[int, int]:
+    """Return a frame's kind, and its index or count. Raises :class:`PeerMisbehaved` if it is too short."""
     if len(frame) < FRAME_HEADER.size:
         raise PeerMisbehaved(f"a reduce frame of {len(frame)} bytes", stream.peer)
     kind, index = FRAME_HEADER.unpack_from(frame)

@@ -28,14 +28,14 @@ from atoll.protocol.wire.messages import Body, Seal, encode
 from .checks import Checks
 from .device_encoder import Encoded
 from .evidence import fetch
-from .free_riding import EVERY
-from .magnitudes import EXCESSIVE, Screen
+from .inspection.free_riding import EXAMINE_EVERY
+from .inspection.magnitudes import EXCESSIVE, Screen
 from .notary import Attester, Notary
-from .proofs import Proof, find_lie, signed_limit
-from .round_state import RoundState, Surroundings
+from .proofs import Lie, Proof, find_lie, signed_limit
+from .round_state import RoundState, Surroundings, chunks_of
 
 SAMPLED = 0.1
-"""The share of the chunks that all members together draw."""
+"""The share of the averages that all members together check at random."""
 SAMPLE_WAIT = 0.05
 """After the last average, a vote waits for the sample for at most this share of the time that the all-reduce took."""
 MAX_DOUBTS = 2
@@ -46,9 +46,13 @@ class Checking(RoundState):
     """The part of :class:`.round.Round` that checks the reducers. It does nothing without ``round.check``."""
 
     def __init__(
-        self, around: Surroundings, seal: Seal, signature: bytes, roster_id: bytes,
+        self,
+        around: Surroundings,
+        seal: Seal,
+        signature: bytes,
+        roster_id: bytes,
         theta: NDArray[np.float32] | Encoded | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(around, seal, signature, roster_id, theta)
         is_checked = around.manifest.round.is_checked and bool(seal.parts)
         self._notary = Notary(around.manifest, self.seal, around.signer) if is_checked else None
@@ -57,10 +61,14 @@ class Checking(RoundState):
         self._attested_by: dict[bytes, int] = {}
         """The reducer of each average that has arrived, by hash."""
         self._pending: set[bytes] = set()
+        """The hashes of the averages whose checks are running."""
         self._passed: set[bytes] = set()
         self._excessive: set[bytes] = set()
+        """The hashes of the averages that are too large to be signed, whatever a check says."""
         self._accusers: dict[bytes, set[int]] = {}
+        """The members that doubt each average, by hash."""
         self._doubts: Counter[int] = Counter()
+        """Per member, the number of averages that it was the first to doubt."""
         self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         """Each reducer is asked for one chunk at a time, which bounds the time that an honest one needs."""
         self._screen: Screen | None = None
@@ -78,28 +86,36 @@ class Checking(RoundState):
 
         The links may be slower than stated, so it gets at least as long as the averages have taken.
         """
-        count, rate = len(self.members), self.times.rate
-        if self.me in self._slow:
+        member_count = len(self.members)
+        rate = self.times.rate
+        if self.me in self._slow:  # The round's rate does not allow for its link.
             rate = min(rate, slowest_link([self.seal.members[self.me]]))
-        size = self.around.replica.codec.encoded_size(max(map(self._chunks.size, range(self._chunks.count))))
-        ideal = self.around.manifest.round.in_flight * count * chunk_seconds(size, count, rate)
+        largest_chunk = max(map(self._chunks.size, range(self._chunks.count)))
+        size = self.around.replica.codec.encoded_size(largest_chunk)
+        ideal = self.around.manifest.round.in_flight * member_count * chunk_seconds(size, member_count, rate)
         return self.silence + max(ideal, self._held_at - self.started)
 
     def _attester(self, course: Course) -> Attester | None:
-        """Return what attests the averages of a partition that this peer reduces."""
+        """Return the attester of a partition that this peer reduces, or None without ``round.check``."""
         if self._notary is None:
             return None
-        part, shelf = course.part, self._checks.evidence.shelf(self.roster_id, self.members)
-        # The first reducer of a reassigned partition may have passed contributions on, so a copy could arrive first.
-        positions = range(part.first + part.count - 1, part.first - 1, -EVERY) if part in self.seal.parts else ()
-        return Attester(self._notary, self.me, shelf, set(map(course.chunk, positions)), self.around.previous)
+        shelf = self._checks.evidence.shelf(self.roster_id, self.members)
+        # Only sealed partitions are examined for free riders. The first reducer of a reassigned one may have passed
+        # contributions on, so a copy could arrive before its original.
+        examined: set[int] = set()
+        if course.part in self.seal.parts:
+            positions = chunks_of(course.part)[::-EXAMINE_EVERY]
+            examined = {course.chunk(position) for position in positions}
+        return Attester(self._notary, self.me, shelf, examined, self.around.previous)
 
     def _end_checks(self) -> None:
         """Keep the evidence for as long as others may ask."""
         if self._notary is None:
             return
-        left = self.silence if self.has_commit else max(self.ends - self.around.transport.now(), self.silence)
-        self._checks.evidence.retire(self.roster_id, left + self._evidence_seconds())
+        asked_for = self.silence
+        if not self.has_commit:  # The other members may go on until the deadline.
+            asked_for = max(self.ends - self.around.transport.now(), self.silence)
+        self._checks.evidence.retire(self.roster_id, asked_for + self._evidence_seconds())
         self._screen = None
 
     # --- choosing what to check
@@ -109,35 +125,47 @@ class Checking(RoundState):
         if self._notary is None:
             return True
         if digest not in self._attested_by:
-            reducer = detach(data)[1].reducer
-            if reducer in self._doubted:
+            _, attestation = detach(data)
+            if attestation.reducer in self._doubted:
                 return False
-            self._attested_by[digest], gauge = reducer, self._notary.gauge
-            if not self._notary.is_enough(gauge.inside(gauge.unpack(index, data))):
+            self._attested_by[digest] = attestation.reducer
+            if not self._notary.is_enough(self._contributors(index, data)):
+                # The attested average proves this by itself, without any contributions.
                 lie = find_lie(self._notary, data, [])
                 assert lie is not None
-                self._checks.convict(lie, encode(Proof(self.seal, data, [])))
-                self._doubt(digest, lie.reason, Fault.HOSTILE)
+                self._convict(lie, digest, data, [])
             elif digest in self._accusers or self._is_drawn(digest):
                 self._start_check(index, digest, data)
         return self._attested_by[digest] not in self._doubted
+
+    def _contributors(self, index: int, data: bytes) -> list[int]:
+        """Return the members that an averaged chunk names as its contributors."""
+        assert self._notary is not None
+        gauge = self._notary.gauge
+        return gauge.inside(gauge.unpack(index, data))
 
     def _is_drawn(self, digest: bytes) -> bool:
         """Return whether an average is in this member's sample. One draw tells a reducer nothing about the next."""
         if self.me in self._slow or len(self.members) < FEWEST:
             return False
-        chance = SAMPLED / (len(self.members) - len(self._slow) - 1)
-        return int.from_bytes(blake3(self._key + digest).digest(4), "big") < chance * 2**32
+        # All members but the slow ones and the reducer share the work: in a roster of 11, each draws 1 % of the chunks.
+        checkers = len(self.members) - len(self._slow) - 1
+        chance = SAMPLED / checkers
+        draw = int.from_bytes(blake3(self._key + digest).digest(4), "big")
+        return draw < chance * 2**32
 
     def _hear_doubt(self, accuser: int, digest: bytes) -> None:
         """Check an average that another member doubts, now or when it arrives."""
         if self._notary is None or not self._checks.is_credible(self.peers[accuser], self.seal.base.height):
             return
-        self._doubts[accuser] += digest not in self._accusers
-        if self._doubts[accuser] <= MAX_DOUBTS and digest not in self._passed:
-            self._accusers.setdefault(digest, set()).add(accuser)
-            if digest in self._attested_by and (data := self.held.get(digest)) is not None:
-                self._start_check(index_of(data), digest, data)
+        if digest not in self._accusers:  # Joining another member's doubt causes no further check.
+            self._doubts[accuser] += 1
+        if self._doubts[accuser] > MAX_DOUBTS or digest in self._passed:
+            return
+        self._accusers.setdefault(digest, set()).add(accuser)
+        data = self.held.get(digest)
+        if data is not None and digest in self._attested_by:
+            self._start_check(index_of(data), digest, data)
 
     async def _screen_when_whole(self) -> None:
         while not self.outcome.done():
@@ -165,19 +193,20 @@ class Checking(RoundState):
                 }
                 index = await self.around.transport.offload(screen.most_suspicious, averages)
                 if index is None:
-                    self._abstain(
-                        await self.around.transport.offload(screen.excessive, [d for d, _ in averages.values()])
-                    )
+                    measured = [digest for digest, _ in averages.values()]
+                    self._abstain(await self.around.transport.offload(screen.excessive, measured))
                     if digests == self.chunks:
                         self._screened = digests
                         self._changed.pulse()
                     return
-                self._start_check(index, *averages[index], is_needed=True)
-                await self._until_checked([digests[index]])
-                if digests[index] in self._passed or self._attested_by[digests[index]] == self.me:
-                    screen.believe(digests[index])
+                suspect, data = averages[index]
+                self._start_check(index, suspect, data, is_needed=True)
+                await self._until_checked([suspect])
+                if suspect in self._passed or self._attested_by[suspect] == self.me:
+                    screen.believe(suspect)
 
     def _abstain(self, digests: list[bytes]) -> None:
+        """Never sign these excessive averages, and warn of that once in a round."""
         if digests and not self._excessive:
             message = (
                 f"this peer does not vote in round {self.seal.round}: an average is over {EXCESSIVE:.0f} times as "
@@ -208,7 +237,7 @@ class Checking(RoundState):
             (part.reducer, index)
             for part in (*self.seal.parts, *self._moved)
             if part.reducer not in self._doubted
-            for index in range(part.first, part.first + part.count)
+            for index in chunks_of(part)
         }
         return all((self._attested_by.get(entry.hash), index) in assigned for index, entry in enumerate(body.chunks))
 
@@ -216,10 +245,12 @@ class Checking(RoundState):
         """Finish the checks of an acceptable body's averages, and return whether this member may sign it."""
         digests = [entry.hash for entry in body.chunks]
         await self._screen_all(digests)
-        wait = SAMPLE_WAIT * (self._whole_since - self.started)
+        # The random sample may delay the vote only briefly, and its checks go on afterwards.
+        sample_ends = self._held_at + SAMPLE_WAIT * (self._whole_since - self.started)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(max(self._held_at + wait - self.around.transport.now(), 0)):
+            async with asyncio.timeout(max(sample_ends - self.around.transport.now(), 0)):
                 await self._until_checked(digests)
+        # The check of an average that another member doubts must finish.
         while doubted := self._pending.intersection(self._accusers, digests):
             await self._until_checked(list(doubted))
             if self.outcome.done():
@@ -229,27 +260,32 @@ class Checking(RoundState):
     # --- one check
 
     def _start_check(self, index: int, digest: bytes, data: bytes, *, is_needed: bool = False) -> None:
-        """Start a check, which may outlast the round. Otherwise a liar would only have to answer late."""
-        if self._attested_by[digest] != self.me and digest not in self._pending | self._passed and not self._over:
-            self._pending.add(digest)
-            self.around.afterwards(self._check(index, digest, data, is_needed))
+        """Start a check, which may outlast the round. Otherwise a liar would only have to answer late.
+
+        ``is_needed`` says that the average is suspiciously large, and must not be signed unchecked.
+        """
+        is_own = self._attested_by[digest] == self.me
+        if is_own or digest in self._pending or digest in self._passed or self._over:
+            return
+        self._pending.add(digest)
+        self.around.afterwards(self._check(index, digest, data, is_needed))
 
     async def _check(self, index: int, digest: bytes, data: bytes, is_needed: bool) -> None:
+        """Fetch the contributions to an average from its reducer, and repeat the merge."""
         assert self._notary is not None
-        reducer, gauge = self._attested_by[digest], self._notary.gauge
+        reducer = self._attested_by[digest]
         try:
             async with self._turns[reducer]:
                 if reducer in self._doubted or self.outcome.done():
                     return
-                signed = await self._fetch(reducer, digest, len(gauge.inside(gauge.unpack(index, data))))
+                signed = await self._fetch(reducer, digest, len(self._contributors(index, data)))
                 if signed is None:
                     return
                 lie = await self.around.transport.offload(find_lie, self._notary, data, signed)
                 if lie is None:
                     self._pass(digest)
                 else:
-                    self._checks.convict(lie, encode(Proof(self.seal, data, signed)))
-                    self._doubt(digest, lie.reason, Fault.HOSTILE)
+                    self._convict(lie, digest, data, signed)
         except TransportError as error:
             self._checks.on_fault(self.peers[reducer])
             # A reducer that has died leaves its finished averages in the round, unless there is a reason to doubt them.
@@ -267,28 +303,40 @@ class Checking(RoundState):
             PeerSlow: It has not delivered them in time.
             PeerMisbehaved: It has sent too much.
         """
-        around, began = self.around, self.around.transport.now()
+        around = self.around
+        began = around.transport.now()
         if not frames:
             return []
         asking = asyncio.get_running_loop().create_task(self._ask(reducer, digest, frames))
         try:
-            while not (await asyncio.wait([asking], timeout=waits.RETRY(self.silence)))[0]:
+            while True:
+                done, _ = await asyncio.wait([asking], timeout=waits.RETRY(self.silence))
+                if done:
+                    return asking.result()
                 if self.outcome.done() and around.messenger.epoch > began:
                     return None
-                # Averages that are still arriving share the links with the evidence.
-                since, patience = max(began, self._held_at, around.messenger.epoch), self._evidence_seconds()
-                is_late = around.transport.now() > since + patience
-                is_gone = reducer in self._gone and around.transport.now() > since + self.silence
-                if (is_gone or self._silent(reducer) > self.silence) and (is_late or not self.outcome.done()):
-                    raise PeerUnreachable(f"nothing from its reducer in {self.silence:.1f} s")
-                if is_late:
-                    raise PeerSlow(f"no evidence in {patience:.1f} s")
-            return asking.result()
+                self._raise_if_overdue(reducer, began)
         finally:
             asking.cancel()
             await asyncio.gather(asking, return_exceptions=True)
 
+    def _raise_if_overdue(self, reducer: int, asked_at: float) -> None:
+        """Raise :class:`PeerUnreachable` or :class:`PeerSlow` if the wait for a reducer's evidence is over."""
+        transport = self.around.transport
+        # Averages that are still arriving share the links with the evidence.
+        since = max(asked_at, self._held_at, self.around.messenger.epoch)
+        patience = self._evidence_seconds()
+        is_late = transport.now() > since + patience
+        has_left = reducer in self._gone and transport.now() > since + self.silence
+        is_gone = has_left or self._silent(reducer) > self.silence
+        # Members send no pings after the round, so silence then counts only once the evidence is late too.
+        if is_gone and (is_late or not self.outcome.done()):
+            raise PeerUnreachable(f"nothing from its reducer in {self.silence:.1f} s")
+        if is_late:
+            raise PeerSlow(f"no evidence in {patience:.1f} s")
+
     async def _ask(self, reducer: int, digest: bytes, frames: int) -> list[bytes]:
+        """Request the evidence again and again until it arrives. :meth:`_fetch` limits the time."""
         limit = signed_limit(self.around.replica.codec, self._chunks.chunk, self._merging)
         peer = self.peers[reducer]
         while True:
@@ -304,11 +352,17 @@ class Checking(RoundState):
                 await asyncio.sleep(waits.RETRY(self.silence))
 
     def _pass(self, digest: bytes) -> None:
+        """Record that an average is correct, so that any doubts about it were false."""
         self._passed.add(digest)
         for accuser in sorted(self._accusers.pop(digest, ())):
             commits = self._checks.discredit(self.peers[accuser], self.seal.base.height)
             reason = f"doubts a correct average of round {self.seal.round}, and is ignored for {commits} commits"
             self.around.events("warning", message=f"{self.peers[accuser]} {reason}")
+
+    def _convict(self, lie: Lie, digest: bytes, data: bytes, signed: list[bytes]) -> None:
+        """Record the proof of a false average, and give up on its reducer."""
+        self._checks.convict(lie, encode(Proof(self.seal, data, signed)))
+        self._doubt(digest, lie.reason, Fault.HOSTILE)
 
     def _doubt(self, digest: bytes, reason: str, fault: Fault) -> None:
         """Give up all averages of the reducer that has failed a check, so that its partitions are reassigned."""
@@ -323,7 +377,12 @@ class Checking(RoundState):
             self.around.messenger.post_all(self.members, Doubt(self.roster_id, digest))
         for index, held in enumerate(self.chunks):
             if held is not None and self._attested_by[held] == reducer:
-                other = self._others.pop(index, None)
-                is_usable = other is not None and other in self.held and self._attested_by[other] not in self._doubted
-                self.chunks[index] = other if is_usable else None
+                self.chunks[index] = self._take_other_version(index)
         self._changed.pulse()
+
+    def _take_other_version(self, index: int) -> bytes | None:
+        """Return the hash of a chunk's other version, if this peer holds one whose reducer it does not doubt."""
+        digest = self._other_version.pop(index, None)
+        if digest is None or digest not in self.held or self._attested_by[digest] in self._doubted:
+            return None
+        return digest

@@ -117,9 +117,15 @@ class Encoder(ABC):
 
     @abstractmethod
     async def commit(
-        self, outcome: Outcome, params: Floats, *, spent: float, of: Snapshot | None, outer_step: int,
+        self,
+        outcome: Outcome,
+        params: Floats,
+        *,
+        spent: float,
+        of: Snapshot | None,
+        outer_step: int,
         ahead: int | None,
-    ) -> tuple[Snapshot, bool]:  # fmt: skip
+    ) -> tuple[Snapshot, bool]:
         """Load the new global weights, update the local weights and the residual, and resume training.
 
         ``params`` holds the global weights after the commit, and only the outcome's fragment is read. ``spent``,
@@ -150,8 +156,10 @@ def averaged(body: Body, me: int | None) -> tuple[list[int], list[int]]:
     others: list[int] = []
     for index, entry in enumerate(body.chunks):
         inside = members_in(entry.contributors, count)
-        if inside:
-            (mine if me is not None and me in inside else others).append(index)
+        if me is not None and me in inside:
+            mine.append(index)
+        elif inside:
+            others.append(index)
     return mine, others
 
 

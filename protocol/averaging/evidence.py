@@ -34,6 +34,7 @@ SPARE_MEMORY = 256 << 20
 SUFFIX = 65
 """The most bytes that a signature adds to a contribution."""
 REQUEST_SECONDS = 10.0
+"""The time in which a member must send its request."""
 SPARE_REQUESTS = 8
 """A member is answered this often in a round, and once more for each member and for every eighth chunk."""
 
@@ -46,9 +47,10 @@ def signed_suffix(signature: bytes) -> bytes:
 def split_signed(frame: bytes | memoryview) -> tuple[memoryview, bytes]:
     """Split a signed contribution into its bytes and its signature. Raises :class:`PeerMisbehaved`."""
     view = memoryview(frame)
-    if not len(view) or not view[-1] < min(len(view), SUFFIX):
+    if not len(view) or view[-1] >= min(len(view), SUFFIX):
         raise PeerMisbehaved("a contribution without a signature")
-    start = len(view) - 1 - view[-1]
+    signature_size = view[-1]
+    start = len(view) - 1 - signature_size
     return view[:start], bytes(view[start:-1])
 
 
@@ -74,12 +76,14 @@ class Shelf:
         self._folder = folder
         self._reserve = reserve
         self._lock = threading.Lock()
-        self._size = 0
+        self._file_size = 0
         self.room = IN_MEMORY
         """The bytes that it may keep in RAM."""
         self.in_memory = 0
+        """The bytes that it keeps there."""
         self._descriptor: int | None = None
         self._chunks: dict[bytes, list[tuple[BytesLike | _Stored, bytes]]] = {}
+        """Per hash of an average, its contributions and their signatures."""
         self._requests: Counter[PeerId] = Counter()
         self.streams: dict[PeerId, Stream] = {}
         """The stream on which each member was last answered."""
@@ -88,19 +92,22 @@ class Shelf:
 
     def put(self, digest: bytes, signed: Sequence[tuple[BytesLike, bytes]]) -> None:
         """Keep the contributions and signatures of an averaged chunk, unless neither the disk nor RAM has room."""
-        if len(self._peers) > 1:
-            try:
-                self._chunks[digest] = [(self._store(data), signature) for data, signature in signed]
-            except MemoryError:
-                with self._lock:
-                    self.dropped += sum(len(data) for data, _ in signed)
+        if len(self._peers) <= 1:
+            return  # Nobody will ask.
+        try:
+            self._chunks[digest] = [(self._store(data), signature) for data, signature in signed]
+        except MemoryError:
+            with self._lock:
+                self.dropped += sum(len(data) for data, _ in signed)
 
     def _store(self, data: BytesLike) -> BytesLike | _Stored:
+        """Keep a contribution in the shelf's share of RAM, else on disk, else in spare RAM. Raises MemoryError."""
         with self._lock:
             if self.in_memory + len(data) <= self.room or self._folder is None:
                 self.in_memory += len(data)
                 return data
-            offset, self._size = self._size, self._size + len(data)
+            offset = self._file_size
+            self._file_size += len(data)
             with contextlib.suppress(OSError, *REFUSED):
                 if self._descriptor is None:
                     self._descriptor = scratch_file(self._folder, 1)
@@ -118,8 +125,10 @@ class Shelf:
         if peer not in self._peers:
             return []
         self._requests[peer] += 1
-        is_allowed = self._requests[peer] <= SPARE_REQUESTS + len(self._peers) + len(self._chunks) // 8
-        return self._chunks.get(digest, []) if is_allowed else []
+        max_requests = SPARE_REQUESTS + len(self._peers) + len(self._chunks) // 8
+        if self._requests[peer] > max_requests:
+            return []
+        return self._chunks.get(digest, [])
 
     def read(self, stored: _Stored) -> bytes:
         return os.pread(stored.descriptor, stored.size, stored.offset)
@@ -151,7 +160,8 @@ class Evidence:
 
     def retire(self, roster_id: bytes, seconds: float) -> None:
         """Drop a round's shelf after so many seconds, and warn if it is incomplete."""
-        if (shelf := self._shelves.get(roster_id)) is None:
+        shelf = self._shelves.get(roster_id)
+        if shelf is None:
             return
         asyncio.get_running_loop().call_later(seconds, self._shelves.pop, roster_id, None)
         if shelf.dropped:
@@ -166,15 +176,20 @@ class Evidence:
         try:
             async with asyncio.timeout(REQUEST_SECONDS):
                 request = await stream.receive(64)
-            if (shelf := self._shelves.get(request[:32])) is None:
+            roster_id = request[:32]
+            digest = request[32:]
+            shelf = self._shelves.get(roster_id)
+            if shelf is None:
                 return
-            if entries := shelf.take(stream.peer, request[32:]):
+            entries = shelf.take(stream.peer, digest)
+            if entries:
                 # With one stream each, no member can take the link from the others.
                 if (earlier := shelf.streams.get(stream.peer)) is not None:
                     earlier.abort()
                 shelf.streams[stream.peer] = stream
             for data, signature in entries:
                 payload = await self._transport.offload(shelf.read, data) if isinstance(data, _Stored) else data
+                # A frame gets a minute, plus its time at 10 kB/s.
                 async with asyncio.timeout(6 * REQUEST_SECONDS + len(payload) / 1e4):
                     await stream.send(payload, signed_suffix(signature))
         except OSError:

@@ -10,24 +10,28 @@ from typing import NamedTuple
 from atoll.protocol.base import waits
 from atoll.protocol.rules.cost import Load, links_of
 from atoll.protocol.rules.load_balancing import TOP
-from atoll.protocol.wire.messages import MAX_HELPERS, Helper, Member
+from atoll.protocol.wire.messages import MAX_HELPERS, Helper, Member, Part
 from atoll.protocol.wire.transport import PeerId
 
 from .round import Round
 
 GROWTH = 1.5
 """A helper that was on time is believed to have this multiple of the rate that it reached."""
-LATE = 1.25
-"""It was late if it took this multiple of the ideal time, and longer than the members would have needed without it."""
-CAREFUL = 8
-"""After that, its rate does not grow for this many rounds."""
-LEAST = 0.25
+LATE_FACTOR = 1.25
+"""A helper is late if it takes this multiple of the ideal time, and longer than the members would need without it."""
+CAREFUL_ROUNDS = 8
+"""After a late partition, a helper is believed only the rate that it has reached, for this many rounds."""
+MIN_SHARE_OF_MEDIAN = 0.25
 """The lowest rate as a share of the median member's, so that a helper keeps a chance to show more."""
+_MAX_RATE = 1e15
+"""The highest rate that a seal can state."""
 
 
 class _Rating(NamedTuple):
     rate: float
-    careful: int = 0
+    """The bytes per second that the helper is believed to carry."""
+    careful_rounds: int = 0
+    """How many of the :data:`CAREFUL_ROUNDS` are left."""
 
 
 class HelperRatings:
@@ -43,49 +47,72 @@ class HelperRatings:
 
     def choose(self, peers: Iterable[PeerId]) -> list[PeerId]:
         """Return the helpers to invite. Identities are free, so only the first of the untried strangers is one."""
-        known, untried = list[PeerId](), list[PeerId]()
+        known: list[PeerId] = []
+        untried: list[PeerId] = []
         for peer in peers:
-            (known if peer in self._ratings or self._is_vouched(peer) else untried).append(peer)
+            if peer in self._ratings or self._is_vouched(peer):
+                known.append(peer)
+            else:
+                untried.append(peer)
+        # The organiser's servers come first, and then the fastest.
         known.sort(key=lambda peer: (not self._is_vouched(peer), -self._ratings.get(peer, _Rating(0.0)).rate))
-        return [*known[: MAX_HELPERS - bool(untried)], *untried[:1]]
+        on_trial = untried[:1]
+        return [*known[: MAX_HELPERS - len(on_trial)], *on_trial]
 
     def believe(self, offers: Mapping[PeerId, float | None], members: Sequence[Member]) -> list[Helper]:
-        """Return the helpers that have made an offer, each with the rate that sizes its partition."""
-        usual, found = statistics.median_high(map(min, links_of(members))), []
+        """Return the helpers that have made an offer, each with the rate that sizes its partition.
+
+        An offer is in bytes per second. It is 0 if the helper states no limit, and None if it has not answered.
+        """
+        median = statistics.median_high(min(link) for link in links_of(members))
+        helpers: list[Helper] = []
         for peer, offer in offers.items():
-            if offer is not None:
-                is_vouched = self._is_vouched(peer)
-                rating = self._ratings.get(peer, _Rating(offer if is_vouched and offer else TOP * usual))
-                rate = min(offer or math.inf, max(rating.rate, LEAST * usual), 1e15)
-                if rating.careful == CAREFUL:  # The members have measured its pace, and need a round at their own.
-                    rate = min(rate, usual)
-                found.append(Helper(peer, max(rate, 1.0), is_vouched))
-        return found
+            if offer is None:
+                continue
+            is_vouched = self._is_vouched(peer)
+            first_rate = offer if is_vouched and offer else TOP * median
+            rating = self._ratings.get(peer, _Rating(first_rate))
+            rate = max(rating.rate, MIN_SHARE_OF_MEDIAN * median)
+            rate = min(offer or math.inf, rate, _MAX_RATE)
+            if rating.careful_rounds == CAREFUL_ROUNDS:
+                # It was late in its last round. The members have measured its pace, and need a round at their own.
+                rate = min(rate, median)
+            helpers.append(Helper(peer, max(rate, 1.0), is_vouched))
+        return helpers
 
     def note(self, current: Round) -> None:
         """Learn from a round in which this member was not slow."""
-        seal, times, manifest = current.seal, current.times, current.around.manifest
-        for part in seal.parts:
-            if part.reducer < len(seal.members):
+        for part in current.seal.parts:
+            if part.reducer < len(current.seal.members):
                 continue
-            peer, helper = current.peers[part.reducer], seal.helpers[part.reducer - len(seal.members)]
-            if (seconds := current.finished_after(part)) is None or peer in current.spoilers:
-                if peer in current.faulty or peer in current.spoilers:
-                    self._ratings[peer] = _Rating(0.0)
-                continue
-            load = Load.of(manifest.layout.wire(seal.fragment, seal.rank), manifest.codec.format, seal.members)
-            size = (len(seal.members) - len(seal.slow)) * load.average * part.count / load.chunks
-            reached, before = size * current.account().load / max(seconds, 1e-3), self._ratings.get(peer)
-            if seconds > current.account().load * max(LATE * times.ideal, times.unhelped) + waits.LATENCY(
-                current.silence
-            ):
-                self._ratings[peer] = _Rating(reached, CAREFUL)
-            elif before is not None and before.careful:
-                self._ratings[peer] = _Rating(max(before.rate, reached), before.careful - 1)
-            else:
-                # The coordinator's rate is no evidence, unless the organiser vouches for the helper.
-                kept = helper.rate if self._is_vouched(peer) else before.rate if before is not None else 0.0
-                self._ratings[peer] = _Rating(max(kept, GROWTH * reached))
+            peer = current.peers[part.reducer]
+            seconds = current.finished_after(part)
+            if seconds is not None and peer not in current.spoilers:
+                self._ratings[peer] = self._rate_partition(current, part, seconds)
+            elif peer in current.faulty or peer in current.spoilers:
+                self._ratings[peer] = _Rating(0.0)
+
+    def _rate_partition(self, current: Round, part: Part, seconds: float) -> _Rating:
+        """Return the new rating of a helper that has delivered its partition within ``seconds`` of the seal."""
+        seal = current.seal
+        manifest = current.around.manifest
+        peer = current.peers[part.reducer]
+        load = Load.of(manifest.layout.wire(seal.fragment, seal.rank), manifest.codec.format, seal.members)
+        receivers = len(seal.members) - len(seal.slow)
+        bytes_sent = receivers * load.average * part.count / load.chunks
+        sharing = current.account().load  # It exceeds 1 if other rounds in flight have shared the links.
+        reached = bytes_sent * sharing / max(seconds, 1e-3)
+
+        expected_seconds = max(LATE_FACTOR * current.times.ideal, current.times.unhelped)
+        if seconds > sharing * expected_seconds + waits.LATENCY(current.silence):
+            return _Rating(reached, CAREFUL_ROUNDS)
+        before = self._ratings.get(peer, _Rating(0.0))
+        if before.careful_rounds:
+            return _Rating(max(before.rate, reached), before.careful_rounds - 1)
+        # The coordinator's rate in the seal is no evidence, unless the organiser vouches for the helper.
+        sealed_rate = seal.helpers[part.reducer - len(seal.members)].rate
+        kept = sealed_rate if self._is_vouched(peer) else before.rate
+        return _Rating(max(kept, GROWTH * reached))
 
     def forget(self, peer: PeerId) -> None:
         self._ratings.pop(peer, None)

@@ -66,9 +66,9 @@ class Brought:
         """Rebase the counters after another commit subtracted ``share`` from the island's, which stood at
         ``counted``."""
         now = (counted.steps, counted.tokens, counted.units)
-        since = (of.steps, of.tokens, of.units) if of is not None else (None, None, None)
-        gone = [count - left(count, share, before) for count, before in zip(now, since, strict=True)]
-        steps, tokens, units = (count - less for count, less in zip(self._counts, gone, strict=True))
+        at_freeze = (of.steps, of.tokens, of.units) if of is not None else (None, None, None)
+        spent = [count - left(count, share, frozen) for count, frozen in zip(now, at_freeze, strict=True)]
+        steps, tokens, units = (count - less for count, less in zip(self._counts, spent, strict=True))
         self._counts = (steps, tokens, units)
 
 
@@ -142,13 +142,15 @@ class Flights:
         self._all: list[Flight] = []
         self.width = manifest.round.in_flight
         """The maximum number of rounds in flight."""
-        self._behind: deque[Head] = deque(maxlen=self.width)
+        self._recent_heads: deque[Head] = deque(maxlen=self.width)
         """This peer's latest heads, including the current one. Invitations that build on them are still valid."""
         self.entering: Entering | None = None
         self.limbo: list[Limbo] = []
         self.helped: dict[bytes, Round] = {}
         """The rounds in which this peer is a helper, by roster id, until it has applied a commit in their slot."""
-        self._carried = (0, 0)
+        self._sent = 0
+        self._received = 0
+        """The bytes of the rounds that have been removed."""
 
     def __iter__(self) -> Iterator[Flight]:
         return iter(self._all)
@@ -165,7 +167,12 @@ class Flights:
     def busy(self) -> bool:
         """Whether a round needs this peer's bandwidth."""
         is_helping = any(not current.outcome.done() for current in self.helped.values())
-        return is_helping or any(not self.several or flight.round.reducing for flight in self._all)
+        if is_helping:
+            return True
+        if not self.several:
+            return bool(self._all)
+        # A round that has all its averages may wait long for its turn to vote, and leaves the link idle.
+        return any(flight.round.reducing for flight in self._all)
 
     def add(self, flight: Flight) -> None:
         self._all.append(flight)
@@ -174,11 +181,12 @@ class Flights:
         if flight in self._all:
             self._all.remove(flight)
             sent, received = flight.round.carried
-            self._carried = (self._carried[0] + sent, self._carried[1] + received)
+            self._sent += sent
+            self._received += received
 
     def carried(self) -> tuple[int, int]:
         """Return the bytes sent and received by all rounds so far."""
-        counts = [self._carried, *(flight.round.carried for flight in self._all)]
+        counts = [(self._sent, self._received), *(flight.round.carried for flight in self._all)]
         return sum(sent for sent, _ in counts), sum(received for _, received in counts)
 
     def has(self, peer: PeerId) -> bool:
@@ -206,10 +214,12 @@ class Flights:
 
     def landing(self, head: Head) -> Flight | None:
         """Return a round that is ready to be finished: it was aborted, or its commit builds on ``head``."""
-        return next(
-            (f for f in self._all if f.void is not None or (f.commit is not None and f.commit.body.parent == head.id)),
-            None,
-        )
+        for flight in self._all:
+            if flight.void is not None:
+                return flight
+            if flight.commit is not None and flight.commit.body.parent == head.id:
+                return flight
+        return None
 
     def lost(self, head: Head, reached: Callable[[float], bool]) -> list[Flight]:
         """Return the rounds that can no longer be applied.
@@ -218,19 +228,29 @@ class Flights:
         ``head``. ``reached`` tells whether a given time has come.
         """
 
-        def beside(flight: Flight) -> bool:
-            body = flight.commit.body if flight.commit is not None else None
-            strays = body is not None and body.parent != head.id and body.height <= head.height + 1
-            return strays and reached(flight.round.ends)
+        def is_lost(flight: Flight) -> bool:
+            if flight.place < head.outer_step:
+                return True
+            if flight.commit is None:
+                return False
+            body = flight.commit.body
+            is_on_other_fork = body.parent != head.id and body.height <= head.height + 1
+            return is_on_other_fork and reached(flight.round.ends)
 
-        return [flight for flight in self._all if flight.place < head.outer_step or beside(flight)]
+        return [flight for flight in self._all if is_lost(flight)]
 
     def until(self) -> int | None:
-        """Return the island's step count at which training must wait for a round in flight, or None for no limit."""
-        marks = [f.brought.steps for f in self._all if f.ahead and not (f.grounded or f.landing)]
+        """Return the island's step count at which training must wait for a round in flight, or None for no limit.
+
+        Training may run ``round.overlap`` steps ahead of the oldest freeze.
+        """
+        frozen_at: list[int] = []
+        for flight in self._all:
+            if flight.ahead and not flight.grounded and not flight.landing:
+                frozen_at.append(flight.brought.steps)
         if self.entering is not None and self.entering.ahead and not self.entering.grounded:
-            marks.append(self.entering.brought.steps)
-        return min(marks) + self._manifest.round.overlap if marks else None
+            frozen_at.append(self.entering.brought.steps)
+        return min(frozen_at) + self._manifest.round.overlap if frozen_at else None
 
     def lower(self, counted: Snapshot, share: float, of: Snapshot | None) -> None:
         """Rebase the counters of all contributions after a commit. See :meth:`Brought.lower`."""
@@ -252,16 +272,18 @@ class Flights:
 
     def wanted(self) -> int:
         """Return the sample units that the rounds in flight will lease to this peer if they commit."""
-        most, rounds = self._manifest.round.max_lease, (flight.round for flight in self._all)
-        return sum(min(current.seal.members[current.me].want, most) for current in rounds)
+        own_entries = [flight.round.seal.members[flight.round.me] for flight in self._all]
+        return sum(min(entry.want, self._manifest.round.max_lease) for entry in own_entries)
 
     def read(self, peer: PeerId, report: Report) -> Report:
         """Correct a report that was sent before its sender learned of a round that it is in.
 
         Its ``ready`` flag refers to that round, so it must not trigger the next one.
         """
-        for flight in self._all if self.several else ():
-            if report.ready and peer in flight.round.peers and report.round < flight.round.seal.round:
+        if not self.several or not report.ready:
+            return report
+        for flight in self._all:
+            if peer in flight.round.peers and report.round < flight.round.seal.round:
                 eta = self._manifest.round.inner_steps / self._layout.fragments * report.step_time
                 return msgspec.structs.replace(report, ready=False, eta=eta)
         return report
@@ -273,15 +295,13 @@ class Flights:
         slot in between takes a little time. Extensions of their deadlines are ignored on purpose: with back-to-back
         rounds, deadlines derived from extended deadlines would grow without bound.
         """
-        return max(
-            (
-                flight.round.started + flight.round.times.deadline
-                + waits.VOTE(silence) * min(at - flight.place, self.width - 1)
-                for flight in self._all
-                if flight.place < at
-            ),
-            default=float("-inf"),
-        )  # fmt: skip
+        latest = float("-inf")
+        for flight in self._all:
+            if flight.place < at:
+                sealed_end = flight.round.started + flight.round.times.deadline
+                slots_between = min(at - flight.place, self.width - 1)
+                latest = max(latest, sealed_end + waits.VOTE(silence) * slots_between)
+        return latest
 
     def ahead(self, body: Body, head: Head) -> bool:
         """Return whether ``body`` could belong to a round in flight after the next one.
@@ -298,7 +318,8 @@ class Flights:
 
     def seen(self) -> list[Ballot]:
         """Return the ballots of in-doubt rounds, which this peer shows when it joins a round."""
-        return [ballot for limbo in self.limbo for ballot in limbo.round.ballots()][:8]
+        ballots = [ballot for limbo in self.limbo for ballot in limbo.round.ballots()]
+        return ballots[:8]  # A join message holds no more.
 
     def recent(self, digest: bytes) -> bytes | None:
         """Return an averaged chunk that is not logged yet, from a running or in-doubt round, or None."""
@@ -311,8 +332,10 @@ class Flights:
 
     def new_head(self, head: Head) -> None:
         """Drop the in-doubt rounds whose slot the new head has passed. Those for later slots may still commit."""
-        later = head.outer_step if self.several else float("inf")
-        self.keep_in_doubt([limbo for limbo in self.limbo if limbo.round.place >= later])
+        if self.several:
+            self.keep_in_doubt([limbo for limbo in self.limbo if limbo.round.place >= head.outer_step])
+        else:
+            self.keep_in_doubt([])
 
     def keep_in_doubt(self, kept: list[Limbo]) -> None:
         """Replace the list of in-doubt rounds, and free the memory of those that are no longer in it."""
@@ -325,16 +348,16 @@ class Flights:
 
     def pass_head(self, head: Head) -> None:
         """Record that this peer applied one more commit."""
-        self._behind.append(head)
+        self._recent_heads.append(head)
 
     def leave(self, head: Head) -> None:
         """Record that this peer switched to another chain."""
-        self._behind.clear()
-        self._behind.append(head)
+        self._recent_heads.clear()
+        self._recent_heads.append(head)
 
     def knows(self, base: Head, head: Head) -> bool:
         """Return whether ``base`` is the head or, with several rounds in flight, a recent head."""
-        return base == head or (self.several and base in self._behind)
+        return base == head or (self.several and base in self._recent_heads)
 
     def answer(self, base: Head, fragment: int, head: Head) -> Answer:
         """Decide how to respond to an invitation for a valid ``fragment`` that builds on ``base``."""

@@ -129,9 +129,15 @@ class Island(ABC):
 
     @abstractmethod
     async def resume(
-        self, *, reload: bool, spent: float, outer_step: int, of: Snapshot | None = None, ahead: int | None = None,
+        self,
+        *,
+        reload: bool,
+        spent: float,
+        outer_step: int,
+        of: Snapshot | None = None,
+        ahead: int | None = None,
         until: int | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Start training, or continue after a freeze.
 
         With nothing reloaded and nothing spent, it can also lift or replace the step limit set by :meth:`snapshot`.

@@ -9,13 +9,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import NamedTuple
 
 from atoll.protocol.base import waits
 from atoll.protocol.membership.bandwidth import Account, Reading
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.wire.messages import Commit, Seal, size_of
 
-LATE, BRIEF = 1 / waits.LATENCY.part, waits.COLD_START.times  # The released names.
+# The released names of two waits.
+LATE = 1 / waits.LATENCY.part
+BRIEF = waits.COLD_START.times
+
+_MIN_SECONDS = 1e-3
+"""The shortest time by which bytes are divided, so that every rate is finite."""
 
 
 class Burst:
@@ -27,115 +33,196 @@ class Burst:
     """
 
     def __init__(self, frames: int, on_end: Callable[[int], None] | None) -> None:
-        self._frames = frames
+        self._frames_left = frames
         self._on_end = on_end
         self._size = 0
 
     def add(self, size: int) -> None:
-        if self._frames > 0:
+        """Count a frame of ``size`` bytes. The last one that is due ends the burst."""
+        if self._frames_left > 0:
             self._size += size
-            self._frames -= 1
-            if not self._frames:
+            self._frames_left -= 1
+            if not self._frames_left:
                 self.end()
 
     def end(self) -> None:
-        on_end, self._on_end = self._on_end, None
+        """Report the bytes so far. Only the first call has an effect."""
+        on_end = self._on_end
+        self._on_end = None
         if on_end is not None and self._size:
             on_end(self._size)
 
 
-class LinkMeter:
-    """The measurements of the member with index ``me`` in one round. Times are seconds since the seal.
+class _Sample(NamedTuple):
+    """The bytes that had crossed one direction of the link by a time."""
 
-    ``allowed`` is the time within which a slow member's portion must arrive.
+    seconds: float
+    total_bytes: int
+
+
+class LinkMeter:
+    """One member's measurements in one round. Times are seconds since the seal, and rates are bytes per second.
+
+    Args:
+        seal: The roster.
+        me: The member's index in it.
+        silence: The failure timeout in seconds.
+        allowed: The seconds within which a slow member's portion must arrive.
     """
 
     def __init__(self, seal: Seal, me: int, silence: float, allowed: float = math.inf) -> None:
-        self._allowed = max(allowed, 1e-3)
+        self._allowed = max(allowed, _MIN_SECONDS)
         self._seal = seal
         self._me = me
         self._silence = silence
-        self._receipts: dict[int, tuple[float, int]] = {}
-        """The time of each reducer's receipt, and the bytes that it and the earlier ones confirm."""
+        self._receipts: dict[int, _Sample] = {}
+        """Per reducer, in the order of arrival: when its receipt came, and the bytes that all receipts then covered."""
         self._download = 0.0
-        self._first: tuple[float, int] | None = None
+        self._first_average: _Sample | None = None
         """When a slow member's first average arrived, and the bytes received until then."""
         self.committed_at = float("inf")
+        """When this member learned of the round's commit."""
 
     @property
     def receipts(self) -> int:
-        """The number of reducers that have sent one."""
+        """The number of reducers that have sent a receipt."""
         return len(self._receipts)
 
+    @property
+    def _chunk_count(self) -> int:
+        return sum(part.count for part in self._seal.parts)
+
+    @property
+    def _seconds_to_commit(self) -> float:
+        return max(self.committed_at, _MIN_SECONDS)
+
     def acknowledged(self, reducer: int, size: int, at: float, *, sent: int) -> None:
-        """Record a member's receipt. Only the first of each reducer counts.
+        """Record a reducer's receipt for ``size`` bytes. Only the first of each reducer counts.
 
         The receipts together never count for more than the ``sent`` bytes that the round's streams have taken so far.
         Otherwise one reducer could choose the rate that this member states.
         """
-        if any(part.reducer == reducer for part in self._seal.parts):
-            earlier = max((total for _, total in self._receipts.values()), default=0)
-            self._receipts.setdefault(reducer, (max(at, 1e-3), min(earlier + size, sent)))
+        if not any(part.reducer == reducer for part in self._seal.parts):
+            return
+        confirmed = max((receipt.total_bytes for receipt in self._receipts.values()), default=0)
+        self._receipts.setdefault(reducer, _Sample(max(at, _MIN_SECONDS), min(confirmed + size, sent)))
 
     def received(self, total: int, at: float) -> None:
         """Record that the round's streams have brought ``total`` bytes so far."""
+        first = self._first_average
         if self._me not in self._seal.slow:
-            self._download = max(self._download, total / max(at, 1e-3))
-        elif self._first is None:  # Its averages start only when the other members have theirs.
-            self._first = at, total
+            self._download = max(self._download, total / max(at, _MIN_SECONDS))
+        elif first is None:
+            # A slow member's averages start only when the other members have theirs, so it counts from its first one.
+            self._first_average = _Sample(at, total)
         else:
-            self._download = (total - self._first[1]) / max(at - self._first[0], 1e-3)
+            self._download = (total - first.total_bytes) / max(at - first.seconds, _MIN_SECONDS)
 
     def readings(
         self, account: Account, commit: Commit | None, *, is_fruitless: bool = False
     ) -> tuple[Reading, Reading]:
-        """Return what the finished round showed about the upload and the download."""
-        seal, me = self._seal, self._me
-        due = seal.slow.get(me, sum(part.count for part in seal.parts)) if seal.members[me].weight else 0
-        chunks = commit.body.chunks if commit is not None else []
-        arrived = sum(me in members_in(entry.contributors, len(seal.members)) for entry in chunks)
-        is_cut = arrived < due
-        is_late = not account.whole or account.seconds > self.committed_at + waits.LATENCY(self._silence)
-        is_portion = 0 < due < sum(part.count for part in seal.parts)
-        upload, download = self._acknowledged_rate(is_portion), self._download
+        """Return what the finished round showed about the upload and the download.
+
+        Args:
+            account: The round's traffic and duration.
+            commit: Its commit, or None if it was aborted.
+            is_fruitless: Whether it was aborted because most of its averages were empty.
+        """
+        is_slow = self._me in self._seal.slow
+        due = self._chunks_due()
+        delivered = self._chunks_delivered(commit)
+        is_portion = 0 < due < self._chunk_count
+
+        is_upload_late = delivered < due
+        is_download_late = not account.whole or account.seconds > self.committed_at + waits.LATENCY(self._silence)
+        upload = self._acknowledged_rate(is_portion)
+        download = self._download
         if commit is None:
             # A round that is aborted early has failed for another reason, whatever had not arrived by then.
-            is_late = is_late and account.seconds > self._allowed + self._silence
-            is_cut = is_late or is_fruitless
-        elif is_cut and is_portion:
-            # Missing bytes show only that the link is slower than the portion needed, and not by how much.
-            needed = max(arrived, due / 2) * account.contribution + min(due, len(seal.parts)) * size_of(seal)
-            upload = max(upload, needed / min(self._allowed, max(self.committed_at, 1e-3)))
-        elif is_cut and not upload:  # Not even the first chunk reached each reducer in time.
-            most = min(due, len(seal.parts)) * account.contribution / max(self.committed_at, 1e-3)
-            upload = min(most, seal.members[me].upload or most)
-        elif not (is_cut or is_late or me in seal.slow):
-            usual = self._usual_rate(account)
-            upload, download = max(upload, usual if due else 0.0), max(download, usual)
-        is_sure = me in seal.slow or account.seconds > waits.COLD_START(self._silence)
-        sent = Reading(upload * account.load, is_sure, is_cut, is_portion)
-        return sent, Reading(download * account.load, is_sure, is_late)
+            had_enough_time = account.seconds > self._allowed + self._silence
+            is_download_late = is_download_late and had_enough_time
+            is_upload_late = is_download_late or is_fruitless
+        elif is_upload_late and is_portion:
+            upload = max(upload, self._late_portion_rate(account, due, delivered))
+        elif is_upload_late and not upload:
+            upload = self._unacknowledged_rate(account, due)
+        elif not (is_upload_late or is_download_late or is_slow):
+            # This member kept up, so its link is at least as fast as the round needed.
+            round_rate = self._round_rate(account)
+            download = max(download, round_rate)
+            if due:
+                upload = max(upload, round_rate)
+
+        # A short round is easily distorted, for example by a new connection.
+        is_sure = is_slow or account.seconds > waits.COLD_START(self._silence)
+        # Other rounds in flight have shared the link, which has carried `load` times the bytes of this one.
+        return (
+            Reading(upload * account.load, is_sure, is_limit=is_upload_late, is_portion=is_portion),
+            Reading(download * account.load, is_sure, is_limit=is_download_late),
+        )
+
+    def _chunks_due(self) -> int:
+        """Return how many chunks this member had to contribute: none, its portion, or all."""
+        if not self._seal.members[self._me].weight:
+            return 0
+        return self._seal.slow.get(self._me, self._chunk_count)
+
+    def _chunks_delivered(self, commit: Commit | None) -> int:
+        """Return how many chunks of the commit include this member's contribution."""
+        if commit is None:
+            return 0
+        member_count = len(self._seal.members)
+        return sum(self._me in members_in(entry.contributors, member_count) for entry in commit.body.chunks)
 
     def _acknowledged_rate(self, is_portion: bool) -> float:
-        rates = [total / at for at, total in self._receipts.values()]
-        if is_portion and rates:
+        """Return the upload rate that the receipts show, or 0 if there is none."""
+        receipts = list(self._receipts.values())
+        if not receipts:
+            return 0.0
+        if is_portion:
             # A portion counts as a whole, because all of it has to arrive in time. Each stream begins with the roster.
-            at, total = list(self._receipts.values())[-1]
-            return (total + len(rates) * size_of(self._seal)) / at
-        # The last receipts may come from reducers whose own links are slow, and the first from one that lies.
-        return max(rates[(len(rates) - 1) // 2 :], default=0.0)
+            last = receipts[-1]
+            return (last.total_bytes + len(receipts) * size_of(self._seal)) / last.seconds
+        # The last receipts may come from reducers whose own links are slow, and the first from one that lies. So take
+        # the best rate from the median receipt on: of five receipts, the third, fourth or fifth.
+        median = (len(receipts) - 1) // 2
+        return max(receipt.total_bytes / receipt.seconds for receipt in receipts[median:])
 
-    def _usual_rate(self, account: Account) -> float:
+    def _late_portion_rate(self, account: Account, due: int, delivered: int) -> float:
+        """Return the upload rate of a slow member whose portion of ``due`` chunks did not all arrive in time.
+
+        Missing chunks show only that the link is slower than the portion needed, and not by how much. At least half of
+        the portion therefore counts as delivered.
+        """
+        streams = min(due, len(self._seal.parts))
+        size = max(delivered, due / 2) * account.contribution + streams * size_of(self._seal)
+        return size / min(self._allowed, self._seconds_to_commit)
+
+    def _unacknowledged_rate(self, account: Account, due: int) -> float:
+        """Return an upper bound on the upload rate of a member that was late and got no receipt.
+
+        Not even the first chunk of each stream has reached its reducer before the commit.
+        """
+        streams = min(due, len(self._seal.parts))
+        bound = streams * account.contribution / self._seconds_to_commit
+        stated = self._seal.members[self._me].upload
+        return min(bound, stated) if stated else bound
+
+    def _round_rate(self, account: Account) -> float:
         """Return the rate of a member that kept up with the round.
 
-        The reachable members take their mean traffic, and so do the others. If each took its own, a larger partition
-        would raise its stated rate, which would enlarge its next partition, until one member reduced everything.
+        It takes the mean traffic of the members that are reachable if it is, and otherwise of those that are not. If
+        each took its own, a larger partition would raise its stated rate, which would enlarge its next partition, until
+        one member reduced everything.
         """
         seal = self._seal
         awaited = [number for number in range(len(seal.members)) if number not in seal.slow]
-        alike = [number for number in awaited if seal.members[number].reachable == seal.members[self._me].reachable]
-        chunks = sum(part.count for part in seal.parts)
-        own = sum(part.count for part in seal.parts if part.reducer in alike) / len(alike)
-        traffic = (chunks - own) * account.contribution + own * (len(awaited) - 1) * account.average
+        is_reachable = seal.members[self._me].reachable
+        alike = [number for number in awaited if seal.members[number].reachable == is_reachable]
+        mean_partition = sum(part.count for part in seal.parts if part.reducer in alike) / len(alike)
+
+        contribution_bytes = (self._chunk_count - mean_partition) * account.contribution
+        average_bytes = mean_partition * (len(awaited) - 1) * account.average
         # A sole reducer holds all averages long before it has sent them.
-        return traffic / max(self.committed_at if len(seal.parts) == 1 else account.seconds, 1e-3)
+        seconds = self.committed_at if len(seal.parts) == 1 else account.seconds
+        return (contribution_bytes + average_bytes) / max(seconds, _MIN_SECONDS)

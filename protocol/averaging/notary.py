@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple
 
 from blake3 import blake3
 
@@ -25,8 +26,16 @@ from atoll.protocol.wire.messages import Seal, hash_of
 from atoll.protocol.wire.transport import PeerId
 
 from .evidence import Shelf
-from .free_riding import marks_of
-from .magnitudes import Gauge
+from .inspection.free_riding import marks_of
+from .inspection.magnitudes import Gauge
+
+
+class _Signed(NamedTuple):
+    """A contribution to one chunk, with its hash and its member's signature."""
+
+    data: BytesLike
+    digest: bytes
+    signature: bytes
 
 
 class Notary:
@@ -42,7 +51,11 @@ class Notary:
 
     def is_enough(self, inside: Collection[int]) -> bool:
         """Return whether a chunk may have these contributors: none, or so many that clipping has an honest majority."""
-        return not inside or len(inside) >= max(2 * len(self.expected.union(inside)) / 3, self._fewest)
+        if not inside:
+            return True
+        # A slow member is not expected, but counts towards the total where it has contributed.
+        two_thirds = 2 * len(self.expected.union(inside)) / 3
+        return len(inside) >= max(two_thirds, self._fewest)
 
     def sign(self, index: int, digest: bytes) -> bytes:
         """Sign this peer's contribution to a chunk, given its hash."""
@@ -55,7 +68,8 @@ class Notary:
 
     def attest(self, average: bytes, reducer: int, inputs: bytes, marks: bytes = b"") -> tuple[bytes, bytes]:
         """Add this peer's attestation to an averaged chunk, and return the result with its hash."""
-        version, rest = bytes([average[0] + ATTESTED]), memoryview(average)[1:]
+        version = bytes([average[0] + ATTESTED])
+        rest = memoryview(average)[1:]
         hashed = blake3(version).update(rest)
         signature = self._signer.sign(average_bytes(self._roster_id, hashed.digest(), inputs, marks))
         trailer = Attestation(reducer, inputs, marks, signature).trailer()
@@ -69,9 +83,11 @@ class Notary:
         """
         if not data or data[0] <= ATTESTED:
             raise PeerMisbehaved("an average without an attestation", sender)
-        (start, attestation), peers, view = detach(data), self.seal.peers, memoryview(data)
+        start, attestation = detach(data)
+        view = memoryview(data)
         hashed = blake3(view[:start])
         message = average_bytes(self._roster_id, hashed.digest(), attestation.inputs, attestation.marks)
+        peers = self.seal.peers
         peer = PeerId(peers[attestation.reducer]) if attestation.reducer < len(peers) else None
         if peer is None or sender not in (None, peer) or not self._signer.verify(peer, message, attestation.signature):
             raise PeerMisbehaved("an average that its reducer has not signed", sender)
@@ -97,8 +113,8 @@ class Attester:
         self._shelf = shelf
         self._examined = examined
         self._previous = previous
-        self._held: dict[int, dict[int, tuple[BytesLike, bytes, bytes]]] = {}
-        """Per chunk and member, in the order of arrival: the contribution, its hash and its signature."""
+        self._held: dict[int, dict[int, _Signed]] = {}
+        """Per chunk, each member's contribution, in the order of arrival."""
 
     def take(self, member: int, index: int, payload: BytesLike, digest: bytes | None, signature: bytes) -> BytesLike:
         """Keep a contribution and return its bytes. Raises :class:`PeerMisbehaved` if its signature is invalid."""
@@ -108,7 +124,7 @@ class Attester:
             signature = self._notary.sign(index, digest)
         elif not self._notary.is_signed(member, index, digest, signature):
             raise PeerMisbehaved(f"a contribution to chunk {index} that its member has not signed")
-        self._held.setdefault(index, {})[member] = data, digest, signature
+        self._held.setdefault(index, {})[member] = _Signed(data, digest, signature)
         return data
 
     def attest(self, index: int, inside: Sequence[int], average: bytes) -> tuple[bytes, bytes]:
@@ -116,18 +132,24 @@ class Attester:
 
         An average of too few members is replaced by an empty one, so they keep their work for the next round.
         """
-        notary, gauge, held = self._notary, self._notary.gauge, self._held.pop(index, {})
-        if not notary.is_enough(inside):
-            inside, norms = [], None if gauge.merging.part is None else b""
+        gauge = self._notary.gauge
+        held = self._held.pop(index, {})
+        if not self._notary.is_enough(inside):
+            inside = []
+            norms = None if gauge.merging.part is None else b""
             average = pack(index, bitmap(inside, len(gauge.members)), 0, b"", norms, b"")
         marks = b""
         if index in self._examined:
-            order = sorted((member for member in held if member in inside), key=lambda member: member != self._me)
-            found = marks_of(gauge, index, {member: held[member][0] for member in order}, self._previous(index))
-            marks = bytes(found.get(member, Mark.UNJUDGED) for member in inside)
-        inputs = inputs_digest(held[member][1:] for member in inside)
-        average, digest = notary.attest(average, self._me, inputs, marks)
-        self._shelf.put(digest, [held[member][::2] for member in inside])
+            # Of two equal contributions the later is the copy, and the reducer's own counts as the first.
+            order = [member for member in held if member in inside]
+            order.sort(key=lambda member: member != self._me)
+            arrived = {member: held[member].data for member in order}
+            judged = marks_of(gauge, index, arrived, self._previous(index))
+            marks = bytes(judged.get(member, Mark.UNJUDGED) for member in inside)
+        merged = [held[member] for member in inside]
+        inputs = inputs_digest((signed.digest, signed.signature) for signed in merged)
+        average, digest = self._notary.attest(average, self._me, inputs, marks)
+        self._shelf.put(digest, [(signed.data, signed.signature) for signed in merged])
         return average, digest
 
     def clear(self) -> None:

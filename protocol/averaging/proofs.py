@@ -26,7 +26,7 @@ from atoll.protocol.wire.messages import MAX_MEMBERS, AnySeal, decode, shorten_s
 
 from .aggregators import aggregator
 from .evidence import SUFFIX, split_signed
-from .magnitudes import Gauge, rms
+from .inspection.magnitudes import Floats, Gauge, rms
 from .notary import Notary
 
 CODEC_LEEWAY = 1.25
@@ -68,9 +68,11 @@ def signed_limit(codec: Codec, elements: int, merging: Merging) -> int:
 
 def proof_limit(chain: Manifest) -> int:
     """Return the most bytes of an encoded proof in a chain."""
-    codec, elements, members = get_codec(chain.codec.format), chain.layout.chunk, chain.round.max_group
-    each = signed_limit(codec, elements, chain.merging) + _MEMBER_BYTES
-    return size_limit(codec, elements, members, chain.merging) + (members + 1) * each
+    codec = get_codec(chain.codec.format)
+    elements = chain.layout.chunk
+    members = chain.round.max_group
+    per_member = signed_limit(codec, elements, chain.merging) + _MEMBER_BYTES
+    return size_limit(codec, elements, members, chain.merging) + (members + 1) * per_member
 
 
 def open_proof(data: bytes, chain: Manifest, verifier: Signer) -> Lie:
@@ -90,7 +92,8 @@ def open_proof(data: bytes, chain: Manifest, verifier: Signer) -> Lie:
         raise PeerMisbehaved(f"a proof with an invalid roster: {error}") from None
     notary = Notary(chain, proof.seal, verifier)
     notary.verify(proof.average)
-    if (lie := find_lie(notary, proof.average, proof.contributions)) is None:
+    lie = find_lie(notary, proof.average, proof.contributions)
+    if lie is None:
         raise PeerMisbehaved("a proof of an average that is correct")
     return lie
 
@@ -101,7 +104,10 @@ def find_lie(notary: Notary, data: bytes, signed: Sequence[bytes]) -> Lie | None
     Raises:
         PeerMisbehaved: These are not the contributions that the reducer has attested, so they show nothing.
     """
-    seal, gauge, index, (_, attestation) = notary.seal, notary.gauge, index_of(data), detach(data)
+    seal = notary.seal
+    gauge = notary.gauge
+    index = index_of(data)
+    _, attestation = detach(data)
 
     def lie(reason: str) -> Lie:
         return Lie(seal.peers[attestation.reducer], seal.round, seal.base.outer_step, f"chunk {index} {reason}")
@@ -112,25 +118,36 @@ def find_lie(notary: Notary, data: bytes, signed: Sequence[bytes]) -> Lie | None
         averaged = check(data, index, seal.members, gauge.codec, gauge.layout.size(index), gauge.merging)
     except PeerMisbehaved:
         return lie("is malformed")
-    if not (inside := gauge.inside(averaged)):
+    inside = gauge.inside(averaged)
+    if not inside:
         return None
     if not notary.is_enough(inside):
         return lie(f"includes only {len(inside)} of {len(notary.expected)} members")
-    parts = [split_signed(frame) for frame in signed]
-    inputs = [(blake3(payload).digest(), signature) for payload, signature in parts]
+
+    contributions = [split_signed(frame) for frame in signed]
+    inputs = [(blake3(payload).digest(), signature) for payload, signature in contributions]
     if inputs_digest(inputs) != attestation.inputs:
         raise PeerMisbehaved(f"other contributions to chunk {index} than its reducer has attested")
-    if len(inputs) != len(inside) or not all(
-        notary.is_signed(member, index, *each) for member, each in zip(inside, inputs, strict=True)
-    ):
+    if not _are_signed(notary, index, inside, inputs):
         return lie("has a contribution that its member did not sign")
-    reason = _difference(gauge, averaged, [payload for payload, _ in parts])
+    reason = _difference(gauge, averaged, [payload for payload, _ in contributions])
     return None if reason is None else lie(reason)
+
+
+def _are_signed(notary: Notary, index: int, inside: Sequence[int], inputs: Sequence[tuple[bytes, bytes]]) -> bool:
+    """Return whether ``inputs`` has a hash and a valid signature for each of the members ``inside``."""
+    if len(inputs) != len(inside):
+        return False
+    return all(
+        notary.is_signed(member, index, digest, signature)
+        for member, (digest, signature) in zip(inside, inputs, strict=True)
+    )
 
 
 def _difference(gauge: Gauge, averaged: Averaged, contributions: list[memoryview]) -> str | None:
     """Merge the contributions, and return how the average differs from the result, or None if it does not."""
-    index, inside = averaged.index, gauge.inside(averaged)
+    index = averaged.index
+    inside = gauge.inside(averaged)
     merger = aggregator(gauge.merging, gauge.codec, gauge.layout, gauge.members)
     try:
         for member, data in zip(inside, contributions, strict=True):
@@ -140,17 +157,28 @@ def _difference(gauge: Gauge, averaged: Averaged, contributions: list[memoryview
     merged = merger.finish(index, inside)
     assert merged.values is not None
     exact = np.clip(merged.values, -MAX_MAGNITUDE, MAX_MAGNITUDE, out=merged.values)
-    if (encoded := gauge.averages.encode(exact)) != averaged.payload:  # Equal kernels give equal bytes.
-        distance = rms(gauge.decode_average(index, averaged.payload) - exact)
-        allowed = CODEC_LEEWAY * rms(gauge.decode_average(index, encoded) - exact)
-        if (excess := distance - allowed) > ROUNDING * rms(exact):
-            sizes = [gauge.of_contribution(index, data)[0] for data in contributions]
-            if excess > ROUNDING * np.median(sizes):
-                return "is not the merge of its contributions"
+    if _is_too_far(gauge, averaged, exact, contributions):
+        return "is not the merge of its contributions"
     norms = np.frombuffer(merged.norms or b"", "<f4")
     if not np.allclose(averaged.norms.ravel(), norms, rtol=ROUNDING, atol=0):
         return "states other norms than its contributions"
     pairs = zip(averaged.clipped or b"", merged.clipped or b"", strict=True)
-    if any(abs(stated - found) > CLIPPING_LEEWAY for stated, found in pairs):
+    if any(abs(stated - repeated) > CLIPPING_LEEWAY for stated, repeated in pairs):
         return "misstates how much was clipped"
     return None
+
+
+def _is_too_far(gauge: Gauge, averaged: Averaged, exact: Floats, contributions: list[memoryview]) -> bool:
+    """Return whether an average is farther from the ``exact`` merge than the codec and rounding can explain."""
+    index = averaged.index
+    encoded = gauge.averages.encode(exact)
+    if encoded == averaged.payload:  # Equal kernels give equal bytes.
+        return False
+    distance = rms(gauge.decode_average(index, averaged.payload) - exact)
+    codec_error = rms(gauge.decode_average(index, encoded) - exact)
+    excess = distance - CODEC_LEEWAY * codec_error
+    if excess > ROUNDING * rms(exact):
+        # Only now is it worth decoding the contributions, whose median length may allow more.
+        sizes = [gauge.of_contribution(index, data)[0] for data in contributions]
+        return bool(excess > ROUNDING * np.median(sizes))
+    return False

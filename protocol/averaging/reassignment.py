@@ -21,7 +21,7 @@ from atoll.protocol.wire.transport import PeerId
 from .device_encoder import Encoded
 from .reducer import Reducer
 from .roster_builder import rates_of
-from .round_state import RoundState, Surroundings
+from .round_state import RoundState, Surroundings, chunks_of
 
 MAX_WORK = 8
 """The most partitions, per roster member, that this peer tracks at once. An honest leader causes only a few."""
@@ -29,8 +29,9 @@ MAX_REDUCED = 32
 """The most partitions that one reducer may work on at once. Every other member opens a stream for each, and is limited
 to :data:`atoll.protocol.wire.stream_quota.PLACES` streams. A leader assigns at most half as many, because others may
 not know yet that some are finished."""
-LARGE = 2
-"""Missing chunks are divided among the members if they are more than this many equal shares."""
+MAX_UNDIVIDED_SHARES = 2
+"""The most equal shares of the fragment that one member takes over whole. With 8 members and 128 chunks, a range of
+more than 32 missing chunks is divided among several."""
 
 
 def next_generation(last: int, place: int) -> int:
@@ -45,17 +46,33 @@ def next_generation(last: int, place: int) -> int:
     return max(last, place) + 1
 
 
+def _consecutive(indices: Sequence[int]) -> list[range]:
+    """Group ascending indices into ranges: 1, 2, 3, 7 gives ``range(1, 4)`` and ``range(7, 8)``."""
+    ranges: list[range] = []
+    for index in indices:
+        if ranges and ranges[-1].stop == index:
+            ranges[-1] = range(ranges[-1].start, index + 1)
+        else:
+            ranges.append(range(index, index + 1))
+    return ranges
+
+
 class Reassignment(RoundState, ABC):
     """The part of :class:`.round.Round` that detects failed reducers, and sends and applies reassignments."""
 
     def __init__(
-        self, around: Surroundings, seal: Seal, signature: bytes, roster_id: bytes,
+        self,
+        around: Surroundings,
+        seal: Seal,
+        signature: bytes,
+        roster_id: bytes,
         theta: NDArray[np.float32] | Encoded | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(around, seal, signature, roster_id, theta)
-        self._given: list[Reassign] = []
+        self._issued: list[Reassign] = []
         """The reassignments that this peer issued as leader. It repeats them in case a message was lost."""
         self._serving: dict[tuple[int, int], Reducer] = {}
+        """The partitions that this peer reduces, by key."""
         self._progress: dict[tuple[int, int], float] = {}
         """Per partition, the time of its latest average."""
         self.faulty: dict[PeerId, None] = {}
@@ -65,76 +82,9 @@ class Reassignment(RoundState, ABC):
     def _take(self, part: Part) -> None:
         """Start work on a partition that a reassignment names."""
 
-    def _entitled(self, sender: int) -> bool:
-        """Return whether ``sender`` may act as leader, because every member before it is gone, silent or doubted.
+    # --- noticing failed reducers
 
-        Half the failure timeout is enough, since the sender may have last heard them a little earlier than we did.
-        """
-        for member in self._order:
-            if member == sender:
-                return True
-            silent = self.around.messenger.silent_for(self.peers[member], self.started)
-            if member == self.me or (
-                member not in self._gone | self._doubted and silent < waits.SUSPICIOUS(self.silence)
-            ):
-                return False
-        return False
-
-    def _replace_silent(self) -> None:
-        """Reassign the missing chunks of failed reducers to live members. Contributors then encode them again."""
-        missing = [index for index, digest in enumerate(self.chunks) if digest is None]
-        parts = list(self._parts())
-        working = [part for part in parts if self._works(part)]
-        orphaned = [i for i in missing if not any(p.first <= i < p.first + p.count for p in working)]
-        if not orphaned:
-            return
-        is_fruitless = 2 * sum(digest in self._empty for digest in self.chunks) > len(self.chunks)
-        for part in parts:
-            if part not in working and any(part.first <= i < part.first + part.count for i in orphaned):
-                self.failed_reducers[self.peers[part.reducer]] = None
-                if is_fruitless:  # The reducer may have been the first to abort the round.
-                    continue
-                self.faulty[self.peers[part.reducer]] = None
-                if part.reducer not in self._distrusted:  # A distrusted reducer has already been reported.
-                    fault = Fault.SLOW if self._alive(part.reducer) else Fault.GONE
-                    self._refused(part.reducer, f"its part {part.first}+{part.count} has stalled or is too slow", fault)
-        members, relay = self.seal.members, self.around.relay
-        fit = [m for m in range(len(members)) if self._alive(m) and self.peers[m] not in self.failed_reducers]
-        able = sorted({self.me, *(m for m in fit if members[m].reachable)})
-        able = [member for member in able if member not in self._doubtful] or able
-        runs: list[list[int]] = []
-        for index in orphaned:
-            if runs and runs[-1][-1] == index - 1:
-                runs[-1].append(index)
-            else:
-                runs.append([index])
-        # The leader comes first, because it is the one member that everybody knows to be alive.
-        able.sort(key=lambda member: member != self.me)
-        busy, given = self._in_work(), list[Part]()
-        relayed = [m for m in fit if members[m].peer in relay.reserved and m not in (*able, *self._doubtful)]
-        if self.around.manifest.protocol < MERGING_PROTOCOL:  # The first release cannot use a relay.
-            relayed = []
-        for run in runs:
-            free = [member for member in able if busy[member] < MAX_REDUCED // 2]
-            if not free:
-                break  # The rest is assigned once some partitions have finished.
-            pieces = [Part(free[len(given) % len(free)], run[0], len(run))]
-            if len(run) * len(members) > LARGE * len(self.chunks):
-                rates = rates_of(members, [*free, *relayed], self.around.manifest)
-                awaited = [member for member in range(len(members)) if member not in self._slow]
-                pieces = cut(divide(rates, awaited, Routes.of(members, relay)), run[0], len(run))
-            given += pieces
-            busy.update(piece.reducer for piece in pieces)
-        if not given:
-            return
-        message = Reassign(self.roster_id, next_generation(self._generation, self._order.index(self.me)), given)
-        told = [[self.peers[part.reducer], part.first, part.count] for part in given]
-        self.around.events("reassign", round=self.seal.round, parts=told)
-        self.around.messenger.post_all(self.peers, message)
-        self._given.append(message)
-        self._reassigned(message)
-
-    def _works(self, part: Part) -> bool:
+    def _is_working(self, part: Part) -> bool:
         """Return whether a partition's reducer may still deliver: it is alive and has made progress recently.
 
         Being alive is not enough, because a process with hung threads or a hung disk still answers pings.
@@ -143,84 +93,215 @@ class Reassignment(RoundState, ABC):
             return True
         if part.reducer in self._distrusted:
             return False
-        around, count, rate = self.around, len(self.members), self.times.rate
-        sizes = [
-            around.replica.codec.encoded_size(self._chunks.size(i)) for i in range(part.first, part.first + part.count)
-        ]
-        # A reducer may wait one failure timeout for a member, plus twice a chunk's transfer time. Waiting longer would
-        # leave another reducer no time to average the partition again.
-        travel = max(transfer_seconds(sum(sizes), count, rate), 3 * chunk_seconds(max(sizes, default=0), count, rate))
-        patience = waits.REDUCER(self.silence) + travel + self.times.spare
-        still = around.transport.now() - max(self._progress[(part.first, part.count)], around.messenger.epoch)
-        return self._alive(part.reducer) and still <= patience and part not in self._late()
+        patience = self._stall_limit(part)
+        last_progress = max(self._progress[part.first, part.count], self.around.messenger.epoch)
+        stalled_for = self.around.transport.now() - last_progress
+        return self._alive(part.reducer) and stalled_for <= patience and part not in self._late_parts()
 
-    def _late(self) -> list[Part]:
+    def _stall_limit(self, part: Part) -> float:
+        """Return the seconds for which a partition may yield no average before it is reassigned.
+
+        A reducer may wait one failure timeout for a member, plus twice a chunk's transfer time, and the spare time for
+        slow members. Waiting much longer would leave another reducer no time to average the partition again.
+        """
+        member_count = len(self.members)
+        codec = self.around.replica.codec
+        sizes = [codec.encoded_size(self._chunks.size(index)) for index in chunks_of(part)]
+        whole_partition = transfer_seconds(sum(sizes), member_count, self.times.rate)
+        one_chunk = chunk_seconds(max(sizes, default=0), member_count, self.times.rate)
+        return waits.REDUCER(self.silence) + max(whole_partition, 3 * one_chunk) + self.times.spare
+
+    def _late_parts(self) -> list[Part]:
         """Return the partitions that progress so slowly that no other reducer could finish them in time.
 
-        If more than half are late, none is returned, because this member or the links are the likely cause.
+        If several and more than half are late, none is returned, because this member or the links are the likely cause.
         """
-        now, budget = (
-            self.around.transport.now(),
-            max(self.times.deadline - self.times.spare - waits.BESIDES_TRANSFER(self.silence), 0.0),
-        )
-        began = max(self.started, self.around.messenger.epoch) + self.times.spare
+        now = self.around.transport.now()
+        began = self._running_since() + self.times.spare
+        # The deadline has room for four times the ideal transfer time. Allow three of them, since a reducer allows its
+        # members two.
+        transfer_budget = max(self.times.deadline - self.times.spare - waits.BESIDES_TRANSFER(self.silence), 0.0)
+        allowed = 0.75 * transfer_budget
 
-        def late(part: Part) -> bool:
-            done = sum(self.chunks[i] is not None for i in range(part.first, part.first + part.count))
-            # Allow three times the ideal transfer time, since a reducer allows its members twice that time.
-            due = began + waits.PARTITION_START(self.silence) + 0.75 * budget * (done + 1) / part.count
-            return done < part.count and now > due
+        late: list[Part] = []
+        for part in self.seal.parts:
+            arrived = sum(self.chunks[index] is not None for index in chunks_of(part))
+            next_due = began + waits.PARTITION_START(self.silence) + allowed * (arrived + 1) / part.count
+            if arrived < part.count and now > next_due:
+                late.append(part)
+        if len(late) > 1 and 2 * len(late) > len(self.seal.parts):
+            return []
+        return late
 
-        parts = [part for part in self.seal.parts if late(part)]
-        return parts if 2 * len(parts) <= max(len(self.seal.parts), 2) else []
+    # --- the leader's side
 
-    def _in_work(self, replaced: Sequence[Part] = ()) -> Counter[int]:
+    def _replace_silent(self) -> None:
+        """Reassign the missing chunks of failed reducers to live members. Contributors then encode them again."""
+        parts = list(self._parts())
+        working = [part for part in parts if self._is_working(part)]
+        covered = {index for part in working for index in chunks_of(part)}
+        orphaned = [index for index, digest in enumerate(self.chunks) if digest is None and index not in covered]
+        if not orphaned:
+            return
+        self._blame_stalled([part for part in parts if part not in working], orphaned)
+
+        new_parts = self._assign(orphaned)
+        if not new_parts:
+            return
+        generation = next_generation(self._generation, self._leader_order.index(self.me))
+        message = Reassign(self.roster_id, generation, new_parts)
+        logged_parts = [[self.peers[part.reducer], part.first, part.count] for part in new_parts]
+        self.around.events("reassign", round=self.seal.round, parts=logged_parts)
+        self.around.messenger.post_all(self.peers, message)
+        self._issued.append(message)
+        self._reassigned(message)
+
+    def _blame_stalled(self, stalled: Sequence[Part], orphaned: Sequence[int]) -> None:
+        """Record a failure for each reducer of a ``stalled`` partition that has left chunks ``orphaned``."""
+        empty_count = sum(digest in self._empty for digest in self.chunks)
+        is_fruitless = 2 * empty_count > len(self.chunks)
+        for part in stalled:
+            if not any(index in chunks_of(part) for index in orphaned):
+                continue
+            reducer = self.peers[part.reducer]
+            self.failed_reducers[reducer] = None
+            if is_fruitless:  # The reducer may have been the first to abort the round.
+                continue
+            self.faulty[reducer] = None
+            if part.reducer not in self._distrusted:  # A distrusted reducer has already been reported.
+                fault = Fault.SLOW if self._alive(part.reducer) else Fault.GONE
+                self._refused(part.reducer, f"its part {part.first}+{part.count} has stalled or is too slow", fault)
+
+    def _assign(self, orphaned: Sequence[int]) -> list[Part]:
+        """Return new partitions for the ``orphaned`` chunks. Short ranges go to the members in turn."""
+        direct, relayed = self._replacement_reducers()
+        unfinished = self._count_unfinished()
+        new_parts: list[Part] = []
+        for chunks in _consecutive(orphaned):
+            available = [member for member in direct if unfinished[member] < MAX_REDUCED // 2]
+            if not available:
+                break  # The rest is assigned once some partitions have finished.
+            if len(chunks) * len(self.members) > MAX_UNDIVIDED_SHARES * len(self.chunks):
+                pieces = self._divide_among([*available, *relayed], chunks)
+            else:
+                next_in_turn = available[len(new_parts) % len(available)]
+                pieces = [Part(next_in_turn, chunks.start, len(chunks))]
+            new_parts += pieces
+            unfinished.update(piece.reducer for piece in pieces)
+        return new_parts
+
+    def _replacement_reducers(self) -> tuple[list[int], list[int]]:
+        """Return the members that can take over chunks: this leader with the reachable ones, and the relayed ones."""
+        members = self.seal.members
+        healthy = [
+            member
+            for member in range(len(members))
+            if self._alive(member) and self.peers[member] not in self.failed_reducers
+        ]
+        direct = sorted({self.me, *(member for member in healthy if members[member].reachable)})
+        if fast := [member for member in direct if member not in self._maybe_slow]:
+            direct = fast
+        # The leader comes first, because it is the one member that everybody knows to be alive.
+        direct.sort(key=lambda member: member != self.me)
+
+        if self.around.manifest.protocol < MERGING_PROTOCOL:  # The first release cannot use a relay.
+            return direct, []
+        others = [member for member in healthy if member not in direct and member not in self._maybe_slow]
+        relayed = [member for member in others if members[member].peer in self.around.relay.reserved]
+        return direct, relayed
+
+    def _divide_among(self, reducers: Sequence[int], chunks: range) -> list[Part]:
+        """Divide a range of chunks by the cost model, as the coordinator divides the whole fragment."""
+        members = self.seal.members
+        rates = rates_of(members, reducers, self.around.manifest)
+        awaited = [member for member in range(len(members)) if member not in self._slow]
+        shares = divide(rates, awaited, Routes.of(members, self.around.relay))
+        return cut(shares, chunks.start, len(chunks))
+
+    def _count_unfinished(self, replaced: Sequence[Part] = ()) -> Counter[int]:
         """Count each reducer's unfinished partitions, except those covered by ``replaced``."""
-        return Counter(
-            self._reducer_of[(first, count)]
-            for (first, count), task in self._work.items()
-            if not task.done()
-            and not any(part.first <= first and first + count <= part.first + part.count for part in replaced)
-        )
+        unfinished: Counter[int] = Counter()
+        for (first, count), task in self._work.items():
+            is_replaced = any(part.first <= first and first + count <= part.first + part.count for part in replaced)
+            if not task.done() and not is_replaced:
+                unfinished[self._reducer_of[first, count]] += 1
+        return unfinished
+
+    # --- every member's side
+
+    def _may_lead(self, sender: int) -> bool:
+        """Return whether ``sender`` may act as leader, because every member before it is gone, silent or doubted.
+
+        Half the failure timeout is enough, since the sender may have last heard them a little earlier than we did.
+        """
+        for member in self._leader_order:
+            if member == sender:
+                return True
+            silent_for = self.around.messenger.silent_for(self.peers[member], self.started)
+            is_out = member in self._gone or member in self._doubted or silent_for >= waits.SUSPICIOUS(self.silence)
+            if member == self.me or not is_out:
+                return False
+        return False
 
     def _reassigned(self, message: Reassign) -> None:
+        """Apply a leader's reassignment. Raises :class:`PeerMisbehaved` if it is invalid or asks for too much work."""
         if message.generation > self._generation + len(self.members):
-            return
-        at = 0
-        for part in message.parts:
-            if part.reducer >= len(self.members) or part.count == 0 or part.first < at:
-                raise PeerMisbehaved("a reassignment whose parts overlap, or are not in order")
-            at = part.first + part.count
-        if at > len(self.chunks):
-            raise PeerMisbehaved("a reassignment outside the fragment")
+            return  # A generation is at most the number of members above the last one; see next_generation.
+        self._check_parts(message.parts)
         if len(self._moved) < MAX_WORK * len(self.members):
             self._moved.update(message.parts)
         if message.generation <= self._generation:
             return  # It is repeated or overruled, but a proposal may still name its averages.
-        if len(self._work) + len(message.parts) > MAX_WORK * len(self.members):
-            # Each partition costs a task and a stream to a peer of the leader's choice.
-            raise PeerMisbehaved(
-                f"a reassignment of {len(message.parts)} parts, with {len(self._work)} already assigned"
-            )
-        reducers = self._in_work(message.parts) + Counter(part.reducer for part in message.parts)
-        if max(reducers.values(), default=0) > MAX_REDUCED:
-            raise PeerMisbehaved(f"a reassignment that gives one reducer more than {MAX_REDUCED} parts")
+        self._check_workload(message.parts)
         self._generation = message.generation
-        moved = {index for part in message.parts for index in range(part.first, part.first + part.count)}
-        earlier = list(self._work)
+
+        moved_chunks = {index for part in message.parts for index in chunks_of(part)}
+        old_keys = list(self._work)
         for part in message.parts:
-            for old in [k for k in earlier if k[0] < part.first + part.count and part.first < k[0] + k[1]]:
-                # The leader has given up on this reducer. Anything that it still sends would be a second version.
-                whole = moved.issuperset(range(old[0], old[0] + old[1])) or self._reducer_of[old] >= len(self.members)
-                if self._reducer_of[old] != self.me:
-                    replaced = self.peers[self._reducer_of[old]]
-                    self.failed_reducers[replaced] = None
-                    if self.around.transport.now() - self._progress[old] > self.silence:
-                        self.faulty[replaced] = None
-                if whole:
-                    earlier.remove(old)
-                    self._work.pop(old).cancel()
-                    self._progress.pop(old, None)
-                    if (reducer := self._serving.pop(old, None)) is not None:
-                        reducer.close()
+            end = part.first + part.count
+            overlapped = [(first, count) for first, count in old_keys if first < end and part.first < first + count]
+            for key in overlapped:
+                self._note_replaced(key)
+                first, count = key
+                is_helper = self._reducer_of[key] >= len(self.members)
+                if is_helper or moved_chunks.issuperset(range(first, first + count)):
+                    # The leader has given up on this reducer. Anything that it still sends would be a second version.
+                    old_keys.remove(key)
+                    self._stop_work(key)
             self._take(part)
+
+    def _check_parts(self, parts: Sequence[Part]) -> None:
+        """Raise :class:`PeerMisbehaved` unless these are members' partitions, in order and within the fragment."""
+        end = 0
+        for part in parts:
+            if part.reducer >= len(self.members) or part.count == 0 or part.first < end:
+                raise PeerMisbehaved("a reassignment whose parts overlap, or are not in order")
+            end = part.first + part.count
+        if end > len(self.chunks):
+            raise PeerMisbehaved("a reassignment outside the fragment")
+
+    def _check_workload(self, parts: Sequence[Part]) -> None:
+        """Raise :class:`PeerMisbehaved` if these new partitions are too many, in all or for one reducer.
+
+        Each partition costs a task and a stream to a peer of the leader's choice.
+        """
+        if len(self._work) + len(parts) > MAX_WORK * len(self.members):
+            raise PeerMisbehaved(f"a reassignment of {len(parts)} parts, with {len(self._work)} already assigned")
+        per_reducer = self._count_unfinished(replaced=parts) + Counter(part.reducer for part in parts)
+        if max(per_reducer.values(), default=0) > MAX_REDUCED:
+            raise PeerMisbehaved(f"a reassignment that gives one reducer more than {MAX_REDUCED} parts")
+
+    def _note_replaced(self, key: tuple[int, int]) -> None:
+        """Record that a partition's reducer was replaced. It is faulty only if this peer has seen it stall too."""
+        if self._reducer_of[key] == self.me:
+            return
+        reducer = self.peers[self._reducer_of[key]]
+        self.failed_reducers[reducer] = None
+        if self.around.transport.now() - self._progress[key] > self.silence:
+            self.faulty[reducer] = None
+
+    def _stop_work(self, key: tuple[int, int]) -> None:
+        self._work.pop(key).cancel()
+        self._progress.pop(key, None)
+        if (reducer := self._serving.pop(key, None)) is not None:
+            reducer.close()

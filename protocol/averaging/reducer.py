@@ -1,4 +1,9 @@
-"""The reducer's side of the all-reduce: it averages one partition. :mod:`.all_reduce` defines the frames."""
+"""The reducer's side of the all-reduce: it averages one partition. :mod:`.all_reduce` defines the frames.
+
+:meth:`Reducer.run` goes through the chunks in order: it waits for the contributions, merges them and stores the
+average. Meanwhile, :meth:`Reducer.accept` runs once for each member, to read its contributions and send it the
+averages. See docs/spec/protocol.md, Reduce.
+"""
 
 from __future__ import annotations
 
@@ -52,9 +57,10 @@ Receive = Callable[[], Awaitable[memoryview]]
 class Reducer:
     """Averages one partition of a fragment from the contributions of all members.
 
-    Only complete, valid chunks are added. A member that blocks the window for ``silence`` seconds plus the transfer
-    time of a chunk, or that misses the cut-off, is left out of all later chunks. Slow members are waited for only
-    during the course's spare time. An ``index`` in this class is a position in that course.
+    Only complete, valid chunks are added, and only within the *window*: the next few chunks that are not averaged yet.
+    A member that blocks the window for ``silence`` seconds plus the transfer time of a chunk, or that misses the
+    cut-off, is left out of all later chunks. Slow members are waited for only during the course's spare time. An
+    ``index`` in this class is a position in that course.
 
     Args:
         transport: Provides the clock and the worker threads.
@@ -82,13 +88,27 @@ class Reducer:
     """
 
     def __init__(
-        self, transport: Transport, layout: ChunkLayout, codec: Codec, members: Sequence[Member], me: int, part: Part,
-        *, merging: Merging, silence: float, cutoff: float, sink: Callable[[int, bytes, bytes], None],
-        refused: Callable[[int, str, Fault], None], floor: Callable[[], float], silent: Callable[[int], float],
-        witness: Witness | None = None, course: Course | None = None,
-        on_burst: Callable[[int, int], None] | None = None, attester: Attester | None = None,
+        self,
+        transport: Transport,
+        layout: ChunkLayout,
+        codec: Codec,
+        members: Sequence[Member],
+        me: int,
+        part: Part,
+        *,
+        merging: Merging,
+        silence: float,
+        cutoff: float,
+        sink: Callable[[int, bytes, bytes], None],
+        refused: Callable[[int, str, Fault], None],
+        floor: Callable[[], float],
+        silent: Callable[[int], float],
+        witness: Witness | None = None,
+        course: Course | None = None,
+        on_burst: Callable[[int, int], None] | None = None,
+        attester: Attester | None = None,
         throttle: Callable[[int], Awaitable[None]] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._transport = transport
         self._layout = layout
         self._codec = codec
@@ -114,16 +134,17 @@ class Reducer:
         self._throttle = throttle
         self._bursts: dict[int, Burst] = {}
         self._began = transport.now()
-        room = max(cutoff - self._began, 0.0)
-        self._slack = min(silence, 0.55 * room)
+        seconds_to_cutoff = max(cutoff - self._began, 0.0)
+        self._allowed_delay = min(silence, 0.55 * seconds_to_cutoff)
         """The total seconds for which a minority may delay the others. This is the failure timeout, but at most about
         half the remaining time for a partition that starts late (a reassigned one), or the other members' chunks would
         miss the cut-off."""
-        pace = max(room - waits.VOTE(silence), 0.0) / 2
-        self._travel = pace / max(part.count, 1)
+        transfer_seconds = max(seconds_to_cutoff - waits.VOTE(silence), 0.0) / 2
+        self._chunk_allowance = transfer_seconds / max(part.count, 1)
         """The seconds allowed for the transfer of one chunk, which can exceed ``silence`` on a slow link. All chunks
         together get half the spare time before the cut-off, which is twice the partition's ideal transfer time."""
         self._low = part.first
+        """The first chunk that has not been averaged, where the window starts."""
         self._end = part.first + part.count
         self._before_portions = min(self._course.starts.values(), default=self._end) - 1
         """The last chunk that no slow member's portion includes."""
@@ -131,15 +152,18 @@ class Reducer:
         """The buffer into which each average is encoded."""
         self._payload_size = 0
         """The bytes of the values in the newest average."""
-        self._inside: dict[int, list[int]] = {}
+        self._contributors: dict[int, list[int]] = {}
+        """Per unfinished chunk, the members whose contributions were added, in that order."""
         self._locks: dict[int, asyncio.Lock] = {}
-        self._next = {i: self._course.start(i) for i, member in enumerate(members) if member.weight and i != me}
-        self._delivered = dict.fromkeys(self._next, float("-inf"))
-        self._waited = {member: 0.0 for member in self._next if member not in self._course.starts}
-        """Per member that is waited for, the seconds for which it has delayed the others as part of a minority."""
-        self._stood = 0.0
+        senders = [number for number, member in enumerate(members) if member.weight and number != me]
+        self._next_due = {member: self._course.start(member) for member in senders}
+        """Per other member with a contribution, the chunk that it must send next."""
+        self._delivered_at = dict.fromkeys(senders, float("-inf"))
+        self._delays = {member: 0.0 for member in senders if member not in self._course.starts}
+        """Per member that owes every chunk, the seconds for which it has delayed the others as part of a minority."""
+        self._total_delay = 0.0
         """The total seconds for which a minority has delayed the others."""
-        self._out: set[int] = set()
+        self._left_out: set[int] = set()
         self._barred: set[int] = set()
         """The left-out members that violated the protocol. Their later streams are closed without a reply."""
         self._averages: dict[int, tuple[bytes, bytes]] = {}
@@ -148,48 +172,30 @@ class Reducer:
         """The members that have not been sent all averages."""
         self._connected: dict[int, Stream] = {}
         self._adding: dict[asyncio.Task[None], int | None] = {}
+        """The tasks that must not be cancelled: each member's additions, and with None the closing of streams."""
         self._closed = False
         self._arrived = Wakeup()
         """Signalled when a contribution is added or a member is left out."""
         self._averaged = Wakeup()
         """Signalled when a chunk is averaged, a member is left out or the reducer is closed."""
 
-    def _leave_out(self, member: int, reason: str) -> None:
-        if member not in self._out:
-            fault = Fault.SLOW if member in self._connected else Fault.GONE
-            # A member is not blamed if it had less than the failure timeout, because the partition started late or this
-            # process was stalled.
-            had = self._transport.now() - max(self._began, self._floor())
-            to_blame = max(had, self._silent(member)) >= self._silence
-            self._refused(member, reason, fault if to_blame else Fault.LOCAL)
-            self._drop(member)
-
-    def _bar(self, member: int) -> None:
-        self._barred.add(member)
-        self._drop(member)
-
-    def _drop(self, member: int) -> None:
-        self._out.add(member)
-        if member in self._bursts:
-            self._bursts[member].end()
-        self._arrived.pulse()
-        self._averaged.pulse()
+    # --- adding contributions
 
     async def _add(
         self,
         member: int,
         index: int,
         payload: BytesLike,
-        noted: Callable[[], bytes] | None = None,
+        record: Callable[[], bytes] | None = None,
         signature: bytes = b"",
     ) -> None:
         """Add one contribution to its chunk, completely and only once.
 
         The addition runs in its own task and finishes even if the member's stream breaks, because a worker thread
-        cannot be interrupted and the bookkeeping must match what it did. ``noted`` is called for every contribution
-        that arrived in order, and returns its hash.
+        cannot be interrupted and the bookkeeping must match what it did. ``record`` is called for every contribution
+        that arrived in order. It adds that to the stream's running hash, and returns its own hash.
         """
-        task = asyncio.get_running_loop().create_task(self._add_whole(member, index, payload, noted, signature))
+        task = asyncio.get_running_loop().create_task(self._add_whole(member, index, payload, record, signature))
         self._adding[task] = member
         task.add_done_callback(self._added)
         await asyncio.shield(task)
@@ -200,28 +206,32 @@ class Reducer:
             task.exception()  # Mark the error as retrieved. It is still raised in any task that awaits this one.
 
     async def _add_whole(
-        self, member: int, index: int, payload: BytesLike, noted: Callable[[], bytes] | None, signature: bytes
+        self, member: int, index: int, payload: BytesLike, record: Callable[[], bytes] | None, signature: bytes
     ) -> None:
         async with self._locks.setdefault(index, asyncio.Lock()):
-            if member in self._out or index < self._low:
+            if member in self._left_out or index < self._low:
                 raise PeerMisbehaved(f"a contribution to chunk {index} arrived after the chunk was averaged")
-            if member in self._next and self._next[member] != index:
-                if noted is not None:
-                    noted()
+            if member in self._next_due and self._next_due[member] != index:
+                if record is not None:
+                    record()
                 return  # An earlier stream already delivered this chunk.
 
             def add() -> None:
-                chunk, data, digest = self._course.chunk(index), payload, None if noted is None else noted()
+                chunk = self._course.chunk(index)
+                digest = None if record is None else record()
+                data = payload
                 if self._attester is not None:
                     data = self._attester.take(member, chunk, payload, digest, signature)
                 self._aggregator.add(member, chunk, data)
 
             await self._transport.offload(add)
-            self._inside.setdefault(index, []).append(member)
-            if member in self._next:
-                self._next[member] = index + 1
-                self._delivered[member] = self._transport.now()
+            self._contributors.setdefault(index, []).append(member)
+            if member in self._next_due:
+                self._next_due[member] = index + 1
+                self._delivered_at[member] = self._transport.now()
         self._arrived.pulse()
+
+    # --- ending
 
     def close(self) -> None:
         """Close all streams and free the averages, because the round is over. Calling it again has no effect."""
@@ -244,6 +254,8 @@ class Reducer:
         """Whether a slow member is still connected."""
         return not self._course.slow.isdisjoint(self._connected)
 
+    # --- averaging the chunks in order
+
     async def run(self, own: Contribution | None) -> None:
         """Average the partition's chunks in order.
 
@@ -259,91 +271,34 @@ class Reducer:
             self._encoded = bytearray()
 
     async def _reduce(self, own: Contribution | None) -> None:
-        encoded = bytearray() if own is None else chunk_buffer(self._codec, self._layout)
+        own_buffer = bytearray() if own is None else chunk_buffer(self._codec, self._layout)
         self._encoded = chunk_buffer(self._averages_codec, self._layout)
         for index in range(self._low, self._end):
             if own is not None:
-                await self._add(self._me, index, await self._transport.offload(own, self._course.chunk(index), encoded))
-            since = self._transport.now()
-            while missing := [member for member in self._missing(index) if member in self._waited]:
-                now = self._transport.now()
-                few = 2 * len(missing) <= len(self._waited)
-                # At most half of the other members are dropped for their pace. If more are slow, the links are the
-                # cause.
-                paced = 2 * len(self._out.union(missing) & self._waited.keys()) <= len(self._waited)
-                late = paced and self._stood > self._slack + self._travel and now > self._due(index)
-                left = waits.STREAM_POLL(self._silence)
-                for member in missing:
-                    waited = now - max(since, self._delivered[member], self._floor())
-                    silent = self._silent(member)
-                    patience = self._silence + self._travel
-                    if silent == math.inf:
-                        self._drop(member)  # It has said that it leaves, perhaps because the round cannot commit.
-                    elif waited > patience:
-                        self._leave_out(member, f"no chunk {index} in {patience:.1f} s")
-                    elif silent > self._silence:
-                        self._leave_out(member, f"nothing from it in {self._silence:.1f} s, chunk {index} is due")
-                    elif now > self._cutoff:
-                        self._leave_out(member, f"no chunk {index} before the round's cut-off")
-                    elif late and self._waited[member] > self._share:
-                        self._leave_out(member, f"no chunk {index} in time to finish the partition")
-                    elif paced:
-                        # Wake exactly at the limit, or members that take turns being slow would each gain extra time.
-                        stands = self._slack + self._travel - self._stood
-                        left = min(left, max(stands, self._share - self._waited[member], self._due(index) - now))
-                    left = min(left, patience - waited, self._silence - silent)
-                if all(member in self._out for member in missing):
-                    break
-                await self._arrived.wait(max(left, waits.MOMENT(self._silence)))
-                if few:
-                    waited = max(self._transport.now() - max(now, self._floor()), 0.0)
-                    self._stood += waited
-                    for member in missing:
-                        self._waited[member] += waited
+                await self._add_own(own, index, own_buffer)
+            await self._wait_for_members(index)
             await self._wait_for_slow(index)
             await self._finish(index)
             if self._throttle is not None and index in self._averages:
                 await self._throttle(self._payload_size * len(self._members))
 
-    def _missing(self, index: int) -> list[int]:
-        return [member for member, upto in self._next.items() if upto <= index and member not in self._out]
-
-    async def _wait_for_slow(self, index: int) -> None:
-        """Wait for the slow members' contributions to a chunk while spare time is left. Being late is not a fault."""
-        while missing := self._missing(index):
-            now = self._transport.now()
-            left = min(max(self._spare, self._began + self._course.window - now), self._cutoff - now)
-            if hopeless := [member for member in missing if left <= 0 or self._silent(member) > self._silence]:
-                for member in hopeless:
-                    self._drop(member)
-                continue
-            await self._arrived.wait(min(max(left, waits.INSTANT(self._silence)), waits.STREAM_POLL(self._silence)))
-            self._spare -= self._transport.now() - now
-
-    @property
-    def _share(self) -> float:
-        """One member's share of the allowed delay, in seconds. A member within its share is not blamed for the
-        total."""
-        return self._slack / max(len(self._waited), 1)
-
-    def _due(self, index: int) -> float:
-        """Return the time at which a chunk becomes late: the allowed delay plus the transfer time up to that chunk.
-
-        A slower member would leave the others no time for their remaining chunks.
-        """
-        return self._began + self._slack + self._travel * (index + 1 - self.part.first)
+    async def _add_own(self, own: Contribution, index: int, buffer: bytearray) -> None:
+        payload = await self._transport.offload(own, self._course.chunk(index), buffer)
+        await self._add(self._me, index, payload)
 
     async def _finish(self, index: int) -> None:
+        """Average a chunk from what has arrived, and move the window on."""
         chunk = self._course.chunk(index)
         async with self._locks.setdefault(index, asyncio.Lock()):
-            inside = sorted(self._inside.get(index, []))
+            inside = sorted(self._contributors.get(index, []))
             if inside or self._attester is not None:
                 average, digest = await self._transport.offload(self._average, chunk, inside)
                 if self._witness is not None and inside:
-                    await self._transport.offload(self._witness.averaged, chunk, list(self._inside[index]), digest)
+                    order_of_arrival = list(self._contributors[index])
+                    await self._transport.offload(self._witness.averaged, chunk, order_of_arrival, digest)
             else:
                 average, digest = self._average(chunk, inside)
-            self._inside.pop(index, None)
+            self._contributors.pop(index, None)
             self._low = index + 1
         self._locks.pop(index, None)
         self._averages[index] = average, digest
@@ -351,7 +306,7 @@ class Reducer:
         self._averaged.pulse()
 
     def _average(self, index: int, inside: list[int]) -> tuple[bytes, bytes]:
-        """Merge and encode a chunk, and return it with its hash. CPU-heavy unless ``inside`` is empty."""
+        """Merge and encode a chunk of the members ``inside``, and return it with its hash. CPU-heavy."""
         merged = self._aggregator.finish(index, inside)
         payload: BytesLike = b""
         if (values := merged.values) is not None:
@@ -363,11 +318,122 @@ class Reducer:
                 payload = self._averages_codec.encode(values, self._encoded)
             self._aggregator.recycle(values)
         self._payload_size = len(payload)
-        contributors, weight = bitmap(inside, len(self._members)), self._merging.total(self._members, inside)
+        contributors = bitmap(inside, len(self._members))
+        weight = self._merging.total(self._members, inside)
         average = pack(index, contributors, weight, payload, merged.norms, merged.clipped)
         if self._attester is not None:
             return self._attester.attest(index, inside, average)
         return average, hash_chunk(average)
+
+    # --- waiting for contributions, and leaving out the members that are late
+
+    def _missing(self, index: int) -> list[int]:
+        """Return the members that still owe their contribution to a chunk."""
+        return [member for member, due in self._next_due.items() if due <= index and member not in self._left_out]
+
+    async def _wait_for_members(self, index: int) -> None:
+        """Wait until each member that owes every chunk has delivered this one, or is left out."""
+        since = self._transport.now()
+        while missing := [member for member in self._missing(index) if member in self._delays]:
+            now = self._transport.now()
+            timeout = self._leave_out_overdue(missing, index, since, now)
+            if all(member in self._left_out for member in missing):
+                return
+            await self._arrived.wait(max(timeout, waits.MOMENT(self._silence)))
+            # Only a minority is charged for the wait. If most members are missing, the links are the cause.
+            if 2 * len(missing) <= len(self._delays):
+                delay = max(self._transport.now() - max(now, self._floor()), 0.0)
+                self._total_delay += delay
+                for member in missing:
+                    self._delays[member] += delay
+
+    def _leave_out_overdue(self, missing: list[int], index: int, since: float, now: float) -> float:
+        """Leave out the ``missing`` members whose time for a chunk is up, and return the seconds until the next look.
+
+        ``since`` is the time at which the reducer turned to that chunk.
+        """
+        patience = self._silence + self._chunk_allowance
+        # Members are also held to a pace, because delivering each chunk just before the timeout would abort every
+        # round. At most half of them are left out for that. If more are slow, the links are the cause.
+        would_be_out = self._left_out.union(missing) & self._delays.keys()
+        is_pace_enforced = 2 * len(would_be_out) <= len(self._delays)
+        delay_limit = self._allowed_delay + self._chunk_allowance
+        is_behind = is_pace_enforced and self._total_delay > delay_limit and now > self._late_at(index)
+        # A member within its equal share of the allowed delay is not blamed for the total.
+        delay_share = self._allowed_delay / len(self._delays)
+
+        timeout = waits.STREAM_POLL(self._silence)
+        for member in missing:
+            waited = now - max(since, self._delivered_at[member], self._floor())
+            silent_for = self._silent(member)
+            if silent_for == math.inf:
+                self._drop(member)  # It has said that it leaves, perhaps because the round cannot commit.
+            elif waited > patience:
+                self._leave_out(member, f"no chunk {index} in {patience:.1f} s")
+            elif silent_for > self._silence:
+                self._leave_out(member, f"nothing from it in {self._silence:.1f} s, chunk {index} is due")
+            elif now > self._cutoff:
+                self._leave_out(member, f"no chunk {index} before the round's cut-off")
+            elif is_behind and self._delays[member] > delay_share:
+                self._leave_out(member, f"no chunk {index} in time to finish the partition")
+            elif is_pace_enforced:
+                # Wake exactly when all three limits are passed, or members that take turns being slow would each gain
+                # extra time.
+                until_behind = max(
+                    delay_limit - self._total_delay, delay_share - self._delays[member], self._late_at(index) - now
+                )
+                timeout = min(timeout, until_behind)
+            timeout = min(timeout, patience - waited, self._silence - silent_for)
+        return timeout
+
+    def _late_at(self, index: int) -> float:
+        """Return the time at which a chunk becomes late: the allowed delay plus the transfer time up to that chunk.
+
+        A slower member would leave the others no time for their remaining chunks.
+        """
+        return self._began + self._allowed_delay + self._chunk_allowance * (index + 1 - self.part.first)
+
+    async def _wait_for_slow(self, index: int) -> None:
+        """Wait for the slow members' contributions to a chunk while spare time is left. Being late is not a fault."""
+        while missing := self._missing(index):
+            now = self._transport.now()
+            # If the others were faster than planned, the portions still get the time that was planned for them.
+            planned_left = self._began + self._course.window - now
+            seconds_left = min(max(self._spare, planned_left), self._cutoff - now)
+            hopeless = [member for member in missing if seconds_left <= 0 or self._silent(member) > self._silence]
+            if hopeless:
+                for member in hopeless:
+                    self._drop(member)
+                continue
+            timeout = max(seconds_left, waits.INSTANT(self._silence))
+            await self._arrived.wait(min(timeout, waits.STREAM_POLL(self._silence)))
+            self._spare -= self._transport.now() - now
+
+    def _leave_out(self, member: int, reason: str) -> None:
+        """Go on without a member that is late, and report it."""
+        if member in self._left_out:
+            return
+        fault = Fault.SLOW if member in self._connected else Fault.GONE
+        # A member is not blamed if it had less than the failure timeout, because the partition started late or this
+        # process was stalled.
+        seconds_given = self._transport.now() - max(self._began, self._floor())
+        if max(seconds_given, self._silent(member)) < self._silence:
+            fault = Fault.LOCAL
+        self._refused(member, reason, fault)
+        self._drop(member)
+
+    def _bar(self, member: int) -> None:
+        """Go on without a member that has violated the protocol, and serve it no more streams."""
+        self._barred.add(member)
+        self._drop(member)
+
+    def _drop(self, member: int) -> None:
+        """Go on without a member, and blame nobody. Its earlier chunks stay in."""
+        self._left_out.add(member)
+        if member in self._bursts:
+            self._bursts[member].end()
+        self._arrived.pulse()
+        self._averaged.pulse()
 
     # --- serving one member's stream
 
@@ -386,20 +452,22 @@ class Reducer:
         if member in self._barred:
             raise StreamClosed(f"{stream.peer} broke the protocol on an earlier stream")
         self._check_open()  # A member that still needs averages fetches them by hash.
-        other = self._connected.get(member)
-        if other is not None and self._transport.now() - other.last_heard < waits.SUSPICIOUS(self._silence):
-            # Honest peers do this too, when the first stream broke on their side only.
-            raise PeerSlow("two streams for one part, the first not closed")
-        if other is not None:
-            await other.close()
+        earlier = self._connected.get(member)
+        if earlier is not None:
+            if self._transport.now() - earlier.last_heard < waits.SUSPICIOUS(self._silence):
+                # Honest peers do this too, when the first stream broke on their side only.
+                raise PeerSlow("two streams for one part, the first not closed")
+            await earlier.close()
         self._connected[member] = stream
         try:
             # The next expected chunk is known only once the chunks of an earlier stream have been added.
-            await asyncio.gather(*(t for t, m in self._adding.items() if m == member), return_exceptions=True)
-            due = self._end if member in self._out else self._next.get(member, self._end)
+            additions = (task for task, sender in self._adding.items() if sender == member)
+            await asyncio.gather(*additions, return_exceptions=True)
+            due = self._end if member in self._left_out else self._next_due.get(member, self._end)
             await stream.send(encode(Welcome(roster_id, due)))
             if member not in self._bursts:
-                self._bursts[member] = Burst(self._end - due, self._on_burst and partial(self._on_burst, member))
+                on_end = None if self._on_burst is None else partial(self._on_burst, member)
+                self._bursts[member] = Burst(self._end - due, on_end)
             written = asyncio.Event()
             await both(self._read(member, stream, written), self._write(member, stream, hello.have, written))
         except PeerMisbehaved:
@@ -411,22 +479,27 @@ class Reducer:
 
     async def _read(self, member: int, stream: Stream, written: asyncio.Event) -> None:
         """Read a member's contributions, then check that it sends nothing more until just after the last average."""
-        extra = NORM_BYTES * self._merging.most_norms + SUFFIX * (self._attester is not None)
-        values = self._codec.encoded_size(self._layout.chunk)
-        limit = FRAME_HEADER.size + max(extra + values, END_SIZE)
+        values_size = self._codec.encoded_size(self._layout.chunk)
+        contribution_size = NORM_BYTES * self._merging.most_norms + values_size
+        if self._attester is not None:
+            contribution_size += SUFFIX
+        limit = FRAME_HEADER.size + max(contribution_size, END_SIZE)
 
         async def receive() -> memoryview:
             frame = await stream.receive_view(limit)
-            self._bursts[member].add(min(len(frame), values))
+            self._bursts[member].add(min(len(frame), values_size))
             return frame.toreadonly()  # Whoever keeps it then makes no copy.
 
         if member in self._course.starts:
-            # Its chunks come last and take the whole round to arrive, so they are read long before the window has room.
-            room = min(HELD_BYTES // (limit * len(self._course.starts)), self._end - self._course.start(member))
-            early: asyncio.Queue[memoryview] = asyncio.Queue(room + 1)
+            # A portion comes last and takes the whole round to arrive, so it is read long before the window has room.
+            # The slow members share the memory for that.
+            frames_that_fit = HELD_BYTES // (limit * len(self._course.starts))
+            portion = self._end - self._course.start(member)
+            early: asyncio.Queue[memoryview] = asyncio.Queue(min(frames_that_fit, portion) + 1)
             await both(self._read_ahead(member, receive, early), self._take(member, stream, early.get))
         else:
             await self._take(member, stream, receive)
+
         reading = asyncio.get_running_loop().create_task(expect_close(stream))
         try:
             while not reading.done():
@@ -449,43 +522,52 @@ class Reducer:
                 return
 
     async def _take(self, member: int, stream: Stream, receive: Receive) -> None:
-        count, sent = 0, Sent()
+        """Add a member's contributions in order, until its end frame."""
+        count = 0
+        sent = Sent()
         while True:
             frame = await receive()
             self._check_present(member, stream)
             kind, index = unpack_header(frame, stream)
             if kind == END:
+                # An end frame has the number of contributions in place of an index.
                 if index != count or frame[FRAME_HEADER.size :] != sent.digest():
                     raise PeerMisbehaved("an end that does not fit what was sent", stream.peer)
-                upto = self._next.get(member, self._end)
-                if upto < self._end and member not in self._out:
-                    raise PeerMisbehaved(f"the end after chunk {upto - 1} of a part up to {self._end - 1}", stream.peer)
+                due = self._next_due.get(member, self._end)
+                if due < self._end and member not in self._left_out:
+                    raise PeerMisbehaved(f"the end after chunk {due - 1} of a part up to {self._end - 1}", stream.peer)
                 return
-            if kind != CONTRIBUTION or member not in self._next:
+            if kind != CONTRIBUTION or member not in self._next_due:
                 raise PeerMisbehaved(f"frame of kind {kind} from a member that has nothing to contribute", stream.peer)
-            if index != self._next[member] or index >= self._end:
-                raise PeerMisbehaved(f"chunk {index} where {self._next[member]} was due", stream.peer)
+            if index != self._next_due[member] or index >= self._end:
+                raise PeerMisbehaved(f"chunk {index} where {self._next_due[member]} was due", stream.peer)
             count += 1
-            while index >= self._low + self._aggregator.window and member not in self._out:
-                if member in self._waited:
-                    self._bursts[member].end()
-                await self._averaged.wait(self._silence)
-                self._check_open()
-                self._check_present(member, stream)
-            if member in self._out:
+            await self._wait_for_window(member, stream, index)
+            if member in self._left_out:
                 # The member may still receive averages. Discard what it sends so that its stream does not block.
                 await _drain(stream, receive, self._end - index)
                 return
             try:
-                start, payload, signature = frame[: FRAME_HEADER.size], frame[FRAME_HEADER.size :], b""
+                header = frame[: FRAME_HEADER.size]
+                payload = frame[FRAME_HEADER.size :]
+                signature = b""
                 if self._attester is not None:
                     payload, signature = split_signed(payload)
-                await self._add(member, index, payload, partial(record_chunk, sent, start, payload), signature)
+                await self._add(member, index, payload, partial(record_chunk, sent, header, payload), signature)
             except PeerMisbehaved as error:
-                if member in self._out:
+                if member in self._left_out:
                     await _drain(stream, receive, self._end - index)
                     return
                 raise PeerMisbehaved(str(error), stream.peer) from None
+
+    async def _wait_for_window(self, member: int, stream: Stream, index: int) -> None:
+        """Hold a member's contribution back until the window reaches its chunk, or the member is left out."""
+        while index >= self._low + self._aggregator.window and member not in self._left_out:
+            if member in self._delays:
+                self._bursts[member].end()  # From here on, its pace is the reducer's and no longer that of its link.
+            await self._averaged.wait(self._silence)
+            self._check_open()
+            self._check_present(member, stream)
 
     def _check_open(self) -> None:
         if self._closed:
@@ -497,6 +579,7 @@ class Reducer:
             raise StreamClosed("a newer stream has replaced this one")
 
     async def _write(self, member: int, stream: Stream, have: int, written: asyncio.Event) -> None:
+        """Send a member the averages from chunk ``have`` on as they are finished, and keep-alives in between."""
         sent = Sent()
         for index in range(have, self._end):
             # A slow member's averages must not compete with those of the others. They start when the reducer is
@@ -508,9 +591,10 @@ class Reducer:
                 self._check_open()
                 if awaited not in self._averages:
                     await stream.send(bytes([ALIVE]))
-            start, (average, digest) = FRAME_HEADER.pack(AVERAGE, index), self._averages[index]
-            sent.add(start, digest)
-            await stream.send(start, average)
+            header = FRAME_HEADER.pack(AVERAGE, index)
+            average, digest = self._averages[index]
+            sent.add(header, digest)
+            await stream.send(header, average)
         await stream.send(FRAME_HEADER.pack(END, self._end - have) + sent.digest())
         self._unserved.discard(member)
         written.set()

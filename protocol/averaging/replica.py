@@ -58,9 +58,16 @@ class Replica:
     """
 
     def __init__(
-        self, manifest: Manifest, layout: ChunkLayout, codec: Codec, state: GlobalState, position: Position = START,
-        *, residual: Floats | None = None, rank: int | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        manifest: Manifest,
+        layout: ChunkLayout,
+        codec: Codec,
+        state: GlobalState,
+        position: Position = START,
+        *,
+        residual: Floats | None = None,
+        rank: int | None = None,
+    ) -> None:
         self.manifest = manifest
         self.layout = layout
         self.codec = codec
@@ -104,7 +111,8 @@ class Replica:
         """
         span = self.layout.fragment(fragment).span(index)
         x = np.empty(span.stop - span.start, np.float32) if out is None else out
-        params, local = self.state.params[span], theta[span]
+        params = self.state.params[span]
+        local = theta[span]
         if self.residual is None:
             np.subtract(params, local, out=x)
         else:
@@ -127,9 +135,8 @@ class Replica:
 
         ``out`` is an optional output buffer, as in ``Codec.encode``.
         """
-        x = self.contribution(
-            index, theta, self._scratch(self.layout.fragment(fragment).size(index)), fragment=fragment
-        )
+        scratch = self._scratch(self.layout.fragment(fragment).size(index))
+        x = self.contribution(index, theta, scratch, fragment=fragment)
         return self._packed(fragment, index, self.rank, x, out)
 
     def _packed(
@@ -227,9 +234,11 @@ class Replica:
         part = merging.part
         if part is None:
             return lambda index, values: None
-        layout, members = self.layout.fragment(body.fragment), body.seal.members
+        layout = self.layout.fragment(body.fragment)
+        members = body.seal.members
 
         def measure(index: int) -> tuple[list[float], list[float]] | None:
+            """Return the squared length of each piece's mean direction, and the norm that it should get."""
             averaged = averages[index]
             if not averaged.weight:
                 return None
@@ -287,75 +296,85 @@ class Replica:
         lengthen = self._lengthen(body, averages)
         outer = self.manifest.outer
         check_outer(outer.lr, outer.momentum, outer.optimizer)
-        members = len(body.seal.members)
-        fragment, part = body.fragment, self.layout.fragment(body.fragment)
-        rank, buffers = body.seal.rank, self.manifest.state.buffers
+        member_count = len(body.seal.members)
+        fragment = body.fragment
+        part = self.layout.fragment(fragment)
+        rank = body.seal.rank
         # The period of delayed momentum counts the outer steps of this fragment only.
         phase = (body.outer_step - 1) // self.layout.fragments % outer.period
-        scale = float(group_share(body, self.manifest))
+        step_share = float(group_share(body, self.manifest))
+        moves_local = local is not None or shift is not None
+        has_trained_on = frozen is not local
 
-        def one(index: int) -> tuple[int, Run]:
+        def take_outer_step(index: int, scratch: Floats) -> None:
+            self._unpacked(self.averages, fragment, index, rank, averages[index].payload, scratch)
+            lengthen(index, scratch)
+            self.state.step(
+                self.layout.place(fragment, index),
+                scratch,
+                lr=outer.lr,
+                mu=outer.momentum,
+                kind=outer.optimizer,
+                phase=phase,
+                period=outer.period,
+                buffers=self.manifest.state.buffers,
+                share=step_share,
+            )
+
+        def apply_chunk(index: int) -> tuple[int, Run]:
             """Apply one chunk. Return its size if it includes our contribution, else 0, and how the weights move."""
             averaged = averages[index]
-            sent = me is not None and me in members_in(averaged.contributors, members)
-            mine = sent and frozen is not None
+            is_contributor = me is not None and me in members_in(averaged.contributors, member_count)
+            # Without the frozen weights, the averaged work cannot be told from later work.
+            is_mine = is_contributor and frozen is not None
             span = part.span(index)
-            run = Run(span.start, span.stop, 1.0)
+            size = span.stop - span.start
+            unmoved = Run(span.start, span.stop, 1.0)
             if not averaged.weight and (shift is None or not rule.departs):
                 if shift is not None:
                     shift[span] = 0
-                return 0, run
-            scratch = self._scratch(span.stop - span.start)
-            if mine and self.residual is not None:
-                assert frozen is not None
-                x = self.contribution(index, frozen, scratch, fragment=fragment)
-                payload = self._packed(fragment, index, rank, x)
-                # The scratch buffer holds the contribution, so decode into the residual and subtract in place.
-                residual = self.residual[span]
-                self._unpacked(self.codec, fragment, index, rank, payload, residual)
-                np.subtract(x, residual, out=residual)
-                # A buffer returns to its true value in every round, so feeding its error back would overshoot.
-                residual[max(self.layout.parameters - buffers - span.start, 0) :] = 0
-            elif sent and self.residual is not None:
-                self.residual[span] = 0
+                return 0, unmoved
+
+            scratch = self._scratch(size)
+            if is_contributor:
+                self._update_residual(fragment, index, rank, frozen, scratch)
+
+            # `new` is a view of the global weights, which the outer step changes in place. `old` is what they were
+            # before, and `start` is where training went on from after the freeze.
             new = self.state.params[span]
-            start = old = new
-            if frozen is not None and frozen is not local:
+            start = new
+            if frozen is not None and has_trained_on:
                 start = frozen[span]
                 if rule.departs:
                     start = rule.start(start, new, np.empty_like(start))
-            if not mine and (local is not None or shift is not None):
-                old = new.copy()
+            old = new.copy() if moves_local and not is_mine else new
             if averaged.weight:
-                self._unpacked(self.averages, fragment, index, rank, averaged.payload, scratch)
-                lengthen(index, scratch)
-                self.state.step(
-                    self.layout.place(fragment, index), scratch, lr=outer.lr, mu=outer.momentum, kind=outer.optimizer,
-                    phase=phase, period=outer.period, buffers=buffers, share=scale,
-                )  # fmt: skip
-            if local is None and shift is None:
-                return len(new) if mine else 0, run
-            if mine and local is not None and local is frozen:
+                take_outer_step(index, scratch)
+
+            own_size = size if is_mine else 0
+            if not moves_local:
+                return own_size, unmoved
+            if is_mine and local is not None and not has_trained_on:
                 local[span] = new
-                return len(new), run
+                return own_size, unmoved
             # The mean is no longer needed, so its buffer can be reused.
             out = shift[span] if shift is not None else scratch
-            if mine:
+            if is_mine:
                 keep = rule.committed(start, new, out)
-            elif frozen is None or frozen is local:
+            elif frozen is None or not has_trained_on:
                 keep = CARRY.left_out(old, old, old, new, out)
             else:
                 keep = rule.left_out(frozen[span], start, old, new, out)
             if local is not None:
                 move(local[span], keep, out)
-            return len(new) if mine else 0, Run(span.start, span.stop, keep)
+            return own_size, Run(span.start, span.stop, keep)
 
-        def one_released(index: int) -> tuple[int, Run]:
-            result = one(index)
+        def apply_and_release(index: int) -> tuple[int, Run]:
+            result = apply_chunk(index)
             self._release(part.span(index), frozen, local, shift)
             return result
 
-        done = spread(one_released, range(len(chunks)), 4 * self.layout.chunk, spare=shift is not None)
+        done = spread(apply_and_release, range(len(chunks)), 4 * self.layout.chunk, spare=shift is not None)
         self._forget_factors()
         # Clear the digest before moving the position, because another round in flight may read both at any moment.
         self._digest = None
@@ -364,6 +383,28 @@ class Replica:
         share = sum(size for size, _ in done) / part.parameters
         return Applied(share, _joined([run for _, run in done]) if shift is not None else [])
 
+    def _update_residual(self, fragment: int, index: int, rank: int, theta: Floats | None, scratch: Floats) -> None:
+        """Set the residual of a chunk that has averaged our contribution to what the codec lost of that contribution.
+
+        ``theta`` holds the frozen weights. Call this before the outer step changes the chunk's global weights.
+        """
+        if self.residual is None:
+            return
+        span = self.layout.fragment(fragment).span(index)
+        residual = self.residual[span]
+        if theta is None:
+            residual[:] = 0  # The old residual has been averaged, and the codec's new error is unknown.
+            return
+        x = self.contribution(index, theta, scratch, fragment=fragment)
+        payload = self._packed(fragment, index, rank, x)
+        # The scratch buffer holds the contribution, so decode into the residual and subtract in place.
+        self._unpacked(self.codec, fragment, index, rank, payload, residual)
+        np.subtract(x, residual, out=residual)
+        # The model's buffers come last. They return to their true values in every round, so feeding their errors back
+        # would overshoot.
+        first_buffer = self.layout.parameters - self.manifest.state.buffers
+        residual[max(first_buffer - span.start, 0) :] = 0
+
     def start(self, rule: Overlap, frozen: Floats, out: Floats, fragment: int = 0) -> None:
         """Write the weights that training continues from while a round of ``fragment`` is in flight. CPU-heavy.
 
@@ -371,19 +412,19 @@ class Replica:
         """
         part = self.layout.fragment(fragment)
 
-        def one(index: int) -> None:
+        def start_chunk(index: int) -> None:
             span = part.span(index)
             rule.start(frozen[span], self.state.params[span], out[span])
             self._release(span, frozen, out)
 
-        spread(one, range(part.count), 4 * self.layout.chunk)
+        spread(start_chunk, range(part.count), 4 * self.layout.chunk)
 
     def abort(self, rule: Overlap, frozen: Floats, fragment: int = 0) -> list[Run]:
         """Compute the shift that undoes :meth:`start` after an aborted round, and write it into ``frozen``.
         CPU-heavy."""
         part = self.layout.fragment(fragment)
 
-        def one(index: int) -> Run:
+        def abort_chunk(index: int) -> Run:
             span = part.span(index)
             mine = frozen[span]
             start = rule.start(mine, self.state.params[span], np.empty_like(mine))
@@ -391,7 +432,7 @@ class Replica:
             self._release(span, frozen)
             return Run(span.start, span.stop, keep)
 
-        return _joined(spread(one, range(part.count), 4 * self.layout.chunk, spare=1))
+        return _joined(spread(abort_chunk, range(part.count), 4 * self.layout.chunk, spare=1))
 
     def adopt(self, state: GlobalState, position: Position, rank: int | None = None, *, residual: bool = False) -> None:
         """Replace the state with that of another head (a resynchronisation).
@@ -416,7 +457,8 @@ def rank_in_force(manifest: Manifest, layout: ChunkLayout, state: GlobalState, p
 
     This is CPU-heavy at the end of an estimation window.
     """
-    codec, head = manifest.codec, position.head
+    codec = manifest.codec
+    head = position.head
     if not codec.window or not isinstance(layout, LowRankLayout):
         return 0
     if head.outer_step == manifest.start.head.outer_step:

@@ -14,7 +14,7 @@ from atoll.protocol.rules.commits import check_body, new_votes, within_allowance
 from atoll.protocol.rules.cost import Link, Load, Relay, Routes, cut, divide
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.pace import Slack, choose_pace
+from atoll.protocol.rules.pace import Pacing, Slack, choose_pace
 from atoll.protocol.rules.versions import MERGING_PROTOCOL
 from atoll.protocol.wire.control_messages import Ballot, Enter
 from atoll.protocol.wire.identity import Signer
@@ -34,10 +34,13 @@ from atoll.protocol.wire.messages import (
 )
 from atoll.protocol.wire.transport import PeerId
 
-NOISE = 0.25
+RATE_TOLERANCE = 0.25
 """Measured rates within this share of the median count as equal, so that noise does not unbalance the partitions."""
 SEAL_BYTES = 300
-"""About what a signed seal has besides its members."""
+"""The approximate size in bytes of a signed seal without its members."""
+
+_SelectReducers = Callable[[Sequence[int]], list[int]]
+"""Takes the roster indices of some members, and returns those that can reduce."""
 
 
 @dataclass
@@ -52,6 +55,7 @@ class Shown:
     layout: ChunkLayout
     signer: Signer
     _known: dict[bytes, tuple[Ballot, dict[int, bytes]]] = field(default_factory=dict)
+    """Per commit id, the first ballot with that body, and the signature of each member that has voted for it."""
 
     def add(self, ballots: Iterable[Ballot]) -> None:
         """Validate and add ballots. Raises :class:`PeerMisbehaved` at the first invalid body or vote."""
@@ -62,7 +66,7 @@ class Shown:
                 if hash_of(ballot.body.seal) != ballot.roster:
                     raise PeerMisbehaved("a ballot with another roster's body")
                 self._known[commit_id] = ballot, {}
-            votes = self._known[commit_id][1]
+            _, votes = self._known[commit_id]
             votes |= new_votes(ballot.body, commit_id, ballot.votes, votes, self.signer)
 
     def ballots(self) -> list[Ballot]:
@@ -118,11 +122,15 @@ class Calling:
 
     def members(self, own: Member, manifest: Manifest, *, leases: bool = False) -> list[Member]:
         """Return the roster's members in order: the coordinator's entry ``own``, and the heaviest others that fit."""
-        cap = 0 if leases else manifest.round.weight_cap
-        able = [m for m in self.entered.values() if m.weight <= cap and manifest.admits_member(m)]
-        able.sort(key=lambda member: (-member.weight, member.peer))
-        members = within_allowances([own, *able], manifest)[: manifest.round.max_group]
-        return sorted(members, key=lambda member: member.peer)
+        weight_cap = 0 if leases else manifest.round.weight_cap
+        # One entry above the cap, or of a peer that is not admitted, would make the whole roster invalid.
+        others = [
+            member for member in self.entered.values() if member.weight <= weight_cap and manifest.admits_member(member)
+        ]
+        others.sort(key=lambda member: (-member.weight, member.peer))
+        allowed = within_allowances([own, *others], manifest)
+        chosen = allowed[: manifest.round.max_group]
+        return sorted(chosen, key=lambda member: member.peer)
 
     def complete(self) -> bool:
         """Return whether every expected peer has answered."""
@@ -130,11 +138,20 @@ class Calling:
 
 
 def make_seal(
-    calling: Calling, own: Member, *, coordinator: PeerId, manifest: Manifest, layout: ChunkLayout,
-    unfit: Collection[PeerId] = (), leases: bool = False, rank: int = 0,
-    is_relayed: Callable[[PeerId], bool] = lambda peer: False, slack: Slack | None = None,
-    relay: Relay | None = None, helpers: Sequence[Helper] = (),
-) -> Seal:  # fmt: skip
+    calling: Calling,
+    own: Member,
+    *,
+    coordinator: PeerId,
+    manifest: Manifest,
+    layout: ChunkLayout,
+    unfit: Collection[PeerId] = (),
+    leases: bool = False,
+    rank: int = 0,
+    is_relayed: Callable[[PeerId], bool] = lambda peer: False,
+    slack: Slack | None = None,
+    relay: Relay | None = None,
+    helpers: Sequence[Helper] = (),
+) -> Seal:
     """Build the roster from the coordinator's entry ``own`` and the peers that joined.
 
     If too many joined, those with the most uncommitted tokens are kept. The cost model chooses the partitions.
@@ -150,43 +167,39 @@ def make_seal(
         rank: The rank of the low-rank factors, in runs that re-estimate it.
         is_relayed: Returns whether a member behind NAT can be called through a relay.
         slack: How long the round may wait for slow members.
-        relay: That relay.
+        relay: The relay that the members behind NAT use.
         helpers: The helpers that may get a partition.
     """
     fragment = layout.due(calling.base.outer_step) if calling.fragment is None else calling.fragment
-    wire, rules, codec = layout.wire(fragment, rank), manifest.round, manifest.codec.format
+    wire = layout.wire(fragment, rank)
+    rules = manifest.round
     members = calling.members(own, manifest, leases=leases)
-    deadline = deadline_seconds(members, wire, codec, rules.silence, rules.in_flight)
+    helpers = _usable_helpers(helpers, members, unfit)
+
+    deadline = deadline_seconds(members, wire, manifest.codec.format, rules.silence, rules.in_flight)
     limit: float | Limit = Limit(deadline, rank) if rank else deadline
-    parts, taken = list[Part](), {member.peer for member in members}.union(unfit)
-    # Between two members, every byte crosses each link once, whoever reduces.
-    helpers = [helper for helper in helpers if helper.peer not in taken and len(members) > 2]
-    if any(member.weight for member in members):
+    parts: list[Part] = []
+    if any(member.weight for member in members):  # Otherwise there is nothing to average.
         routes = Routes.of(members, relay or Relay(), helpers)
-        reducers, awaited = _reducers(members, manifest, unfit, is_relayed), list(range(len(members)))
-        if rules.pace == "majority" and (reducers(awaited) or helpers):
-            pacing = choose_pace(
-                _links(members),
-                Load.of(wire, codec, members),
-                slack or Slack(),
-                rules.silence,
-                reducers,
-                calling.base.outer_step // layout.fragments,
-                contributors=rules.contributors,
-                idle=[number for number, member in enumerate(members) if not member.weight and rules.contributors > 1],
-                routes=routes,
-                roster=size_of(members) + SEAL_BYTES,
-            )
+        select_reducers = _reducer_selector(members, manifest, unfit, is_relayed)
+
+        # The round waits for all members but the slow ones.
+        awaited = list(range(len(members)))
+        if rules.pace == "majority" and (select_reducers(awaited) or helpers):
+            turn = calling.base.outer_step // layout.fragments
+            pacing = _find_slow_members(members, manifest, wire, slack or Slack(), select_reducers, routes, turn)
             awaited = [number for number in awaited if number not in pacing.slow]
             if pacing.slow:
-                spare = min(pacing.spare, deadline)
-                paced = deadline_seconds(members, wire, codec, rules.silence, rules.in_flight, pacing.slow)
-                limit = Limit(Pace(paced + spare, spare, [Portion(*item) for item in pacing.slow.items()]), rank)
-        # If nobody can be called, the others use the connections that they have with the coordinator.
-        able = reducers(awaited) or ([] if helpers else [members.index(own)])
-        parts = cut(divide(rates_of(members, able, manifest), awaited, routes), 0, wire.count)
-    used = [part.reducer for part in parts if part.reducer >= len(members)]
-    numbers = {before: number for number, before in enumerate(used, len(members))}
+                limit = Limit(_make_pace(pacing, members, manifest, wire, deadline), rank)
+
+        reducers = select_reducers(awaited)
+        if not reducers and not helpers:
+            # Nobody can be called, so the others use the connections that they have with the coordinator.
+            reducers = [members.index(own)]
+        shares = divide(rates_of(members, reducers, manifest), awaited, routes)
+        parts = cut(shares, 0, wire.count)
+
+    parts, used_helpers = _drop_unused_helpers(parts, helpers, len(members))
     seal = Seal(
         run=manifest.run_id,
         round=calling.round,
@@ -195,45 +208,134 @@ def make_seal(
         coordinator=coordinator,
         nonce=calling.nonce,
         members=members,
-        parts=[Part(numbers.get(part.reducer, part.reducer), part.first, part.count) for part in parts],
+        parts=parts,
         leases=leases,
         limit=limit,
     )
-    return helped(seal, tuple(helpers[number - len(members)] for number in used))
+    return helped(seal, used_helpers)
 
 
-def _links(members: Sequence[Member]) -> list[Link]:
-    """Return the stated links, without the downloads that show only how long a round has waited for a slow uplink."""
-
-    def download(member: Member) -> float:
-        slower = (other.upload for other in members if 0 < other.upload < (member.upload or math.inf))
-        is_paced = any(math.isclose(member.download, upload, rel_tol=NOISE) for upload in slower)
-        return 0.0 if is_paced else member.download
-
-    return [Link(member.upload, download(member)) for member in members]
+# --- reducers
 
 
-def _reducers(
+def _reducer_selector(
     members: Sequence[Member], manifest: Manifest, unfit: Collection[PeerId], is_relayed: Callable[[PeerId], bool]
-) -> Callable[[Sequence[int]], list[int]]:
+) -> _SelectReducers:
     """Return a function that selects those among some members of a roster that can reduce."""
+    # Every member opens a stream to each reducer, so a reducer must accept connections.
     can_be_called = [member.reachable or is_relayed(PeerId(member.peer)) for member in members]
     if manifest.protocol < MERGING_PROTOCOL and not all(can_be_called):  # The first release cannot use a relay.
         can_be_called = [member.reachable for member in members]
 
-    def reducers(among: Sequence[int]) -> list[int]:
-        able = [number for number in among if can_be_called[number] and members[number].peer not in unfit]
-        # A newcomer's link may be slow, and its first round measures it.
-        measured = [number for number in able if members[number].upload]
-        return measured if manifest.round.pace == "majority" and 2 * len(measured) > len(able) else able
+    def select_reducers(among: Sequence[int]) -> list[int]:
+        candidates = [number for number in among if can_be_called[number] and members[number].peer not in unfit]
+        # A newcomer's link may be slow. Its first round measures it, so it gets no partition if most are measured.
+        measured = [number for number in candidates if members[number].upload]
+        if manifest.round.pace == "majority" and 2 * len(measured) > len(candidates):
+            return measured
+        return candidates
 
-    return reducers
+    return select_reducers
 
 
 def rates_of(members: Sequence[Member], reducers: Sequence[int], manifest: Manifest) -> dict[int, float]:
-    """Return the stated rates by which partitions are sized. A reducer sends as much as it receives."""
+    """Return the bytes per second by which each reducer's partition is sized, or 0 where that is unknown.
+
+    A reducer sends as much as it receives, so its slower direction counts.
+    """
     if manifest.round.pace != "majority" or not reducers:
         return {number: min(members[number].upload, members[number].download) for number in reducers}
     rates = {number: min(members[number].upload, members[number].download or math.inf) for number in reducers}
-    usual = statistics.median_high(rates.values())
-    return {number: usual if math.isclose(rate, usual, rel_tol=NOISE) else rate for number, rate in rates.items()}
+    # For example, 9, 10, 11 and 20 MB/s count as 11, 11, 11 and 20.
+    median = statistics.median_high(rates.values())
+    for number in reducers:
+        if math.isclose(rates[number], median, rel_tol=RATE_TOLERANCE):
+            rates[number] = median
+    return rates
+
+
+# --- helpers
+
+
+def _usable_helpers(helpers: Sequence[Helper], members: Sequence[Member], unfit: Collection[PeerId]) -> list[Helper]:
+    """Return the helpers that may get a partition: those that are no members, and have not failed as reducers."""
+    if len(members) <= 2:
+        return []  # Between two members, every byte crosses each link once, whoever reduces.
+    excluded = {member.peer for member in members}.union(unfit)
+    return [helper for helper in helpers if helper.peer not in excluded]
+
+
+def _drop_unused_helpers(
+    parts: Sequence[Part], helpers: Sequence[Helper], member_count: int
+) -> tuple[list[Part], tuple[Helper, ...]]:
+    """Return the renumbered partitions and the helpers that have one, because a valid seal lists no others.
+
+    The helpers' indices follow those of the members. If a roster of three uses only its second helper, that helper's
+    index changes from 4 to 3.
+    """
+    used: list[Helper] = []
+    renumbered: list[Part] = []
+    for part in parts:
+        reducer = part.reducer
+        if part.reducer >= member_count:
+            reducer = member_count + len(used)
+            used.append(helpers[part.reducer - member_count])
+        renumbered.append(Part(reducer, part.first, part.count))
+    return renumbered, tuple(used)
+
+
+# --- slow members (docs/spec/protocol.md, Slow members)
+
+
+def _find_slow_members(
+    members: Sequence[Member],
+    manifest: Manifest,
+    wire: ChunkLayout,
+    slack: Slack,
+    select_reducers: _SelectReducers,
+    routes: Routes,
+    turn: int,
+) -> Pacing:
+    """Return the slow members and their portions. ``turn`` counts the fragment's earlier outer steps."""
+    rules = manifest.round
+    without_work: list[int] = []
+    if rules.contributors > 1:
+        # The round needs a quorum of full contributions, which members without work cannot fill.
+        without_work = [number for number, member in enumerate(members) if not member.weight]
+    return choose_pace(
+        [Link(member.upload, _credible_download(member, members)) for member in members],
+        Load.of(wire, manifest.codec.format, members),
+        slack,
+        rules.silence,
+        select_reducers,
+        turn,
+        contributors=rules.contributors,
+        idle=without_work,
+        routes=routes,
+        roster=size_of(members) + SEAL_BYTES,
+    )
+
+
+def _credible_download(member: Member, members: Sequence[Member]) -> float:
+    """Return a member's stated download rate, or 0 (unknown) if it may only reflect another member's slow uplink.
+
+    Averages arrive no faster than the slowest member sends. A member that states 10 MB/s up and 1 MB/s down, beside one
+    that states 1 MB/s up, may have measured only how long it waited for that one.
+    """
+    own_upload = member.upload or math.inf
+    for other in members:
+        is_slower = 0 < other.upload < own_upload
+        if is_slower and math.isclose(member.download, other.upload, rel_tol=RATE_TOLERANCE):
+            return 0.0
+    return member.download
+
+
+def _make_pace(
+    pacing: Pacing, members: Sequence[Member], manifest: Manifest, wire: ChunkLayout, full_deadline: float
+) -> Pace:
+    """Return the seal's record of the slow members. ``full_deadline`` is that of a round that waits for them."""
+    rules = manifest.round
+    spare = min(pacing.spare, full_deadline)  # Members refuse a roster with more spare time.
+    deadline = deadline_seconds(members, wire, manifest.codec.format, rules.silence, rules.in_flight, pacing.slow)
+    portions = [Portion(member, chunks) for member, chunks in pacing.slow.items()]
+    return Pace(deadline + spare, spare, portions)

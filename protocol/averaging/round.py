@@ -1,8 +1,15 @@
 """One round after its roster is sealed: all-reduce, then voting, until it commits or is aborted.
 
-:class:`Round` runs the all-reduce and ties the phases together. :mod:`.reassignment` replaces failed reducers,
-:mod:`.voting` agrees on the commit, :mod:`.checking` checks the reducers first, and :mod:`.round_state` holds what they
-share. See docs/spec/protocol.md, A round.
+:class:`Round` runs the all-reduce and ties the phases together. Start at :meth:`Round.run` and ``Round._lead``. Its
+other parts are base classes, each in its own module:
+
+- :mod:`.round_state` holds what they share.
+- :mod:`.reassignment` replaces failed reducers.
+- :mod:`.checking` checks the reducers' averages, and :mod:`.empty_averages` deals with those that have no contributors.
+- :mod:`.gathering` fetches the averages that did not arrive.
+- :mod:`.voting` agrees on the commit.
+
+See docs/spec/protocol.md, A round.
 """
 
 from __future__ import annotations
@@ -35,8 +42,8 @@ from .round_state import CHUNK_RETRY as CHUNK_RETRY
 from .round_state import Surroundings
 from .voting import Voting
 
-UNEVEN = 1.5
-"""A partition keeps step with one that is this many times as large."""
+UNEVEN_RATIO = 1.5
+"""A member holds back its contribution to a partition if the largest one has at least this many times its chunks."""
 
 
 class Round(Reassignment, Voting):
@@ -52,18 +59,29 @@ class Round(Reassignment, Voting):
     """
 
     def __init__(
-        self, around: Surroundings, seal: Seal, signature: bytes, roster_id: bytes,
+        self,
+        around: Surroundings,
+        seal: Seal,
+        signature: bytes,
+        roster_id: bytes,
         theta: NDArray[np.float32] | Encoded | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(around, seal, signature, roster_id, theta)
         self._exchanges: dict[asyncio.Task[None], Progress] = {}
+        """The task and the progress of each partition that another peer reduces."""
         self._streams: dict[int, Stream] = {}
-        self._sent = self._received = 0
-        self._before = around.carried() if around.carried is not None else None
-        self._whole: Account | None = None
+        """The open reduce streams, by their ``id``."""
+        self._sent = 0
+        self._received = 0
+        """The bytes sent and received on the reduce streams that have been closed."""
+        self._carried_before = around.carried() if around.carried is not None else None
+        """The bytes sent and received by all of this peer's rounds when this one began."""
+        self._final_account: Account | None = None
+        """The :meth:`account` at the moment when the last average arrived."""
         self._arrived: Counter[tuple[int, int]] = Counter()
         """Per partition, the number of averages that have arrived."""
         self._throttle: Callable[[int], Awaitable[None]] | None = None
+        """Limits how fast this peer sends averages. Only a helper sets it."""
 
     @property
     def carried(self) -> tuple[int, int]:
@@ -77,8 +95,10 @@ class Round(Reassignment, Voting):
     def finished_after(self, part: Part) -> float | None:
         """Return the seconds from the seal to the last average of a sealed partition, unless it was reassigned."""
         key = part.first, part.count
-        is_done = self._arrived[key] >= part.count and self.peers[part.reducer] not in self.failed_reducers
-        return self._progress[key] - self.started if is_done and key in self._progress else None
+        is_reassigned = self.peers[part.reducer] in self.failed_reducers or key not in self._progress
+        if is_reassigned or self._arrived[key] < part.count:
+            return None
+        return self._progress[key] - self.started
 
     def stay(self, until: float) -> None:
         """Extend the deadline to ``until`` (``Transport.now()``) to wait for an earlier round. Call it before
@@ -128,23 +148,29 @@ class Round(Reassignment, Voting):
         self._over = True
         self._end_checks()
         self._blame_empty_reducers()
-        committed = self.has_commit
+        is_committed = self.has_commit
         # Streams that lack only their end frame are left running. The frame is not needed, but a missing one is
         # reported.
-        ending = [t for t, p in self._exchanges.items() if committed and p.whole and p.written and not t.done()]
+        ending: list[asyncio.Task[None]] = []
+        if is_committed:
+            for task, progress in self._exchanges.items():
+                if progress.whole and progress.written and not task.done():
+                    ending.append(task)
         if ending:
-            self.around.afterwards(self._see_off(ending))
+            self.around.afterwards(self._await_end_frames(ending))
         tasks = [task for task in self._tasks if task not in ending]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         if self._serving:
             # After a commit, other members may still be reading their averages. After an abort nobody needs them.
-            asyncio.get_running_loop().call_later(self.silence if committed else 0.0, self._close_reducers)
+            delay = self.silence if is_committed else 0.0
+            asyncio.get_running_loop().call_later(delay, self._close_reducers)
         if not self.outcome.done():
             self.outcome.cancel()
 
     def _close_reducers(self) -> None:
+        """Close this peer's reducers. Slow members get their averages last, and may take a second deadline."""
         is_needed = self.has_commit and any(reducer.serves_slow for reducer in self._serving.values())
         if is_needed and self.around.transport.now() < self.ends + self.times.deadline:
             asyncio.get_running_loop().call_later(waits.SLOW_POLL(self.silence), self._close_reducers)
@@ -162,11 +188,12 @@ class Round(Reassignment, Voting):
         self.held.clear()
         for reducer in self._serving.values():
             reducer.release()
-        self.theta = self._sends = None
+        self.theta = None
+        self._sends = None
         self._work.clear()
         self._exchanges.clear()
 
-    async def _see_off(self, tasks: list[asyncio.Task[None]]) -> None:
+    async def _await_end_frames(self, tasks: list[asyncio.Task[None]]) -> None:
         try:
             # Allow one failure timeout for the end frame and one for the close.
             await asyncio.wait(tasks, timeout=waits.EXCHANGE(self.silence))
@@ -185,8 +212,11 @@ class Round(Reassignment, Voting):
     # --- all-reduce
 
     def _own(self) -> Contribution | None:
-        sends, witness = self._sender(), self.around.witness
-        return sends if sends is None or witness is None else watched(sends, witness)
+        """Return this member's contribution, as the audit hook sees it if there is one."""
+        contribution = self._sender()
+        if contribution is None or self.around.witness is None:
+            return contribution
+        return watched(contribution, self.around.witness)
 
     def _take(self, part: Part) -> None:
         """Start work on a partition, as its reducer or as a contributor."""
@@ -194,17 +224,7 @@ class Round(Reassignment, Voting):
         self._reducer_of[key] = part.reducer
         self._progress[key] = self.around.transport.now()
         if part.reducer == self.me:
-            around, cutoff = self.around, self.ends - waits.VOTE(self.silence)
-            reducer = Reducer(
-                around.transport, self._chunks, around.replica.codec, self.seal.members, self.me, part,
-                merging=self._merging, silence=self.silence, cutoff=cutoff, sink=self._hold,
-                refused=self._refused,
-                floor=lambda: max(self.started, around.messenger.epoch), silent=self._absent,
-                witness=around.witness, course=self._course(part), attester=self._attester(self._course(part)),
-                on_burst=self._acknowledge if self._is_paced and part in self.seal.parts else None,
-                throttle=self._throttle,
-            )  # fmt: skip
-            self._serving[key] = reducer
+            reducer = self._serving[key] = self._make_reducer(part)
             self._work[key] = self._spawn(reducer.run(self._own()))
         else:
             progress = Progress.of(part)
@@ -212,61 +232,106 @@ class Round(Reassignment, Voting):
             self._exchanges[task] = progress
         self._changed.pulse()
 
+    def _make_reducer(self, part: Part) -> Reducer:
+        around = self.around
+        course = self._course(part)
+        # Members time their receipts from the seal, so a partition that was reassigned later sends none.
+        sends_receipts = self._is_paced and part in self.seal.parts
+        return Reducer(
+            around.transport,
+            self._chunks,
+            around.replica.codec,
+            self.seal.members,
+            self.me,
+            part,
+            merging=self._merging,
+            silence=self.silence,
+            cutoff=self.ends - waits.VOTE(self.silence),
+            sink=self._hold,
+            refused=self._refused,
+            floor=self._running_since,
+            silent=self._absent,
+            witness=around.witness,
+            course=course,
+            attester=self._attester(course),
+            on_burst=self._acknowledge if sends_receipts else None,
+            throttle=self._throttle,
+        )
+
     def _course(self, part: Part) -> Course:
-        course = course_of(self.seal, part, self.place // self.around.layout.fragments)
-        window = self.times.ideal + self.times.spare if part in self.seal.parts else 0.0
-        return replace(course, spare=self.times.spare, window=window)
+        """Return the order in which a partition is averaged, with this member's own times for the slow members."""
+        turn = self.place // self.around.layout.fragments
+        window = 0.0
+        if part in self.seal.parts:
+            window = self.times.ideal + self.times.spare
+        return replace(course_of(self.seal, part, turn), spare=self.times.spare, window=window)
 
     def _gate(self, part: Part) -> Callable[[int], Awaitable[None]] | None:
-        """Return what holds a small partition back, so that it ends together with the largest.
+        """Return a function that holds a small partition back, so that it ends together with the largest.
 
-        Streams share a link equally. The largest reducer would otherwise idle at first, and then be the bottleneck.
+        Streams share a link equally. The largest reducer would otherwise idle at first, and then be the bottleneck. For
+        example, a member sends chunk 5 of 10 once it has half of the largest partition's averages, or once half of the
+        ideal time has passed.
         """
-        largest = max(self.seal.parts, key=lambda each: each.count)
-        if largest.count < UNEVEN * part.count or part not in self.seal.parts or self.me in self._slow:
+        largest = max(self.seal.parts, key=lambda other: other.count)
+        is_small = largest.count >= UNEVEN_RATIO * part.count
+        if not is_small or part not in self.seal.parts or self.me in self._slow:
             return None
 
         async def wait(position: int) -> None:
             share = (position - part.first) / part.count
             while self._arrived[largest.first, largest.count] < share * largest.count and not self._moved:
-                if (left := self.started + share * self.times.ideal - self.around.transport.now()) <= 0:
-                    return  # A reducer that is behind the model holds up no other.
-                await self._changed.wait(max(left, waits.INSTANT(self.silence)))
+                seconds_left = self.started + share * self.times.ideal - self.around.transport.now()
+                if seconds_left <= 0:
+                    return  # A reducer that is behind the cost model holds up no other.
+                await self._changed.wait(max(seconds_left, waits.INSTANT(self.silence)))
 
         return wait
 
     def _acknowledge(self, member: int, size: int) -> None:
+        """Send a member the receipt by which it measures its upload (:mod:`.link_meter`)."""
         self.around.messenger.post(self.peers[member], Receipt(self.roster_id, size))
-        self.meter.received(self.carried[1], self.around.transport.now() - self.started)
+        _, received = self.carried
+        self.meter.received(received, self.around.transport.now() - self.started)
 
     def _hold(self, index: int, data: bytes, digest: bytes | None = None) -> None:
         """Store an averaged chunk. ``digest`` is its hash, if already known."""
-        digest = hash_chunk(data) if digest is None else digest
+        if digest is None:
+            digest = hash_chunk(data)
         if not self._admit(index, digest, data):
             return
-        self.held[digest], self._held_at = data, self.around.transport.now()
+        self.held[digest] = data
+        self._held_at = self.around.transport.now()
         if is_empty(data):
             self._empty.add(digest)
         if self._is_paced:
-            self.meter.received(self.carried[1], self._held_at - self.started)
+            _, received = self.carried
+            self.meter.received(received, self._held_at - self.started)
         for first, count in self._progress:
             if first <= index < first + count:
-                self._progress[(first, count)] = self.around.transport.now()
+                self._progress[first, count] = self.around.transport.now()
                 self._arrived[first, count] += 1
-        if self.chunks[index] not in (None, digest):
-            # A leader can have a partition averaged repeatedly. To bound memory, keep only the first version, the
-            # newest one and any that were proposed.
-            other, self._others[index] = self._others.get(index, digest), digest
-            if other != digest and not self._named(index, other):
-                self.held.pop(other, None)
         if self.chunks[index] is None:
             self.chunks[index] = digest
             if None not in self.chunks:
                 self._whole_since = self.around.transport.now()
-                self._whole = self.account()
+                self._final_account = self.account()
+        elif self.chunks[index] != digest:
+            self._keep_newest_version(index, digest)
         self._changed.pulse()
 
-    def _named(self, index: int, digest: bytes) -> bool:
+    def _keep_newest_version(self, index: int, digest: bytes) -> None:
+        """Record a further version of a chunk, and drop the one that it supersedes.
+
+        A leader can have a partition averaged repeatedly. To bound memory, this peer keeps only the first version, the
+        newest one and any that were proposed.
+        """
+        superseded = self._other_version.get(index, digest)
+        self._other_version[index] = digest
+        if superseded != digest and not self._is_proposed(index, superseded):
+            self.held.pop(superseded, None)
+
+    def _is_proposed(self, index: int, digest: bytes) -> bool:
         """Return whether a proposed or committed body refers to this version of a chunk."""
         bodies = [proposal.body for proposal in self.proposals.values()]
         if self.has_commit:
@@ -275,30 +340,48 @@ class Round(Reassignment, Voting):
 
     def account(self) -> Account:
         """Return the traffic on this peer's link until the last average arrived, or until now if one is missing."""
-        if self._whole is not None:
-            return self._whole
-        layout, codec = self._chunks, self.around.replica.codec
-        averages = averages_codec(codec.name)
-        weighed = sum(member.weight > 0 for member in self.seal.members)
-        sizes = [layout.size(i) for i in range(layout.count)]
-        contribution = sum(map(codec.encoded_size, sizes)) / layout.count
-        average = sum(averages.average_size(size, weighed) for size in sizes) / layout.count
-        here = [len(self.held[digest]) for digest in self.chunks if digest is not None]
-        if here and not averages.fixed:
-            average = sum(here) / len(here)
-        (sent, received), load = self.carried, 1.0
-        if self.around.carried is not None and self._before is not None:
+        if self._final_account is not None:
+            return self._final_account
+        contribution, average = self._mean_chunk_sizes()
+        sent, received = self.carried
+        load = 1.0
+        if self.around.carried is not None and self._carried_before is not None:
             # Count the traffic of all rounds that shared the link during this time.
-            own, total = sent + received, self.around.carried()
-            sent, received = total[0] - self._before[0], total[1] - self._before[1]
-            load = max((sent + received) / max(own, 1), 1.0)
+            own_bytes = sent + received
+            total_sent, total_received = self.around.carried()
+            sent_before, received_before = self._carried_before
+            sent = total_sent - sent_before
+            received = total_received - received_before
+            load = max((sent + received) / max(own_bytes, 1), 1.0)
         return Account(
-            self.seal, self.me, contribution, average,
-            seconds=self.around.transport.now() - self.started, sent=sent, received=received,
-            whole=bool(self.chunks) and None not in self.chunks, load=load,
-        )  # fmt: skip
+            self.seal,
+            self.me,
+            contribution,
+            average,
+            seconds=self.around.transport.now() - self.started,
+            sent=sent,
+            received=received,
+            whole=bool(self.chunks) and None not in self.chunks,
+            load=load,
+        )
+
+    def _mean_chunk_sizes(self) -> tuple[float, float]:
+        """Return the mean bytes of an encoded chunk in a contribution and in the average."""
+        layout = self._chunks
+        codec = self.around.replica.codec
+        averages = averages_codec(codec.name)
+        contributors = sum(member.weight > 0 for member in self.seal.members)
+        sizes = [layout.size(index) for index in range(layout.count)]
+        contribution = sum(map(codec.encoded_size, sizes)) / layout.count
+        average = sum(averages.average_size(size, contributors) for size in sizes) / layout.count
+        arrived_sizes = [len(self.held[digest]) for digest in self.chunks if digest is not None]
+        if arrived_sizes and not averages.fixed:
+            # The size of such an average depends on its values, so measure those that have arrived.
+            average = sum(arrived_sizes) / len(arrived_sizes)
+        return contribution, average
 
     def _open(self, stream: Stream) -> None:
+        """Count a reduce stream's bytes as this round's traffic, and as signs of life."""
         self.around.messenger.watch(stream)
         self._streams[id(stream)] = stream
 
@@ -310,14 +393,12 @@ class Round(Reassignment, Voting):
 
     async def _exchange(self, part: Part, progress: Progress) -> None:
         """Exchange a partition with its reducer until all averages have arrived, reconnecting while the round lasts."""
-        around, reducer = self.around, self.peers[part.reducer]
+        around = self.around
+        reducer = self.peers[part.reducer]
         if self.theta is not None and not self._is_sent_to(part):
             # Each stream begins with the roster, which would keep a small portion from arriving in time.
             self._deferred.add(part.first)
-            due = sum(map(self._is_sent_to, self.seal.parts))
-            while self.meter.receipts < due and not (self.outcome.done() or self.proposals):
-                await self._changed.wait(self.silence)
-            if self.meter.receipts < due:
+            if not await self._wait_for_portion():
                 return  # The averages exist already, and are fetched by hash.
         while True:
             stream: Stream | None = None
@@ -326,11 +407,23 @@ class Round(Reassignment, Voting):
                 self._open(stream)
                 hello = Hello(self.seal, self.signature, part.first, part.count, progress.due)
                 await exchange(
-                    stream, hello, self.roster_id, progress, transport=around.transport, layout=self._chunks,
-                    codec=around.replica.codec, members=self.seal.members, me=self.me, merging=self._merging,
-                    silence=self.silence, own=self._own(), sink=self._hold, course=self._course(part),
-                    notary=self._notary, gate=self._gate(part),
-                )  # fmt: skip
+                    stream,
+                    hello,
+                    self.roster_id,
+                    progress,
+                    transport=around.transport,
+                    layout=self._chunks,
+                    codec=around.replica.codec,
+                    members=self.seal.members,
+                    me=self.me,
+                    merging=self._merging,
+                    silence=self.silence,
+                    own=self._own(),
+                    sink=self._hold,
+                    course=self._course(part),
+                    notary=self._notary,
+                    gate=self._gate(part),
+                )
                 return
             except (PeerMisbehaved, PeerSlow) as error:
                 self._distrusted.add(part.reducer)
@@ -349,6 +442,15 @@ class Round(Reassignment, Voting):
                     await stream.close()
             await asyncio.sleep(waits.RETRY(self.silence))
 
+    async def _wait_for_portion(self) -> bool:
+        """Wait for the receipts of this slow member's portion. Return False if a proposal or the outcome came first."""
+        receipts_due = sum(map(self._is_sent_to, self.seal.parts))
+        while self.meter.receipts < receipts_due:
+            if self.outcome.done() or self.proposals:
+                return False
+            await self._changed.wait(self.silence)
+        return True
+
     def _is_sent_to(self, part: Part) -> bool:
         """Return whether this member's contribution, or its portion, has any chunk of a partition."""
         return self._course(part).start(self.me) < part.first + part.count
@@ -359,9 +461,9 @@ class Round(Reassignment, Voting):
             raise PeerMisbehaved("a reduce stream from a helper")
         member = self.members.index(stream.peer)
         key = (hello.first, hello.count)
-        waited = self.around.transport.now() + self.silence
+        wait_until = self.around.transport.now() + self.silence
         # The partition may just have been reassigned to this peer, with the message still on its way.
-        while key not in self._serving and self.around.transport.now() < waited:
+        while key not in self._serving and self.around.transport.now() < wait_until:
             await self._changed.wait(waits.STREAM_POLL(self.silence))
         reducer = self._serving.get(key)
         if reducer is None:
@@ -376,22 +478,27 @@ class Round(Reassignment, Voting):
     # --- control messages and leading
 
     def receive(self, peer: PeerId, message: Control) -> None:
-        """Handle a control message about this roster. Messages from non-members are ignored."""
-        if peer not in (self.peers if isinstance(message, Receipt | Voided) else self.members):
+        """Handle a control message about this roster. Messages from peers outside it are ignored."""
+        # A helper neither leads nor votes. It may only confirm a contribution, or leave.
+        allowed = self.peers if isinstance(message, Receipt | Voided) else self.members
+        if peer not in allowed:
             return
+        sender = self.peers.index(peer)
         if isinstance(message, Reassign):
-            if not self._over and self._entitled(self.peers.index(peer)):
+            if not self._over and self._may_lead(sender):
                 self._reassigned(message)
         elif isinstance(message, Ballot):
             self.learn(message, peer)
-            self._led = self._led or peer == self.peers[self._order[0]]
+            if sender == self._leader_order[0]:
+                self._has_first_leader_acted = True
         elif isinstance(message, Doubt):
-            self._hear_doubt(self.peers.index(peer), message.average)
+            self._hear_doubt(sender, message.average)
         elif isinstance(message, Receipt):
             at = self.around.transport.now() - self.started
-            self.meter.acknowledged(self.peers.index(peer), message.size, at, sent=self.carried[0])
+            sent, _ = self.carried
+            self.meter.acknowledged(sender, message.size, at, sent=sent)
         elif isinstance(message, Voided):
-            self._gone.add(self.peers.index(peer))
+            self._gone.add(sender)
         self._changed.pulse()
 
     async def _lead(self) -> None:
@@ -400,7 +507,8 @@ class Round(Reassignment, Voting):
         As leader, replace failed reducers and then propose a body. As any member, stand in for a leader that does not
         propose, and abort a round that cannot reach a majority.
         """
-        proposed_at, repeated_at = float("-inf"), self.around.transport.now()
+        proposed_at = float("-inf")
+        repeated_at = self.around.transport.now()
         expected_since = repeated_at
         while not self.outcome.done():
             if self.around.transport.now() >= self.ends:
@@ -412,11 +520,13 @@ class Round(Reassignment, Voting):
             self._give_up_if_obsolete()
             if self._turn_at is None and self._in_turn():
                 self._turn_at = self.around.transport.now()
+
             if self.leader() == self.me:
+                # Nothing is acknowledged, so the leader repeats its reassignments and its proposal.
                 now = self.around.transport.now()
                 if now - repeated_at > waits.REPEAT(self.silence):
                     repeated_at = now
-                    for message in self._given:
+                    for message in self._issued:
                         self.around.messenger.post_all(self.peers, message)
                 if None in self.chunks:
                     self._replace_silent()
@@ -425,8 +535,11 @@ class Round(Reassignment, Voting):
                     await self._propose()
             elif not self._expects_proposal():
                 expected_since = self.around.transport.now()
-            elif (waited := self.around.transport.now() - expected_since) > self._patience(1):
-                self._unled = True
-                if waited > self._patience(self._order.index(self.me)):
-                    await self._propose()
+            else:
+                # The members stand in one after another, in the leader order.
+                waited = self.around.transport.now() - expected_since
+                if waited > self._proposal_patience(members_ahead=1):
+                    self._was_proposal_overdue = True
+                    if waited > self._proposal_patience(members_ahead=self._leader_order.index(self.me)):
+                        await self._propose()
             await self._changed.wait(waits.POLL(self.silence))

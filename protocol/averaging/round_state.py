@@ -49,6 +49,7 @@ class Surroundings:
     fetch: Callable[[Body, list[PeerId], Callable[[bytes], bytes | None], dict[PeerId, float]], Awaitable[list[bytes]]]
     """Fetches a body's averaged chunks from several peers; see :meth:`.sync.fetcher.Fetcher.chunks`."""
     everyone: Callable[[], Iterable[PeerId]]
+    """Returns the peers besides the roster that are told of a commit."""
     obsolete: Callable[[], bool]
     """Returns whether a better head than the round's base is known, in which case this peer does not sign."""
     afterwards: Callable[[Coroutine[Any, Any, None]], object] = asyncio.ensure_future
@@ -58,7 +59,7 @@ class Surroundings:
     witness: Witness | None = None
     """An audit hook that is told what this peer sends and averages in this round."""
     checks: Checks | None = None
-    """What the peer keeps of its checks. A run with ``round.check`` needs it."""
+    """The evidence and the known liars, which outlast a round. A run with ``round.check`` needs it."""
     previous: Callable[[int], bytes | None] = field(default=lambda index: None)
     """Returns a chunk of the last commit of the round's fragment, if it is known. It is called from any thread."""
     relay: Relay = field(default_factory=Relay)
@@ -66,13 +67,26 @@ class Surroundings:
     """The usual seconds between two rounds, which limit how far stated rates can stretch this one."""
 
 
+def chunks_of(part: Part) -> range:
+    """Return the indices of a partition's chunks."""
+    return range(part.first, part.first + part.count)
+
+
 class RoundState:
-    """Shared state of a round. See :class:`.round.Round` for the arguments."""
+    """Shared state of a round. See :class:`.round.Round` for the arguments.
+
+    Members and reducers are named by their index in :attr:`peers`. A partition's *key* is its first chunk and its
+    number of chunks, which stay the same if only its reducer changes.
+    """
 
     def __init__(
-        self, around: Surroundings, seal: Seal, signature: bytes, roster_id: bytes,
+        self,
+        around: Surroundings,
+        seal: Seal,
+        signature: bytes,
+        roster_id: bytes,
         theta: NDArray[np.float32] | Encoded | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.around = around
         self.seal = seal
         self.signature = signature
@@ -81,20 +95,13 @@ class RoundState:
         """The members, followed by the helpers."""
         self.members = self.peers[: len(seal.members)]
         self.me = self.peers.index(around.transport.peer_id)
-        coordinator = self.peers.index(PeerId(seal.coordinator))
-        rest = sorted(
-            (m for m in range(len(self.members)) if m != coordinator),
-            key=lambda m: (not seal.members[m].reachable, rank(seal.run, seal.base.id, self.peers[m])),
-        )
         self._slow = seal.slow
+        """The portion of each slow member, in chunks."""
         self._is_paced = around.manifest.round.pace == "majority"
-        self._doubtful = set(self._slow)
+        """Whether the round follows its faster majority, in which case members measure their links."""
+        self._maybe_slow = self._find_maybe_slow()
         """The members whose links are slow, or are not measured yet and were given no partition."""
-        if self._is_paced and seal.parts:
-            unmeasured = {number for number, member in enumerate(seal.members) if not member.upload}
-            self._doubtful |= unmeasured - {part.reducer for part in seal.parts}
-        self._order = sorted([coordinator, *rest], key=self._doubtful.__contains__)
-        """The leader order: the coordinator, the reachable members by rank, then the others. Doubtful ones are last."""
+        self._leader_order = self._order_leaders()
         self.theta = theta if theta is not None and seal.members[self.me].weight else None
         self._chunks = around.layout.wire(seal.fragment, seal.rank)
         """The layout of the fragment's chunks on the wire."""
@@ -115,7 +122,7 @@ class RoundState:
         """Averaged chunks by hash. Two reducers may have averaged the same chunk."""
         self.chunks: list[bytes | None] = [None] * sum(part.count for part in seal.parts)
         """Per chunk, the hash of the version that this peer would propose."""
-        self._others: dict[int, bytes] = {}
+        self._other_version: dict[int, bytes] = {}
         """Per chunk, the hash of the newest version other than the first."""
         self._empty: set[bytes] = set()
         """The hashes of the averages without contributors."""
@@ -123,9 +130,11 @@ class RoundState:
         self._whole_since = self.started
         """The time at which the last missing chunk arrived."""
         self._generation = 0
+        """The generation of the newest reassignment that was applied."""
         self._moved: set[Part] = set()
         """The partitions that a leader has reassigned, including those that a later generation has overruled."""
         self._work: dict[tuple[int, int], asyncio.Task[None]] = {}
+        """Per partition key, the task that reduces it here or exchanges it with its reducer."""
         self._reducer_of: dict[tuple[int, int], int] = {}
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._over = False
@@ -137,7 +146,31 @@ class RoundState:
         self.failed_reducers: dict[PeerId, None] = {}
         """Members whose partitions were reassigned, or that sent different averages to different members."""
         self._gone: set[int] = set()
+        """The members and helpers that have said that they leave the round."""
         self._changed = Wakeup()
+
+    def _find_maybe_slow(self) -> set[int]:
+        maybe_slow = set(self._slow)
+        if self._is_paced and self.seal.parts:
+            unmeasured = {number for number, member in enumerate(self.seal.members) if not member.upload}
+            reducers = {part.reducer for part in self.seal.parts}
+            maybe_slow |= unmeasured - reducers
+        return maybe_slow
+
+    def _order_leaders(self) -> list[int]:
+        """Return the order in which the members lead: the coordinator, the reachable members, then the others.
+
+        A hash decides within each group. Members that may be slow go to the end, even the coordinator.
+        """
+        seal = self.seal
+        coordinator = self.peers.index(PeerId(seal.coordinator))
+
+        def priority(member: int) -> tuple[bool, bytes]:
+            return not seal.members[member].reachable, rank(seal.run, seal.base.id, self.peers[member])
+
+        others = [member for member in range(len(self.members)) if member != coordinator]
+        order = [coordinator, *sorted(others, key=priority)]
+        return sorted(order, key=lambda member: member in self._maybe_slow)
 
     @property
     def reducing(self) -> bool:
@@ -163,19 +196,25 @@ class RoundState:
         return task
 
     def _reaped(self, task: asyncio.Task[None]) -> None:
+        """Forget a finished task. Its error, if any, ends the round."""
         self._tasks.pop(task, None)
-        if not task.cancelled() and (error := task.exception()) is not None and not self.outcome.done():
+        if task.cancelled():
+            return
+        error = task.exception()
+        if error is not None and not self.outcome.done():
             self.outcome.set_exception(error)
 
     def _refused(self, member: int, reason: str, fault: Fault = Fault.HOSTILE) -> None:
+        """Log that the round goes on without a member. A ``LOCAL`` fault is this peer's own, and blames nobody."""
+        peer = self.peers[member]
         if fault is Fault.LOCAL:
-            self.around.events(
-                "warning", message=f"round {self.seal.round} goes on without {self.peers[member]}: {reason}"
-            )
-            return
-        self.around.events(
-            "refused", peer=self.peers[member], reason=reason, fault=fault.value, round=self.seal.round
-        )  # fmt: skip
+            self.around.events("warning", message=f"round {self.seal.round} goes on without {peer}: {reason}")
+        else:
+            self.around.events("refused", peer=peer, reason=reason, fault=fault.value, round=self.seal.round)
+
+    def _running_since(self) -> float:
+        """Return the time of the seal, or the end of a later stall of this process. No wait counts from before it."""
+        return max(self.started, self.around.messenger.epoch)
 
     def _silent(self, member: int) -> float:
         """Return the seconds since a member was last heard, counting from the seal at the earliest."""
@@ -192,8 +231,9 @@ class RoundState:
 
     def leader(self) -> int:
         """Return the current leader: the first live member in the leader order that has not failed a check."""
-        return next(member for member in self._order if self._alive(member) and member not in self._doubted)
+        return next(member for member in self._leader_order if self._alive(member) and member not in self._doubted)
 
     def _parts(self) -> Iterable[Part]:
+        """Yield the partitions with their current reducers, after any reassignments."""
         for first, count in self._work:
             yield Part(self._reducer_of[(first, count)], first, count)

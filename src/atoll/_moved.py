@@ -170,6 +170,8 @@ MODULES = {
     "protocol.anchoring": "protocol.sync.anchor_gossip",
     "protocol.applying": "protocol.engine.apply_commit",
     "protocol.averaged": "protocol.rules.averaged_chunk",
+    "protocol.averaging.free_riding": "protocol.averaging.inspection.free_riding",
+    "protocol.averaging.magnitudes": "protocol.averaging.inspection.magnitudes",
     "protocol.calling": "protocol.averaging.roster_builder",
     "protocol.candidates": "protocol.rules.leader_order",
     "protocol.canonical": "protocol.base.canonical_json",

@@ -20,7 +20,7 @@ from atoll.protocol.rules.commits import members_in
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Seal
 
-from .contribution import Contribution
+from ..contribution import Contribution
 
 Floats = NDArray[np.float32]
 Magnitude = NDArray[np.float64]
@@ -46,14 +46,17 @@ class Gauge:
         self.averages = averages_codec(manifest.codec.format)
 
     def unpack(self, index: int, data: bytes) -> Averaged:
+        """Split an averaged chunk into its fields. A run with checks always merges robustly."""
         return unpack(data, self.merging.pieces(index), True)
 
     def inside(self, averaged: Averaged) -> list[int]:
+        """Return the members whose contributions are in an average."""
         return members_in(averaged.contributors, len(self.members))
 
     def decode_contribution(self, index: int, data: BytesLike, out: Floats) -> Floats:
         """Write the values that a contribution adds to the mean, and return the norms that it states."""
-        pieces = part.pieces(index) if (part := self.merging.part) is not None else ()
+        radial = self.merging.part
+        pieces = radial.pieces(index) if radial is not None else ()
         norms, payload = split(data, len(pieces))
         self.codec.decode(payload, len(out), out)
         normalise(out, pieces, norms)
@@ -70,7 +73,8 @@ class Gauge:
         return np.array([rms(values), norms.max(initial=0)])
 
     def of_average(self, averaged: Averaged) -> Magnitude:
-        if not (inside := self.inside(averaged)):
+        inside = self.inside(averaged)
+        if not inside:
             return np.zeros(2)
         weights = self.merging.chunk_weights(self.members, inside)
         largest = max((radius(weights, list(map(float, norms))) for norms in averaged.norms), default=0.0)
@@ -95,15 +99,20 @@ class Screen:
         self._gauge = gauge
         self._own = own
         steps = [member.steps for member in gauge.members if member.weight]
-        usual = min(statistics.median(steps or [1]), LENGTH_LIMIT * gauge.merging.inner_steps)
-        self._lag = max(usual / max(gauge.members[me].steps, 1), 1.0)
-        """How many times more steps the median member has taken."""
+        median_steps = min(statistics.median(steps or [1]), LENGTH_LIMIT * gauge.merging.inner_steps)
+        self._lag = max(median_steps / max(gauge.members[me].steps, 1), 1.0)
+        """How many times more steps the median member has taken. Averages may be that much larger than its own."""
         self._has_majority = len(steps) >= FEWEST
-        self._largest: Magnitude | None = None
-        self._sizes: dict[bytes, Magnitude] = {}
         self._usual: Magnitude | None = None
-        self._believed = np.zeros(2)
+        """The magnitude of this member's usual chunk."""
+        self._largest: Magnitude | None = None
+        """The magnitude of this member's largest chunk."""
+        self._sizes: dict[bytes, Magnitude] = {}
+        """The magnitude of each average, by hash."""
         self._ratios: dict[bytes, Magnitude] = {}
+        """The same, divided by the magnitude that this member expects of that chunk."""
+        self._believed = np.zeros(2)
+        """The largest ratios that are known to be true. Averages above :data:`SUSPICIOUS` times these are checked."""
 
     def most_suspicious(self, averages: Mapping[int, tuple[bytes, bytes]]) -> int | None:
         """Return the index of the average to check next, or None. ``averages`` has each one's hash and bytes."""
@@ -111,10 +120,19 @@ class Screen:
             return None
         if self._usual is None:
             self._usual = self._usual_magnitude()
+            # A member without a contribution believes nothing until it has checked the largest average.
             self._believed = np.where(self._usual > 0, min(self._lag, LENGTH_LIMIT), 0.0)
-        usual, new = self._usual, [index for index, (digest, _) in averages.items() if digest not in self._ratios]
-        found = spread(lambda index: self._ratio(index, *averages[index], usual), new, 4 * self._gauge.layout.chunk)
-        self._ratios |= {averages[index][0]: ratio for index, ratio in zip(new, found, strict=True)}
+        usual = self._usual
+
+        def measure(index: int) -> Magnitude:
+            digest, data = averages[index]
+            return self._ratio(index, digest, data, usual)
+
+        unmeasured = {index: digest for index, (digest, _) in averages.items() if digest not in self._ratios}
+        new_ratios = spread(measure, list(unmeasured), 4 * self._gauge.layout.chunk)
+        self._ratios.update(zip(unmeasured.values(), new_ratios, strict=True))
+
+        # There is a row for each average, and a column for each of the two numbers of a magnitude.
         ratios = np.array([self._ratios[digest] for digest, _ in averages.values()])
         for column, believed in zip(ratios.T, self._believed, strict=True):
             if column.max() > SUSPICIOUS * believed:
@@ -127,7 +145,9 @@ class Screen:
 
     def excessive(self, digests: Iterable[bytes]) -> list[bytes]:
         """Return those of the measured averages that this member must not sign, whatever a check says."""
-        own, limit = self._own, EXCESSIVE * self._lag
+        own = self._own
+        limit = EXCESSIVE * self._lag
+        # Measuring all of this member's chunks takes time, and is needed only if some ratio is large.
         large = [digest for digest in digests if (self._ratios[digest] > limit).any()]
         if own is None or not large or not self._has_majority:
             return []
@@ -141,13 +161,21 @@ class Screen:
         """Return the median of the nonzero magnitudes in a few of this member's chunks, or 0 where there is none."""
         if self._own is None:
             return np.zeros(2)
-        indices = sorted({(2 * probe + 1) * self._gauge.layout.count // (2 * PROBES) for probe in range(PROBES)})
+        # The probes are spread evenly: of 100 chunks, they are 10, 30, 50, 70 and 90.
+        count = self._gauge.layout.count
+        indices = sorted({(2 * probe + 1) * count // (2 * PROBES) for probe in range(PROBES)})
         sizes = np.array([self._gauge.of_contribution(index, self._own(index)) for index in indices])
-        return np.array([statistics.median([size for size in column if size] or [0.0]) for column in sizes.T])
+        medians: list[float] = []
+        for column in sizes.T:
+            nonzero = [size for size in column if size]
+            medians.append(statistics.median(nonzero or [0.0]))
+        return np.array(medians)
 
     def _ratio(self, index: int, digest: bytes, data: bytes, usual: Magnitude) -> Magnitude:
-        size, reference = self._gauge.of_average(self._gauge.unpack(index, data)), usual
+        """Measure an average, and return it as a multiple of what this member expects, or of 1 without a reference."""
+        size = self._gauge.of_average(self._gauge.unpack(index, data))
         self._sizes[digest] = size
+        reference = usual
         if self._own is not None and (size > SUSPICIOUS * usual).any():
             reference = np.maximum(usual, self._gauge.of_contribution(index, self._own(index)))
         ratio: Magnitude = size / np.where(usual > 0, reference, 1.0)
@@ -158,4 +186,6 @@ def rms(values: Floats) -> float:
     """Return the root mean square of ``values``, which may be overwritten."""
     with np.errstate(over="ignore", under="ignore"):
         norm = math.sqrt(values @ values)
-    return (norm if 1e-9 < norm < math.inf else norm_of(values)) / math.sqrt(len(values))
+    if not 1e-9 < norm < math.inf:  # The squares may have left the range of float32.
+        norm = norm_of(values)
+    return norm / math.sqrt(len(values))
