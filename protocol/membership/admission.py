@@ -36,9 +36,9 @@ from atoll.protocol.wire.ticket import (
     Claim,
     Entry,
     Invitation,
+    Revocation,
     Seat,
     Ticket,
-    format_time,
     is_genuine,
     make_claim,
     make_seat,
@@ -60,6 +60,8 @@ from .ticket_exchange import (
     send_lacking,
 )
 from .ticket_file import TicketFile
+from .ticket_refusals import REFUSAL_TEXTS
+from .ticket_refusals import refusal_of as refusal_of
 
 PUBLIC = frozenset({PROTOCOL, "manifest/1", "phases/1", "/atoll/run/1"})
 """The services that need no ticket."""
@@ -82,37 +84,6 @@ MORE_GUESTS = 8
 Role = Literal["member", "guest", "bootstrap"]
 """A member takes one of its ticket's seats. A guest only reads, and takes none. A bootstrap peer needs no ticket."""
 
-_THEIRS: dict[Reason, str] = {
-    "missing": "it has no ticket",
-    "foreign": "its ticket is not for this run or not its own",
-    "revoked": "its ticket was revoked",
-    "expired": "its ticket has expired",
-    "overused": "other identities have taken all uses of its ticket",
-}
-
-
-def refusal_of(reason: Reason, manifest: Manifest, ticket: Ticket | None) -> TicketRefused:
-    """Return the error that tells a user why this peer's ``ticket`` is refused, and what to do."""
-    run, fix = f"the run {manifest.name}", "ask the organiser for a new invitation"
-    if ticket is None or reason == "missing":
-        text = f"{run} admits only peers with a ticket, and none was given"
-        fix = "use an invitation from its organiser in place of the run address (`atoll ticket issue` makes one)"
-    elif reason == "foreign":
-        text = f"ticket {ticket.id} was not issued for {run} and its bootstrap peers"
-    elif reason == "revoked":
-        text = f"ticket {ticket.id} was revoked by the organiser of {run}"
-    elif reason == "expired":
-        text = f"ticket {ticket.id} expired on {format_time(ticket.expires)}"
-    elif ticket.uses:
-        admitted = f"{ticket.uses} other identities, or was closed" if ticket.uses > 1 else "another identity"
-        text = f"ticket {ticket.id} is used up: it has admitted {admitted}"
-        fix = f"start with the --state folder that has used it before, or {fix}"
-    else:
-        text = f"ticket {ticket.id} admits no identity, and serves only for `atoll status` and `atoll export`"
-    error = TicketRefused(f"{text}; {fix}")
-    error.reason = reason
-    return error
-
 
 class TicketAdmission(Admission):
     """One peer's admission in a run with tickets. :func:`open_admission` creates and installs it.
@@ -128,9 +99,14 @@ class TicketAdmission(Admission):
     """
 
     def __init__(
-        self, transport: Transport, signer: Signer, manifest: Manifest, bootstrap_peers: Sequence[PeerId],
-        file: TicketFile, events: Events,
-    ) -> None:  # fmt: skip
+        self,
+        transport: Transport,
+        signer: Signer,
+        manifest: Manifest,
+        bootstrap_peers: Sequence[PeerId],
+        file: TicketFile,
+        events: Events,
+    ) -> None:
         admits = partial(manifest.admits, passes=transport.passes)
         super().__init__(admits, (peer for peer in bootstrap_peers if peer != transport.peer_id))
         self._transport = transport
@@ -140,7 +116,8 @@ class TicketAdmission(Admission):
         self._events = Refusals(events, transport.now)
         self.servers = transport.admission.servers
         self.book = TicketBook(manifest.first.run_id, manifest.owner, lambda: self.servers.granters)
-        self._is_unknown = False  # Whether this is a bootstrap peer that another one has refused.
+        self._is_refused_by_server = False
+        """Whether this is a bootstrap peer that another one has refused, and nobody has accepted lately."""
         self._pass = open_pass(manifest.first.run_id, signer.peer_id, signer.box_pass)
         """The pass with which this peer uses the seat of its box."""
         self._seat: Seat | None = None
@@ -154,15 +131,19 @@ class TicketAdmission(Admission):
         self._guests: dict[str, dict[PeerId, None]] = {}
         """The guests of each ticket id, with the one that was last introduced at the end."""
         self._guest_tickets: dict[PeerId, Ticket] = {}
-        self._introduced: dict[PeerId, float] = {}
+        self._introduced_at: dict[PeerId, float] = {}
+        """When each peer last accepted our ticket."""
         self._streams: WeakValueDictionary[int, Stream] = WeakValueDictionary()
+        """The streams that need a ticket, so that they can be aborted when it ends."""
         self._numbers = itertools.count()
         self._lobby = Lobby()
-        self._offset: float | None = None
+        self._clock_offset: float | None = None
         """A bootstrap peer's Unix time minus our monotonic time."""
         self._news = Wakeup()
         self._comparing: set[PeerId] = set()
-        self._is_saved = self._can_save = True
+        self._is_saved = True
+        self._can_save = True
+        """Whether the last attempt to save succeeded. Only the first of several failures causes a warning."""
         self._saving = asyncio.Lock()
         self._tasks = Tasks()
 
@@ -170,16 +151,18 @@ class TicketAdmission(Admission):
 
     def now(self) -> float:
         """Return the Unix time by which tickets expire: a bootstrap peer's, once one has told it."""
-        return self._transport.wall() if self._offset is None else self._transport.now() + self._offset
+        if self._clock_offset is None:
+            return self._transport.wall()
+        return self._transport.now() + self._clock_offset
 
     def admits(self, peer: str) -> bool:
         if peer == self._transport.peer_id:
-            return self._claim is None or self._seat is not None
+            return self._claim is None or self._seat is not None  # A bootstrap peer or a member, but no guest.
         is_allowed = peer not in self.servers.removed and self._admits(peer)
         return self.is_bootstrap(peer) or (is_allowed and self._is_seated(peer))
 
     @property
-    def _checkers(self) -> list[PeerId]:
+    def _trusted_servers(self) -> list[PeerId]:
         """The other bootstrap peers, which are believed about our ticket. Those that answer come first."""
         peers = dict.fromkeys([*self._bootstrap_peers, *map(PeerId, sorted(self.servers.granters))])
         others = [peer for peer in peers if peer not in self.servers.removed and peer != self._transport.peer_id]
@@ -189,23 +172,31 @@ class TicketAdmission(Admission):
     def is_shut_out(self) -> bool:
         own = self._transport.peer_id
         is_named = self.is_bootstrap(own) or self.book.admits(own, self.now())
-        return own in self.servers.removed or (self._is_unknown and self._manifest.access.steerable and not is_named)
+        if own in self.servers.removed:
+            return True
+        return self._is_refused_by_server and self._manifest.access.steerable and not is_named
 
     def is_full(self, ticket: Ticket) -> bool:
         """Return whether a ticket's seats are taken, or the owner has closed it by banning its key."""
         page = self.book.pages.get(ticket.id)
-        return len(page.seats if page else ()) >= ticket.uses or not self._admits(ticket.key)
+        taken = len(page.seats) if page is not None else 0
+        return taken >= ticket.uses or not self._admits(ticket.key)
 
     def restrict(self, admits: Callable[[str], bool]) -> None:
         """Refuse the peers that ``admits`` rejects, whatever their tickets. This enforces the newest phase's bans."""
         self._admits = admits
 
     def _is_seated(self, peer: str) -> bool:
-        now, box = self.now(), self._manifest.box_of(peer, self._transport.passes)
-        return self.book.admits(peer, now) or (box != peer and self.book.admits(box, now))
+        now = self.now()
+        box = self._manifest.box_of(peer, self._transport.passes)
+        if self.book.admits(peer, now):
+            return True
+        return box != peer and self.book.admits(box, now)  # The nodes of a box share the seat of its first node.
 
     def allows(self, peer: PeerId, service: str) -> bool:
-        return service in PUBLIC or self.admits(peer) or (without_stage(service) in READ_ONLY and self._is_guest(peer))
+        if service in PUBLIC or self.admits(peer):
+            return True
+        return without_stage(service) in READ_ONLY and self._is_guest(peer)
 
     def standing(self, peer: PeerId) -> Standing | None:
         if self.admits(peer):
@@ -232,7 +223,7 @@ class TicketAdmission(Admission):
     ) -> Stream:
         if protocol in PUBLIC:
             return await connect()
-        is_recent = self._transport.now() - self._introduced.get(peer, float("-inf")) < INTRODUCED_FOR
+        is_recent = self._transport.now() - self._introduced_at.get(peer, float("-inf")) < INTRODUCED_FOR
         if not (is_recent and self.admits(peer)):
             await self.introduce(peer, timeout)
         stream = self._streams[next(self._numbers)] = await connect()
@@ -293,24 +284,30 @@ class TicketAdmission(Admission):
             self._is_refused.set()
 
     def _choose_claim(self, role: Role, invitation: Invitation | None, stored: Seat | None) -> Claim:
+        """Return this peer's claim: that of its stored seat, unless it was invited with another ticket."""
         own = self._transport.peer_id
-        is_usable = stored is not None and stored.claim.peer == (own if self._pass is None else self._pass.box)
-        if stored is not None and is_usable and (invitation is None or invitation.ticket == stored.claim.ticket):
-            self._seat, self._claim = stored, stored.claim
-        elif invitation is None:
+        holder = own if self._pass is None else self._pass.box
+        if stored is not None and stored.claim.peer == holder:
+            has_other_ticket = invitation is not None and invitation.ticket != stored.claim.ticket
+            if not has_other_ticket:
+                self._seat = stored
+                self._claim = stored.claim
+                return stored.claim
+        if invitation is None:
             raise refusal_of("missing", self._manifest, None)
-        else:
-            self._claim, self._wants_seat = make_claim(self._manifest.first.run_id, invitation, own), role == "member"
-            is_named = self.servers.granters or any(map(invitation.ticket.names, self._bootstrap_peers))
-            if not (is_named and self._is_genuine(self._claim)):
-                raise refusal_of("foreign", self._manifest, invitation.ticket)
-        return self._claim
+        claim = self._claim = make_claim(self._manifest.first.run_id, invitation, own)
+        self._wants_seat = role == "member"
+        has_granter = self.servers.granters or any(map(invitation.ticket.names, self._bootstrap_peers))
+        if not (has_granter and self._is_genuine(claim)):
+            raise refusal_of("foreign", self._manifest, invitation.ticket)
+        return claim
 
     async def _apply(self, timeout: float) -> None:
         """Ask the bootstrap peers in turn until one accepts or refuses this peer's claim."""
-        ends, reasons = self._transport.now() + timeout, dict[PeerId, str]()
+        ends = self._transport.now() + timeout
+        reasons: dict[PeerId, str] = {}
         while True:
-            for peer in self._checkers:
+            for peer in self._trusted_servers:
                 try:
                     await self.introduce(peer, min(timeout, PATIENCE), compare=True)
                 except TransportError as error:
@@ -318,7 +315,8 @@ class TicketAdmission(Admission):
                     self.check()
                 else:
                     self._note_own_reason()
-                    return self.check()
+                    self.check()
+                    return
             self._note_own_reason()
             self.check()
             if self._transport.now() >= ends:
@@ -335,10 +333,16 @@ class TicketAdmission(Admission):
             return None
         ticket = self._claim.ticket
         is_displaced = self._seat is not None and not self.book.is_seated(self._claim.peer, ticket)
-        return self.book.why_ended(ticket, self.now()) or ("overused" if is_displaced else None)
+        if reason := self.book.why_ended(ticket, self.now()):
+            return reason
+        return "overused" if is_displaced else None
 
     def _note_own_reason(self, reason: Reason | None = None) -> None:
-        if self._claim is not None and (reason := reason or self._own_reason()) and self._refusal is None:
+        """End this peer's admission for ``reason``, or for the one that its own entries give, if there is any."""
+        if self._claim is None:
+            return
+        reason = reason or self._own_reason()
+        if reason is not None and self._refusal is None:
             self._refusal = refusal_of(reason, self._manifest, self._claim.ticket)
             self._is_refused.set()
 
@@ -361,8 +365,11 @@ class TicketAdmission(Admission):
         try:
             claim = self._claim if self._seat is None else None
             shown = self._pass or self._seat
-            await send(stream, Hello(shown, claim, self._wants_seat, self.book.digest if compare else b""))
-            answer = await receive(stream, Answer, within=max(began + timeout - self._transport.now(), timeout / 5))
+            digest = self.book.digest if compare else b""
+            await send(stream, Hello(shown, claim, self._wants_seat, digest))
+            # The answer gets some time even if opening the stream has used up the timeout.
+            seconds_left = max(began + timeout - self._transport.now(), timeout / 5)
+            answer = await receive(stream, Answer, within=seconds_left)
             self._take_answer(peer, answer)
             if compare and answer.digest:
                 await send_keys(stream, self.book)
@@ -379,29 +386,34 @@ class TicketAdmission(Admission):
                 await self._save()
 
     def _take_answer(self, peer: PeerId, answer: Answer) -> None:
-        is_checker = peer in self._checkers
-        is_trusted = is_checker and self._claim is not None
-        if is_checker and self._claim is None:
-            self._is_unknown = answer.refusal is not None and not self._introduced
+        """Act on the answer to our introduction. Raises :class:`PeerUnreachable` unless both peers are admitted."""
+        is_server = peer in self._trusted_servers
+        has_ticket = self._claim is not None
+        is_trusted = is_server and has_ticket
+        if is_server and not has_ticket:
+            self._is_refused_by_server = answer.refusal is not None and not self._introduced_at
         if is_trusted:
-            self._offset = answer.wall - self._transport.now()
+            self._clock_offset = answer.wall - self._transport.now()
         if answer.revocation is not None:
             self.add(answer.revocation)
         if answer.refusal is not None:
             # Any peer could claim that our ticket has ended. Only our bootstrap peers are believed without evidence.
-            # A seat is foreign to one that has not heard of its granter yet.
-            if is_trusted and not (answer.refusal == "foreign" and self._seat and self.servers.granters):
+            # Even they call a seat foreign if they have not heard of its granter yet.
+            may_not_know_granter = answer.refusal == "foreign" and self._seat and self.servers.granters
+            if is_trusted and not may_not_know_granter:
                 self._note_own_reason(answer.refusal)
-            raise PeerUnreachable(f"{peer} refuses this peer, because {_THEIRS[answer.refusal]}")
+            raise PeerUnreachable(f"{peer} refuses this peer, because {REFUSAL_TEXTS[answer.refusal]}")
         if answer.seat is not None:
             self.add(answer.seat)
         if self._wants_seat and is_trusted:
             if answer.seat is None or answer.seat.claim != self._claim:
                 raise PeerMisbehaved("an answer without the seat that was asked for", peer)
-            self._seat, self._wants_seat, self._is_saved = answer.seat, False, False
+            self._seat = answer.seat
+            self._wants_seat = False
+            self._is_saved = False
         if not self.admits(peer):
             raise PeerUnreachable(f"{peer} has no valid ticket")
-        self._introduced[peer] = self._transport.now()
+        self._introduced_at[peer] = self._transport.now()
 
     # --- the acceptor's side
 
@@ -410,23 +422,9 @@ class TicketAdmission(Admission):
             hello = await receive(stream, Hello)
             reason, seat = self._judge(stream.peer, hello)
             if reason is not None:
-                # A new server has no ticket, and is refused until the owner has signed it.
-                self._events.refuse(stream.peer, _THEIRS[reason], Fault.GONE if reason == "missing" else Fault.HOSTILE)
-                claim = hello.seat.claim if isinstance(hello.seat, Seat) else hello.claim
-                page = self.book.pages.get(claim.ticket.id) if claim is not None and reason == "revoked" else None
-                await send(stream, Answer(reason, self._wall(), page.revocation if page is not None else None))
+                await self._send_refusal(stream, hello, reason)
             else:
-                self._lobby.leave(stream)
-                if hello.wants_seat or hello.digest:
-                    await self._save()
-                differs = hello.digest not in (b"", self.book.digest)
-                await send(stream, Answer(None, self._wall(), None, seat, self.book.digest if differs else b""))
-                if differs:
-                    await send_lacking(stream, self.book)
-                    await send_keys(stream, self.book)
-                    await receive_lacking(stream, self.add)
-                    await self._save()
-                    await send(stream, True)
+                await self._send_acceptance(stream, hello, seat)
             async with asyncio.timeout(PATIENCE):
                 await stream.receive(FRAME_LIMIT)  # Wait for the other side to close, or the answer could be lost.
         except (StreamClosed, TimeoutError):
@@ -434,16 +432,45 @@ class TicketAdmission(Admission):
         except PeerMisbehaved as error:
             self._events.refuse(stream.peer, str(error), error.fault)
 
+    async def _send_refusal(self, stream: Stream, hello: Hello, reason: Reason) -> None:
+        # A missing ticket is not hostile. A new server has none, and is refused until the owner has signed it.
+        fault = Fault.GONE if reason == "missing" else Fault.HOSTILE
+        self._events.refuse(stream.peer, REFUSAL_TEXTS[reason], fault)
+        # The owner's revocation is evidence that the opener believes from any peer.
+        revocation: Revocation | None = None
+        claim = hello.seat.claim if isinstance(hello.seat, Seat) else hello.claim
+        if reason == "revoked" and claim is not None and claim.ticket.id in self.book.pages:
+            revocation = self.book.pages[claim.ticket.id].revocation
+        await send(stream, Answer(reason, self._wall(), revocation))
+
+    async def _send_acceptance(self, stream: Stream, hello: Hello, seat: Seat | None) -> None:
+        """Answer an admitted peer, and exchange entries with it if it has asked for that and has other ones."""
+        self._lobby.leave(stream)
+        if hello.wants_seat or hello.digest:
+            await self._save()  # The opener takes the answer to mean that its seat and entries are stored here.
+        if hello.digest in (b"", self.book.digest):
+            await send(stream, Answer(None, self._wall(), None, seat, b""))
+            return
+        await send(stream, Answer(None, self._wall(), None, seat, self.book.digest))
+        await send_lacking(stream, self.book)
+        await send_keys(stream, self.book)
+        await receive_lacking(stream, self.add)
+        await self._save()
+        await send(stream, True)
+
     def _wall(self) -> float:
         return max(self.now(), 0.0)
 
     def _judge(self, peer: PeerId, hello: Hello) -> tuple[Reason | None, Seat | None]:
-        """Return why a peer is refused, or None and the seat to answer with."""
+        """Return why a peer is refused, or None and the seat to answer with (docs/spec/tickets.md)."""
         shown = hello.seat if hello.seat is not None else hello.claim
         if isinstance(shown, Pass):
             remember_box(self._transport.passes, self._manifest.first.run_id, peer, encode(shown), self.admits)
         if shown is None or isinstance(shown, Pass):
-            return (None if self.admits(peer) else "missing"), self._seat
+            # A bootstrap peer or a later node of a box has no ticket of its own.
+            if self.admits(peer):
+                return None, self._seat
+            return "missing", self._seat
         claim = shown.claim if isinstance(shown, Seat) else shown
         if claim.peer != peer or not self._is_genuine(shown):
             return "foreign", None
@@ -451,36 +478,44 @@ class TicketAdmission(Admission):
             return reason, None
         if isinstance(shown, Seat):
             self.add(shown)
-            return (None if self.book.is_seated(peer, claim.ticket) else "overused"), self._seat
+            if self.book.is_seated(peer, claim.ticket):
+                return None, self._seat
+            return "overused", self._seat  # Earlier seats have taken all uses of the ticket.
         if hello.wants_seat:
             return self._grant(claim)
         self._add_guest(peer, claim.ticket)
         return None, self._seat
 
     def _grant(self, claim: Claim) -> tuple[Reason | None, Seat | None]:
+        """Give a newcomer a seat, or the one that it already has. The result is as in :meth:`_judge`."""
         ticket = claim.ticket
         if not (ticket.names(self._transport.peer_id) or self._transport.peer_id in self.servers.granters):
             return "foreign", None
         page = self.book.pages.get(ticket.id)
         if page is not None and (held := page.seat_of(claim.peer)) is not None:
             return None, held
-        seats = page.seats if page is not None else []
         if self.is_full(ticket):
             return "overused", None
-        # A seat never ranks before a known one, even if this clock is behind that of the other's granter.
-        granted = max(int(1000 * self._wall()), seats[-1].granted + 1 if seats else 0)
+        granted = int(1000 * self._wall())
+        if page is not None and page.seats:
+            # A seat never ranks before a known one, even if this clock is behind that of the other's granter.
+            granted = max(granted, page.seats[-1].granted + 1)
         seat = make_seat(self._manifest.first.run_id, self._signer, claim, granted)
         self.add(seat)
         return None, seat
 
     def _add_guest(self, peer: PeerId, ticket: Ticket) -> None:
-        if (before := self._guest_tickets.get(peer)) is not None:
-            del self._guests[before.id][peer]
+        """Serve a peer as the newest guest of a ticket. If that makes too many, the oldest is dropped."""
+        earlier_ticket = self._guest_tickets.get(peer)
+        if earlier_ticket is not None:
+            del self._guests[earlier_ticket.id][peer]
         guests = self._guests.setdefault(ticket.id, {})
-        guests[peer], self._guest_tickets[peer] = None, ticket
+        guests[peer] = None
+        self._guest_tickets[peer] = ticket
         if len(guests) > ticket.uses + MORE_GUESTS:
             oldest = next(iter(guests))
-            del guests[oldest], self._guest_tickets[oldest]
+            del guests[oldest]
+            del self._guest_tickets[oldest]
             self._end_streams()
 
     def _is_genuine(self, item: Claim | Seat) -> bool:
@@ -496,30 +531,43 @@ class TicketAdmission(Admission):
 
     async def _follow(self) -> None:
         """Pass news on, compare entries periodically, and act on tickets that end. Runs until cancelled."""
-        transport, count = self._transport, FANOUT
+        fanout = FANOUT
         while True:
             self._news.clear()
             self._end_streams()
             self._note_own_reason()
-            since = transport.now() - INTRODUCED_FOR
-            self._introduced = {peer: at for peer, at in self._introduced.items() if at > since}
-            checkers, known = self._checkers, dict.fromkeys([*transport.contacts(), *self._introduced])
-            others = [peer for peer in known if peer not in checkers and self.admits(peer)]
-            for peer in [*checkers, *transport.random.sample(others, min(count, len(others)))]:
-                if peer not in self._comparing and self._refusal is None:
-                    self._comparing.add(peer)
-                    self._tasks.spawn(self._compare(peer), name=f"tickets with {peer}")
+            since = self._transport.now() - INTRODUCED_FOR
+            self._introduced_at = {peer: at for peer, at in self._introduced_at.items() if at > since}
+            self._start_comparisons(fanout)
             await self._save()
             await asyncio.sleep(PAUSE)
-            now = self.now()
-            own = self._claim.ticket.expires if self._claim is not None else 0
-            wait = min(EVERY, self.book.next_expiry(now) - now, own - now if own > now else EVERY)
-            count = FANOUT if await self._news.wait(wait) else 1
+            has_news = await self._news.wait(self._seconds_to_next_look())
+            fanout = FANOUT if has_news else 1
+
+    def _start_comparisons(self, fanout: int) -> None:
+        """Compare entries in the background with the bootstrap peers, and with ``fanout`` random admitted peers."""
+        servers = self._trusted_servers
+        known = dict.fromkeys([*self._transport.contacts(), *self._introduced_at])
+        others = [peer for peer in known if peer not in servers and self.admits(peer)]
+        drawn = self._transport.random.sample(others, min(fanout, len(others)))
+        for peer in [*servers, *drawn]:
+            if peer not in self._comparing and self._refusal is None:
+                self._comparing.add(peer)
+                self._tasks.spawn(self._compare(peer), name=f"tickets with {peer}")
+
+    def _seconds_to_next_look(self) -> float:
+        """Return the seconds until the next comparison is due or a ticket expires, whichever comes first."""
+        now = self.now()
+        seconds = min(EVERY, self.book.next_expiry(now) - now)
+        if self._claim is not None and self._claim.ticket.expires > now:
+            seconds = min(seconds, self._claim.ticket.expires - now)
+        return seconds
 
     async def exchange(self, timeout: float = PATIENCE) -> int:
         """Exchange entries with every other bootstrap peer, and return how many took part."""
-        asking = (self.introduce(peer, timeout, compare=True) for peer in self._checkers)
-        return (await asyncio.gather(*asking, return_exceptions=True)).count(None)
+        asking = (self.introduce(peer, timeout, compare=True) for peer in self._trusted_servers)
+        errors = await asyncio.gather(*asking, return_exceptions=True)
+        return errors.count(None)
 
     async def _compare(self, peer: PeerId) -> None:
         try:
@@ -534,12 +582,14 @@ class TicketAdmission(Admission):
                 return
             self._is_saved = True
             try:
-                seat, entries = self._seat or self._stored_seat, list(self.book.entries.values())
+                seat = self._seat or self._stored_seat
+                entries = list(self.book.entries.values())
                 await self._transport.offload(self._file.save, seat, entries)
             except OSError as error:
                 if self._can_save:
                     self._warn(f"the run's tickets could not be saved, and this is retried: {error.strerror or error}")
-                self._is_saved = self._can_save = False
+                self._is_saved = False
+                self._can_save = False
             else:
                 self._can_save = True
 
@@ -551,10 +601,17 @@ class TicketAdmission(Admission):
 
 
 async def open_admission(
-    transport: Transport, signer: Signer, manifest: Manifest, role: Role, bootstrap_peers: Sequence[PeerId], *,
-    invitation: Invitation | None = None, folder: Path | None = None, events: Events = lambda event, /, **fields: None,
+    transport: Transport,
+    signer: Signer,
+    manifest: Manifest,
+    role: Role,
+    bootstrap_peers: Sequence[PeerId],
+    *,
+    invitation: Invitation | None = None,
+    folder: Path | None = None,
+    events: Events = lambda event, /, **fields: None,
     timeout: float = 60.0,
-) -> Admission:  # fmt: skip
+) -> Admission:
     """Set ``transport.admission`` to the manifest's access rule, and return it. Closing the transport closes it.
 
     Call this before serving any protocol. In a run with tickets, it returns once this peer is admitted. The
@@ -587,4 +644,6 @@ async def open_admission(
 def ticket_state(admission: TicketAdmission, ticket: Ticket) -> str:
     """Return whether a ticket is ``valid``, ``full``, ``expired`` or ``revoked``."""
     is_full = ticket.uses and admission.is_full(ticket)
-    return admission.book.why_ended(ticket, admission.now()) or ("full" if is_full else "valid")
+    if reason := admission.book.why_ended(ticket, admission.now()):
+        return reason
+    return "full" if is_full else "valid"

@@ -33,15 +33,18 @@ class Backoff:
             least: Minimum length of the pause in seconds.
             longer: Whether to double the previous pause instead of repeating it.
         """
-        last = self._until.get(peer)
-        pause = self._first if last is None else min((1 + longer) * last[0], self._most)
+        pause = self._first
+        if peer in self._until:
+            last_pause, _ = self._until[peer]
+            pause = min(2 * last_pause if longer else last_pause, self._most)
         pause = max(pause, least)
         self._until[peer] = (pause, self._now() + pause)
 
     def lift(self, peer: PeerId) -> None:
         """End a peer's pause now. Its next pause is still twice as long as this one."""
-        if (held := self._until.get(peer)) is not None:
-            self._until[peer] = (held[0], self._now())
+        if peer in self._until:
+            pause, _ = self._until[peer]
+            self._until[peer] = (pause, self._now())
 
     def discard(self, peer: PeerId) -> None:
         """End a peer's pause and reset its backoff."""
@@ -52,8 +55,10 @@ class Backoff:
         self._until.clear()
 
     def __contains__(self, peer: PeerId) -> bool:
-        held = self._until.get(peer)
-        return held is not None and held[1] > self._now()
+        if peer not in self._until:
+            return False
+        _, until = self._until[peer]
+        return until > self._now()
 
     def members(self) -> list[PeerId]:
         """Return the peers whose pause has not ended."""

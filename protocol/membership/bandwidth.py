@@ -26,6 +26,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.rules.deadline import ASSUMED, SLOWEST, slowest_link
@@ -41,10 +42,12 @@ BELOW_PROBE = 0.25
 """Rounds alone cannot lower the stated rate below this fraction of the last probed rate."""
 FOLLOW = 0.5
 """Fraction of the gap by which one round lowers the stated rate to the measured one, if we were the bottleneck."""
-GROWTH = 2.0, 1.1
-"""The factor by which a portion can raise the stated upload, usually and after one came too late. A shaped link lets a
-small burst through at full speed, which does not show that it would carry more."""
-CAREFUL = 6
+GROWTH = 2.0
+"""The factor by which a portion that arrives can raise the stated upload. A shaped link lets a small burst through at
+full speed, which does not show that it would carry more."""
+CAREFUL_GROWTH = 1.1
+"""The same factor after a portion has come too late."""
+CAREFUL_ROUNDS = 6
 """The number of rounds for which the lower factor applies."""
 BOUND = 0.8
 """A member counts as a possible bottleneck if its ideal transfer time is at least this fraction of the longest."""
@@ -104,8 +107,10 @@ class SharedLink:
     """The upload and download rate of the whole link in the last probe."""
 
     def limit(self, stated: float, direction: int) -> float:
-        """Return what a node may state that would state ``stated`` by itself. ``direction`` indexes :attr:`probed`."""
-        return stated if self.probed is None or self.nodes == 1 else min(stated, self.probed[direction] / self.nodes)
+        """Limit the rate ``stated`` to one node's share of the link. ``direction`` is 0 for up and 1 for down."""
+        if self.probed is None or self.nodes == 1:
+            return stated
+        return min(stated, self.probed[direction] / self.nodes)
 
 
 def ideal_seconds(account: Account) -> list[tuple[float, float]]:
@@ -114,66 +119,89 @@ def ideal_seconds(account: Account) -> list[tuple[float, float]]:
     A member that states no rate counts as the slowest of the others.
     """
     seal = account.seal
-    total = sum(part.count for part in seal.parts)
-    reduced = [0] * len(seal.members)
+    chunk_count = sum(part.count for part in seal.parts)
+    partition_sizes = [0] * len(seal.members)
     for part in seal.parts:
-        if part.reducer < len(reduced):
-            reduced[part.reducer] += part.count
-    weighed = sum(member.weight > 0 for member in seal.members)
-    unknown = slowest_link(seal.members)
+        if part.reducer < len(seal.members):  # Otherwise it is a helper.
+            partition_sizes[part.reducer] += part.count
+    contributors = sum(member.weight > 0 for member in seal.members)
+    unknown_rate = slowest_link(seal.members)
+
     times = []
-    for member, own in zip(seal.members, reduced, strict=True):
-        brings = member.weight > 0
-        up = brings * (total - own) * account.contribution + own * (len(reduced) - 1) * account.average
-        down = (total - own) * account.average + own * (weighed - brings) * account.contribution
+    for member, own_chunks in zip(seal.members, partition_sizes, strict=True):
+        # For its own chunks, a member receives the others' contributions and sends them the averages. For the other
+        # chunks, it sends its contribution if it has one, and receives the average.
+        other_chunks = chunk_count - own_chunks
+        sent = own_chunks * (len(seal.members) - 1) * account.average
+        other_contributors = contributors
+        if member.weight > 0:
+            sent += other_chunks * account.contribution
+            other_contributors -= 1
+        received = other_chunks * account.average + own_chunks * other_contributors * account.contribution
         # Apply the same lower bound as the round deadline, or one tiny stated rate would explain any delay.
-        rates = [max(rate or unknown, SLOWEST) for rate in (member.upload, member.download)]
-        times.append((up / rates[0], down / rates[1]))
+        upload = max(member.upload or unknown_rate, SLOWEST)
+        download = max(member.download or unknown_rate, SLOWEST)
+        times.append((sent / upload, received / download))
     return times
 
 
 class _Direction:
-    """The stated rate for one direction of the link."""
+    """The stated rate for one direction of the link, in bytes per second."""
 
     def __init__(self, cap: float = math.inf) -> None:
         self._cap = cap
         self.stated = min(cap, ASSUMED) if cap < math.inf else 0.0
         self._probed = 0.0
-        self._careful = 0
+        """The rate that the last probe showed, or 0 if there was none or a later round has refuted it."""
+        self._careful_rounds = 0
+        """How many of the :data:`CAREFUL_ROUNDS` are left."""
         self._reached: deque[float] = deque(maxlen=MEMORY)
+        """The rates of the latest rounds."""
 
     def round(self, rate: float, bottleneck: bool) -> None:
+        """Take the rate of a whole round. It is only a lower bound, unless this direction was the ``bottleneck``."""
         self._reached.append(rate)
         if rate >= self.stated:
             self.stated = rate
         elif bottleneck:
-            lower = max(self.stated + FOLLOW * (rate - self.stated), BELOW_PROBE * self._probed)
-            self.stated = min(self.stated, lower)
+            halfway = self.stated + FOLLOW * (rate - self.stated)
+            lowered = max(halfway, BELOW_PROBE * self._probed)
+            self.stated = min(self.stated, lowered)
         self._bound()
 
     def read(self, reading: Reading) -> None:
-        if not reading.rate:
-            return
+        """Take a measurement of this link alone (docs/spec/protocol.md, Measuring a link)."""
         rate = reading.rate
+        if not rate:
+            return
         if reading.is_portion and reading.is_limit:
-            rate, self._probed, self._careful = min(max(rate, self.stated / 2), self.stated), 0.0, CAREFUL
+            # The portion came too late, so the stated rate was too high. It falls by at most half.
+            rate = min(max(rate, self.stated / 2), self.stated)
+            self._probed = 0.0
+            self._careful_rounds = CAREFUL_ROUNDS
             self._reached.clear()
         elif reading.is_portion:
             # A portion that has arrived is only a lower bound. A smaller one would show less still, since more of its
             # time is latency.
-            rate = min(max(rate, self.stated), GROWTH[self._careful > 0] * self.stated)
-            self._careful = max(self._careful - 1, 0)
+            growth = CAREFUL_GROWTH if self._careful_rounds > 0 else GROWTH
+            rate = min(max(rate, self.stated), growth * self.stated)
+            self._careful_rounds = max(self._careful_rounds - 1, 0)
         elif reading.is_limit:
             # One bad round may be an accident, so the reading before it still counts.
-            self._reached, self._probed = deque(list(self._reached)[-1:], MEMORY), 0.0
+            while len(self._reached) > 1:
+                self._reached.popleft()
+            self._probed = 0.0
         self._reached.append(rate)
         if reading.is_sure or len(self._reached) > 1:
             self.stated = max(self._probed, *self._reached)
             self._bound()
 
     def probe(self, rate: float) -> None:
+        """Take the result of a probe, but no less than the last round has reached."""
         # A slow or malicious partner can at most halve the rate, and the next probe may use another partner.
-        self._probed = max([rate, self.stated / 2, *list(self._reached)[-1:]])
+        self._probed = max(rate, self.stated / 2)
+        if self._reached:
+            self._probed = max(self._probed, self._reached[-1])
         self.stated = self._probed
         self._bound()
 
@@ -187,23 +215,33 @@ class _Direction:
             self.stated = min(self.stated, ABOVE_ROUNDS * max(self._reached))
 
 
+class _Transfer(NamedTuple):
+    """The first report of a state download."""
+
+    began: float
+    done: int
+    total: int
+
+
 class Rates:
     """One peer's bandwidth estimate and probe schedule. Times are ``Transport.now()``, rates bytes per second."""
 
     def __init__(self, now: float, caps: Caps = UNCAPPED) -> None:
-        self._up, self._down = _Direction(caps.upload), _Direction(caps.download)
+        self._up = _Direction(caps.upload)
+        self._down = _Direction(caps.download)
         self.link = SharedLink()
-        self._ended = now
+        self._round_ended_at = now
         """When the last round ended. The time since then was spent on inner steps."""
-        self._worth = False
-        self._due = now
-        self._probed = float("-inf")
-        self._surprised = False
+        self._is_probe_worthwhile = False
+        self._probe_due_at = now
+        self._probed_at = float("-inf")
+        self._is_surprised = False
         """Whether the last round showed that some stated rate is wrong."""
         self._surprises = 0
         """Number of consecutive probes after which rounds still showed that."""
         self._failures = 0
-        self._transfer: tuple[float, int, int] | None = None
+        """Number of consecutive probes that found no partner."""
+        self._transfer: _Transfer | None = None
 
     @property
     def upload(self) -> float:
@@ -225,33 +263,47 @@ class Rates:
         ``readings`` of the upload and the download, if the run takes them, replace the rates of the whole round.
         """
         if readings is not None:
-            self._up.read(readings[0])
-            self._down.read(readings[1])
+            upload_reading, download_reading = readings
+            self._up.read(upload_reading)
+            self._down.read(download_reading)
         began = ended - account.seconds
-        trained, self._ended = max(began - self._ended, 0.0), ended
+        training_seconds = max(began - self._round_ended_at, 0.0)
+        self._round_ended_at = ended
         if min(account.sent, account.received) < MEASURABLE:
             return
-        times = [(account.load * up, account.load * down) for up, down in ideal_seconds(account)]
-        longest = max(max(pair) for pair in times)
+
+        ideal_times = [(account.load * up, account.load * down) for up, down in ideal_seconds(account)]
+        longest = max(max(pair) for pair in ideal_times)
         seconds = max(account.seconds, 1e-3)
-        factor, more = SLACK
-        wrong = seconds > factor * longest + more
-        if readings is None and (account.whole or wrong):
-            # If averages are still missing after this long, lower the rate. Either our link is slower than stated, or
-            # another link was the bottleneck and the round deadline was too short anyway.
-            (up, down), least = times[account.me], BOUND * longest if account.whole else 0.0
-            self._up.round(account.sent / seconds, up >= least)
-            self._down.round(account.received / seconds, down >= least)
-        # With two members all partitionings are equally fast, and short rounds do not justify a probe's cost.
-        least, share = WORTH
-        is_useful = len(times) > 2 or self.link.nodes > 1  # A box's nodes need the probe for their shares.
-        self._worth = is_useful and self.link.is_prober and seconds >= max(least, share * trained)
-        if wrong:
+        slack_factor, slack_seconds = SLACK
+        is_some_rate_wrong = seconds > slack_factor * longest + slack_seconds
+        if readings is None and (account.whole or is_some_rate_wrong):
+            # If averages are still missing after this long, both directions count as bottlenecks. Either our link is
+            # slower than stated, or another link was the bottleneck and the round deadline was too short anyway.
+            bottleneck_from = BOUND * longest if account.whole else 0.0
+            ideal_up, ideal_down = ideal_times[account.me]
+            self._up.round(account.sent / seconds, bottleneck=ideal_up >= bottleneck_from)
+            self._down.round(account.received / seconds, bottleneck=ideal_down >= bottleneck_from)
+
+        self._is_probe_worthwhile = self._justifies_probe(len(ideal_times), seconds, training_seconds)
+        if is_some_rate_wrong:
             # We cannot tell whose stated rate is wrong, so every member probes its own link.
-            self._due = min(self._due, self._probed + min(EARLY * 2**self._surprises, RENEW))
-            self._surprised = True
+            pause = min(EARLY * 2**self._surprises, RENEW)
+            self._probe_due_at = min(self._probe_due_at, self._probed_at + pause)
+            self._is_surprised = True
         elif account.whole:
-            self._surprised, self._surprises = False, 0
+            self._is_surprised = False
+            self._surprises = 0
+
+    def _justifies_probe(self, members: int, round_seconds: float, training_seconds: float) -> bool:
+        """Return whether better rates could save enough time in rounds like this one."""
+        if not self.link.is_prober:
+            return False
+        # With two members all partitionings are equally fast, but a box's nodes need the probe for their shares.
+        if members <= 2 and self.link.nodes <= 1:
+            return False
+        min_seconds, min_share = WORTH
+        return round_seconds >= max(min_seconds, min_share * training_seconds)
 
     def transferred(self, done: int, total: int, now: float) -> None:
         """Record that a state download has received ``done`` of ``total`` bytes.
@@ -259,32 +311,41 @@ class Rates:
         A finished download gives a lower bound on the download rate. The serving peers may be the bottleneck, so a rate
         below the default for unmeasured links is ignored.
         """
-        known = self._transfer
-        if known is None or known[2] != total or done < known[1]:
-            self._transfer = (now, done, total)
+        first = self._transfer
+        if first is None or first.total != total or done < first.done:
+            self._transfer = _Transfer(now, done, total)  # Another download has begun.
             return
-        began, first, _ = known
-        if done >= total:
-            self._transfer = None
-            if done - first >= MEASURABLE and (rate := (done - first) / max(now - began, 1e-3)) > ASSUMED:
-                self._down.at_least(rate / self.link.nodes)
+        if done < total:
+            return
+        self._transfer = None
+        size = done - first.done
+        rate = size / max(now - first.began, 1e-3)
+        if size >= MEASURABLE and rate > ASSUMED:
+            self._down.at_least(rate / self.link.nodes)
 
     def probed(self, upload: float, download: float, now: float) -> None:
         """Record the result of a probe."""
         self._up.probe(upload / self.link.nodes)
         self._down.probe(download / self.link.nodes)
         # As for a single node, a slow or malicious partner can at most halve the rates.
-        before = self.link.probed or (0.0, 0.0)
-        self.link.probed = max(upload, before[0] / 2), max(download, before[1] / 2)
-        if self._surprised and self._probed > float("-inf"):
+        last_upload, last_download = self.link.probed or (0.0, 0.0)
+        self.link.probed = max(upload, last_upload / 2), max(download, last_download / 2)
+
+        has_probed_before = self._probed_at > float("-inf")
+        if self._is_surprised and has_probed_before:
             self._surprises = min(self._surprises + 1, 8)
-        self._probed, self._due, self._failures, self._surprised = now, now + RENEW, 0, False
+        self._is_surprised = False
+        self._failures = 0
+        self._probed_at = now
+        self._probe_due_at = now + RENEW
 
     def not_probed(self, now: float) -> None:
         """Record that no partner was available for a probe."""
-        self._due = now + min(RETRY * 2**self._failures, RENEW)
+        self._probe_due_at = now + min(RETRY * 2**self._failures, RENEW)
         self._failures = min(self._failures + 1, 8)
 
     def due_in(self, now: float) -> float:
         """Return the seconds until the next probe is due, or infinity while probing is not worthwhile."""
-        return max(self._due - now, 0.0) if self._worth else float("inf")
+        if not self._is_probe_worthwhile:
+            return float("inf")
+        return max(self._probe_due_at - now, 0.0)

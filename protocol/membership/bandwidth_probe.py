@@ -13,7 +13,7 @@ import contextlib
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.errors import Fault, PeerMisbehaved, PeerSlow, TransportError
@@ -49,6 +49,7 @@ ROOM = 4.0
 ROOM_TO_ANSWER = 2.5
 """Seconds without a round that a peer must expect in order to answer a probe."""
 PARTNERS = 3
+"""The most peers that one probe uses at once."""
 TRIES = 4
 """Number of retries while a partner is busy. After that, the probe uses the partners that are available."""
 PAUSE = 2.0, 8.0
@@ -70,9 +71,13 @@ class Meter:
     """Records the bytes that arrive over all streams of a probe, on one clock."""
 
     points: list[tuple[float, int]] = field(default_factory=list)
+    """The time of each arrival, and the bytes that had arrived by then."""
 
     def add(self, now: float, size: int) -> None:
-        self.points.append((now, size + (self.points[-1][1] if self.points else 0)))
+        self.points.append((now, self._total() + size))
+
+    def _total(self) -> int:
+        return self.points[-1][1] if self.points else 0
 
     def rate(self) -> float:
         """Return the rate in bytes per second, or 0 if there are too few samples.
@@ -80,16 +85,17 @@ class Meter:
         The first third of the bytes is skipped, because connections are still ramping up then. The rate is the slope of
         a fitted line, because data from several streams arrives in bursts.
         """
-        total = self.points[-1][1] if self.points else 0
+        total = self._total()
         points = [(at, size) for at, size in self.points if 3 * size >= total]
         if len(points) < 4:
             return 0.0
-        middle: float = sum(at for at, _ in points) / len(points)
-        mean: float = sum(size for _, size in points) / len(points)
-        spread = sum((at - middle) ** 2 for at, _ in points)
-        if not spread:
+        mean_time: float = sum(at for at, _ in points) / len(points)
+        mean_size: float = sum(size for _, size in points) / len(points)
+        variance = sum((at - mean_time) ** 2 for at, _ in points)
+        if not variance:
             return 0.0
-        return sum((at - middle) * (size - mean) for at, size in points) / spread
+        covariance = sum((at - mean_time) * (size - mean_size) for at, size in points)
+        return covariance / variance
 
 
 class Quota:
@@ -98,22 +104,33 @@ class Quota:
     def __init__(self, now: float) -> None:
         self._asked: dict[PeerId, tuple[float, int]] = {}
         """For each peer, the start of its counting period and its requests since. Only known peers have an entry."""
-        self._left, self._since = float(AT_ONCE), now
+        self._tokens = float(AT_ONCE)
+        self._refilled_at = now
 
     def ask(self, peer: PeerId, now: float) -> bool:
         """Count a probe request from ``peer``, and return whether it may be answered."""
-        self._asked = {other: asked for other, asked in self._asked.items() if now - asked[0] < EACH}
+        self._asked = {other: (since, count) for other, (since, count) in self._asked.items() if now - since < EACH}
         since, count = self._asked.get(peer, (now, 0))
         self._asked[peer] = (since, count + 1)
-        self._left = min(self._left + (now - self._since) / REFILL, AT_ONCE)
-        self._since = now
-        return count < ASKS and self._left >= 1
+        self._tokens = min(self._tokens + (now - self._refilled_at) / REFILL, AT_ONCE)
+        self._refilled_at = now
+        return count < ASKS and self._tokens >= 1
 
     def take(self, peer: PeerId, now: float) -> None:
         """Charge an accepted request once, when the probe starts or the peer sends something invalid."""
-        if self._asked.get(peer, (now, 0))[1] <= ASKS:
-            self._left -= 1
+        _, count = self._asked.get(peer, (now, 0))
+        if count <= ASKS:
+            self._tokens -= 1
+        # A count above ASKS marks the peer as charged, and refuses its requests for a whole period.
         self._asked[peer] = (now, ASKS + 1)
+
+
+class _Result(NamedTuple):
+    """The bytes per second that a probe has measured, and the partners that stayed until its end."""
+
+    upload: float
+    download: float
+    partners: list[PeerId]
 
 
 class _Busy(Exception):
@@ -134,10 +151,16 @@ class Prober:
     """
 
     def __init__(
-        self, transport: Transport, rates: Rates, *, room: Callable[[], float],
-        partners: Callable[[], Sequence[PeerId]], known: Callable[[PeerId], bool],
-        refused: Callable[[PeerId, str, Fault], None], events: Events,
-    ) -> None:  # fmt: skip
+        self,
+        transport: Transport,
+        rates: Rates,
+        *,
+        room: Callable[[], float],
+        partners: Callable[[], Sequence[PeerId]],
+        known: Callable[[PeerId], bool],
+        refused: Callable[[PeerId, str, Fault], None],
+        events: Events,
+    ) -> None:
         self.rates = rates
         self._transport = transport
         self._room = room
@@ -159,57 +182,63 @@ class Prober:
 
     async def run(self) -> None:
         """Probe whenever a probe is due and no round is near. Runs until cancelled."""
-        now, random = self._transport.now, self._transport.random
-        tries, tried = 0, False
+        random = self._transport.random
+        retries = 0
+        has_jittered = False
         while True:
             self._wake.clear()
-            due = self.rates.due_in(now())
-            if due > 0:
-                await self._wake.wait(min(due, 3600.0))
-                tries, tried = 0, False
+            due_in = self.rates.due_in(self._transport.now())
+            if due_in > 0:
+                await self._wake.wait(min(due_in, 3600.0))
+                retries = 0
+                has_jittered = False
                 continue
             room = self._room()
-            if not tried:
+            if not has_jittered:
                 # All members of a round get here at the same time, so add jitter.
-                tried = True
-                await asyncio.sleep(random.uniform(0.0, min(SPREAD, max(room - ROOM, 0.0) / 2)))
+                has_jittered = True
+                spare_seconds = max(room - ROOM, 0.0)
+                await asyncio.sleep(random.uniform(0.0, min(SPREAD, spare_seconds / 2)))
                 continue
             if room < ROOM or self._occupied:
-                tried = room > 0  # add jitter again after a round
+                has_jittered = room > 0  # add jitter again after a round
                 await asyncio.sleep(random.uniform(0.5, 1.5))
                 continue
             try:
-                await self.measure(lenient=tries >= TRIES)
-                tries = 0
+                await self.measure(lenient=retries >= TRIES)
+                retries = 0
             except _Busy:
-                tries += 1
+                retries += 1
                 await asyncio.sleep(random.uniform(*PAUSE))
 
     async def measure(self, *, lenient: bool) -> None:
         """Run one probe. If a partner is busy, continue without it if ``lenient``, or else raise ``_Busy``."""
         partners = list(self._partners())[:PARTNERS]
-        found: tuple[float, float, list[PeerId]] | None = None
+        result: _Result | None = None
         self._occupied = True
         try:
             async with asyncio.timeout(LIMIT):
-                found = await self._while_free(self._measure(partners, lenient))
+                result = await self._while_free(self._measure(partners, lenient))
         except TimeoutError:
-            found = None
+            result = None
         finally:
             self._occupied = False
         if self._room() <= 0:
             return  # a round interrupted the probe, so it does not count as an attempt
         now = self._transport.now()
-        if found is None or not found[0] or not found[1]:
+        if result is None or not result.upload or not result.download:
             self.rates.not_probed(now)
             return
-        self.rates.probed(found[0], found[1], now)
+        self.rates.probed(result.upload, result.download, now)
         self._events(
-            "probe", upload=found[0], download=found[1], partners=found[2],
+            "probe",
+            upload=result.upload,
+            download=result.download,
+            partners=result.partners,
             stated=[self.rates.upload, self.rates.download],
-        )  # fmt: skip
+        )
 
-    async def _measure(self, partners: Sequence[PeerId], lenient: bool) -> tuple[float, float, list[PeerId]]:
+    async def _measure(self, partners: Sequence[PeerId], lenient: bool) -> _Result:
         streams: list[Stream] = []
         try:
             asked = await asyncio.gather(*(self._ask(peer, streams) for peer in partners), return_exceptions=True)
@@ -219,10 +248,11 @@ class Prober:
             if not lenient and any(isinstance(answer, _Busy) for answer in asked):
                 raise _Busy
             ready = [stream for stream in asked if not isinstance(stream, BaseException)]
-            up, down = Meter(), Meter()
+            up = Meter()
+            down = Meter()
             ready = await self._all(ready, lambda stream: self._pump(stream, up))
             ready = await self._all(ready, lambda stream: self._take_turn(stream, down))
-            return up.rate(), down.rate(), [stream.peer for stream in ready]
+            return _Result(up.rate(), down.rate(), [stream.peer for stream in ready])
         finally:
             await asyncio.gather(*(stream.close() for stream in streams), return_exceptions=True)
 
@@ -230,14 +260,14 @@ class Prober:
         self, streams: Sequence[Stream], work: Callable[[Stream], Coroutine[Any, Any, None]]
     ) -> list[Stream]:
         """Run ``work`` on all streams concurrently, and return the streams on which it succeeded."""
-        done = await asyncio.gather(*(work(stream) for stream in streams), return_exceptions=True)
-        left = []
-        for stream, error in zip(streams, done, strict=True):
+        errors = await asyncio.gather(*(work(stream) for stream in streams), return_exceptions=True)
+        succeeded = []
+        for stream, error in zip(streams, errors, strict=True):
             if error is None:
-                left.append(stream)
+                succeeded.append(stream)
             else:
                 self._left_out(stream.peer, error)
-        return left
+        return succeeded
 
     def _left_out(self, peer: PeerId, error: BaseException) -> None:
         if isinstance(error, PeerMisbehaved | PeerSlow):
@@ -257,6 +287,7 @@ class Prober:
         return stream
 
     async def _take_turn(self, stream: Stream, meter: Meter) -> None:
+        """End our direction, and receive the partner's data."""
         await _send(stream, END)
         await self._sink(stream, meter)
 
@@ -267,8 +298,8 @@ class Prober:
         peer = stream.peer
         if not self._known(peer):
             return
-        free = not self._occupied and self._room() >= ROOM_TO_ANSWER
-        if not free or not self._quota.ask(peer, self._transport.now()):
+        is_free = not self._occupied and self._room() >= ROOM_TO_ANSWER
+        if not is_free or not self._quota.ask(peer, self._transport.now()):
             await self._decline(stream)
             return
         self._occupied = True
@@ -326,17 +357,21 @@ class Prober:
             raise PeerSlow(f"it did not acknowledge all data in {PHASE:.0f} s") from None
 
     async def _pour(self, stream: Stream, meter: Meter) -> None:
-        now, random = self._transport.now, self._transport.random
-        ends, window, least = now() + SECONDS, FIRST, float("inf")
-        left, pending = BYTES, 0
-        under_way: deque[tuple[float, int]] = deque()
+        now = self._transport.now
+        random = self._transport.random
+        ends = now() + SECONDS
+        window = FIRST
+        shortest_delay = float("inf")
+        bytes_left = BYTES
+        unacknowledged = 0
+        under_way: deque[tuple[float, int]] = deque()  # when each unacknowledged frame was sent, and its size
         while True:
             # Small frames measure a slow link within a second, and large frames cost less CPU on a fast one.
             size = min(max(window // 8, SMALLEST), LARGEST)
-            if pending + size <= window and left >= size and now() < ends:
+            if unacknowledged + size <= window and bytes_left >= size and now() < ends:
                 under_way.append((now(), size))
-                pending += size
-                left -= size
+                unacknowledged += size
+                bytes_left -= size
                 await _send(stream, DATA, random.randbytes(size - 1))  # random data cannot be compressed in transit
                 continue
             if not under_way:
@@ -344,16 +379,17 @@ class Prober:
             kind, length = await _receive(stream)
             if kind != ACK or length != 1:
                 raise PeerMisbehaved(f"frame of kind {kind} instead of an acknowledgement", stream.peer)
-            at, size = under_way.popleft()
-            pending -= size
-            delay = now() - at
-            least = min(least, delay)
+            sent_at, size = under_way.popleft()
+            unacknowledged -= size
+            delay = now() - sent_at
+            shortest_delay = min(shortest_delay, delay)
             meter.add(now(), size)
-            if delay <= FILLED[0] * least + FILLED[1]:
+            factor, margin = FILLED
+            if delay <= factor * shortest_delay + margin:  # No queue has built up, so the path can take more.
                 window = min(window + 2 * size, WINDOW)
 
     async def _sink(self, stream: Stream, meter: Meter, first: tuple[int, int] | None = None) -> None:
-        """Receive and acknowledge data frames until ``END``."""
+        """Receive and acknowledge data frames until ``END``. ``first`` is the kind and size of one already read."""
         left = BYTES
         while True:
             kind, size = first or await _receive(stream)

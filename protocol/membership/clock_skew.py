@@ -39,6 +39,7 @@ ALONE = 86_400.0
 NOT_ALONE = 60.0
 """Maximum correction in seconds while we find valid records. It equals a record's lifetime."""
 ASKED = 8
+"""The most peers that are asked at once."""
 PAUSE = (3.0, 60.0)
 """Minimum and maximum seconds between checks of whether to ask. The pause doubles while asking does not help."""
 EVERY = 3600.0
@@ -61,12 +62,16 @@ def correction(offsets: Sequence[float]) -> float:
         offsets: Seconds by which each of one or more other clocks is ahead of ours.
     """
     ordered = sorted(offsets)
-    middle = min(max(0.0, ordered[(len(ordered) - 1) // 2]), ordered[len(ordered) // 2])
+    low_median = ordered[(len(ordered) - 1) // 2]
+    high_median = ordered[len(ordered) // 2]
+    # For example, 20 and 60 give 20, and -20 and 60 give 0.
+    middle = min(max(0.0, low_median), high_median)
     return middle if abs(middle) > TOLERANCE else 0.0
 
 
-def _possible(wall: float) -> bool:
-    return POSSIBLE[0] <= wall <= POSSIBLE[1]
+def _is_plausible(wall: float) -> bool:
+    earliest, latest = POSSIBLE
+    return earliest <= wall <= latest
 
 
 class ClockWatch:
@@ -81,9 +86,14 @@ class ClockWatch:
     """
 
     def __init__(
-        self, transport: Transport, *, lonely: Callable[[], bool], corrected: Callable[[], None],
-        warn: Callable[[str], None], admits: Callable[[PeerId], bool],
-    ) -> None:  # fmt: skip
+        self,
+        transport: Transport,
+        *,
+        lonely: Callable[[], bool],
+        corrected: Callable[[], None],
+        warn: Callable[[str], None],
+        admits: Callable[[PeerId], bool],
+    ) -> None:
         self._transport = transport
         self._lonely = lonely
         self._corrected = corrected
@@ -98,21 +108,31 @@ class ClockWatch:
 
     async def run(self) -> None:
         """Check the clock periodically. Runs until cancelled."""
-        pause, due = PAUSE[0], self._transport.now()
+        shortest_pause, longest_pause = PAUSE
+        pause = shortest_pause
+        due = self._transport.now()
         while True:
             await asyncio.sleep(pause)
-            why = self._lonely() or self._transport.now() >= due
-            if (why or self.applied) and await self.measure():
-                due = self._transport.now() + EVERY
+            has_reason = self._lonely() or self._transport.now() >= due
             # Keep checking a corrected clock, because someone may fix the system time.
-            pause = PAUSE[1] if self.applied else min(2 * pause, PAUSE[1]) if why else PAUSE[0]
+            if has_reason or self.applied:
+                is_answered = await self.measure()
+                if is_answered:
+                    due = self._transport.now() + EVERY
+            if self.applied:
+                pause = longest_pause
+            elif has_reason:
+                pause = min(2 * pause, longest_pause)
+            else:
+                pause = shortest_pause
 
     async def offsets(self) -> list[float]:
         """Ask other peers for the time, and return the seconds by which each answer is ahead of the system clock."""
         peers = [peer for peer in self._transport.contacts() if self._admits(peer)]
         if len(peers) > ASKED:  # sample at random, so that no peer can arrange to be asked by everyone
             peers = self._transport.random.sample(peers, ASKED)
-        return [o for o in await asyncio.gather(*(self._ask(peer) for peer in peers)) if o is not None]
+        answers = await asyncio.gather(*(self._ask(peer) for peer in peers))
+        return [offset for offset in answers if offset is not None]
 
     async def measure(self) -> bool:
         """Ask other peers for the time and update the correction. Returns whether any peer answered."""
@@ -121,7 +141,9 @@ class ClockWatch:
             return False
         wanted = correction(offsets)
         change = abs(wanted - self.applied)
-        if change < STEP or min(change, abs(wanted)) > self._most(len(offsets)):
+        if change < STEP:
+            return True
+        if min(change, abs(wanted)) > self._largest_correction(len(offsets)):
             return True
         self.applied = wanted
         self._transport.correct(wanted)
@@ -135,11 +157,13 @@ class ClockWatch:
         self._corrected()
         return True
 
-    def _most(self, answers: int) -> float:
+    def _largest_correction(self, answers: int) -> float:
         """Return the largest correction, or change of correction, that this many answers can justify, in seconds."""
         if not self._lonely():
             return NOT_ALONE
-        return ALONE if answers == 1 and _possible(self._transport.wall() - self.applied) else math.inf
+        if answers == 1 and _is_plausible(self._transport.wall() - self.applied):
+            return ALONE
+        return math.inf
 
     async def _ask(self, peer: PeerId) -> float | None:
         """Return the seconds by which a peer's clock is ahead of ours, or None without a timely, plausible answer."""
@@ -151,9 +175,11 @@ class ClockWatch:
         except TransportError:
             return None
         took = transport.now() - began
-        if took > PATIENCE or not _possible(answer.wall):
+        if took > PATIENCE or not _is_plausible(answer.wall):
             return None  # a late answer means that this process stalled, and half of the stall would be the error
-        return answer.wall + took / 2 - (transport.wall() - self.applied)
+        their_time = answer.wall + took / 2  # The answer is half a round trip old.
+        system_time = transport.wall() - self.applied
+        return their_time - system_time
 
 
 async def serve_clock(transport: Transport) -> None:

@@ -26,6 +26,7 @@ log = logging.getLogger(__name__)
 PUBLISH_EVERY = 10.0
 """Seconds between publications of our own record. A change of state is published sooner."""
 EXPIRES_IN = 60.0
+"""The lifetime of a record in seconds."""
 READ_EVERY = (1.0, 10.0)
 """Minimum and maximum seconds between DHT reads. The interval doubles, but stays minimal while no peer is known."""
 READ_SHARE = 0.5
@@ -76,11 +77,17 @@ class Directory:
     """
 
     def __init__(
-        self, transport: Transport, signer: Signer, manifest: Manifest, *,
-        record: Callable[[float], Record], refused: Callable[[PeerId, str], None],
-        changed: Callable[[], None], told: Callable[[PeerId, Record], None],
+        self,
+        transport: Transport,
+        signer: Signer,
+        manifest: Manifest,
+        *,
+        record: Callable[[float], Record],
+        refused: Callable[[PeerId, str], None],
+        changed: Callable[[], None],
+        told: Callable[[PeerId, Record], None],
         forgotten: Callable[[PeerId], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._transport = transport
         self._signer = signer
         self._manifest = manifest
@@ -93,27 +100,30 @@ class Directory:
         self.issued: deque[float] = deque(maxlen=128)
         """The times of issue of our own recent records."""
         self._candidates: list[PeerId] | None = None
+        """The cached result of :meth:`candidates`."""
         self._publish_now = Wakeup()
         self._read_now = Wakeup()
-        self._anew = self._has_twin = False
-        self._told_others = False
+        self._must_republish = False
+        self._has_twin = False
+        """Whether another process with our identity is in the run."""
+        self._has_published = False
         """Whether a record of ours may be in the DHT."""
         self._began = transport.now()
-        self._barren = 0
+        self._empty_reads = 0
         """Number of consecutive reads that found no valid record of another peer."""
 
     def lonely(self) -> bool:
         """Return whether repeated reads have found no valid record of another peer."""
-        return self._barren > BARREN and self._transport.now() - self._began > SETTLED
+        return self._empty_reads > BARREN and self._transport.now() - self._began > SETTLED
 
     def runs(self) -> bool:
         """Return whether any unexpired record shows that the run has made a commit."""
         since = self._transport.now() - EXPIRES_IN
         starts = GENESIS, self._manifest.start.head
-        return any(
-            known.record is not None and known.record.head not in starts and known.seen > since
-            for known in self.known.values()
-        )
+        for known in self.known.values():
+            if known.seen > since and known.record is not None and known.record.head not in starts:
+                return True
+        return False
 
     def anew(self) -> None:
         """Read all records again and republish ours at once. Call this after the wall clock has changed."""
@@ -124,7 +134,7 @@ class Directory:
 
     def publish_anew(self) -> None:
         """Republish our record without waiting for the next period, even if its state is unchanged."""
-        self._anew = True
+        self._must_republish = True
         self._publish_now.set()
 
     def publish_soon(self) -> None:
@@ -144,7 +154,8 @@ class Directory:
             known.seen = now
             if known.record is not None and known.record.state == "leaving":
                 # The peer is back, but we have not read its new record yet. It must not be left out meanwhile.
-                known.record, self._candidates = None, None
+                known.record = None
+                self._candidates = None
 
     def forget_stale(self) -> None:
         """Remove the peers that have sent neither a fresh record nor a message for two record lifetimes."""
@@ -161,15 +172,26 @@ class Directory:
         """
         if self._candidates is None:
             self._candidates = [
-                peer for peer, known in self.known.items()
+                peer
+                for peer, known in self.known.items()
                 if known.record is None or known.record.state in CANDIDATE_STATES
-            ]  # fmt: skip
+            ]
         return self._candidates
 
     @property
     def spreads_in(self) -> float:
         """The seconds until all other peers will have read a record that we publish now."""
-        return SETTLE + max(READ_EVERY[1], READ_SHARE * len(self.known))
+        return SETTLE + self._longest_read_pause
+
+    @property
+    def _longest_read_pause(self) -> float:
+        """The most seconds between two reads of the DHT: 10 with up to 20 known peers, and 50 with 100."""
+        _, usual = READ_EVERY
+        return max(usual, READ_SHARE * len(self.known))
+
+    def _record_of(self, peer: PeerId) -> Record | None:
+        known = self.known.get(peer)
+        return None if known is None else known.record
 
     def hidden(self, peer: PeerId) -> bool:
         """Return whether a peer's record says that it cannot be dialled."""
@@ -178,28 +200,46 @@ class Directory:
 
     def relayed(self, peer: PeerId) -> bool:
         """Return whether a peer's record says that it can be dialled through a relay."""
-        known = self.known.get(peer)
-        return known is not None and known.record is not None and has_relay(known.record.addresses)
+        record = self._record_of(peer)
+        return record is not None and has_relay(record.addresses)
 
     def relay_of(self, hidden: Collection[str]) -> Relay:
         """Return the relay that most of these peers behind NAT use. This peer may be one of them."""
-        me, named, shares = self._transport.peer_id, dict[str, list[str]](), list[float | None]()
+        relays_by_peer: dict[str, list[str]] = {}
+        shares: list[float | None] = []
         for peer in hidden:
-            if peer == me:
-                named[peer] = relays_in(self._transport.addresses())
+            known = self.known.get(PeerId(peer))
+            if peer == self._transport.peer_id:
+                relays_by_peer[peer] = relays_in(self._transport.addresses())
                 shares.append(self._transport.relayed_share())
-            elif (known := self.known.get(PeerId(peer))) is not None:
-                named[peer] = relays_in(known.record.addresses if known.record is not None else ())
+            elif known is not None:
+                relays_by_peer[peer] = relays_in(known.record.addresses if known.record is not None else ())
                 shares.append(known.relayed_share)
-        if not (counts := Counter(relay for relays in named.values() for relay in dict.fromkeys(relays))):
+
+        users: Counter[str] = Counter()
+        for relays in relays_by_peer.values():
+            for relay in dict.fromkeys(relays):  # A peer counts once, even if it lists a relay at several addresses.
+                users[relay] += 1
+        if not users:
             return Relay()
-        relay = counts.most_common(1)[0][0]
-        record = known.record if (known := self.known.get(PeerId(relay))) is not None else None
-        rate = (record.upload if record is not None else 0.0) or USUAL_RELAY
-        rate = self._transport.caps.relay or rate if relay == me else rate
-        share = statistics.fmean([share for share in shares if share is not None] or [1.0])
-        reserved = frozenset(peer for peer, relays in named.items() if relays)
-        return Relay(relay, max(rate / self._manifest.whole.stages.count, 1.0), share, reserved)
+        most_used, _ = users.most_common(1)[0]
+
+        # Each stage of a run gets an equal part of the relay's link.
+        rate = max(self._relay_rate(PeerId(most_used)) / self._manifest.whole.stages.count, 1.0)
+        # If no peer has said how often it needs the relay, assume that all connections do.
+        stated_shares = [share for share in shares if share is not None]
+        mean_share = statistics.fmean(stated_shares or [1.0])
+        reserved = frozenset(peer for peer, relays in relays_by_peer.items() if relays)
+        return Relay(most_used, rate, mean_share, reserved)
+
+    def _relay_rate(self, relay: PeerId) -> float:
+        """Return the bytes per second that a relay forwards."""
+        if relay == self._transport.peer_id and self._transport.caps.relay:
+            return self._transport.caps.relay
+        record = self._record_of(relay)
+        if record is not None and record.upload:
+            return record.upload
+        return USUAL_RELAY
 
     def helpers(self) -> list[PeerId]:
         """Return the reachable peers whose records offer to reduce."""
@@ -217,22 +257,26 @@ class Directory:
 
     def recent(self, away: Collection[PeerId] = ()) -> Iterator[PeerId]:
         """Yield the peers that :meth:`present` counts."""
-        since = self._transport.now() - 2 * PUBLISH_EVERY - max(READ_EVERY[1], READ_SHARE * len(self.known))
+        # Allow for one lost publication, and for the time until we read the next one.
+        since = self._transport.now() - 2 * PUBLISH_EVERY - self._longest_read_pause
         for peer in self.candidates():
             if self.known[peer].seen > since and (self.hidden(peer) or peer not in away):
                 yield peer
 
     async def publish(self) -> None:
         """Keep our record published in the DHT. Runs until cancelled."""
-        published, due = "", float("-inf")
+        published_state = ""
+        due = float("-inf")
         while True:
             self._publish_now.clear()
             record = self._record(self._transport.wall() + EXPIRES_IN)
-            if record.state != published or self._transport.now() >= due or self._anew:
-                self._anew = False
-                stored = await self._store(record)
-                published, due = record.state, self._transport.now() + (PUBLISH_EVERY if stored else SETTLE)
-            if await self._publish_now.wait(max(due - self._transport.now(), 0.01)):
+            if record.state != published_state or self._transport.now() >= due or self._must_republish:
+                self._must_republish = False
+                is_stored = await self._store(record)
+                published_state = record.state
+                due = self._transport.now() + (PUBLISH_EVERY if is_stored else SETTLE)
+            has_changed = await self._publish_now.wait(max(due - self._transport.now(), 0.01))
+            if has_changed:
                 await asyncio.sleep(SETTLE)
 
     async def _store(self, record: Record) -> bool:
@@ -242,7 +286,7 @@ class Directory:
         except ValueError as error:  # for example, the wall clock is implausible and has not been corrected yet
             log.warning("this peer's record was not published: %s", error)
             return False
-        self._told_others = True
+        self._has_published = True
         self.issued.append(record.issued)
         return await self._transport.dht.publish(key, sealed, EXPIRES_IN)
 
@@ -255,7 +299,7 @@ class Directory:
 
         Call this after :meth:`publish` has ended. It gives up after :data:`FAREWELL` seconds.
         """
-        if not self._told_others or self._has_twin:
+        if not self._has_published or self._has_twin:
             return
         with suppress(TimeoutError):
             async with asyncio.timeout(FAREWELL):
@@ -263,21 +307,29 @@ class Directory:
 
     async def read(self) -> None:
         """Keep ``known`` up to date from the DHT. Runs until cancelled."""
-        pause = READ_EVERY[0]
+        shortest_pause, _ = READ_EVERY
+        pause = shortest_pause
         while True:
             self._read_now.clear()
-            self._barren += 1
+            self._empty_reads += 1  # The first valid record resets it.
             for bucket in range(BUCKETS):
-                for peer, data in (await self._transport.dht.read(dht_key(self._manifest.run_id, bucket))).items():
+                records = await self._transport.dht.read(dht_key(self._manifest.run_id, bucket))
+                for peer, data in records.items():
                     self._take(peer, data)
             self.forget_stale()
-            due = self._transport.now() + pause
-            while (left := due - self._transport.now()) > 0 and not await self._read_now.wait(min(left, EXPIRES_IN)):
-                self.forget_stale()
-            longest = max(READ_EVERY[1], READ_SHARE * len(self.known))
-            pause = min(2 * pause, longest) if self.known else READ_EVERY[0]
+            await self._wait_for_next_read(pause)
+            pause = min(2 * pause, self._longest_read_pause) if self.known else shortest_pause
+
+    async def _wait_for_next_read(self, pause: float) -> None:
+        """Wait ``pause`` seconds, or until a read is requested. Stale peers are forgotten during a long pause too."""
+        due = self._transport.now() + pause
+        while (seconds_left := due - self._transport.now()) > 0:
+            if await self._read_now.wait(min(seconds_left, EXPIRES_IN)):
+                return
+            self.forget_stale()
 
     def _take(self, peer: PeerId, data: bytes) -> None:
+        """Verify and store a record from the DHT, unless it is known already or its peer is not admitted."""
         if peer == self._transport.peer_id or not self._manifest.admits(peer, self._transport.passes):
             return
         if not self._transport.admission.admits(peer):
@@ -285,14 +337,15 @@ class Directory:
         known = self.known.get(peer)
         if known is not None and known.record is not None and known.raw == data:
             if known.record.expires >= self._transport.wall():
-                self._barren = 0
+                self._empty_reads = 0
             return
         try:
             record = open_record(data, self._signer, self._manifest.run_id, now=self._transport.wall(), subkey=peer)
         except PeerMisbehaved as error:
             self._refused(peer, str(error))
             return
-        self._barren, now = 0, self._transport.now()
+        self._empty_reads = 0
+        now = self._transport.now()
         if known is None:
             if len(self.known) >= MAX_KNOWN:
                 return
@@ -300,13 +353,13 @@ class Directory:
             self._candidates = None
             self._changed()
         elif known.record is None or record.issued >= known.record.issued:
-            fresh = known.record is None or record.issued > known.record.issued
             before = known.record
             if before is None or (before.state, before.reachable) != (record.state, record.reachable):
                 self._candidates = None
-            known.record, known.raw = record, data
-            if fresh:
+            if before is None or record.issued > before.issued:  # The same record again is no sign of life.
                 known.seen = now
+            known.record = record
+            known.raw = data
         else:
             return  # an older record, whose addresses are out of date
         self._transport.learn(peer, list(record.addresses))

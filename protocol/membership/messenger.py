@@ -18,7 +18,8 @@ from atoll.protocol.wire.transport import PeerId, Stream, Transport
 PROTOCOL = "control/1"
 MAX_HEARD = 8192
 """Maximum number of peers whose last-heard time is kept. It exceeds the directory's limit, and bounds memory."""
-_LARGE, _LARGEST = 512, 1 << 15
+_CACHED_FROM = 512
+_CACHED_UP_TO = 1 << 15
 """Size range in bytes of messages whose decoding is cached. Smaller ones gain nothing, and larger ones cost memory."""
 QUEUE_LIMIT = 256
 """Maximum queued messages per peer. Beyond it the oldest are dropped, because newer messages supersede them."""
@@ -36,16 +37,16 @@ _NEVER = float("-inf")
 
 def _read(data: bytes, peer: PeerId) -> Control:
     """Decode and validate a message. Raises :class:`PeerMisbehaved`, attributed to ``peer``."""
-    if not _LARGE < len(data) <= _LARGEST:
+    if not _CACHED_FROM < len(data) <= _CACHED_UP_TO:
         return decode(data, Control, peer)  # type: ignore[arg-type]
     try:
-        return _read_again(data)
+        return _read_cached(data)
     except PeerMisbehaved as error:
         raise PeerMisbehaved(str(error), peer) from None
 
 
 @lru_cache(maxsize=128)
-def _read_again(data: bytes) -> Control:
+def _read_cached(data: bytes) -> Control:
     """Decode a message through a cache.
 
     Messages that list a whole roster arrive several times with identical bytes: a commit comes from every peer that
@@ -66,12 +67,20 @@ def message_limit(chunks: int) -> int:
 
 @dataclass
 class _Link:
+    """The outgoing stream to one peer, and the messages that wait for it."""
+
     queue: deque[bytes] = field(default_factory=deque)
     wake: Wakeup = field(default_factory=Wakeup)
     task: asyncio.Task[None] | None = None
     stream: Stream | None = None
     used: bool = False
     """Whether anything was sent since the sender task last checked."""
+
+    async def close_stream(self) -> None:
+        stream = self.stream
+        self.stream = None
+        if stream is not None:
+            await stream.close()
 
 
 class Messenger:
@@ -126,7 +135,8 @@ class Messenger:
     async def close(self) -> None:
         """Close all outgoing streams. Queued messages, and any that are posted later, are dropped."""
         self._closed = True
-        links, self._links = self._links, {}
+        links = self._links
+        self._links = {}
         self._failed.clear()
         for link in links.values():
             if link.task is not None:
@@ -189,7 +199,7 @@ class Messenger:
 
     def _note(self, peer: PeerId, at: float) -> None:
         if at > self._last_heard.get(peer, float("-inf")):
-            self._last_heard.pop(peer, None)
+            self._last_heard.pop(peer, None)  # Move it to the end, because the first entry is dropped when full.
             self._last_heard[peer] = at
             if len(self._last_heard) > MAX_HEARD:
                 del self._last_heard[next(iter(self._last_heard))]
@@ -225,12 +235,13 @@ class Messenger:
 
     async def _send(self, peer: PeerId, link: _Link) -> None:
         """Send one peer's queued messages. The task ends after the idle timeout."""
-        again = False
+        is_redial = False
         try:
             while True:
                 link.wake.clear()
                 while link.queue:
-                    data, began = link.queue[0], self._transport.now()
+                    data = link.queue[0]
+                    began = self._transport.now()
                     try:
                         if link.stream is None:
                             link.stream = await self._transport.open(peer, PROTOCOL, timeout=self._silence)
@@ -244,9 +255,10 @@ class Messenger:
                         continue
                     except PeerUnreachable:
                         # If the peer has reached us from behind NAT meanwhile, retry once over that new connection.
-                        again = not again and self.heard(peer) > began
-                        if again:
+                        if not is_redial and self.heard(peer) > began:
+                            is_redial = True
                             continue
+                        is_redial = False
                         self._failed[peer] = self._transport.now()
                         link.queue.clear()
                         self._lost()
@@ -254,9 +266,7 @@ class Messenger:
                         await asyncio.sleep(waits.POLL(self._silence))
                         continue
                     except (TransportError, TimeoutError):
-                        stream, link.stream = link.stream, None
-                        if stream is not None:
-                            await stream.close()
+                        await link.close_stream()
                         # A stream breaks when the peer restarts, so resend the message once over a new stream.
                         if peer in self._failed:
                             link.queue.clear()
@@ -264,16 +274,15 @@ class Messenger:
                         self._lost()
                         continue
                     self._failed.pop(peer, None)
-                    again = False
-                    if link.queue and link.queue[0] is data:
+                    is_redial = False
+                    if link.queue and link.queue[0] is data:  # A full queue may have dropped it meanwhile.
                         link.queue.popleft()
                 link.used = False
-                if not (await link.wake.wait(self._idle) or link.queue or link.used):
+                is_woken = await link.wake.wait(self._idle)
+                if not (is_woken or link.queue or link.used):
                     return
         finally:
-            stream, link.stream = link.stream, None
-            if stream is not None:
-                await stream.close()
+            await link.close_stream()
 
     # --- receiving
 
@@ -288,17 +297,17 @@ class Messenger:
 
         self.watch(stream)
         self._note(peer, self._transport.now())
-        spoken = self._incoming.setdefault(peer, [])
-        spoken.append(stream)
-        if len(spoken) > SPOKEN:
-            spoken.pop(0).abort()  # a graceful close would hold its stream slot for a while
+        incoming = self._incoming.setdefault(peer, [])
+        incoming.append(stream)
+        if len(incoming) > SPOKEN:
+            incoming.pop(0).abort()  # a graceful close would hold its stream slot for a while
         try:
             await stream.each(take, self._limit, within=BEGUN)
         except (PeerMisbehaved, PeerSlow) as error:
             self._refused(peer, str(error), error.fault)
         finally:
             self.unwatch(stream)
-            if stream in spoken:
-                spoken.remove(stream)
-            if not spoken and self._incoming.get(peer) is spoken:
+            if stream in incoming:
+                incoming.remove(stream)
+            if not incoming and self._incoming.get(peer) is incoming:
                 del self._incoming[peer]

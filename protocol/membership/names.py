@@ -30,6 +30,7 @@ MAX_NAMES = 20_000
 MAX_BYTES = 8 << 20
 TIMEOUT = 10.0
 BYTES_PER_SECOND = 100_000.0
+"""The budget for serving names to all peers together. Each answer also costs a tenth of a second."""
 BURST = 20.0
 """Seconds of the serving budget that may be spent in advance."""
 
@@ -43,9 +44,14 @@ class NameBook:
 
     def note(self, records: Iterable[Record]) -> None:
         """Store the names in verified records. A contributor withdraws its name with an empty one."""
-        room, names = MAX_NAMES // 2 - len(self._names), {}
+        room_for_strangers = MAX_NAMES // 2 - len(self._names)
+        names: dict[str, str] = {}
         for record in records:
-            if record.tokens or (record.name and (record.peer in self._names or (room := room - 1) >= 0)):
+            is_update = bool(record.name) and record.peer in self._names
+            if record.tokens or is_update:
+                names[record.peer] = record.name
+            elif record.name and room_for_strangers > 0:
+                room_for_strangers -= 1
                 names[record.peer] = record.name
         self._store(_cleaned(names))
 
@@ -55,9 +61,12 @@ class NameBook:
 
     def _store(self, names: Mapping[str, str]) -> None:
         new = {peer: name for peer, name in names.items() if self._names.get(peer, "") != name}
-        if not new or (len(self._names) >= MAX_NAMES and self._names.keys().isdisjoint(new)):
+        if not new:
             return
-        path, stored = self._folder / NAMES_FILE, read_names([self._folder])  # Another book may have written it since.
+        if len(self._names) >= MAX_NAMES and self._names.keys().isdisjoint(new):
+            return  # A full book takes only changes to the names that it has.
+        path = self._folder / NAMES_FILE
+        stored = read_names([self._folder])  # Another book may have written it since.
         self._names = dict(islice((self._names | stored | new).items(), MAX_NAMES))
         with contextlib.suppress(OSError):
             if not stored and path.is_file():
@@ -108,8 +117,8 @@ async def fetch_names(transport: Transport, peers: Iterable[PeerId], timeout: fl
     async def names_of(peer: PeerId) -> dict[str, str]:
         with contextlib.suppress(TransportError, TimeoutError):
             async with asyncio.timeout(timeout):
-                found = await ask(transport, peer, PROTOCOL, None, dict[Peer, str], limit=MAX_BYTES, timeout=timeout)
-                return _cleaned(found)
+                names = await ask(transport, peer, PROTOCOL, None, dict[Peer, str], limit=MAX_BYTES, timeout=timeout)
+                return _cleaned(names)
         return {}
 
     answers = await asyncio.gather(*(names_of(peer) for peer in peers if peer != transport.peer_id))

@@ -1,5 +1,8 @@
 """Decides when a node stands by because every seat of a run is taken, and when it takes one over.
 
+A *seat* is a place in a group of ``round.max_group`` members. The members of the last roster keep theirs, and the other
+nodes wait in line. See docs/spec/protocol.md, The batch.
+
 The rules need only the last roster and the peers' records, so a node that stands by follows no commits.
 """
 
@@ -7,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from atoll.protocol.base import waits
 from atoll.protocol.rules.leader_order import rank
@@ -20,7 +23,9 @@ from .directory import Directory
 SEAT = "a seat, because as many nodes train as can help; it takes over when one leaves"
 """What a peer lacks while a full group trains without it."""
 FULL = "{} nodes train, and more would make the model worse or the run no faster; this one takes over when one leaves"
+"""Why a node stands by that has found no seat. It is formatted with the number of seats."""
 YIELDED = "more nodes are present than can help, so they take turns; this one takes over again when a seat is free"
+"""Why a node stands by that has given up its seat."""
 ROTATION = 20
 """Every so many rounds, the member that helps least gives its seat to a node that stands by."""
 LAST_ROUNDS = 5
@@ -31,19 +36,24 @@ STARTS_IN = 90.0
 
 def is_unseated(me: str, members: Sequence[Member], directory: Directory, manifest: Manifest) -> bool:
     """Return whether the last roster, ``members``, was full without this peer, and all of them are still there."""
-    if not manifest.has_seats or len(members) < manifest.round.max_group or any(one.peer == me for one in members):
+    if not manifest.has_seats or len(members) < manifest.round.max_group:
         return False
-    return {one.peer for one in members}.issubset(directory.recent())
+    seated = {member.peer for member in members}
+    if me in seated:
+        return False
+    return seated.issubset(directory.recent())
 
 
 def may_yield(members: Sequence[Member], outer_step: int, directory: Directory, manifest: Manifest) -> bool:
     """Return whether a member of the last roster can give its seat to a node that stands by."""
     rules = manifest.round
-    if not manifest.has_seats or not rules.quorum < len(members) == rules.max_group:
+    if not manifest.has_seats or len(members) != rules.max_group:
         return False
+    if len(members) <= rules.quorum:
+        return False  # The others could not commit until the newcomer trains.
     if outer_step >= manifest.regular_steps - LAST_ROUNDS * rules.fragments:
         return False
-    return bool(_waiting(directory))
+    return bool(_standing_by(directory))
 
 
 async def wait_for_seat(
@@ -51,32 +61,66 @@ async def wait_for_seat(
 ) -> bool:
     """Return True when this peer should try for a seat, or False when the run has finished and nobody trains.
 
-    ``directory`` must be reading, and publishing ``standby``. ``has_ended`` tells whether the run's ending is known.
+    The waiting peers try in waves that are :data:`STARTS_IN` seconds apart, each with one peer for every free seat.
+    With two free seats, the first two in line try at once, and the next two after 90 s if the seats are still free.
+
+    Args:
+        transport: Provides the clock and this peer's id.
+        directory: It must be reading, and publishing ``standby``.
+        manifest: The run's manifest.
+        has_yielded: Whether this peer has just given up its seat.
+        has_ended: Returns whether the run's ending is known.
     """
-    me, since, seats = PeerId(transport.peer_id), math.inf, manifest.round.max_group
+    me = PeerId(transport.peer_id)
+    seats = manifest.round.max_group
     await asyncio.sleep(directory.spreads_in)  # The records need time to spread.
-    seated_at = {me: transport.now()} if has_yielded else {}
+
+    # When each peer last had a seat, for those that had one in the last STARTS_IN seconds.
+    seated_at: dict[PeerId, float] = {}
+    if has_yielded:
+        seated_at[me] = transport.now()
+    free_since = math.inf
     while manifest.has_seats:
-        # Whoever has just made room goes to the end of the line, in every view, so that nobody waits for its turn.
         seated_at |= dict.fromkeys(directory.recent(), transport.now())
         seated_at = {peer: at for peer, at in seated_at.items() if at > transport.now() - STARTS_IN}
-        step = max((one.record.head.outer_step for one in directory.known.values() if one.record), default=0)
-        free, is_over = seats - sum(1 for _ in directory.recent()), step >= manifest.outer_steps or has_ended()
-        if is_over and free == seats:
+
+        outer_step = _newest_outer_step(directory)
+        free_seats = seats - sum(1 for _ in directory.recent())
+        seems_over = outer_step >= manifest.outer_steps or has_ended()
+        if seems_over and free_seats == seats:
             return False
-        since = min(since, transport.now()) if free > 0 else math.inf
-        if free > 0:
-            # The line is shuffled in step with the rotation, so that everybody gets a turn.
-            turn = (step // (ROTATION * manifest.round.fragments)).to_bytes(8, "big")
-            line = sorted(
-                [me, *_waiting(directory)], key=lambda peer: (peer in seated_at, rank(manifest.run_id, turn, peer))
-            )
-            # Anybody can claim that the run is over, so while others train, that only delays this peer.
-            if transport.now() - since >= (line.index(me) // free + is_over) * STARTS_IN:
+
+        if free_seats > 0:
+            free_since = min(free_since, transport.now())
+            line = _line_up([me, *_standing_by(directory)], seated_at, outer_step, manifest)
+            wave = line.index(me) // free_seats
+            if seems_over:
+                wave += 1  # Anybody can claim that the run is over, so while others train, that only delays this peer.
+            if transport.now() - free_since >= wave * STARTS_IN:
                 break
+        else:
+            free_since = math.inf
         await asyncio.sleep(waits.SLOW_POLL(manifest.round.silence))
     return True
 
 
-def _waiting(directory: Directory) -> list[PeerId]:
+def _line_up(
+    peers: Sequence[PeerId], just_seated: Container[PeerId], outer_step: int, manifest: Manifest
+) -> list[PeerId]:
+    """Return the order in which waiting peers take free seats. Each of them computes it for itself.
+
+    The line is shuffled in step with the rotation, so that everybody gets a turn. Whoever has just made room goes to
+    the end, in every peer's view, so that it does not take its seat back and nobody waits for its turn.
+    """
+    rotation = outer_step // (ROTATION * manifest.round.fragments)
+    shuffle = rotation.to_bytes(8, "big")
+    return sorted(peers, key=lambda peer: (peer in just_seated, rank(manifest.run_id, shuffle, peer)))
+
+
+def _newest_outer_step(directory: Directory) -> int:
+    """Return the highest outer step that any peer's record claims."""
+    return max((known.record.head.outer_step for known in directory.known.values() if known.record), default=0)
+
+
+def _standing_by(directory: Directory) -> list[PeerId]:
     return [peer for peer, known in directory.known.items() if known.record and known.record.state == "standby"]

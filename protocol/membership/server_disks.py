@@ -49,9 +49,12 @@ async def full_disks(transport: Transport, servers: Iterable[PeerId]) -> list[st
     """Return a warning for each of the other servers that reports a full disk in time."""
     peers = [peer for peer in dict.fromkeys(servers) if peer != transport.peer_id]
     asking = (ask(transport, peer, PROTOCOL, None, tuple[Natural | None], limit=16, timeout=TIMEOUT) for peer in peers)
-    answers = await asyncio.gather(*(asyncio.wait_for(one, TIMEOUT) for one in asking), return_exceptions=True)
-    return [
-        describe_full_disk(peer, answer[0])
-        for peer, answer in zip(peers, answers, strict=True)
-        if isinstance(answer, tuple) and answer[0] is not None
-    ]
+    answers = await asyncio.gather(*(asyncio.wait_for(request, TIMEOUT) for request in asking), return_exceptions=True)
+    warnings: list[str] = []
+    for peer, answer in zip(peers, answers, strict=True):
+        if not isinstance(answer, tuple):
+            continue  # It has failed, or has not answered in time.
+        (free,) = answer
+        if free is not None:
+            warnings.append(describe_full_disk(peer, free))
+    return warnings

@@ -41,6 +41,7 @@ class Page:
 
 
 def _rank(seat: Seat) -> tuple[int, str, str, bytes, bytes]:
+    """Order seats by the time of their grant. The other fields break ties, so that all peers agree."""
     return seat.granted, seat.claim.peer, seat.granter, seat.claim.signature, seat.signature
 
 
@@ -65,7 +66,7 @@ class TicketBook:
         """The page of each ticket id."""
         self.entries: dict[bytes, Entry] = {}
         """All entries by their hash."""
-        self._sum = 0
+        self._xor = 0
         self._seated: dict[str, dict[str, Ticket]] = {}
         """For each peer, the tickets of its seats by id."""
         self._naming: dict[bytes, dict[str, Ticket]] = {}
@@ -74,7 +75,7 @@ class TicketBook:
     @property
     def digest(self) -> bytes:
         """The XOR of the hashes of all entries, which is equal for peers that have nothing to exchange."""
-        return self._sum.to_bytes(KEY_BYTES, "big")
+        return self._xor.to_bytes(KEY_BYTES, "big")
 
     def add(self, entry: Entry) -> bool:
         """Add an entry, and return whether that changed anything.
@@ -84,8 +85,9 @@ class TicketBook:
         """
         if _key(entry) in self.entries:
             return False
-        granter = frozenset([entry.granter] if isinstance(entry, Seat) else ())
-        if not is_genuine(entry, self._run_id, self._owner, granter):
+        # Only the signatures are verified here. `_add_seat` decides whether the granter may grant seats.
+        granters = frozenset([entry.granter] if isinstance(entry, Seat) else ())
+        if not is_genuine(entry, self._run_id, self._owner, granters):
             raise PeerMisbehaved("a ticket entry that this run's owner did not authorise")
         match entry:
             case Revocation():
@@ -113,10 +115,13 @@ class TicketBook:
         return page
 
     def _add_seat(self, seat: Seat) -> bool:
-        ticket, peer = seat.claim.ticket, seat.claim.peer
+        """Add a seat if it is among the ticket's earliest, and return whether it is."""
+        ticket = seat.claim.ticket
+        peer = seat.claim.peer
         if not (ticket.names(seat.granter) or seat.granter in self._granters()):
             return False  # The transition that adds its granter may still be on its way. The seat is then sent again.
         page = self._page(ticket)
+        # The new seat competes with the peer's own, or with the latest one of a full ticket. The earlier one stays.
         rival = page.seat_of(peer) if self.is_seated(peer, ticket) else None
         if rival is None and len(page.seats) >= ticket.uses:
             rival = page.seats[-1]
@@ -133,7 +138,7 @@ class TicketBook:
     def _toggle(self, entry: Entry) -> None:
         """Add an entry to :attr:`entries` and the digest, or remove it if it is there."""
         key = _key(entry)
-        self._sum ^= int.from_bytes(key, "big")
+        self._xor ^= int.from_bytes(key, "big")
         if self.entries.pop(key, None) is None:
             self.entries[key] = entry
 
@@ -154,7 +159,9 @@ class TicketBook:
         def any_lasts(tickets: Iterable[Ticket]) -> bool:
             return any(self.why_ended(ticket, now) is None for ticket in tickets)
 
-        return any_lasts(self._seated.get(peer, {}).values()) or any_lasts(self._naming.get(tag_of(peer), {}).values())
+        if any_lasts(self._seated.get(peer, {}).values()):
+            return True
+        return any_lasts(self._naming.get(tag_of(peer), {}).values())
 
     def next_expiry(self, now: float) -> float:
         """Return the first Unix time after ``now`` at which a ticket expires, or infinity."""

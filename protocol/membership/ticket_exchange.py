@@ -81,10 +81,11 @@ async def send_keys(stream: Stream, book: TicketBook) -> None:
 async def send_lacking(stream: Stream, book: TicketBook) -> None:
     """Receive the other peer's :func:`send_keys`, and send the entries that it lacks."""
     limit = MAX_ENTRIES * KEY_BYTES + 8
-    lacking = book.lacking(await receive(stream, bytes, limit, within=PATIENCE + limit / SLOWEST))
+    their_keys = await receive(stream, bytes, limit, within=PATIENCE + limit / SLOWEST)
+    lacking = book.lacking(their_keys)
     for first in range(0, len(lacking), BATCH):
         await send(stream, _Batch(lacking[first : first + BATCH]))
-    await send(stream, _Batch([]))
+    await send(stream, _Batch([]))  # An empty batch ends the list.
 
 
 async def receive_lacking(stream: Stream, add: Callable[[Entry], object]) -> None:
@@ -95,5 +96,5 @@ async def receive_lacking(stream: Stream, add: Callable[[Entry], object]) -> Non
             return
         for entry in batch.entries:
             add(entry)
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # Verifying a batch takes a while, so let other tasks run.
     raise PeerMisbehaved(f"more than {MAX_ENTRIES} ticket entries", stream.peer)

@@ -47,7 +47,8 @@ class TicketFile:
             warn(f"the tickets in {self._path} cannot be read ({getattr(error, 'strerror', 'damaged')}); {fix}")
             return None
         damaged: list[Entry] = []
-        for entry in [*stored.entries, *filter(None, [stored.seat])]:
+        own_seat = [] if stored.seat is None else [stored.seat]
+        for entry in [*stored.entries, *own_seat]:
             try:
                 book.add(entry)
             except PeerMisbehaved:

@@ -44,7 +44,7 @@ class Always(Rates):
     """Whose link is to be measured whatever rounds say."""
 
     def due_in(self, now: float) -> float:
-        return max(self._due - now, 0.0)
+        return max(self._probe_due_at - now, 0.0)
 
 
 class World:

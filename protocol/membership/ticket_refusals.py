@@ -1,0 +1,42 @@
+"""The messages that say why a ticket is refused, for the log and for the ticket's holder."""
+
+from __future__ import annotations
+
+from atoll.protocol.base.errors import TicketRefused
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.ticket import Ticket, format_time
+
+from .ticket_book import Reason
+
+REFUSAL_TEXTS: dict[Reason, str] = {
+    "missing": "it has no ticket",
+    "foreign": "its ticket is not for this run or not its own",
+    "revoked": "its ticket was revoked",
+    "expired": "its ticket has expired",
+    "overused": "other identities have taken all uses of its ticket",
+}
+"""Each reason as the end of a sentence about the peer that is refused."""
+
+
+def refusal_of(reason: Reason, manifest: Manifest, ticket: Ticket | None) -> TicketRefused:
+    """Return the error that tells a user why this peer's ``ticket`` is refused, and what to do."""
+    run = f"the run {manifest.name}"
+    fix = "ask the organiser for a new invitation"
+    if ticket is None or reason == "missing":
+        text = f"{run} admits only peers with a ticket, and none was given"
+        fix = "use an invitation from its organiser in place of the run address (`atoll ticket issue` makes one)"
+    elif reason == "foreign":
+        text = f"ticket {ticket.id} was not issued for {run} and its bootstrap peers"
+    elif reason == "revoked":
+        text = f"ticket {ticket.id} was revoked by the organiser of {run}"
+    elif reason == "expired":
+        text = f"ticket {ticket.id} expired on {format_time(ticket.expires)}"
+    elif ticket.uses:
+        admitted = f"{ticket.uses} other identities, or was closed" if ticket.uses > 1 else "another identity"
+        text = f"ticket {ticket.id} is used up: it has admitted {admitted}"
+        fix = f"start with the --state folder that has used it before, or {fix}"
+    else:
+        text = f"ticket {ticket.id} admits no identity, and serves only for `atoll status` and `atoll export`"
+    error = TicketRefused(f"{text}; {fix}")
+    error.reason = reason
+    return error
