@@ -1,0 +1,118 @@
+"""What one round shows a member about its own link.
+
+The roster has five members and 12 chunks of 1,000 bytes. Members 0 to 2 reduce four chunks each, member 3 reduces
+nothing, and member 4 is slow, with a portion of four chunks. The four that are awaited thus send
+(9 + 3 × 3) × 1,000 = 18,000 bytes on average. The failure timeout is 5 s, and a portion is allowed 8 s.
+"""
+
+from types import SimpleNamespace
+
+import pytest
+
+from atoll.protocol.averaging import link_meter
+from atoll.protocol.membership.bandwidth import Account, Reading
+from atoll.protocol.rules.commits import bitmap
+from atoll.protocol.wire.messages import GENESIS, ChunkEntry, Limit, Member, Pace, Part, Portion, Seal
+
+SLOW = 4
+
+
+@pytest.fixture(autouse=True)
+def _roster_of_100_bytes(monkeypatch):
+    monkeypatch.setattr(link_meter, "size_of", lambda seal: 100)
+
+
+def readings(
+    me=3,
+    *,
+    weight=1,
+    stated=0.0,
+    receipts=(),
+    sent=12_000,
+    received=(),
+    delivered=12,
+    seconds=6.0,
+    committed_at=6.0,
+    load=1.0,
+    is_fruitless=False,
+):
+    """Return the readings after ``receipts`` of (seconds, bytes), and ``received`` totals of (seconds, bytes).
+
+    The commit includes the member in ``delivered`` chunks. With ``committed_at=None``, the round is aborted.
+    """
+    members = [Member(str(number), bytes(16), weight, 1, 0, stated, 0.0, True) for number in range(5)]
+    parts = [Part(reducer, 4 * reducer, 4) for reducer in range(3)]
+    limit = Limit(Pace(60.0, 2.0, [Portion(SLOW, 4)]), 0)
+    seal = Seal(bytes(32), 1, 0, GENESIS, "0", bytes(16), members, parts, False, limit)
+    meter = link_meter.LinkMeter(seal, me, silence=5.0, allowed=8.0)
+    for reducer, (at, size) in enumerate(receipts):
+        meter.acknowledged(reducer, size, at, sent=sent)
+    for at, total in received:
+        meter.received(total, at)
+    commit = None
+    if committed_at is not None:
+        meter.committed_at = committed_at
+        chunks = [ChunkEntry(bytes(32), bitmap([me] if index < delivered else [], 5)) for index in range(12)]
+        commit = SimpleNamespace(body=SimpleNamespace(chunks=chunks))
+    account = Account(seal, me, 1000.0, 1000.0, seconds, 0, 0, whole=commit is not None, load=load)
+    return meter.readings(account, commit, is_fruitless=is_fruitless)
+
+
+RECEIPTS = [(0.1, 4000), (1.0, 4000), (6.0, 4000)]
+"""They show 40,000, 8,000 and 2,000 bytes per second."""
+
+
+@pytest.mark.parametrize(
+    ("case", "rate", "is_limit"),
+    [
+        pytest.param({}, 18_000 / 6, False, id="it kept up"),
+        pytest.param({"me": 0}, 18_000 / 6, False, id="a partition does not raise the rate"),
+        pytest.param({"load": 2.0}, 2 * 18_000 / 6, False, id="another round shared the link"),
+        pytest.param({"weight": 0, "delivered": 0}, 0, False, id="it had nothing to send"),
+        pytest.param({"receipts": RECEIPTS}, 8000, False, id="the best receipt from the median on"),
+        pytest.param({"receipts": RECEIPTS, "sent": 5000}, 5000, False, id="receipts for more than was sent"),
+        pytest.param({"receipts": [(4.0, 2000)], "delivered": 11}, 2000 / 4, True, id="a chunk was late"),
+        pytest.param({"delivered": 0}, 3 * 1000 / 6, True, id="not one chunk on each of three streams"),
+        pytest.param({"delivered": 0, "stated": 400.0}, 400, True, id="lateness does not raise the stated rate"),
+        pytest.param({"committed_at": None, "seconds": 13.0}, 0, False, id="aborted early"),
+        pytest.param({"committed_at": None, "seconds": 14.0}, 0, True, id="aborted after 8 + 5 seconds"),
+        pytest.param({"committed_at": None, "is_fruitless": True}, 0, True, id="aborted for empty averages"),
+    ],
+)
+def test_the_upload_of_an_awaited_member(case, rate, is_limit):
+    upload, _ = readings(**case)
+    assert upload == Reading(rate, is_sure=True, is_limit=is_limit, is_portion=False)
+
+
+@pytest.mark.parametrize(
+    ("case", "rate", "is_limit"),
+    [
+        pytest.param({"receipts": [(0.1, 2000), (2.0, 2000)], "delivered": 4}, 4200 / 2, False, id="it has arrived"),
+        pytest.param({"delivered": 3}, 3300 / 6, True, id="three of four chunks"),
+        pytest.param({"delivered": 1}, 2300 / 6, True, id="at least half of it counts"),
+        pytest.param({"delivered": 3, "committed_at": 20.0}, 3300 / 8, True, id="only the allowed time counts"),
+    ],
+)
+def test_a_portion_counts_as_a_whole_with_a_roster_for_each_stream(case, rate, is_limit):
+    upload, _ = readings(SLOW, **case)
+    assert upload == Reading(rate, is_sure=True, is_limit=is_limit, is_portion=True)
+
+
+@pytest.mark.parametrize(
+    ("case", "rate", "is_limit"),
+    [
+        pytest.param({"received": [(6.0, 12_000)]}, 18_000 / 6, False, id="it kept up"),
+        pytest.param({"received": [(1.0, 5000), (6.0, 12_000)]}, 5000, False, id="the best moment"),
+        pytest.param({"committed_at": 5.5}, 18_000 / 6, False, id="latency after the commit"),
+        pytest.param({"received": [(6.0, 12_000)], "committed_at": 5.4}, 12_000 / 6, True, id="later than that"),
+        pytest.param({"me": SLOW, "received": [(4.0, 1000), (6.0, 3000)]}, 2000 / 2, False, id="a slow member"),
+    ],
+)
+def test_the_download(case, rate, is_limit):
+    _, download = readings(**case)
+    assert download == Reading(rate, is_sure=True, is_limit=is_limit)
+
+
+@pytest.mark.parametrize(("me", "seconds", "is_sure"), [(3, 2.5, False), (3, 2.6, True), (SLOW, 2.5, True)])
+def test_a_round_within_half_a_failure_timeout_needs_a_second_reading_unless_the_member_is_slow(me, seconds, is_sure):
+    assert [reading.is_sure for reading in readings(me, seconds=seconds)] == [is_sure, is_sure]
