@@ -6,7 +6,7 @@ import re
 import statistics
 import time
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Any, NamedTuple
@@ -88,10 +88,14 @@ class Board:
     """
 
     def __init__(
-        self, run: RunInfo, history: History, on_scalars: Scalars = lambda step, values: None,
-        clock: Callable[[], float] = time.time, credits: Callable[[], Credits] = Credits,
+        self,
+        run: RunInfo,
+        history: History,
+        on_scalars: Scalars = lambda step, values: None,
+        clock: Callable[[], float] = time.time,
+        credits: Callable[[], Credits] = Credits,
         advice: Callable[[], Advice | None] = lambda: None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.run = run
         self.history = history
         self._on_scalars = on_scalars
@@ -107,6 +111,7 @@ class Board:
         self._restorable: list[tuple[int, int]] = []
         self._full_disks: list[str] = []
         self._counted: dict[str, tuple[float, str]] = {}
+        """For each present peer, the share of its newest contribution that has counted, and what has limited it."""
         self._wishes: dict[str, set[str]] = {}
         """For each present peer, the series that it has reported when there was no room for them."""
         self._reports: dict[tuple[int, str], _Reports] = {}
@@ -119,9 +124,15 @@ class Board:
 
     def apply(self, update: Update) -> None:
         """Add an update to the view and the history."""
-        self._peers, self._updated, self._view = update.peers, self._clock(), None
-        self._problems, self._announcement, self._restorable = update.problems, update.announcement, update.restorable
-        self._relay, self._anchor, self._lies = update.relay, update.anchor, update.lies
+        self._peers = update.peers
+        self._updated = self._clock()
+        self._view = None
+        self._problems = update.problems
+        self._announcement = update.announcement
+        self._restorable = update.restorable
+        self._relay = update.relay
+        self._anchor = update.anchor
+        self._lies = update.lies
         self._full_disks = update.full_disks
         self._wishes = {one.peer: self._wishes.get(one.peer, set()) for one in update.peers if one.state in LIVE}
         if len(update.phases) < len(self.history.phases):
@@ -132,9 +143,7 @@ class Board:
             self._recent.clear()
             self._reports = {key: one for key, one in self._reports.items() if self._is_stored(*key)}
             self._curve_version = self._metric_version = self._clock()
-        chains = [*update.chains, *(chain for _, chain in update.stages)]
-        self._counted |= {peer: one for chain in chains for commit in chain for peer, one in commit.counted.items()}
-        self._counted = {one.peer: self._counted[one.peer] for one in update.peers if one.peer in self._counted}
+        self._note_counted(update)
         for stage, chain in update.stages:
             self._add_chain(chain, stage)
         for chain in update.chains:
@@ -164,6 +173,14 @@ class Board:
             self._add_value(METRIC + metric.name, metric.outer_step, metric.peer, metric.value)
         self.log_losses(SETTLES_IN)
         self.history.flush()
+
+    def _note_counted(self, update: Update) -> None:
+        """Take the counted shares from the new commits, and forget those of peers that have left."""
+        stage_chains = [chain for _, chain in update.stages]
+        for chain in (*update.chains, *stage_chains):
+            for commit in chain:
+                self._counted |= commit.counted
+        self._counted = {row.peer: self._counted[row.peer] for row in update.peers if row.peer in self._counted}
 
     @property
     def _halt(self) -> PhaseRow | None:
@@ -270,72 +287,119 @@ class Board:
         return self._view
 
     def _build(self) -> dict[str, Any]:
-        run, last = self.run, self._pace[-1] if self._pace else _Step(0.0, 0, 0)
+        run = self.run
+        last = self._pace[-1] if self._pace else _Step(0.0, 0, 0)
         live = [peer for peer in self._peers if peer.state in LIVE]
-        is_finished = last.outer_step >= run.outer_steps
-        is_stalled = len(live) < run.quorum or bool(self._problems)
-        state = "finished" if is_finished else "waiting" if is_stalled else "training"
-        if self._halt is not None:
-            state, is_finished = self._halt.status, self._halt.status == "stopped"
+        state = self._state(last.outer_step, len(live))
+        is_training = state == "training"
+        is_finished = state in ("finished", "stopped")
+
         step_seconds, speed = self._rates()
         remaining = None
-        if step_seconds is not None and speed is not None and state == "training":
+        if step_seconds is not None and speed is not None and is_training:
             waited = max(self._updated - last.time, 0.0)
             remaining = (run.outer_steps - last.outer_step) * step_seconds - min(waited, step_seconds)
             speed *= min(2 * step_seconds / max(waited, 1e-3), 1.0)  # The throughput falls while a round is overdue.
+
         contributors = self._contributors(last.outer_step)
         losses = self._losses("train_loss", False) | self._losses("validation_loss", True)
         non_finite = sum(peer.is_finite is False for peer in self._peers)
         diverged = sum(bool(peer.divergence) for peer in self._peers)
         has_risen = any(is_rising(losses[name], losses[f"best_{name}"]) for name in ("train_loss", "validation_loss"))
+        is_mostly_non_finite = 2 * non_finite > max(len(live), 1)
+
         standings = self.history.standings()
-        names = {peer: row.name for peer, row in contributors.items()} | {one.peer: one.name for one in self._peers}
-        known = {f"…{peer[-6:]}": name for peer, name in (self._credits().names | names).items()}
-        clipped, banned = offenders(standings, names)[:OFFENDERS], frozenset(run.banned)
+        names = {peer: row.name for peer, row in contributors.items()} | {row.peer: row.name for row in self._peers}
+        names_by_short_id = {f"…{peer[-6:]}": name for peer, name in (self._credits().names | names).items()}
+        clipped = offenders(standings, names)[:OFFENDERS]
+        banned = frozenset(run.banned)
         riders = self.history.free_riders()
-        found = suspects(self._lies, riders, clipped, names=names, banned=banned, removal=run.removal)
-        peers = [_peer(peer, contributors.get(peer.peer), standings.get(peer.peer)) for peer in self._peers]
-        for row in peers:
-            share, limit = self._counted.get(row["peer"], (None, ""))
-            row |= {"counted": share, "limit": LIMITS.get(limit)}
-        use = self._compute_use() if state == "training" else None
+        suspected = suspects(self._lies, riders, clipped, names=names, banned=banned, removal=run.removal)
+        peers = self._peer_rows(contributors, standings)
+        use = self._compute_use() if is_training else None
         pacer = pace_setter(peer.link for peer in live)
-        self._leaders = _leaderboard(contributors, found, banned, {one.peer: one.box for one in self._peers if one.box})
+        boxes = {row.peer: row.box for row in self._peers if row.box}
+        self._leaders = _leaderboard(contributors, suspected, banned, boxes)
         latest = {name: self.history.curves.last(METRIC + name) for name in self.history.curves.metrics}
-        peers.sort(key=lambda row: (row["role"] != "node", -row["tokens"], row["name"], row["peer"]))
         return {
-            "run_id": run.run_id, "name": run.name, "state": state, "parameters": run.parameters,
-            "outer_step": last.outer_step, "outer_steps": run.outer_steps, "tokens": last.tokens,
-            "tokens_per_second": _rounded(speed if state == "training" else 0.0),
-            "seconds_per_outer_step": _rounded(step_seconds), "eta_seconds": _rounded(remaining),
-            "last_step_time": round(last.time, 1) if self._pace else None, **losses,
-            "non_finite_peers": non_finite, "diverged_peers": diverged,
-            "diverging": has_risen or self.history.is_diverged or 2 * non_finite > max(len(live), 1),
-            "next_round": None if is_finished else self._next_round(live), "nodes": len(live), "quorum": run.quorum,
-            "protection": self._protection(len(live) // run.stages) if state == "training" else None,
-            "full_disks": self._full_disks, "export": run.export if is_finished else None,
+            "run_id": run.run_id,
+            "name": run.name,
+            "state": state,
+            "parameters": run.parameters,
+            "outer_step": last.outer_step,
+            "outer_steps": run.outer_steps,
+            "tokens": last.tokens,
+            "tokens_per_second": _rounded(speed if is_training else 0.0),
+            "seconds_per_outer_step": _rounded(step_seconds),
+            "eta_seconds": _rounded(remaining),
+            "last_step_time": round(last.time, 1) if self._pace else None,
+            **losses,
+            "non_finite_peers": non_finite,
+            "diverged_peers": diverged,
+            "diverging": has_risen or self.history.is_diverged or is_mostly_non_finite,
+            "next_round": None if is_finished else self._next_round(live),
+            "nodes": len(live),
+            "quorum": run.quorum,
+            "protection": self._protection(len(live) // run.stages) if is_training else None,
+            "full_disks": self._full_disks,
+            "export": run.export if is_finished else None,
             "seats_taken": 0 < run.seats <= len(live) and not is_finished,
-            "aborted_rounds": self.history.failure_count(), "join": run.join,
-            "peer_count": len(peers), "peers": peers, "contributor_count": len(contributors),
-            "leaderboard": self._leaders[:LEADERS],  "rounds": self._rounds(),
-            "leaderboard_complete": sum(one.tokens for one in contributors.values()) >= last.tokens,
-            "unit": run.unit, "tokens_per_sample": _rounded(self.history.tokens_per_sample),
-            "about": self._about(live, use), "compute": use and use.to_json(),
-            "advice": self._current_advice() if state == "training" else None,
-            "pace_setter": next(({"peer": one.peer, "name": one.name} for one in live if one.peer == pacer), None),
+            "aborted_rounds": self.history.failure_count(),
+            "join": run.join,
+            "peer_count": len(peers),
+            "peers": peers,
+            "contributor_count": len(contributors),
+            "leaderboard": self._leaders[:LEADERS],
+            "rounds": self._rounds(),
+            "leaderboard_complete": sum(row.tokens for row in contributors.values()) >= last.tokens,
+            "unit": run.unit,
+            "tokens_per_sample": _rounded(self.history.tokens_per_sample),
+            "about": self._about(live, use),
+            "compute": None if use is None else use.to_json(),
+            "advice": self._current_advice() if is_training else None,
+            "pace_setter": next(({"peer": row.peer, "name": row.name} for row in live if row.peer == pacer), None),
             "slow_nodes": sum(peer.link is not None and peer.link.is_slow for peer in live),
-            "relay": msgspec.to_builtins(self._relay), "anchored_step": self._anchor, "restorable": self._restorable,
+            "relay": msgspec.to_builtins(self._relay),
+            "anchored_step": self._anchor,
+            "restorable": self._restorable,
             "versions": dict(Counter(peer.version for peer in self._peers if peer.version).most_common(VERSIONS)),
             "metrics": [{"name": name, "outer_step": at[0], "value": at[1]} for name, at in latest.items() if at],
             "metric_version": self._metric_version,
-            "offenders": clipped, "suspects": found[:OFFENDERS],
-            "phase": len(self.history.phases), "phases": [_phase(one, known) for one in self.history.phases[-PHASES:]],
+            "offenders": clipped,
+            "suspects": suspected[:OFFENDERS],
+            "phase": len(self.history.phases),
+            "phases": [_phase(phase, names_by_short_id) for phase in self.history.phases[-PHASES:]],
             "announcement": msgspec.to_builtins(self._announcement),
-            "curve_version": self._curve_version, "updated": round(self._updated, 1),
-        }  # fmt: skip
+            "curve_version": self._curve_version,
+            "updated": round(self._updated, 1),
+        }
+
+    def _state(self, outer_step: int, live_nodes: int) -> str:
+        """Return ``paused``, ``stopped``, ``finished``, ``waiting`` or ``training``."""
+        if self._halt is not None:
+            return self._halt.status
+        if outer_step >= self.run.outer_steps:
+            return "finished"
+        if live_nodes < self.run.quorum or self._problems:
+            return "waiting"
+        return "training"
+
+    def _peer_rows(
+        self, contributors: Mapping[str, Contributor], standings: Mapping[str, Standing]
+    ) -> list[dict[str, Any]]:
+        """Return a row for each present peer. Nodes come first, and among them those with the most tokens."""
+        rows: list[dict[str, Any]] = []
+        for peer in self._peers:
+            row = _peer(peer, contributors.get(peer.peer), standings.get(peer.peer))
+            share, limit = self._counted.get(peer.peer, (None, ""))
+            rows.append(row | {"counted": share, "limit": LIMITS.get(limit)})
+        rows.sort(key=lambda row: (row["role"] != "node", -row["tokens"], row["name"], row["peer"]))
+        return rows
 
     def _compute_use(self) -> ComputeUse | None:
-        window = None if self.run.rules is None else self._recent.window(self.run.rules)
+        if self.run.rules is None:
+            return None
+        window = self._recent.window(self.run.rules)
         if window is None:
             return None
         return compute_use(window, (peer.volunteer for peer in self._peers if peer.volunteer is not None))
@@ -347,11 +411,16 @@ class Board:
         return {"gain": _rounded(advice.gain), "summary": advice.summary, "command": self.run.tune}
 
     def _protection(self, present: int) -> str | None:
-        """Return a sentence if a quarter of the planned nodes would be more than a quarter of those present."""
-        if present // 4 >= (planned := self.run.planned) // 4:
+        """Return a warning if the ``present`` nodes withstand fewer dishonest ones than the planned nodes would.
+
+        A run withstands a quarter of its nodes, rounded down: 2 of 8, 1 of 7, and none of 3.
+        """
+        planned = self.run.planned
+        withstood = present // 4
+        if withstood >= planned // 4:
             return None
-        means = f"is protected against only {present // 4}" if present >= 4 else "is not protected against"
-        return f"Only {present} of the {planned} planned nodes train, so the model {means} dishonest ones."
+        protection = f"is protected against only {withstood}" if withstood else "is not protected against"
+        return f"Only {present} of the {planned} planned nodes train, so the model {protection} dishonest ones."
 
     def _contributors(self, outer_step: int) -> dict[str, Contributor]:
         """Return the saved credits, which the model card and ``atoll verify`` also show, or else the history's count.
@@ -405,13 +474,7 @@ class Board:
         if self._problems:
             return f"Waiting for nodes: {'; '.join(self._problems)}."
         if len(live) < self.run.quorum:
-            starting = sum(peer.state in ("starting", "joining") for peer in self._peers)
-            more = f", and {starting} more {'is' if starting == 1 else 'are'} starting" if starting else ""
-            if paused := sum(peer.state == "paused" for peer in self._peers):
-                more += f", and {paused} {'is' if paused == 1 else 'are'} paused"
-            if self.run.is_steerable and self.run.quorum > 2:
-                more += f"; start more nodes, or {quorum_remedy(len(live))}"
-            return f"Waiting for nodes: {missing(len(live), self.run.quorum)}{more}."
+            return self._missing_quorum(len(live))
         aborted = list(takewhile(lambda row: row["outcome"] == "aborted", self._rounds()))
         if len(aborted) >= ABORTS:
             return f"The run does not advance: the last {len(aborted)} rounds were aborted ({aborted[0]['reason']})."
@@ -431,6 +494,19 @@ class Board:
         if done >= self.run.inner_steps:
             return "Most nodes have taken their inner steps, and are waiting for the round to start."
         return f"Waiting for inner steps: the median node has taken {done}, and a round has {self.run.inner_steps}."
+
+    def _missing_quorum(self, live_nodes: int) -> str:
+        """Return a sentence that says how many nodes are missing, and how many may soon be there."""
+        sentence = f"Waiting for nodes: {missing(live_nodes, self.run.quorum)}"
+        starting = sum(peer.state in ("starting", "joining") for peer in self._peers)
+        if starting:
+            sentence += f", and {starting} more {'is' if starting == 1 else 'are'} starting"
+        paused = sum(peer.state == "paused" for peer in self._peers)
+        if paused:
+            sentence += f", and {paused} {'is' if paused == 1 else 'are'} paused"
+        if self.run.is_steerable and self.run.quorum > 2:
+            sentence += f"; start more nodes, or {quorum_remedy(live_nodes)}"
+        return f"{sentence}."
 
     def _rounds(self) -> list[dict[str, Any]]:
         rounds = [{"outcome": "aborted", **failure} for failure in self.history.failures(ROUNDS)]
@@ -453,22 +529,38 @@ class Board:
 
 
 def _peer(peer: PeerRow, contributor: Contributor | None, standing: Standing | None) -> dict[str, Any]:
-    has_work = contributor is not None or peer.state in LIVE
+    is_node = peer.state not in ROLES
+    has_work = is_node and (contributor is not None or peer.state in LIVE)
     return {
-        "peer": peer.peer, "name": peer.name, "role": ROLES.get(peer.state, "node"), "state": peer.state,
-        "reason": peer.reason or None, "device": peer.device or None,
-        "connection": connection_of(peer.reachable, peer.is_relayed), "outer_step": peer.outer_step,
-        "tokens": contributor.tokens if contributor else 0, "tokens_per_second": _rounded(peer.tokens_per_second),
-        "helper": peer.is_helper, "loss": _rounded(peer.loss), "version": peer.version, "stage": peer.stage,
+        "peer": peer.peer,
+        "name": peer.name,
+        "role": ROLES.get(peer.state, "node"),
+        "state": peer.state,
+        "reason": peer.reason or None,
+        "device": peer.device or None,
+        "connection": connection_of(peer.reachable, peer.is_relayed),
+        "outer_step": peer.outer_step,
+        "tokens": contributor.tokens if contributor else 0,
+        "tokens_per_second": _rounded(peer.tokens_per_second),
+        "helper": peer.is_helper,
+        "loss": _rounded(peer.loss),
+        "version": peer.version,
+        "stage": peer.stage,
         "box": peer.box or peer.peer,
-        "clipped": standing.clipped if standing else None, "offender": standing is not None and standing.is_offender,
-        **link_fields(peer.link, peer.upload, peer.download, has_work=peer.state not in ROLES and has_work),
-    }  # fmt: skip
+        "clipped": standing.clipped if standing else None,
+        "offender": standing is not None and standing.is_offender,
+        **link_fields(peer.link, peer.upload, peer.download, has_work=has_work),
+    }
 
 
-def _phase(phase: PhaseRow, names: dict[str, str]) -> dict[str, Any]:
+def _phase(phase: PhaseRow, names_by_short_id: dict[str, str]) -> dict[str, Any]:
+    """Return the row of a phase. Its summary has the ends of peer ids, which give way to the names that are known."""
+
+    def name_of(short_id: re.Match[str]) -> str:
+        return names_by_short_id.get(short_id[0]) or short_id[0]
+
     fields = {key: getattr(phase, key) for key in ("number", "status", "action", "outer_step", "tokens", "time")}
-    return fields | {"summary": re.sub(r"…\w{6}\b", lambda short: names.get(short[0]) or short[0], phase.summary)}
+    return fields | {"summary": re.sub(r"…\w{6}\b", name_of, phase.summary)}
 
 
 def _leaderboard(

@@ -68,9 +68,15 @@ class CreditKeeper:
 
     async def __aenter__(self) -> Self:
         self._tallies = self._saved = await aside(partial(read_tallies, self._folder))
-        kind = tuple[Natural, Tally]
+        request_type = tuple[Natural, Tally]
         await serve_requests(
-            self._transport, PROTOCOL, kind, self._reply, admits=self._admits, limit=REQUEST_LIMIT, timeout=PATIENCE
+            self._transport,
+            PROTOCOL,
+            request_type,
+            self._reply,
+            admits=self._admits,
+            limit=REQUEST_LIMIT,
+            timeout=PATIENCE,
         )
         self._task = asyncio.create_task(self._run())
         return self
@@ -123,22 +129,24 @@ class CreditKeeper:
             records = await records_of(transport, self._signer, self._log.newest)
             asked = await ask_credits(transport, ledger, own, self._gossip.bootstrap, records)
             if self._is_archive and asked.tallies != own.tallies:
-                asked.tallies = (await ask_credits(transport, ledger, own, self._gossip.bootstrap, ())).tallies
+                # An archive takes names from anybody, but tokens only from the other bootstrap peers.
+                from_servers = await ask_credits(transport, ledger, own, self._gossip.bootstrap, ())
+                asked.tallies = from_servers.tallies
             names = {peer: name for peer, name in asked.names.items() if peer not in own.names}
             await aside(lambda: NameBook(self._folder).add(names))
             own = asked
         await self._save(own.tallies)
 
     def _admits(self, peer: PeerId) -> bool:
-        return self._log.admits(peer, self._transport.passes) or peer in (
-            self._log.first.owner,
-            *self._gossip.bootstrap,
-        )
+        if self._log.admits(peer, self._transport.passes):
+            return True
+        return peer == self._log.first.owner or peer in self._gossip.bootstrap
 
     async def _reply(self, peer: PeerId, request: tuple[int, Tally]) -> bytes | None:
         stage, goal = request
         async with self._answering:
-            if (own := self._tallies.get(stage)) is None:
+            own = self._tallies.get(stage)
+            if own is None:
                 return None
             frame = encode(await aside(partial(_nearest, self._ledger(), goal, own)))
             await asyncio.sleep(max(len(frame) / BYTES_PER_SECOND, 0.05))

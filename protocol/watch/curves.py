@@ -28,7 +28,9 @@ DIVERGED_FACTOR, DIVERGED_NATS = 1.5, 1.0
 
 def is_rising(loss: float | None, best: float | None) -> bool:
     """Return whether a loss is so far above its lowest value that it counts as diverging."""
-    return loss is not None and best is not None and loss > max(DIVERGED_FACTOR * best, best + DIVERGED_NATS)
+    if loss is None or best is None:
+        return False
+    return loss > max(DIVERGED_FACTOR * best, best + DIVERGED_NATS)
 
 
 class Curves:

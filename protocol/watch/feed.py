@@ -59,6 +59,8 @@ WATCHED_WITHIN = 10.0
 
 
 class _Kept(NamedTuple):
+    """An encoded commit that stays in memory (:data:`KEPT_COMMITS`)."""
+
     height: int
     parent: bytes
     data: bytes
@@ -104,9 +106,14 @@ class Feed:
 
     async def start(self) -> None:
         """Start answering requests."""
-        limit, timeout = messages.REQUEST_LIMIT, messages.TIMEOUT
         await serve_requests(
-            self._transport, messages.PROTOCOL, Request, self._reply, admits=self._accept, limit=limit, timeout=timeout
+            self._transport,
+            messages.PROTOCOL,
+            Request,
+            self._reply,
+            admits=self._accept,
+            limit=messages.REQUEST_LIMIT,
+            timeout=messages.TIMEOUT,
         )
 
     def report_on(self, chain: int, store: Store, phase: int = 0) -> None:
@@ -147,7 +154,8 @@ class Feed:
             case "phase" | "state" if event["state"] in ("paused", "stopped"):
                 self._set(state="waiting", reason=f"the run is {event['state']}", tokens_per_second=0.0)
             case "rest":
-                self._set_details(rest=[event["state"], public_reason(event["reason"])] if event["state"] else None)
+                rest = [event["state"], public_reason(event["reason"])] if event["state"] else None
+                self._set_details(rest=rest)
                 if event["step"] == "left":
                     self._set(state="starting", reason=public_reason(event["reason"]), tokens_per_second=0.0)
             case "reachable":
@@ -194,7 +202,8 @@ class Feed:
     def _keep(self, head: Head) -> None:
         """Copy a commit that has just been written, and so is read from the system's cache."""
         with contextlib.suppress(AtollError, OSError):  # The peer itself reports a damaged store.
-            if (entry := self._store.log.get(head.id)) and (data := self._store.commit_bytes(head.id)):
+            entry = self._store.log.get(head.id)
+            if entry and (data := self._store.commit_bytes(head.id)):
                 self._kept[head.id] = _Kept(head.height, entry.parent, data)
         if len(self._kept) > KEPT_COMMITS:
             self._kept.popitem(last=False)
@@ -244,6 +253,7 @@ class Feed:
                 found.append((entry.id, data))
                 size += len(data)
                 head = entry.parent
+        # The page continues in memory where the store's log ends.
         while (older := kept.get(head)) is not None and older.height > above:
             if size > messages.PAGE_BYTES or len(found) >= messages.MAX_COMMITS:
                 break
@@ -254,9 +264,14 @@ class Feed:
 
     def _accept(self, peer: PeerId) -> bool:
         """Return whether a peer is served now, and if so count its request."""
-        if is_served := self._admits(peer) and self._busy_until - self._transport.now() <= BURST:
-            self._spend(1 / REQUESTS_PER_SECOND)
-        return is_served
+        if not self._admits(peer) or self._is_over_budget():
+            return False
+        self._spend(1 / REQUESTS_PER_SECOND)
+        return True
+
+    def _is_over_budget(self) -> bool:
+        """Return whether monitors have spent more than :data:`BURST` seconds of their budget in advance."""
+        return self._busy_until - self._transport.now() > BURST
 
     async def _reply(self, peer: PeerId, request: Request) -> bytes | None:
         response: Status | Commits
@@ -271,7 +286,7 @@ class Feed:
                 response = await self.commits(request.above)
             finally:
                 self._is_reading = False
-        if self._busy_until - self._transport.now() > BURST:
+        if self._is_over_budget():
             return None
         frame = encode_status(response) if isinstance(response, Status) else encode(response)
         self._spend(len(frame) / BYTES_PER_SECOND)

@@ -185,11 +185,22 @@ class Follower:
         boxes = {one.peer: box for one in body.seal.members if (box := box_of_member(one)) != one.peer}
         idle = {boxes.get(peer, peer): kind for peer, kind in idle_of(body).items()}
         return CommitRow(
-            body.height, commit_id.hex(), body.parent.hex(), body.round, body.outer_step, body.tokens, body.weight,
-            time, seconds, {member.peer: count for member, count in zip(body.seal.members, tokens, strict=True)},
-            judged_of(body, self._manifest.round.inner_steps), idle, boxes, {**counted_of(body, self._manifest)},
+            body.height,
+            commit_id.hex(),
+            body.parent.hex(),
+            body.round,
+            body.outer_step,
+            body.tokens,
+            body.weight,
+            time,
+            seconds,
+            {member.peer: count for member, count in zip(body.seal.members, tokens, strict=True)},
+            judged_of(body, self._manifest.round.inner_steps),
+            idle,
+            boxes,
+            {**counted_of(body, self._manifest)},
             work_in(body, self._manifest),
-        )  # fmt: skip
+        )
 
 
 def _head(row: CommitRow) -> Head:

@@ -88,9 +88,8 @@ def judge(proof: bytes, chain: Manifest, signer: Signer) -> LieRow:
 
     lie = open_proof(proof, chain, signer)
     boxes = {member.peer: box_of_member(member) for member in decode(proof, Proof).seal.members}
-    return LieRow(
-        boxes.get(lie.peer, lie.peer), chain.run_id.hex(), chain.phase, chain.index, lie.round, lie.outer_step
-    )
+    liar = boxes.get(lie.peer, lie.peer)  # A helper is not among the members.
+    return LieRow(liar, chain.run_id.hex(), chain.phase, chain.index, lie.round, lie.outer_step)
 
 
 def confirm(lie: LieRow, proof: bytes, chains: Mapping[str, Manifest], signer: Signer) -> None:

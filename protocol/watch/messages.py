@@ -129,10 +129,16 @@ class Status(_Message, frozen=True, tag="status"):
 
 
 def known_reachability(status: Status | None, record: Record | None) -> bool | None:
-    """Return whether a peer can be dialled, or None if that is unknown. A record claims it until a test says no."""
+    """Return whether a peer can be dialled, or None if that is unknown."""
     if status is not None:
-        return None if status.reachable and status.details and status.details.untested else status.reachable
-    if record is None or (record.reachable and record.state != "serving"):
+        is_untested = status.details is not None and status.details.untested
+        if status.reachable and is_untested:
+            return None
+        return status.reachable
+    if record is None:
+        return None
+    # A record claims reachability until a test says no, so only that of a bootstrap peer is believed.
+    if record.reachable and record.state != "serving":
         return None
     return record.reachable
 

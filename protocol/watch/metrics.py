@@ -68,7 +68,8 @@ class RunCollector(Collector):
         yield _labelled("pace_setter_info", text, ["peer", "name"], filter(None, [view["pace_setter"]]))
         versions = [{"version": version, "n": n} for version, n in view["versions"].items()]
         yield _labelled("peer_versions", "Present peers with each version of atoll.", ["version"], versions, "n")
-        shares = [{"kind": kind, "n": share} for kind, share in (view["compute"] or {}).get("shares", {}).items()]
+        compute = view["compute"] or {}
+        shares = [{"kind": kind, "n": share} for kind, share in compute.get("shares", {}).items()]
         text = "The share of the volunteers' compute that went each way in the recent rounds."
         yield _labelled("compute_ratio", text, ["kind"], shares, "n")
         if view["advice"] is not None:

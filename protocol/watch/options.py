@@ -18,7 +18,8 @@ from .recruiting import Recruiting
 LOOPBACK = "127.0.0.1"
 OFF = "off"
 """The value of ``--http`` that turns the page off."""
-EVERYWHERE = "*"  # The host that stands for all addresses of this machine, in both IP versions if it has them.
+EVERYWHERE = "*"
+"""The host that stands for all addresses of this machine, in both IP versions if it has them."""
 
 
 @dataclass(frozen=True)
@@ -86,7 +87,8 @@ def listen(text: str) -> socket.socket:
     """
     host, port = parse_endpoint(text)
     is_dual = host == EVERYWHERE and socket.has_dualstack_ipv6()
-    host = "::" if is_dual else "0.0.0.0" if host == EVERYWHERE else host
+    if host == EVERYWHERE:
+        host = "::" if is_dual else "0.0.0.0"
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
@@ -107,5 +109,8 @@ def url_of(listener: socket.socket) -> str:
     """Return the URL at which a browser on this machine reaches a listening socket."""
     host, port = listener.getsockname()[:2]
     is_dual = host == "::" and not listener.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)
-    host = {"0.0.0.0": LOOPBACK, "::": LOOPBACK if is_dual else "::1"}.get(host, host)
+    if host == "0.0.0.0" or is_dual:
+        host = LOOPBACK
+    elif host == "::":
+        host = "::1"
     return f"http://[{host}]:{port}/" if ":" in host else f"http://{host}:{port}/"

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Iterable
 from dataclasses import asdict, replace
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -19,28 +20,40 @@ from atoll.protocol.wire.transport import PeerId, Transport
 
 from .recruiting import Recruiting
 
-PROTOCOL, FILE = "about/1", "about.json"
-MAX_SERVERS, MAX_BYTES, TIMEOUT = 32, 1 << 20, 5.0
-Texts = dict[Peer, Recruiting]  # The options that each server was given, with the newest answer at the end.
+PROTOCOL = "about/1"
+FILE = "about.json"
+MAX_SERVERS = 32
+"""The most other servers whose texts are kept."""
+MAX_BYTES = 1 << 20
+TIMEOUT = 5.0
+
+Texts = dict[Peer, Recruiting]
+"""The options that each server was given, with the newest answer at the end."""
 
 
 class PageTexts:
     """A server's ``own`` options, and those of other servers, which its state folder keeps after they are gone."""
 
     def __init__(self, folder: Path, manifest: Manifest, own: Recruiting) -> None:
-        self._path, self._manifest, self._own, self._copied = folder / FILE, manifest, own, Texts()
+        self._path = folder / FILE
+        self._manifest = manifest
+        self._own = own
+        self._copied: Texts = {}
         with contextlib.suppress(OSError, ValueError, AtollError):
             self._copied = self._checked(msgspec.json.decode(self._path.read_bytes(), type=Texts))
 
     @property
     def shown(self) -> Recruiting:
         """Each of this server's options, or else that of the last other server that has it."""
-        given = (asdict(one).items() for one in (*self._copied.values(), self._own))
-        return Recruiting(**{name: text for items in given for name, text in items if text is not None})
+        options: dict[str, Any] = {}
+        for recruiting in (*self._copied.values(), self._own):
+            options |= {name: text for name, text in asdict(recruiting).items() if text is not None}
+        return Recruiting(**options)
 
     def _checked(self, texts: Texts) -> Texts:
-        for one in texts.values():
-            one.check(self._manifest)
+        """Return the newest :data:`MAX_SERVERS` entries. Raises :class:`AtollError` if any option is invalid."""
+        for recruiting in texts.values():
+            recruiting.check(self._manifest)
         return dict(list(texts.items())[-MAX_SERVERS:])
 
     async def serve(self, transport: Transport) -> None:
@@ -49,19 +62,27 @@ class PageTexts:
         async def reply(peer: PeerId, request: None) -> bytes:
             if transport.admission.is_bootstrap(peer):
                 return encode(self._copied | {transport.peer_id: self._own})
-            return encode({transport.peer_id: replace(self.shown, invitation=None)})  # A full answer replaces this.
+            # If the asking peer becomes a bootstrap peer, its first full answer replaces this entry.
+            public = replace(self.shown, invitation=None)
+            return encode({transport.peer_id: public})
 
         await serve_requests(transport, PROTOCOL, None, reply, admits=anybody, limit=0, timeout=TIMEOUT)
 
     async def fetch(self, transport: Transport, servers: Iterable[PeerId]) -> None:
         """Ask other servers. What one says about a third counts only if nothing is known of that one yet."""
-        peers, copied = [peer for peer in servers if peer != transport.peer_id], dict(self._copied)
+        own_id = transport.peer_id
+        peers = [peer for peer in servers if peer != own_id]
+        copied = dict(self._copied)
         asking = (ask(transport, peer, PROTOCOL, None, Texts, limit=MAX_BYTES, timeout=TIMEOUT) for peer in peers)
-        for peer, texts in zip(peers, await asyncio.gather(*asking, return_exceptions=True), strict=True):
-            with contextlib.suppress(AtollError):
-                if isinstance(texts, dict) and peer in texts:
-                    older = {key: one for key, one in (texts | copied).items() if key not in (peer, transport.peer_id)}
-                    copied = self._checked(older | {peer: texts[peer]})
+        answers = await asyncio.gather(*asking, return_exceptions=True)
+        for peer, texts in zip(peers, answers, strict=True):
+            if not isinstance(texts, dict) or peer not in texts:
+                continue
+            known = texts | copied
+            of_others = {server: options for server, options in known.items() if server not in (peer, own_id)}
+            with contextlib.suppress(AtollError):  # An answer with an invalid option is ignored.
+                copied = self._checked(of_others | {peer: texts[peer]})
+        # Lists are compared, because the order decides whose options are shown.
         if list(copied.items()) != list(self._copied.items()):
             self._copied = copied
             with contextlib.suppress(OSError):

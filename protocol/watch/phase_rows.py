@@ -69,16 +69,44 @@ def describe_change(key: str, pair: Mapping[str, Any], longest: int = LONGEST_VA
 
 
 def _in_words(key: str, before: Any, after: Any) -> list[str]:
-    """Describe one change for onlookers. A peer appears as the end of its id, for which the page puts its name."""
-    if key in ("bootstrap", "access.banned"):
-        old, new = (set(map(peer_of, texts or ())) for texts in (before, after))
-        forms = ("added a server", "removed a server") if key == "bootstrap" else ("banned …{}", "unbanned …{}")
-        pairs = zip(forms, (new - old, old - new), strict=True)
-        return list(dict.fromkeys(form.format(peer[-6:]) for form, peers in pairs for peer in sorted(peers)))
+    """Describe one change for onlookers, such as ``learning rate from 0.01 to 0.02``."""
+    if key == "bootstrap":
+        return _peer_changes(before, after, added="added a server", removed="removed a server")
+    if key == "access.banned":
+        return _peer_changes(before, after, added="banned …{}", removed="unbanned …{}")
+    if key in _PRIVATE:
+        return [_PRIVATE[key]]
+    return [f"{_field_in_words(key)} from {_value_in_words(before)} to {_value_in_words(after)}"]
+
+
+def _peer_changes(before: Any, after: Any, *, added: str, removed: str) -> list[str]:
+    """Describe how a list of peers has changed, with one phrase for each peer, but no phrase twice.
+
+    ``{}`` in a phrase stands for the end of the peer's id, for which the page puts its name.
+    """
+    old = set(map(peer_of, before or ()))
+    new = set(map(peer_of, after or ()))
+    phrases = [added.format(peer[-6:]) for peer in sorted(new - old)]
+    phrases += [removed.format(peer[-6:]) for peer in sorted(old - new)]
+    return list(dict.fromkeys(phrases))
+
+
+def _field_in_words(key: str) -> str:
+    """Return ``inner steps`` for ``round.inner_steps``, and ``outer momentum`` for ``outer.momentum``."""
+    if key in _WORDS:
+        return _WORDS[key]
     table, _, name = key.rpartition(".")
-    words = _WORDS.get(key) or (f"{table} " * (table in ("outer", "codec", "data")) + name).replace("_", " ")
-    values = ["none" if x is None else ("off", "on")[x] if isinstance(x, bool) else str(x) for x in (before, after)]
-    return [_PRIVATE.get(key) or f"{words} from " + " to ".join(printable(x, LONGEST_VALUE) for x in values)]
+    if table in ("outer", "codec", "data"):
+        name = f"{table} {name}"
+    return name.replace("_", " ")
+
+
+def _value_in_words(value: Any) -> str:
+    if value is None:
+        return "none"
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    return printable(str(value), LONGEST_VALUE)
 
 
 def describe_action(kind: str, outer_step: int) -> str:
@@ -92,7 +120,9 @@ def phase_row(phase: Phase) -> PhaseRow:
     assert transition is not None
     parts = [describe_action(transition.kind, phase.outer_step) + (" by the archive" if phase.delegate else "")]
     parts += filter(None, [transition.reason, "its settings need a newer atoll" if phase.error else ""])
-    skipped = _DERIVED + _OF_NEW_DATA * ("data.files" in changes) + ("data.epoch_units",)
+    skipped = [*_DERIVED, "data.epoch_units"]
+    if "data.files" in changes:
+        skipped += _OF_NEW_DATA
     for key, pair in changes.items():
         if key == "data.files":
             parts.append("new data")

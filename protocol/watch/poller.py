@@ -207,13 +207,8 @@ class Poller:
         for chain, follower in enumerate(self._followers):
             found |= {PeerId(peer): chain for peer in (follower.commits[-1].members if follower.commits else ())}
         found |= {peer: chain for peer, (chain, _) in self._records.items() if admits(peer)}
-        peers = dict(
-            [
-                pair
-                for pair in found.items()
-                if pair[0] != own and self._manifest.admits(pair[0], self._transport.passes)
-            ][:MAX_KNOWN]
-        )
+        admitted = [peer for peer in found if peer != own and self._manifest.admits(peer, self._transport.passes)]
+        peers = {peer: found[peer] for peer in admitted[:MAX_KNOWN]}
         if self._feed is not None:
             peers[own] = self._feed.chain
         for peer in self._polled.keys() - peers.keys():
@@ -255,8 +250,10 @@ class Poller:
             if status.state != "observing" or not is_new or is_last:
                 self._add(follower, await follower.watch(status.head, partial(self._page, peer)))
         except (TransportError, TimeoutError) as error:
-            # A peer that is too busy for monitors closes the stream.
-            if -math.inf < polled.answered < polled.asked and not isinstance(error, StreamClosed | PeerMisbehaved):
+            has_stopped_answering = -math.inf < polled.answered < polled.asked
+            # A peer that is too busy for monitors closes the stream, and so is still there.
+            is_there = isinstance(error, StreamClosed | PeerMisbehaved)
+            if has_stopped_answering and not is_there:
                 polled.silent_since = min(polled.silent_since, self._transport.wall())
             if peer != self._transport.peer_id:
                 self._backoff.add(peer)
@@ -301,7 +298,8 @@ class Poller:
             update.chains.append(ready)
             if rest := self._held.popleft()[len(ready) :]:
                 self._held.appendleft(rest)
-        shown, own = dict(self._polled), self._transport.peer_id
+        shown = dict(self._polled)
+        own = self._transport.peer_id
         if own in self._records and is_helper(self._records[own][1]):  # A server does not poll itself.
             shown.setdefault(own, _Polled())
         update.peers = [row for peer, polled in shown.items() if (row := self._row(peer, polled)) is not None]
@@ -319,18 +317,17 @@ class Poller:
         status, record = self._current(polled), self._records[peer][1] if peer in self._records else None
         if record is not None and record.expires < self._transport.wall():
             record = None
-        # Like the nodes, give up a peer after the failure timeout. A later record shows that only our link has failed.
-        is_silent = self._transport.now() - polled.answered > self._manifest.round.silence
-        is_gone = is_silent and (0.0 if record is None else record.issued) <= polled.silent_since < math.inf
-        if (told := status or record) is None or is_gone:
+        is_gone = self._is_gone(polled, record)
+        told = status or record
+        if told is None or is_gone:
             return None
         # The status of a node of version 0.2.0 has no head in a later stage.
         head = record.head if record and record.head.outer_step > told.head.outer_step else told.head
         step = head.outer_step if head.height or told.state == "serving" else self._phase.outer_step
-        row = PeerRow(
-            peer, printable(told.name), told.state, messages.known_reachability(status, record), step, head.weight
-        )
-        if (box := self._manifest.box_of(peer, self._transport.passes)) != peer:
+        is_reachable = messages.known_reachability(status, record)
+        row = PeerRow(peer, printable(told.name), told.state, is_reachable, step, head.weight)
+        box = self._manifest.box_of(peer, self._transport.passes)
+        if box != peer:
             row = replace(row, box=box)
         has_stage = self._manifest.stage_manifests and self._phase.state == "running" and not polled.is_observer
         if has_stage and told.state in (*LOADING, *COMPUTING):
@@ -344,11 +341,27 @@ class Poller:
         details = status.details or Details()
         state, reason = details.rest or (row.state, status.reason)
         return replace(
-            row, device=printable(status.device), state=printable(state), reason=public_reason(reason),
-            steps=status.steps, loss=status.loss, tokens_per_second=status.tokens_per_second,
-            is_finite=status.is_finite, divergence=public_reason(status.divergence), link=details.link,
-            needs=details.needs, tokens_per_sample=details.tokens_per_sample,
-        )  # fmt: skip
+            row,
+            device=printable(status.device),
+            state=printable(state),
+            reason=public_reason(reason),
+            steps=status.steps,
+            loss=status.loss,
+            tokens_per_second=status.tokens_per_second,
+            is_finite=status.is_finite,
+            divergence=public_reason(status.divergence),
+            link=details.link,
+            needs=details.needs,
+            tokens_per_sample=details.tokens_per_sample,
+        )
+
+    def _is_gone(self, polled: _Polled, record: Record | None) -> bool:
+        """Return whether to give up a peer. Like the nodes, a monitor does so after the failure timeout."""
+        is_silent = self._transport.now() - polled.answered > self._manifest.round.silence
+        is_unreachable = polled.silent_since < math.inf
+        # A record that was issued after the silence began shows that only our link to the peer has failed.
+        issued = 0.0 if record is None else record.issued
+        return is_silent and is_unreachable and issued <= polled.silent_since
 
 
 def bootstrap_records(records: list[Record]) -> list[Record]:

@@ -87,18 +87,25 @@ class ProofKeeper:
 
     async def _inform(self, peer: Peer) -> None:
         """Ask for the liars at the start and around the peer's rounds, and then ever more rarely."""
-        now, tick = self._transport.now, peer.manifest.round.silence / 2
-        ask_at, pause = now(), tick
-        before: tuple[int, bool] | None = None
+        now = self._transport.now
+        tick = peer.manifest.round.silence / 2
+        ask_at = now()
+        pause = tick
+        last_activity: tuple[int, bool] | None = None
         while peer.island is not None and peer.manifest.round.is_checked:
-            activity = peer.contributed, peer.state == "averaging"
+            activity = (peer.contributed, peer.state == "averaging")
             # The next coordinator chooses the reducers, and need not have been in the round that had the lie.
-            if activity != before or peer.may_coordinate:
-                before, ask_at, pause = activity, now(), tick
+            if activity != last_activity or peer.may_coordinate:
+                last_activity = activity
+                ask_at = now()
+                pause = tick
             if now() >= ask_at:
-                self._listed |= {lie.peer for lie in await lies.ask_lies(self._transport, self._gossip.bootstrap)}
-                ask_at, pause = now() + pause, min(2 * pause, IDLE_ASKS_EVERY)
-            if liars := {*self._listed, *self._lies}:  # A box can gain nodes at any time.
+                listed = await lies.ask_lies(self._transport, self._gossip.bootstrap)
+                self._listed |= {lie.peer for lie in listed}
+                ask_at = now() + pause
+                pause = min(2 * pause, IDLE_ASKS_EVERY)
+            liars = {*self._listed, *self._lies}
+            if liars:  # The peer is told again and again, because a box can gain nodes at any time.
                 peer.exclude(sorted(liars))
             await asyncio.sleep(tick)
 
@@ -140,15 +147,15 @@ class ProofKeeper:
         folder, data = self._folder, msgspec.json.encode(lie) + b"\n" + proof
         rows = {row.peer: row for row in (*lies.read_lies(folder), lie)}
         tokens = {peer: credit.tokens for peer, credit in Credits(read_tallies(folder)).contributors().items()}
-        kept, room = list[LieRow](), lies.MAX_BYTES
-        for peer in sorted(
-            rows,
-            key=lambda peer: (
-                not self._log.admits(peer, self._transport.passes),
-                -tokens.get(peer, 0),
-                peer == lie.peer,
-            ),
-        ):
+
+        def precedence(peer: str) -> tuple[bool, int, bool]:
+            """Put admitted peers first, then those with the most tokens, then the proofs that are stored already."""
+            is_admitted = self._log.admits(peer, self._transport.passes)
+            return not is_admitted, -tokens.get(peer, 0), peer == lie.peer
+
+        kept: list[LieRow] = []
+        room = lies.MAX_BYTES
+        for peer in sorted(rows, key=precedence):
             size = len(data) if peer == lie.peer else proof_path(folder, peer).stat().st_size
             if size <= room and len(kept) < lies.MAX_PROOFS:
                 kept.append(rows[peer])

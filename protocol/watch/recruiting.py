@@ -89,8 +89,11 @@ def install_command(url: str | None = None, *, is_library: bool = False, is_test
         return None
     is_archive = re.search(r"\.(zip|whl|tar\.gz|tgz|tar)$", urlsplit(url).path) is not None
     source = url if is_archive or url.startswith("git+") else f"git+{url}"
-    tool, extra = ("pip", "") if is_library else ("pipx", "atoll[tested] @ " * is_tested)
-    return shlex.join([tool, "install", extra + source])
+    if is_library:
+        return shlex.join(["pip", "install", source])
+    if is_tested:
+        source = f"atoll[tested] @ {source}"
+    return shlex.join(["pipx", "install", source])
 
 
 @cache
@@ -170,14 +173,16 @@ def describe_traffic(round_bytes: int, use: ComputeUse | None, step_seconds: flo
     from atoll.protocol.rules.pace import HEADROOM
 
     # A node that the others can dial averages a larger part for them, above all if they are behind NAT.
-    more = "a node with an open port or a faster link can move several times as much"
+    caveat = "a node with an open port or a faster link can move several times as much"
     if use is None:
-        day = f", or {human_bytes(2 * round_bytes * 86400 / step_seconds)} a day" if step_seconds else ""
-        return f"about {human_bytes(2 * round_bytes)} a round{day}, and {more}"
-    usual, most = (human_bytes(HEADROOM * size) for size in (use.usual_traffic, use.most_traffic))
+        both_ways = 2 * round_bytes
+        daily = f", or {human_bytes(both_ways * 86400 / step_seconds)} a day" if step_seconds else ""
+        return f"about {human_bytes(both_ways)} a round{daily}, and {caveat}"
+    usual = human_bytes(HEADROOM * use.usual_traffic)
+    busiest = human_bytes(HEADROOM * use.most_traffic)
     if use.most_traffic > HEADROOM * use.usual_traffic:
-        return f"about {usual} a day, and {most} for the busiest node, which averages a larger part for the others"
-    return f"about {most} a day, and {more}"
+        return f"about {usual} a day, and {busiest} for the busiest node, which averages a larger part for the others"
+    return f"about {busiest} a day, and {caveat}"
 
 
 def describe_bandwidth(
@@ -188,10 +193,11 @@ def describe_bandwidth(
 
     traffic = describe_traffic(round_bytes, use, step_seconds)
     text = f"Both directions together carry {traffic}; --max-traffic caps a month"
-    if not (told := [link for link in links if link.needed_upload and link.needed_download]):
+    measured = [link for link in links if link.needed_upload and link.needed_download]
+    if not measured:
         return text
-    up = acceptable(statistics.median_high(link.needed_upload for link in told))
-    down = acceptable(statistics.median_high(link.needed_download for link in told))
+    up = acceptable(statistics.median_high(link.needed_upload for link in measured))
+    down = acceptable(statistics.median_high(link.needed_download for link in measured))
     return f"{format_rate(up)} up and {format_rate(down)} down suffice to join and to keep up. {text}"
 
 

@@ -28,7 +28,7 @@ from atoll.protocol.wire.address import RunAddress, peer_of
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Member
 from atoll.protocol.wire.passes import Passes
-from atoll.protocol.wire.transport import PeerId, Transport
+from atoll.protocol.wire.transport import Admission, PeerId, Transport
 
 from .compute.window import rules_of
 from .feed import Feed
@@ -98,11 +98,20 @@ class Watch:
 
     @contextlib.asynccontextmanager
     async def running(
-        self, transport: Transport, signer: Signer, manifest: Manifest, folder: Path, log: Events, address: str, *,
-        feed: Feed | None = None, is_data_shared: bool = False, phases: PhaseLog | None = None,
+        self,
+        transport: Transport,
+        signer: Signer,
+        manifest: Manifest,
+        folder: Path,
+        log: Events,
+        address: str,
+        *,
+        feed: Feed | None = None,
+        is_data_shared: bool = False,
+        phases: PhaseLog | None = None,
         restorable: Callable[[], Awaitable[list[tuple[int, int]]]] | None = None,
         has_changed_data: Callable[[], bool] = lambda: False,
-    ) -> AsyncIterator[None]:  # fmt: skip
+    ) -> AsyncIterator[None]:
         """Monitor the run for the duration of the block. A failure of the monitoring only causes a warning.
 
         The names in the state folder are served even if the options ask for nothing.
@@ -132,40 +141,52 @@ class Watch:
             return
         poller = Poller(transport, signer, manifest, feed, phases)
 
-        def current() -> RunAddress:
+        def current_address() -> RunAddress:
             return run if phases is None else phases.newest.address(run)
 
         def describe() -> RunInfo:
-            shown, admission, joined, state = texts.shown, transport.admission, current(), None
-            if isinstance(admission, TicketAdmission) and (invited := shown.invited()) and invited.invitation:
-                ticket, granters = invited.invitation.ticket, admission.servers.granters
-                if peers := [text for text in joined.peers if ticket.names(peer_of(text)) or peer_of(text) in granters]:
-                    joined, state = RunAddress(run.run_id, peers, invited.invitation), ticket_state(admission, ticket)
-            info = describe_run(poller.manifest, joined.with_secret(), is_data_shared, shown, state)
+            recruiting = texts.shown
+            admission = transport.admission
+            join_address, invitation_state = _with_invitation(current_address(), recruiting, admission)
+            info = describe_run(
+                poller.manifest, join_address.with_secret(), is_data_shared, recruiting, invitation_state
+            )
             return msgspec.structs.replace(info, is_shut_out=admission.is_shut_out, has_changed_data=has_changed_data())
 
-        async def look_around() -> None:
-            told: dict[PeerId, list[LieRow]] = {}
+        async def ask_servers() -> None:
+            """Keep up to date what the page shows of the archive, the servers' texts and disks, and proven lies."""
+            is_server = feed is None
+            lies_by_server: dict[PeerId, list[LieRow]] = {}
             while True:
                 self._restorable = [] if restorable is None else await restorable()
-                await texts.fetch(transport, current().peer_ids if feed is None else ())
-                disks = await full_disks(transport, current().peer_ids)
-                if feed is None and (free := space_if_full(folder, _round_bytes(poller.manifest))) is not None:
-                    disks.append(describe_full_disk(signer.peer_id, free))
-                self._full_disks = disks
-                told |= await lies_by_peer(transport, current().peer_ids)
-                own = await transport.offload_writing(read_lies, folder)
-                self._lies = earliest([*own, *(lie for lies in told.values() for lie in lies)])
+                await texts.fetch(transport, current_address().peer_ids if is_server else ())
+
+                disk_warnings = await full_disks(transport, current_address().peer_ids)
+                if is_server:
+                    free_bytes = space_if_full(folder, _round_bytes(poller.manifest))
+                    if free_bytes is not None:
+                        disk_warnings.append(describe_full_disk(signer.peer_id, free_bytes))
+                self._full_disks = disk_warnings
+
+                lies_by_server |= await lies_by_peer(transport, current_address().peer_ids)
+                own_lies = await transport.offload_writing(read_lies, folder)
+                reported_lies = [lie for lies in lies_by_server.values() for lie in lies]
+                self._lies = earliest([*own_lies, *reported_lies])
                 await asyncio.sleep(LIES_EVERY)
 
         settings = Settings(
-            describe(), os.fsencode(folder), signer.peer_id,
+            describe(),
+            os.fsencode(folder),
+            signer.peer_id,
             None if self._listener is None else self._listener.fileno(),
-            None if options.tensorboard is None else os.fsencode(options.tensorboard), options.wandb,
-        )  # fmt: skip
+            None if options.tensorboard is None else os.fsencode(options.tensorboard),
+            options.wandb,
+        )
 
         def on_update(update: Update) -> None:
-            update.run, update.lies, update.restorable = describe(), self._lies, self._restorable
+            update.run = describe()
+            update.lies = self._lies
+            update.restorable = self._restorable
             update.full_disks = self._full_disks
             update.anchor = self._anchored_step(poller.manifest)
             if (relay := self._latest.get(("relay", 0))) is not None:
@@ -174,7 +195,7 @@ class Watch:
 
         supervising = asyncio.create_task(self._supervise(settings, folder / LOG_FILE, log))
         polling = asyncio.create_task(self._poll(poller, on_update, log))
-        asking = asyncio.create_task(look_around())
+        asking = asyncio.create_task(ask_servers())
         if self.url is not None:
             log("web", source=SOURCE, url=self.url)
         try:
@@ -252,14 +273,37 @@ class Watch:
             await process.close()
 
 
+def _with_invitation(
+    address: RunAddress, recruiting: Recruiting, admission: Admission
+) -> tuple[RunAddress, str | None]:
+    """Return the address with the invitation that the page publishes, and the state of its ticket.
+
+    Only the servers that can give a seat for that ticket stay in the address. Without such a server or without an
+    invitation, the address is returned as it is, with None.
+    """
+    if not isinstance(admission, TicketAdmission):
+        return address, None
+    invited = recruiting.invited()
+    if invited is None or invited.invitation is None:
+        return address, None
+    ticket = invited.invitation.ticket
+    granters = admission.servers.granters
+    servers = [text for text in address.peers if ticket.names(peer_of(text)) or peer_of(text) in granters]
+    if not servers:
+        return address, None
+    return RunAddress(address.run_id, servers, invited.invitation), ticket_state(admission, ticket)
+
+
 def may_watch(
     manifest: Manifest, phases: PhaseLog | None, run: RunAddress, passes: Passes | None = None
 ) -> Callable[[PeerId], bool]:
     """Return the test for who gets reports and names: bootstrap peers do, even if an access list omits them."""
 
     def admits(peer: PeerId) -> bool:
-        is_admitted = (phases or manifest).admits(peer, passes)
-        return is_admitted or peer in (phases.newest.address(run) if phases else run).peer_ids
+        if (phases or manifest).admits(peer, passes):
+            return True
+        address = phases.newest.address(run) if phases else run
+        return peer in address.peer_ids
 
     return admits
 
@@ -287,19 +331,28 @@ def describe_run(
         invitation=invitation,
         **recruiting.texts(),
     )
+    shown_address = shlex.quote(address) if admits else "ADDRESS"
     return RunInfo(
-        manifest.first.run_id.hex(), manifest.name, manifest.outer_steps, manifest.round.inner_steps,
-        manifest.round.quorum, manifest.state.parameters,
-        join_command(manifest, address, is_data_shared=is_data_shared) if admits else None, unit_of(manifest), about,
-        len(manifest.chains), manifest.access.steerable, manifest.access.banned, removal_of(manifest),
-        planned=manifest.round.nodes * manifest.round.is_guarded,
+        manifest.first.run_id.hex(),
+        manifest.name,
+        manifest.outer_steps,
+        manifest.round.inner_steps,
+        manifest.round.quorum,
+        manifest.state.parameters,
+        join_command(manifest, address, is_data_shared=is_data_shared) if admits else None,
+        unit_of(manifest),
+        about,
+        len(manifest.chains),
+        manifest.access.steerable,
+        manifest.access.banned,
+        removal_of(manifest),
+        planned=manifest.round.nodes if manifest.round.is_guarded else 0,
         counts_steps=manifest.round.by not in ("time", "tokens"),
         seats=manifest.round.max_group if manifest.has_seats else 0,
-        export=f"atoll export {shlex.quote(address) if admits else 'ADDRESS'} -o my-model",
+        export=f"atoll export {shown_address} -o my-model",
         rules=None if manifest.stage_manifests else rules_of(manifest),
-        tune=f"atoll run tune {shlex.quote(address) if admits else 'ADDRESS'} --key owner.key"
-        if manifest.access.steerable else None,
-    )  # fmt: skip
+        tune=f"atoll run tune {shown_address} --key owner.key" if manifest.access.steerable else None,
+    )
 
 
 @lru_cache(maxsize=1)

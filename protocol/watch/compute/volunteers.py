@@ -25,6 +25,7 @@ class Volunteer(msgspec.Struct, frozen=True):
     speed: float = 0.0
     """The tokens per second while its device computes."""
     step_time: float = 0.0
+    """The seconds of an inner step."""
     upload: float = 0.0
     download: float = 0.0
     is_reachable: bool = False
@@ -37,11 +38,16 @@ class Volunteer(msgspec.Struct, frozen=True):
 
 
 def without_extremes(values: Sequence[float]) -> list[float]:
-    """Move the lowest and the highest value to their neighbours, so that each value is vouched for by a second node."""
+    """Move the lowest and the highest value to their neighbours, so that each value is vouched for by a second node.
+
+    For example, ``[9, 1, 4, 5]`` becomes ``[5, 4, 4, 5]``.
+    """
     if len(values) < 3:
         return list(values)
     ordered = sorted(values)
-    return [min(max(value, ordered[1]), ordered[-2]) for value in values]
+    second_lowest = ordered[1]
+    second_highest = ordered[-2]
+    return [min(max(value, second_lowest), second_highest) for value in values]
 
 
 def volunteer_of(record: Record, status: Status | None) -> Volunteer | None:

@@ -11,6 +11,7 @@ import msgspec
 from atoll.protocol.rules.manifest import Manifest
 
 from ..updates import CommitRow, RoundRules
+from .work import Work
 
 ROUNDS = 6
 """The rounds that are measured. In a round, every fragment is averaged once."""
@@ -37,17 +38,26 @@ class Window:
         """Return the newest rounds of consecutive commits, oldest first, or None if they hold no whole round."""
         rows: list[CommitRow] = []
         for row in chain:
+            if not row.work:
+                continue
             # The first commit of each fragment has less than a round's work.
-            if not row.work or row.outer_step < rules.first_step + rules.fragments:
+            if row.outer_step < rules.first_step + rules.fragments:
                 continue
             # A commit of unknown age has the time at which it was fetched, which is not before that of the next one.
             if rows and row.time <= rows[-1].time:
                 rows.clear()
             rows.append(row)
-        count = min((len(rows) - 1) // rules.fragments, ROUNDS) * rules.fragments
-        if count <= 0:
+        # The oldest row only marks the start. With 4 fragments, 11 rows hold 2 whole rounds: the newest 8 commits.
+        rounds = min((len(rows) - 1) // rules.fragments, ROUNDS)
+        if rounds <= 0:
             return None
-        return cls(rows[-count - 1], rows[-count:], rules)
+        count = rounds * rules.fragments
+        return cls(start=rows[-count - 1], commits=rows[-count:], rules=rules)
+
+    @property
+    def rows(self) -> list[CommitRow]:
+        """The start, followed by the commits."""
+        return [self.start, *self.commits]
 
     @property
     def rounds(self) -> int:
@@ -60,14 +70,19 @@ class Window:
     @property
     def durations(self) -> list[float]:
         """The seconds from each commit's predecessor to it."""
-        earlier = [self.start, *self.commits]
-        return [row.time - before.time for before, row in zip(earlier, self.commits, strict=False)]
+        return [row.time - before.time for before, row in zip(self.rows, self.commits, strict=False)]
 
     @property
     def aborted_share(self) -> float:
         """The share of the attempts at a round that have failed. Each attempt has a number, and a commit a height."""
         last = self.commits[-1]
-        return max(1 - (last.height - self.start.height) / max(last.round - self.start.round, 1), 0.0)
+        committed = last.height - self.start.height
+        attempted = max(last.round - self.start.round, 1)
+        return max(1 - committed / attempted, 0.0)
+
+    def work_of(self, peer: str) -> list[Work]:
+        """Return a peer's work in each of the :attr:`rows` to which it has contributed, oldest first."""
+        return [row.work[peer] for row in self.rows if peer in row.work]
 
 
 class RecentCommits:

@@ -22,10 +22,13 @@ WITNESSES = 3
 ATTEMPTS = 3
 """How often further nodes are asked in place of those that gave no usable answer."""
 PAGE_BYTES = 150_000
-"""What a witness is asked to send. A home uplink that is busy with a round carries that before the request expires."""
-MEMBER_BYTES, CHUNK_BYTES = 300, 40
-"""The bytes of a commit for each member with its vote, and for each chunk."""
+"""The bytes of commits to ask for. A home uplink that is busy with a round carries them before the request expires."""
+MEMBER_BYTES = 300
+"""The bytes of a commit for each member with its vote."""
+CHUNK_BYTES = 40
+"""The bytes of a commit for each chunk."""
 FEWEST_ROUNDS = 2
+"""The rounds that are asked for even if they exceed :data:`PAGE_BYTES`."""
 
 
 @dataclass(frozen=True)
@@ -65,33 +68,39 @@ async def ask_witnesses(
     answers: list[Window] = []
     for _ in range(ATTEMPTS):
         missing = max(WITNESSES - len(_usable(answers)), 0)
-        asked, waiting = waiting[:missing], waiting[missing:]
-        answers += filter(None, await asyncio.gather(*map(window_of, asked)))
-    if not (windows := _usable(answers)):
+        asked = waiting[:missing]
+        waiting = waiting[missing:]
+        replies = await asyncio.gather(*map(window_of, asked))
+        answers += [window for window in replies if window is not None]
+    windows = sorted(_usable(answers), key=_tokens_per_second)
+    if not windows:
         return None
-    windows.sort(key=_pace)
-    durations = [duration for window in windows if (duration := _averaging(window)) is not None]
+    durations = [seconds for seconds in map(_averaging_seconds, windows) if seconds is not None]
     averaging = statistics.median(durations) if durations else None
-    return Testimony(windows[len(windows) // 2], averaging, len(windows))
+    median_window = windows[len(windows) // 2]
+    return Testimony(median_window, averaging, len(windows))
 
 
 def _usable(windows: Sequence[Window]) -> list[Window]:
     """Leave out the answers that are much shorter or older than most, because they describe another time."""
     if not windows:
         return []
-    rounds = statistics.median_high(window.rounds for window in windows)
-    height = statistics.median_high(window.commits[-1].height for window in windows)
-    return [
-        window
-        for window in windows
-        if window.rounds >= rounds - 1 and window.commits[-1].height >= height - window.rules.fragments
-    ]
+    median_rounds = statistics.median_high(window.rounds for window in windows)
+    median_height = statistics.median_high(window.commits[-1].height for window in windows)
+    usable: list[Window] = []
+    for window in windows:
+        # An answer may be one round shorter, and one round behind.
+        is_long_enough = window.rounds >= median_rounds - 1
+        is_recent = window.commits[-1].height >= median_height - window.rules.fragments
+        if is_long_enough and is_recent:
+            usable.append(window)
+    return usable
 
 
-def _pace(window: Window) -> float:
+def _tokens_per_second(window: Window) -> float:
     return (window.commits[-1].tokens - window.start.tokens) / window.seconds
 
 
-def _averaging(window: Window) -> float | None:
+def _averaging_seconds(window: Window) -> float | None:
     seconds = [row.seconds for row in window.commits if row.seconds is not None]
     return statistics.median(seconds) if seconds else None

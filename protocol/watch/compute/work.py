@@ -29,33 +29,35 @@ class Work(msgspec.Struct, frozen=True, array_like=True):
 def traffic_in(seal: Seal, manifest: Manifest) -> dict[str, float]:
     """Return the bytes of updates and averages that each member of a roster sends and receives, by peer id."""
     load = Load.of(manifest.layout.wire(seal.fragment, seal.rank), manifest.codec.format, seal.members)
-    reduced = shares_of(seal.parts)
-    found = {}
+    reduced_shares = shares_of(seal.parts)
+    traffic: dict[str, float] = {}
     for number, member in enumerate(seal.members):
         # For each byte that it reduces, it exchanges one with every other member, in place of one with a reducer.
-        exchanges = 1 + (len(seal.members) - 2) * reduced.get(number, 0.0)
-        found[member.peer] = exchanges * (load.contribution + load.average)
-    return found
+        # One of 8 members that reduces a quarter of the chunks makes 3/4 * 1 + 1/4 * 7 = 2.5 exchanges per byte.
+        exchanges = 1 + (len(seal.members) - 2) * reduced_shares.get(number, 0.0)
+        traffic[member.peer] = exchanges * (load.contribution + load.average)
+    return traffic
 
 
 def work_in(body: Body, manifest: Manifest) -> dict[str, Work]:
     """Return the work of each contributor to a sound commit, by peer id. A commit of leases has none."""
     if not body.chunks:
         return {}
-    seal, layout = body.seal, manifest.layout
-    size = layout.fragment(seal.fragment).parameters / layout.parameters
+    seal = body.seal
+    layout = manifest.layout
+    fragment_share = layout.fragment(seal.fragment).parameters / layout.parameters
     arrived = contributed(seal, body.chunks, layout)
     counted = counted_of(body, manifest)
     traffic = traffic_in(seal, manifest)
-    found = {}
+    work: dict[str, Work] = {}
     for number, member in enumerate(seal.members):
         if not member.weight:
             continue
-        found[member.peer] = Work(
-            tokens=member.weight * size,
+        work[member.peer] = Work(
+            tokens=member.weight * fragment_share,
             step_tokens=member.weight / max(member.steps, 1),
             arrived=arrived[number],
             counted=min(counted[member.peer].share, arrived[number]),
             traffic=traffic[member.peer],
         )
-    return found
+    return work
