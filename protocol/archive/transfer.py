@@ -20,6 +20,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.checkpoints import blob_span
 from atoll.protocol.sync.client import Declined, ask, ask_many
 from atoll.protocol.sync.initial_state import fetch_initial
+from atoll.protocol.sync.log_reader import commit_limit
 from atoll.protocol.sync.messages import (
     MAX_HELD,
     PAGE_BYTES,
@@ -39,7 +40,6 @@ from atoll.protocol.sync.messages import (
     Response,
 )
 from atoll.protocol.sync.messages import PROTOCOL as SYNC
-from atoll.protocol.sync.planner import commit_limit
 from atoll.protocol.sync.server import Donor
 from atoll.protocol.wire.messages import Body, Commit, Natural, decode, encode, hash_of
 from atoll.protocol.wire.transport import PeerId, Transport

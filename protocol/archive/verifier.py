@@ -19,8 +19,8 @@ from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.rules.commits import check_body, check_child, position_of, verify_commit
 from atoll.protocol.rules.counting.work import credited
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.log_reader import position_before
 from atoll.protocol.sync.messages import PAGE_COMMITS
-from atoll.protocol.sync.planner import position_before
 from atoll.protocol.wire.anchor import Anchor
 from atoll.protocol.wire.box import box_of_member
 from atoll.protocol.wire.identity import Signer

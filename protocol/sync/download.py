@@ -81,9 +81,12 @@ class Downloader:
     drop: Callable[[PeerId, TransportError], None]
 
     async def collect(
-        self, pieces: Sequence[Piece], donors: Sequence[PeerId], deliver: Callable[[int, bytes], None],
+        self,
+        pieces: Sequence[Piece],
+        donors: Sequence[PeerId],
+        deliver: Callable[[int, bytes], None],
         delays: Mapping[PeerId, float] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Fetch all pieces, and call ``deliver(index, data)`` for each one in a worker thread.
 
         A peer in ``delays`` is asked only after so many seconds. If it lacks a piece, it gets that time again.
@@ -128,8 +131,10 @@ class Downloader:
             except Declined as error:
                 if error.is_missing and collection.delays.get(peer):
                     self._back_off(collection, peer, collection.delays[peer])
-                else:
-                    collection.busy |= error.retry and not self._back_off(collection, peer)
+                elif error.retry:
+                    will_retry = self._back_off(collection, peer)
+                    if not will_retry:
+                        collection.busy = True
             except TransportError as error:
                 self.drop(peer, error)
                 fault = fault_of(error)
@@ -139,7 +144,10 @@ class Downloader:
                     self._back_off(collection, peer)
 
     def _back_off(self, collection: _Collection, peer: PeerId, least: float = 0.0) -> bool:
-        """Schedule a retry of a peer after a growing delay. Returns False if it has no retries left."""
+        """Schedule a retry of a peer after a growing delay, of at least ``least`` seconds.
+
+        Returns False if it has no retries left.
+        """
         tries = collection.tries[peer] = collection.tries.get(peer, 0) + 1
         if tries > (RETRIES_OF_A_JOINER if self.joins() else RETRIES):
             return False
@@ -218,7 +226,9 @@ class _Collection:
         self.transport.random.shuffle(shuffled)
         self.spare.update(dict.fromkeys(shuffled, float("-inf")))
         now = self.transport.now()
-        self.spare |= {peer: now + delay for peer, delay in self.delays.items() if delay and peer in self.spare}
+        for peer, delay in self.delays.items():
+            if delay and peer in self.spare:
+                self.spare[peer] = now + delay
         self._total = sum(piece.limit for piece in self.pieces)
         self._bytes = 0
         self._news = asyncio.Event()

@@ -29,11 +29,13 @@ from atoll.protocol.wire.transport import PeerId, Transport
 
 from .anchor_gossip import AnchorTracker
 from .download import RETRIES, RETRIES_OF_A_JOINER, STEAL_AFTER, Downloader, Piece
+from .log_reader import LINEAGE_RATE, MAX_LOG, WAY
 from .messages import (
     GetBlob,
     GetChunk,
 )
-from .planner import LINEAGE_RATE, MAX_LOG, WAY, Differs, Plan, Planner, Start, Step
+from .plan import Plan, Start, Step
+from .planner import Differs, Planner
 
 __all__ = [
     "LINEAGE_RATE",
@@ -127,9 +129,12 @@ class Fetcher(Planner):
             yield step.commit, await self.chunks(step.commit.body, plan.donors, have)
 
     async def chunks(
-        self, body: Body, donors: Sequence[PeerId], have: Callable[[bytes], bytes | None] = lambda chunk_hash: None,
+        self,
+        body: Body,
+        donors: Sequence[PeerId],
+        have: Callable[[bytes], bytes | None] = lambda chunk_hash: None,
         delays: Mapping[PeerId, float] | None = None,
-    ) -> list[bytes]:  # fmt: skip
+    ) -> list[bytes]:
         """Fetch and verify all averaged chunks of a body. Raises :class:`TransportError` if no peer is left.
 
         ``delays`` are as in :meth:`.download.Downloader.collect`.

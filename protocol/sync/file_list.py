@@ -28,6 +28,7 @@ MAX_LIST = 1 << 27
 SEPARATOR = "|"
 """Separates several paths in one field of the ``[data]`` table."""
 SCHEME = "hf://"
+"""Begins a path on the Hugging Face Hub."""
 RENAMED_CANDIDATES = 4
 """How many files of the right size but with another name are compared with a listed file."""
 
@@ -62,6 +63,7 @@ class ListedFile(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class _File(ListedFile, frozen=True):
     origin: str | None = None
+    """Set for a file that is not local."""
 
 
 class _Index(msgspec.Struct):
@@ -96,7 +98,8 @@ def split_paths(text: str | None) -> list[str]:
 
 def local_paths(*fields: object) -> list[Path]:
     """Return the paths in fields of the ``[data]`` table that are not on the Hub."""
-    return [Path(path) for text in fields for path in split_paths(str(text or "")) if not path.startswith(SCHEME)]
+    paths = [path for text in fields for path in split_paths(str(text or ""))]
+    return [Path(path) for path in paths if not path.startswith(SCHEME)]
 
 
 def portable_name(name: str) -> str:

@@ -94,7 +94,10 @@ class FileServer:
 
     def discard(self, digest: str, path: Path | None = None) -> None:
         """Stop serving a file, or only if it comes from ``path``. Transfers that have begun continue."""
-        if digest in self._files and path in (None, self._files[digest].path):
+        served = self._files.get(digest)
+        if served is None:
+            return
+        if path is None or path == served.path:
             del self._files[digest]
 
     def add_folder(self, folder: Path) -> None:

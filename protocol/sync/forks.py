@@ -74,7 +74,8 @@ def last_with_effect(
     earlier = {position.head.id: position for position in entries}
     while (last := commit(own.head.id)) is not None and last.body.parent in earlier:
         number = number_of(peer, last.body.seal)
-        if last.body.chunks or any(lease.member == number for lease in last.body.leases):
+        has_leased_to_peer = any(lease.member == number for lease in last.body.leases)
+        if last.body.chunks or has_leased_to_peer:
             break
         own = earlier[last.body.parent]
     return own

@@ -1,82 +1,67 @@
 """Finds a sync plan: a verified chain of commits from a state that we can obtain to the best head on offer.
 
-The planner asks several peers for their heads and downloads the log that leads to the best one. It checks that every
-commit is signed by a majority of its roster and follows from its parent. It then picks the starting point that costs
-the fewest bytes: a state that this peer can restore itself, or a checkpoint whose digest the next commit attests.
+The planner asks several peers for their heads (:mod:`.head_poll`), and reads the log that leads to the best one
+(:mod:`.log_reader`). It then picks the starting point that costs the fewest bytes: a state that this peer can restore
+itself, or a checkpoint whose digest the next commit attests.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from itertools import accumulate
 
 from atoll.protocol.base.errors import (
     Fault,
     NetworkDown,
     PeerMisbehaved,
-    PeerSlow,
     PeerUnreachable,
     TransportError,
     fault_of,
 )
 from atoll.protocol.codecs import averages_codec, get_codec
 from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.rules.allotments import cursor_before
 from atoll.protocol.rules.commits import (
-    Position,
-    check_body,
-    check_child,
     parent_of,
-    position_of,
-    rank_before,
-    verify_commit,
 )
-from atoll.protocol.rules.counting.work import credited
-from atoll.protocol.rules.group_share import groups_before
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.storage.anchor_proofs import MAX_LINEAGE, MAX_LINEAGE_BYTES
 from atoll.protocol.storage.checkpoints import digest_of
 from atoll.protocol.wire.anchor import Anchor, could_hold
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import (
-    MAX_MEMBERS,
     NO_DIGEST,
     Body,
-    Commit,
     Head,
     better,
-    decode,
     encode,
-    hash_of,
-    head_of,
 )
-from atoll.protocol.wire.transport import PeerId, Stream, Transport
+from atoll.protocol.wire.transport import PeerId, Transport
 
 from .anchor_gossip import AnchorTracker
-from .client import SLOWEST, Declined, ask, expect, receive_response, send_request
+from .client import Declined, ask
+from .head_poll import HeadPoll
+from .log_reader import HASH_BYTES, LINEAGE_RATE, MAX_LOG, WAY, LogReader, commit_limit, position_before
 from .messages import (
-    PAGE_BYTES,
-    PAGE_COMMITS,
-    PROTOCOL,
-    Bodies,
-    Chain,
     Data,
-    GetChain,
     GetHashes,
     GetHeads,
-    GetLineage,
     Heads,
 )
+from .plan import Plan, Start, Step
 
-MAX_LOG = 1 << 14
-"""Maximum number of commits that one serving peer can make us verify."""
-WAY = 20
-"""Time limit for a peer's whole log, in multiples of the request timeout. The time for one response is added."""
-LINEAGE_RATE = 256e3
-"""Minimum rate in bytes per second for an anchor proof, which can be 64 MiB. Below it, another peer is asked."""
-_HASH = 32
+__all__ = [
+    "LINEAGE_RATE",
+    "MAX_LOG",
+    "WAY",
+    "Differs",
+    "Plan",
+    "Planner",
+    "Start",
+    "Step",
+    "commit_limit",
+    "position_before",
+]
 
 
 class Differs(PeerMisbehaved):
@@ -85,48 +70,6 @@ class Differs(PeerMisbehaved):
     Either of the two may be false, so the peer is not banned. Otherwise one false commit would cut a new peer off from
     all honest peers.
     """
-
-
-@dataclass(frozen=True)
-class Step:
-    """A verified commit of a sync plan, and the chain's position after it."""
-
-    commit: Commit
-    position: Position
-
-
-@dataclass(frozen=True)
-class Start:
-    """A checkpoint to start from. Its digest is attested by the signed commit that follows it."""
-
-    position: Position
-    digest: bytes
-    hashes: bytes
-    """The concatenated 32-byte blob hashes, from which the digest is computed."""
-    donors: list[PeerId]
-
-
-@dataclass(frozen=True)
-class Plan:
-    """A sync plan: a starting state, and the verified commits that lead from it to a better head."""
-
-    head: Head
-    base: Head
-    """The head of the starting state: :attr:`checkpoint` if that is set, or else a state the caller can restore."""
-    checkpoint: Start | None
-    steps: list[Step]
-    """The commits from ``base`` to ``head``. ``Fetcher.replay`` fetches their chunks."""
-    donors: list[PeerId]
-    anchored: bytes = b""
-    """The id of the anchored commit, if ``head`` was shown to descend from it."""
-    lineage: Sequence[bytes] = ()
-    """The bodies between the anchor and ``base`` that prove this descent, unless the caller already has them."""
-    path: Sequence[Head] = ()
-    """The verified heads that were examined on the chain to ``head``, including those that the plan skips."""
-    leapt: Sequence[Step] = ()
-    """The verified commits below ``base`` that are skipped by starting from a checkpoint, as far as they were read."""
-    offered: Mapping[PeerId, Head] = field(default_factory=dict)
-    """The best head that each serving peer claims to have."""
 
 
 class Planner:
@@ -166,7 +109,7 @@ class Planner:
         self.shown: dict[PeerId, Head] = {}
         """Each peer's head, if it has an outer step and its commits were verified while the caller had no state."""
         self._has_genuine_log = False
-        self._commit_limit = commit_limit(layout)
+        self._reader = LogReader(transport, manifest, layout, signer)
 
     async def plan(
         self,
@@ -193,7 +136,9 @@ class Planner:
             NetworkDown: This machine cannot reach the network.
         """
         self.mute, self.vain = {}, {}
-        asked = _Asked(self._trusted(donors), self._offer, lambda offer: better(offer.best, current) or offer.anchored)
+        asked = HeadPoll(
+            self._trusted(donors), self._offer, lambda offer: better(offer.best, current) or offer.anchored
+        )
         try:
             # Do not wait for silent peers. The run continues meanwhile, so a late plan would lead to a head that
             # everyone has already left.
@@ -217,7 +162,7 @@ class Planner:
 
     async def _choose(
         self,
-        asked: _Asked,
+        asked: HeadPoll,
         current: Head,
         starts: Mapping[bytes, Head],
         missing: Callable[[bytes], int] | None,
@@ -229,25 +174,34 @@ class Planner:
                 raise asked.down
             raise PeerUnreachable(f"none of {len(asked.donors)} peers reported its head")
         anchor, claims = self._anchored(offers)
-        mine = anchor is not None and self._guide is not None and self._guide.holds(current.id)
+        is_ours_anchored = anchor is not None and self._guide is not None and self._guide.holds(current.id)
         unshown: Plan | None = None
         failed = False
         tried: set[PeerId] = set()
         for peer in sorted(offers, key=lambda peer: (peer not in claims, _rank(offers[peer].best))):
             head = offers[peer].best
-            if not better(head, current) if (peer in claims) == mine else mine:
+            # Descent from the anchor outranks any weight, so heads are compared only if both or neither have it.
+            is_offer_anchored = peer in claims
+            is_better = better(head, current) if is_offer_anchored == is_ours_anchored else is_offer_anchored
+            if not is_better:
                 # The remaining offers are no better than our head, and unverified claims do not count.
                 return unshown
             try:
                 tried.add(peer)
-                others = not asked.complete or any(
+                has_substitute = not asked.complete or any(
                     other not in tried and better(offer.best, current) and (other in claims) == (peer in claims)
                     for other, offer in offers.items()
                 )
                 plan = await self._way(
-                    peer, head, offers, starts, missing, anchor, ask=peer in claims,
-                    patience=self._silence if others else self._patience,
-                )  # fmt: skip
+                    peer,
+                    head,
+                    offers,
+                    starts,
+                    missing,
+                    anchor,
+                    ask=peer in claims,
+                    patience=self._silence if has_substitute else self._patience,
+                )
                 plan = replace(plan, offered={donor: offer.best for donor, offer in offers.items()})
                 self.vain.pop(peer, None)
             except TransportError as error:
@@ -264,7 +218,7 @@ class Planner:
             if plan.anchored or anchor is None:
                 return plan
             # Keep this as a fallback: a chain can be right even if no peer still has its anchor proof.
-            if not mine and better(head, current) and (unshown is None or better(head, unshown.head)):
+            if not is_ours_anchored and better(head, current) and (unshown is None or better(head, unshown.head)):
                 unshown = plan
             if peer not in claims:
                 return unshown
@@ -298,12 +252,14 @@ class Planner:
         if self._manifest.access.admit != "open" or self._transport.admission.is_bootstrap(peer):
             return True
         # A peer that has lost its disk but not its key recognises its own signature.
-        return any(
-            step.commit.body.seal.members[vote.member].peer == self._transport.peer_id
-            for step in steps
-            if step.position.head.outer_step > self._manifest.start.head.outer_step
-            for vote in step.commit.votes
-        )
+        for step in steps:
+            has_outer_step = step.position.head.outer_step > self._manifest.start.head.outer_step
+            members = step.commit.body.seal.members
+            if has_outer_step and any(
+                members[vote.member].peer == self._transport.peer_id for vote in step.commit.votes
+            ):
+                return True
+        return False
 
     def refuted(self, head: Head) -> None:
         """Remove a head from :attr:`shown`, because its chain has a false commit and no peer can have its state."""
@@ -315,7 +271,7 @@ class Planner:
         Raises:
             TransportError: The peer fails or sends an invalid log.
         """
-        return await self._chain(peer, head, first, self._patience)
+        return await self._reader.commits(peer, head, first, self._patience)
 
     async def _offer(self, peer: PeerId) -> Heads | NetworkDown | None:
         try:
@@ -361,10 +317,10 @@ class Planner:
                 raise PeerMisbehaved("a head that does not match its commit", peer)
             below = await self._lineage(peer, [head], starts, anchor, ask, patience)
             return Plan(head, head, None, [], list(offers), *_shown(anchor, below, [], head))
-        steps = await self._chain(peer, head, own + 1, patience)
+        steps = await self._reader.commits(peer, head, own + 1, patience)
         if steps[0].position.head.height == own + 1 > 1 and steps[0].commit.body.parent not in starts:
             # The peer is on another fork, so fetch its log from as low as it reaches.
-            steps = await self._chain(peer, head, 0, patience)
+            steps = await self._reader.commits(peer, head, 0, patience)
         ids = [step.commit.body.parent for step in steps]
         # The first body describes its own parent. If we have that parent, the description must match.
         lowest = self._parent_of(steps[0].commit.body)
@@ -421,13 +377,17 @@ class Planner:
         return [at for at in sorted(cost, key=cost.__getitem__) if mine is None or cost[at] < above[mine]]
 
     async def _lineage(
-        self, peer: PeerId, path: Sequence[Head], starts: Mapping[bytes, Head], anchor: Anchor | None, ask: bool,
+        self,
+        peer: PeerId,
+        path: Sequence[Head],
+        starts: Mapping[bytes, Head],
+        anchor: Anchor | None,
+        ask: bool,
         patience: float,
-    ) -> list[bytes] | None:  # fmt: skip
-        """Fetch the bodies between the anchor and a path of verified commits, newest first.
+    ) -> list[bytes] | None:
+        """Return the bodies between the anchor and a path of verified commits, newest first.
 
-        Each body must be valid and must match, in every field, the parent head that its child describes, down to the
-        anchored commit as the owner signed it. The chain weight between the two therefore cannot be forged.
+        They are fetched only if ``ask`` is set, and neither the path nor this peer's own commits prove the descent.
 
         Returns:
             The bodies, or None if the peer cannot prove that the path descends from the anchor. The list is empty if
@@ -445,55 +405,10 @@ class Planner:
                 return [] if head == starts[head.id] else None
         if not ask:
             return None
-        limit = PAGE_BYTES + self._commit_limit + 4096
-        stream = await self._transport.open(peer, PROTOCOL, timeout=patience)
-        try:
-            async with asyncio.timeout(WAY * patience + limit / SLOWEST) as end:
-                return await self._bodies(stream, path[-1], anchor, limit, patience, end)
-        except Declined:
-            return None
-        except TimeoutError:
-            raise PeerSlow(f"{peer} takes too long to prove that its head descends from the anchor", peer) from None
-        finally:
-            await stream.close()
+        return await self._reader.lineage(peer, path[-1], anchor, patience)
 
-    async def _bodies(
-        self, stream: Stream, wanted: Head, anchor: Anchor, limit: int, patience: float, end: asyncio.Timeout
-    ) -> list[bytes] | None:
-        """Fetch the bodies for :meth:`_lineage` over an open stream, with at most ``limit`` bytes per response.
-
-        Each page extends the timeout ``end`` by its transfer time at :data:`LINEAGE_RATE`.
-        """
-        peer, size = stream.peer, 0
-        bodies: list[bytes] = []
-        while wanted.height > anchor.head.height:
-            if size > MAX_LINEAGE_BYTES or len(bodies) > MAX_LINEAGE:
-                return None
-            await send_request(stream, GetLineage(wanted.id, anchor.head.height), patience)
-            page = expect(await receive_response(self._transport, stream, limit, patience), Bodies, peer)
-            before = size
-            for data in page.bodies:
-                if wanted.height <= anchor.head.height:
-                    raise PeerMisbehaved("bodies below what was asked for", peer)
-                wanted = await self._transport.offload(self._base_in, data, wanted, peer)
-                size += len(data)
-            bodies += page.bodies
-            # A short page means that the peer has no more. Accepting short pages would let it stall us for days.
-            if wanted.height > anchor.head.height and len(page.bodies) < PAGE_COMMITS and size - before <= PAGE_BYTES:
-                return None
-            end.reschedule((end.when() or 0.0) + (size - before) / LINEAGE_RATE)
-        return bodies if wanted == anchor.head else None
-
-    def _base_in(self, data: bytes, wanted: Head, peer: PeerId) -> Head:
-        """Return a body's parent head. Raises :class:`PeerMisbehaved` if the body is invalid or not ``wanted``."""
-        body = decode(data, Body, peer)
-        if encode(body) != data or head_of(body, hash_of(body)) != wanted:
-            raise PeerMisbehaved("a body that is not the one asked for", peer)
-        try:
-            check_body(body, self._manifest, self._layout)
-        except PeerMisbehaved as error:
-            raise PeerMisbehaved(f"a lineage with {error}", peer) from None
-        return self._parent_of(body)
+    def _parent_of(self, body: Body) -> Head:
+        return parent_of(body, self._manifest, self._layout)
 
     def _cost(self, steps: Sequence[Step]) -> int:
         """Estimate the bytes of averaged chunks that replaying these steps would fetch."""
@@ -503,68 +418,6 @@ class Planner:
         return sum(
             kind.average_size(chunks[body.fragment], len(body.seal.members)) * len(body.chunks) for body in bodies
         )
-
-    async def _chain(self, peer: PeerId, head: Head, first: int, patience: float) -> list[Step]:
-        """Fetch and verify the commits up to ``head``, from height ``first`` or as low as the peer's log reaches."""
-        limit = PAGE_BYTES + self._commit_limit + 4096
-        longest = WAY * patience + limit / SLOWEST
-        stream = await self._transport.open(peer, PROTOCOL, timeout=patience)
-        try:
-            async with asyncio.timeout(longest):
-                return await self._pages(stream, head, first, limit, patience)
-        except TimeoutError:
-            raise PeerSlow(f"{peer} did not send the log up to its head within {longest:.0f} s") from None
-        finally:
-            await stream.close()
-
-    async def _pages(self, stream: Stream, head: Head, first: int, limit: int, patience: float) -> list[Step]:
-        """Fetch the commits for :meth:`_chain` over an open stream, with at most ``limit`` bytes per response."""
-        peer = stream.peer
-        steps: list[Step] = []
-        while not steps or steps[-1].position.head.id != head.id:
-            after = first if not steps else steps[-1].position.head.height + 1
-            if len(steps) > MAX_LOG or after > head.height:
-                raise PeerMisbehaved(f"a log of {len(steps)} commits that does not end in the head it claims", peer)
-            await send_request(stream, GetChain(head.id, after), patience)
-            page = expect(await receive_response(self._transport, stream, limit, patience), Chain, peer)
-            if not page.commits:
-                raise PeerMisbehaved("an empty page of commits", peer)
-            if steps and decode(page.commits[0], Commit, peer).body.height > after:
-                raise PeerSlow(f"{peer} pruned the next commits from its log during the transfer")
-            steps += await self._transport.offload(self._verify, page.commits, steps[-1:], peer)
-            reached = steps[-1].position.head
-            if reached.height > head.height:
-                raise PeerMisbehaved("a log that goes past the head it claims", peer)
-            # A short page means that the peer's next commit is damaged. Accepting short pages would let it stall us for
-            # days.
-            if reached.id != head.id and len(page.commits) < PAGE_COMMITS and sum(map(len, page.commits)) <= PAGE_BYTES:
-                raise PeerSlow(f"{peer} has its log up to round {reached.round} only, and claims round {head.round}")
-        if steps[-1].position.head != head:
-            raise PeerMisbehaved("a head that does not match its commit", peer)
-        return steps
-
-    def _verify(self, commits: Sequence[bytes], before: Sequence[Step], peer: PeerId) -> list[Step]:
-        parent = before[0].position if before else None
-        steps = []
-        try:
-            for data in commits:
-                commit = decode(data, Commit, peer)
-                if encode(commit) != data:
-                    raise PeerMisbehaved("a commit that is not in its canonical form", peer)
-                commit_id = verify_commit(commit, self._manifest, self._layout, self._signer)
-                check_child(commit.body, parent or self._base_of(commit.body), self._manifest, self._layout)
-                parent = position_of(commit.body, commit_id)
-                steps.append(Step(commit, parent))
-        except PeerMisbehaved as error:
-            # Blame the serving peer, whoever made the invalid commit, because it forwarded it unchecked.
-            raise PeerMisbehaved(f"a log with {error}", peer) from None
-        return steps
-
-    def _base_of(self, body: Body) -> Position:
-        return position_before(body, self._manifest, self._layout)
-
-    def _parent_of(self, body: Body) -> Head:
-        return parent_of(body, self._manifest, self._layout)
 
     async def _start(self, child: Body, donors: Sequence[PeerId], spent: dict[PeerId, float]) -> Start | None:
         """Fetch a checkpoint's blob hashes from the first peer whose hashes match the digest that ``child`` attests.
@@ -576,7 +429,7 @@ class Planner:
                 checkpoints, so it is skipped once this exceeds the time limit of one response.
         """
         honest = list(donors)
-        limit = 2 * self._layout.count * _HASH
+        limit = 2 * self._layout.count * HASH_BYTES
         for peer in donors:
             patience = self._silence if peer != donors[-1] else self._patience
             if spent.get(peer, 0.0) > 4 * patience:
@@ -588,7 +441,8 @@ class Planner:
                 found = await ask(self._transport, peer, request, Data, limit=limit, patience=patience)
                 if digest_of(self._layout, found.data) != child.state:
                     raise Differs("checkpoint hashes that do not match the attested digest", peer)
-                return Start(self._base_of(child), child.state, found.data, honest)
+                position = position_before(child, self._manifest, self._layout)
+                return Start(position, child.state, found.data, honest)
             except TransportError as error:
                 if not isinstance(error, Declined):
                     self._drop(peer, error)
@@ -606,98 +460,6 @@ class Planner:
         if isinstance(error, PeerMisbehaved) and not isinstance(error, Differs):
             self._liars[peer] = None
         self._report(peer, str(error) or "it does not answer in time", fault_of(error))
-
-
-def commit_limit(layout: ChunkLayout) -> int:
-    """Return the maximum size in bytes of an encoded commit."""
-    # Besides its fixed fields, a commit lists every member, and the hash and contributors of every chunk.
-    return layout.count * (_HASH + MAX_MEMBERS // 8 + 8) + MAX_MEMBERS * 512 + 4096
-
-
-def position_before(body: Body, manifest: Manifest, layout: ChunkLayout) -> Position:
-    """Derive the chain's position before a commit from its body alone.
-
-    Raises:
-        PeerMisbehaved: No valid position could precede the body.
-    """
-    if body.parent == NO_DIGEST:
-        if body.state != bytes.fromhex(manifest.state.theta0):
-            raise PeerMisbehaved("a first commit whose initial state differs from the manifest's")
-        return manifest.start
-    cursor = cursor_before(body)
-    tokens = body.tokens - sum(credited(body, manifest))
-    if tokens < 0:
-        raise PeerMisbehaved("a body whose tokens are less than its own share")
-    rank = rank_before(body.seal, manifest)
-    return Position(parent_of(body, manifest, layout), cursor, tokens, rank, groups_before(body))
-
-
-class _Asked:
-    """Asks several peers for their heads concurrently, and collects their answers.
-
-    Args:
-        donors: The peers to ask.
-        offer: Asks one peer.
-        promising: Returns whether an answer is worth acting on.
-    """
-
-    def __init__(
-        self,
-        donors: Sequence[PeerId],
-        offer: Callable[[PeerId], Awaitable[Heads | NetworkDown | None]],
-        promising: Callable[[Heads], bool],
-    ) -> None:
-        self.donors = donors
-        self.down: NetworkDown | None = None
-        """The error, if our own network turned out to be down."""
-        self._offer = offer
-        self._promising = promising
-        self._said: dict[PeerId, Heads] = {}
-        self._hoped = asyncio.Event()
-        loop = asyncio.get_running_loop()
-        self._tasks = [loop.create_task(self._ask(peer), name=f"the head of {peer}") for peer in donors]
-
-    @property
-    def complete(self) -> bool:
-        """Whether every request has finished or failed."""
-        return all(task.done() for task in self._tasks)
-
-    def offers(self) -> dict[PeerId, Heads]:
-        """Return the answers so far, in the order of ``donors``."""
-        return {peer: self._said[peer] for peer in self.donors if peer in self._said}
-
-    def forget(self, peer: PeerId) -> None:
-        """Discard a peer's answer."""
-        self._said.pop(peer, None)
-
-    async def first(self, more: float) -> None:
-        """Wait for a promising answer and then ``more`` seconds for the rest, or until all requests have ended."""
-        while not self.complete:
-            self._hoped.clear()
-            if any(self._promising(offer) for offer in self._said.values()):
-                await asyncio.wait(self._tasks, timeout=more)
-                return
-            await self._hoped.wait()
-
-    async def all(self) -> None:
-        """Wait until every request has ended. Each has its own timeout."""
-        await asyncio.gather(*self._tasks)
-
-    async def close(self) -> None:
-        """Cancel the outstanding requests."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    async def _ask(self, peer: PeerId) -> None:
-        try:
-            answer = await self._offer(peer)
-            if isinstance(answer, Heads):
-                self._said[peer] = answer
-            elif answer is not None:
-                self.down = self.down or answer
-        finally:
-            asyncio.get_running_loop().call_soon(self._hoped.set)  # runs after this task is done
 
 
 def _shown(

@@ -168,10 +168,10 @@ def test_pages_without_end_are_not_followed() -> None:
 
 def test_a_lineage_in_many_pages_keeps_nobody_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each page came just in time, and all of them together might take an hour."""
-    for module in ("server", "planner"):
+    for module in ("server", "log_reader"):
         monkeypatch.setattr(f"atoll.protocol.sync.{module}.PAGE_COMMITS", 1)
-    monkeypatch.setattr("atoll.protocol.sync.planner.SLOWEST", 1e9)
-    monkeypatch.setattr("atoll.protocol.sync.planner.WAY", 3)
+    monkeypatch.setattr("atoll.protocol.sync.log_reader.SLOWEST", 1e9)
+    monkeypatch.setattr("atoll.protocol.sync.log_reader.WAY", 3)
 
     class Dawdling(Twisting):
         async def _answer(self, client: Any, frame: bytes, request: Request) -> None:

@@ -531,9 +531,9 @@ def test_a_log_in_many_pages_keeps_nobody_out_for_long(full: bool, monkeypatch: 
     have."""
     if full:
         monkeypatch.setattr("atoll.protocol.sync.server.PAGE_COMMITS", 1)
-        monkeypatch.setattr("atoll.protocol.sync.planner.PAGE_COMMITS", 1)
-        monkeypatch.setattr("atoll.protocol.sync.planner.SLOWEST", 1e9)
-        monkeypatch.setattr("atoll.protocol.sync.planner.WAY", 15)
+        monkeypatch.setattr("atoll.protocol.sync.log_reader.PAGE_COMMITS", 1)
+        monkeypatch.setattr("atoll.protocol.sync.log_reader.SLOWEST", 1e9)
+        monkeypatch.setattr("atoll.protocol.sync.log_reader.WAY", 15)
 
     class Paging(Dawdling):
         async def _respond(self, client: Any, request: Request) -> Response:
@@ -549,7 +549,7 @@ def test_a_log_in_many_pages_keeps_nobody_out_for_long(full: bool, monkeypatch: 
 
 def test_who_has_let_go_of_a_part_of_its_log_meanwhile_is_no_liar(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("atoll.protocol.sync.server.PAGE_COMMITS", 2)
-    monkeypatch.setattr("atoll.protocol.sync.planner.PAGE_COMMITS", 2)
+    monkeypatch.setattr("atoll.protocol.sync.log_reader.PAGE_COMMITS", 2)
 
     class Tidying(Donor):
         async def _respond(self, client: Any, request: Request) -> Response:
