@@ -1,4 +1,4 @@
-"""The folders in which a peer keeps the stores of its phases, on disk or in memory."""
+"""The folders in which a peer keeps the stores of its phases."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import shutil
 from abc import ABC, abstractmethod
 from pathlib import Path, PurePosixPath
 
-from atoll.protocol.base.disk import Disk, FolderDisk, MemoryDisk
+from atoll.protocol.base.disk import Disk, FolderDisk
 from atoll.protocol.rules.manifest import Manifest
 
 
@@ -45,19 +45,3 @@ class FolderDisks(Disks):
 
     def remove(self, name: str) -> None:
         shutil.rmtree(self._path / name, ignore_errors=True)
-
-
-class MemoryDisks(Disks):
-    """Subfolders in memory, for simulations and for peers that save nothing."""
-
-    def __init__(self) -> None:
-        self.disks: dict[str, MemoryDisk] = {}
-
-    def open(self, name: str) -> Disk:
-        return self.disks.setdefault(name, MemoryDisk())
-
-    def has(self, name: str) -> bool:
-        return name in self.disks
-
-    def remove(self, name: str) -> None:
-        self.disks.pop(name, None)
