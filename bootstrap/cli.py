@@ -124,6 +124,8 @@ def bootstrap(
             raise UsageError(f"--{name.replace('_', '-')} is a setting of the archive; add --archive")
     if helper and not archive:
         raise UsageError("--helper needs a peer that follows the run; add --archive")
+    if helper is None:
+        helper = archive and relay
     archiving = ArchiveOptions(parse_size(archive_size), anchor_every, delegation) if archive else None
     run = load_run(manifest, state)
     ctx.obj["state"] = run.folder
@@ -141,7 +143,7 @@ def bootstrap(
         share_data=tuple(data or ()) if share_data else None,
         watch=WatchOptions(http, recruiting=recruiting),
         relay_rate=read_relay_rate(relay, relay_rate),
-        caps=replace(read_caps(max_upload, max_download), is_helper=archive and relay if helper is None else helper),
+        caps=replace(read_caps(max_upload, max_download), is_helper=helper),
     )
     return run_to_end(run_bootstrap(options), service=True)
 

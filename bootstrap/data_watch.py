@@ -22,6 +22,7 @@ FILES_PER_SECOND = 2000
 Stamp = tuple[int, int, int] | None
 """The inode, the size and the time of the last change of a file, or None if it is missing."""
 _UNVERIFIED: Stamp = (0, 0, 0)
+"""A stamp that no file has, so that the next look hashes the file."""
 
 
 @dataclass
@@ -32,6 +33,7 @@ class _File:
     lists: dict[SharedRange, set[object]] = field(default_factory=dict)
     """The ``data.files`` of the phases that need each piece."""
     wrong: set[SharedRange] = field(default_factory=set)
+    """The pieces that no longer have their pinned hashes."""
 
 
 class DataWatch:
@@ -61,6 +63,7 @@ class DataWatch:
         stamps = await self._transport.offload_writing(_stamps, {piece.path for piece in pieces})
         for piece in pieces:
             stamp = stamps[piece.path]
+            # A file that was changed after its verification began may differ from what was verified.
             is_verified = stamp is not None and stamp[2] < verified_since
             file = self._files.setdefault(piece.path, _File(stamp if is_verified else _UNVERIFIED))
             file.pieces[piece] = hasher_of(table)
@@ -89,8 +92,10 @@ class DataWatch:
                 self._server.discard(piece.digest, piece.path)
 
     def _tell(self, checked: list[Path]) -> None:
+        """Note which of the files that were just hashed are wrong, and warn of those that were not before."""
         wrong = [path for path in checked if self._files[path].wrong]
-        if new := sorted(set(wrong) - self._changed):
+        new = sorted(set(wrong) - self._changed)
+        if new:
             more = f" and {len(new) - 1:,} more" if len(new) > 1 else ""
             self._warn(
                 f"the data has changed since the run was signed ({printable(str(new[0]))}{more}), so this peer no "

@@ -139,8 +139,9 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
     phases = PhaseLog(first, Ed25519Signer.generate())
     with contextlib.suppress(OSError):  # An unusable folder is reported when it is locked.
         phases = PhaseLog.read(run.folder, first, Ed25519Signer.generate())
-    is_further = bool(options.peers)  # It stays so when the owner has removed all the others.
-    options = replace(options, peers=tuple(p for p in options.peers if peer_of(p) not in phases.newest.servers.removed))
+    is_further_server = bool(options.peers)  # It stays so when the owner has removed all the others.
+    removed = phases.newest.servers.removed
+    options = replace(options, peers=tuple(text for text in options.peers if peer_of(text) not in removed))
     # A steerable run may have other data by now, or get local data later.
     is_first_data = phases.newest.manifest.data == first.data
     is_waiting = first.access.steerable and first.data.get("source") not in (*LOCAL_SOURCES, "private")
@@ -150,15 +151,16 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         try:
             shared = await aside(lambda: shared_data(first, run.files, paths, _say))
         except DataError:
-            if paths or not is_further:  # Otherwise the data comes from the other bootstrap peers.
+            if paths or not is_further_server:  # Otherwise the data comes from the other bootstrap peers.
                 raise
     stop = asyncio.Event()
     async with contextlib.AsyncExitStack() as stack:
         locked = stack.enter_context(StateFolder(run.folder, kept=(*IRREPLACEABLE, *HOST_FILES)))
         watch = await stack.enter_async_context(Watch(options.watch))
-        is_first = not (is_further or (run.folder / IDENTITY_FILE).exists())
+        is_new_run = not (is_further_server or (run.folder / IDENTITY_FILE).exists())
         signer, warning = open_identity(run.folder / IDENTITY_FILE)
-        NameBook(run.folder).add({signer.peer_id: "bootstrap"} if is_first else {})  # `atoll run` sees a new run by it.
+        # `atoll run` recognises a new run by this name.
+        NameBook(run.folder).add({signer.peer_id: "bootstrap"} if is_new_run else {})
         log = EventLog(run.folder / EVENT_FILE, signer.peer_id, echo=watch.on_event)
         stack.callback(log.close)
         if warning is not None:
@@ -237,10 +239,17 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         for line in () if options.as_json else roles.notes:
             _say(line)
         watching = watch.running(
-            transport, signer, run.manifest, run.folder, monitor_events(log, _say), str(own),
-            is_data_shared=options.share_data is not None, phases=phases, restorable=roles.restorable,
+            transport,
+            signer,
+            run.manifest,
+            run.folder,
+            monitor_events(log, _say),
+            str(own),
+            is_data_shared=options.share_data is not None,
+            phases=phases,
+            restorable=roles.restorable,
             has_changed_data=lambda: later.watch.has_changed(phases.newest.manifest.data),
-        )  # fmt: skip
+        )
         await stack.enter_async_context(watching)
         if _only_here(transport.addresses()) and not _only_here(list(options.listen)):
             _warn(log, "nobody but this machine can reach this address; say how others do with --announce")
@@ -253,7 +262,8 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         if paths is not None and is_first_data and is_waiting and not options.as_json:
             _warn(log, "--share-data has nothing to serve until `atoll run set --data` gives the run local files")
         added = {peer for phase in phases.phases for peer in phase.bootstrap}
-        if was := _another_address(run.folder, address, added - {p for p in own.peers if peer_of(p) == signer.peer_id}):
+        own_addresses = {text for text in own.peers if peer_of(text) == signer.peer_id}
+        if was := _another_address(run.folder, address, added - own_addresses):
             _warn(
                 log,
                 f"this peer's address was {was} until now; start it with --listen, --announce and --peer as then, or "
@@ -321,7 +331,9 @@ async def _follow_address(
     """Keep the bootstrap peers that the owner signs in the address files. ``address`` is what they hold now."""
     while True:
         phase = gossip.log.newest
-        if address != (address := str(phase.address(own))):
+        newest_address = str(phase.address(own))
+        if newest_address != address:
+            address = newest_address
             _say(f"the owner has changed the bootstrap peers; publish this address: {address}")
             for file in filter(None, (options.run.folder / ADDRESS_FILE, options.address_file)):
                 try:
@@ -333,18 +345,24 @@ async def _follow_address(
 
 async def _report_lost(transport: HivemindTransport, phases: PhaseLog, own: RunAddress, log: EventLog) -> None:
     """Warn once when other servers have stopped answering, with the command that removes them."""
-    heard, told = dict[PeerId, float](), set[PeerId]()
+    heard_at: dict[PeerId, float] = {}
+    reported: set[PeerId] = set()
     while True:
         await asyncio.sleep(PROGRESS_EVERY)
-        address, now, silent = phases.newest.address(own), transport.now(), transport.unreached()
-        heard = {peer: heard.get(peer, now) if peer in silent else now for peer in address.peer_ids}
-        lost = {peer for peer, at in heard.items() if now - at >= LOST_AFTER}
-        if lost - told and phases.first.access.steerable and not transport.admission.is_shut_out:
-            gone, left = ([text for text in address.peers if (peer_of(text) in lost) is want] for want in (True, False))
-            remedy = f"atoll run set {address} --key owner.key --peer {','.join(left)}"
-            log.write("warning", message=(cause := f"no answer from the server {', '.join(gone)} for {LOST_AFTER:g} s"))
+        address = phases.newest.address(own)
+        now = transport.now()
+        silent = transport.unreached()
+        heard_at = {peer: heard_at.get(peer, now) if peer in silent else now for peer in address.peer_ids}
+        lost = {peer for peer, moment in heard_at.items() if now - moment >= LOST_AFTER}
+        newly_lost = lost - reported
+        if newly_lost and phases.first.access.steerable and not transport.admission.is_shut_out:
+            gone = [text for text in address.peers if peer_of(text) in lost]
+            remaining = [text for text in address.peers if peer_of(text) not in lost]
+            cause = f"no answer from the server {', '.join(gone)} for {LOST_AFTER:g} s"
+            remedy = f"atoll run set {address} --key owner.key --peer {','.join(remaining)}"
+            log.write("warning", message=cause)
             _say(f"warning: {cause}. If it is lost for good, the owner removes it with:\n    {remedy}")
-        told = lost
+        reported = lost
 
 
 async def wait_for_ports(

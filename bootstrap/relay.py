@@ -53,6 +53,7 @@ CHECK_EVERY = 5.0
 REPORT_EVERY = 15.0
 """The minimum seconds between two ``relay`` events."""
 WARN_EVERY = 3600.0
+"""The minimum seconds between two warnings that the relay is full."""
 _MAX_REFUSING = 32
 """The most streams that are being told of a refusal. Further ones are closed without a reason."""
 _ACCEPT_WITHIN = PATIENCE / 2
@@ -110,7 +111,9 @@ class Relay:
         """Relay until cancelled, and close the streams of peers that are no longer members."""
         await self._transport.serve(PROTOCOL, PipeHandler(self._handle))
         reported, reported_at = (-1, 0, 0, 0), float("-inf")
-        measured, measured_at, warned_at = 0, self._transport.now(), float("-inf")
+        measured = 0
+        measured_at = self._transport.now()
+        warned_at = float("-inf")
         while True:
             await asyncio.sleep(CHECK_EVERY)
             for pipe, peer in list(self._streams.items()):
@@ -121,7 +124,8 @@ class Relay:
                     f"the relay is full, and refused {self._refusals} connections; add a server (`atoll host --join`)"
                 )
                 self._events("warning", message=message)
-                self._refusals, warned_at = 0, self._transport.now()
+                self._refusals = 0
+                warned_at = self._transport.now()
             if (now := self._transport.now()) - reported_at < REPORT_EVERY:
                 continue
             rate = round((self.bytes_relayed - measured) / (now - measured_at))
@@ -135,8 +139,10 @@ class Relay:
         host = "" if seen is None else seen.host
         if not (self._admits(peer) or self._is_guest(peer)):
             return await self._refuse(pipe, "not a member")
-        if len(self._streams) >= MAX_STREAMS or self._held[peer] >= MAX_PER_PEER or self._held[host] >= MAX_PER_HOST:
-            self._refusals += len(self._streams) >= MAX_STREAMS
+        if len(self._streams) >= MAX_STREAMS:
+            self._refusals += 1
+            return await self._refuse(pipe, "full")
+        if self._held[peer] >= MAX_PER_PEER or self._held[host] >= MAX_PER_HOST:
             return await self._refuse(pipe, "full")
         self._streams[pipe] = peer
         self._held.update([peer, host])

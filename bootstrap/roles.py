@@ -74,6 +74,7 @@ class Roles:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
 
     async def _until_removed(self) -> None:
+        """Wait until the owner removes this server. Raise if the other peers then refuse it, or else only warn."""
         while self.signer.peer_id not in self.gossip.log.newest.servers.removed:
             await self.gossip.changed(self.gossip.log.newest)
         message = "the owner has removed this server from the run; `atoll run set --peer` adds it again"
@@ -159,9 +160,11 @@ class Roles:
                 records |= archive.records
             self.book.note({peer: record.addresses for peer, record in records.items() if record.reachable})
             names.note(records.values())
-            if isinstance(admission := self.gossip.transport.admission, TicketAdmission):  # A ban can name a ticket.
+            admission = self.gossip.transport.admission
+            if isinstance(admission, TicketAdmission):  # A ban can name a ticket.
                 tickets = [page.ticket for page in admission.book.pages.values() if page.ticket is not None]
-                names.add({t.key: f"newcomers of ticket {t.id}" for t in tickets if t.key in admission.servers.removed})
+                banned = [ticket for ticket in tickets if ticket.key in admission.servers.removed]
+                names.add({ticket.key: f"newcomers of ticket {ticket.id}" for ticket in banned})
             await asyncio.sleep(PUBLISH_EVERY)
 
     async def _archive_phases(self, options: ArchiveOptions) -> None:

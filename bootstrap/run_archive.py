@@ -232,8 +232,9 @@ class RunArchive:
 
     async def restore_points(self, outer_step: int | None = None) -> RestorePoints:
         """Return what the archive can restore, with the bases at ``outer_step``, by default at the newest step."""
-        for quota in self._quotas if outer_step is not None else ():
-            quota.promise()
+        if outer_step is not None:  # A transition may now name this step.
+            for quota in self._quotas:
+                quota.promise()
         chains = [await self._points(quota.line) for quota in self._quotas]
         return RestorePoints.of(chains, outer_step)
 

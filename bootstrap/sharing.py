@@ -151,7 +151,8 @@ class PhaseFiles:
         if (paths := self._paths) is not None and data.get("files") not in self.served:
             try:
                 began = time.time_ns()
-                await self.watch.add(await aside(lambda: self._locate(data, paths)), data, began)
+                pieces = await aside(lambda: self._locate(data, paths))
+                await self.watch.add(pieces, data, verified_since=began)
             except (DataError, OSError):
                 return False
             self.served.add(data.get("files"))

@@ -11,24 +11,37 @@ from .restore_points import Segment
 
 MAX_CHECKPOINTS = 48
 """The most checkpoints that are kept, however small they are."""
-SERIES = 8  # The checkpoints that take precedence over averages, because only they reach far back.
-PROMISE, MOST_DEFERRED = 120.0, 360.0
-"""Seconds for which trimming waits after a state was offered, and the most for which repeated offers can defer it."""
+SERIES = 8
+"""The number of checkpoints that take precedence over averages, because only they reach far back."""
+PROMISE = 120.0
+"""Seconds for which trimming waits after a state was offered."""
+MOST_DEFERRED = 360.0
+"""The most seconds for which repeated offers can defer trimming."""
 
 
 def wanted_budget(parameters: int) -> int:
     """Return the bytes in which an archive of a model of this size keeps a whole series, and some averages."""
-    return max(BUDGET, (SERIES + 2) * 8 * parameters)
+    checkpoint_bytes = 8 * parameters  # The weights and the outer momentum, in float32.
+    return max(BUDGET, (SERIES + 2) * checkpoint_bytes)
 
 
 def checkpoints_within(budget: int, size: int) -> int:
-    """Return how many checkpoints of ``size`` bytes are kept: half of the budget, or all of it for a short series."""
-    return min(max(budget // 2 // size, min(budget // size, SERIES)), MAX_CHECKPOINTS) if 2 * size <= budget else 0
+    """Return how many checkpoints of ``size`` bytes an archive keeps.
+
+    They get half of the budget, or as much more of it as :data:`SERIES` checkpoints need. With checkpoints of 1 GB, a
+    budget of 30 GB keeps 15, one of 10 GB keeps 8, and one of 5 GB keeps 5. A budget for fewer than two keeps none.
+    """
+    if 2 * size > budget:
+        return 0
+    in_half_the_budget = budget // 2 // size
+    series = min(budget // size, SERIES)
+    return min(max(in_half_the_budget, series), MAX_CHECKPOINTS)
 
 
 def kept_steps(count: int, outer_steps: int, every: int) -> list[int]:
     """Predict the outer steps of the ``count`` checkpoints that are left at the end of a run."""
-    steps, every = list[int](), max(every, outer_steps // 10_000)
+    every = max(every, outer_steps // 10_000)  # This bounds the length of the loop.
+    steps: list[int] = []
     for step in range(every, outer_steps + 1, every):
         steps.append(step)
         if len(steps) > count:
@@ -58,8 +71,11 @@ class RunQuota:
     """
 
     def __init__(self, budget: int, now: Callable[[], float] = lambda: 0.0) -> None:
-        self.budget, self._now = budget, now
-        self._promised_until, self._deferred_since = -math.inf, math.inf
+        self.budget = budget
+        self._now = now
+        self._promised_until = -math.inf
+        self._deferred_since = math.inf
+        """When a promise first kept :meth:`trim` from working, or infinity if none did at its last call."""
         self.histories: dict[bytes, History] = {}
         """The history of each phase, by the chain's run id."""
         self.line: list[Segment] = []
@@ -77,10 +93,13 @@ class RunQuota:
         self._promised_until = self._now() + PROMISE
 
     def trim(self, room: int) -> None:
-        ordered, now = self._ordered(), self._now()
-        is_deferred = now < min(self._promised_until, self._deferred_since + MOST_DEFERRED)
-        self._deferred_since = min(self._deferred_since, now) if is_deferred else math.inf
-        if is_deferred or not ordered:
+        ordered = self._ordered()
+        now = self._now()
+        if now < min(self._promised_until, self._deferred_since + MOST_DEFERRED):
+            self._deferred_since = min(self._deferred_since, now)
+            return
+        self._deferred_since = math.inf
+        if not ordered:
             return
         most = checkpoints_within(self.budget, ordered[0][0].checkpoint_size)
         for _ in range(sum(len(history.checkpoints.all()) for history, _ in ordered) - most):

@@ -178,7 +178,8 @@ async def ask_points(transport: Transport, peer: PeerId, outer_step: int | None 
     Raises:
         TransportError: The peer does not answer, or is no archive of a steerable run.
     """
-    request, limit = encode([outer_step]), (1 << 16) + MAX_CURSOR_BYTES
+    request = encode([outer_step])
+    limit = (1 << 16) + MAX_CURSOR_BYTES
     return await ask(
         transport, peer, PROTOCOL, request, RestorePoints, limit=limit, timeout=PATIENCE, open_timeout=PATIENCE / 6
     )
@@ -187,8 +188,12 @@ async def ask_points(transport: Transport, peer: PeerId, outer_step: int | None 
 async def ask_ranges(transport: Transport, peers: Iterable[PeerId], timeout: float) -> list[tuple[int, int]]:
     """Return the ranges of outer steps that the archives among ``peers`` can restore, as far as they answer in time."""
     asking = (asyncio.wait_for(ask_points(transport, peer), timeout) for peer in peers)
-    answers = [one for one in await asyncio.gather(*asking, return_exceptions=True) if isinstance(one, RestorePoints)]
-    return sorted({pair for one in answers for pair in one.ranges})
+    answers = await asyncio.gather(*asking, return_exceptions=True)
+    ranges: set[tuple[int, int]] = set()
+    for answer in answers:
+        if isinstance(answer, RestorePoints):
+            ranges.update(answer.ranges)
+    return sorted(ranges)
 
 
 def describe_ranges(ranges: Iterable[tuple[int, int]]) -> str:

@@ -80,7 +80,8 @@ def exit_text(code: int | None, words: str) -> str:
     """Return the rest of a sentence about a process that has ended with ``code`` and ``words`` on standard error."""
     how = f"was ended by {signal.Signals(-code).name}" if code is not None and code < 0 else f"ended with code {code}"
     hint = ", as happens when the machine runs out of memory" if code == -signal.SIGKILL else ""
-    if (shortage := thread_shortage(words)) is not None:
+    shortage = thread_shortage(words)
+    if shortage is not None:
         return f"{how}: {shortage}"
     return how + hint + (f"; its last output was: {words.splitlines()[-1]}" if words else "")
 
@@ -113,13 +114,17 @@ async def keep_running(
             after a process that has lived for longer than the most.
         warn: Receives the sentence and the delay before each restart.
     """
-    clock, (least, most) = asyncio.get_running_loop().time, delays
-    delay, began = least, clock()
+    clock = asyncio.get_running_loop().time
+    shortest_delay, longest_delay = delays
+    delay = shortest_delay
+    started_at = clock()
     while (cause := await run_once()) is not None:
-        delay = least if clock() - began > most else delay
+        if clock() - started_at > longest_delay:
+            delay = shortest_delay
         warn(f"{cause}. It restarts in {delay:.0f} s")
         await asyncio.sleep(delay)
-        delay, began = min(2 * delay, most), clock()
+        delay = min(2 * delay, longest_delay)
+        started_at = clock()
 
 
 async def tail(stream: asyncio.StreamReader | None) -> str:
@@ -213,7 +218,9 @@ class ChildProcess:
     async def wait(self) -> tuple[int, str]:
         """Wait for the child's end, and return its exit code and the end of its standard error or log."""
         code, words = await asyncio.shield(self._ended)
-        return code, words if self._log is None else file_tail(*self._log)
+        if self._log is not None:
+            words = file_tail(*self._log)
+        return code, words
 
     async def close(self) -> tuple[int, str]:
         """Kill the child if it still runs, close the channel, and return the result of :meth:`wait`."""

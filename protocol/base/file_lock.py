@@ -113,9 +113,11 @@ class Claim:
 def is_locked(path: Path) -> bool:
     """Return whether a process holds a lock file. Trying the lock could make a starting node fail."""
     try:
-        pid, inode = int(path.read_bytes()[:20]), path.stat().st_ino
+        pid = int(path.read_bytes()[:20])
+        inode = path.stat().st_ino
         if LOCKS.exists():
             return any("FLOCK" in line and f":{inode} " in line for line in LOCKS.read_text().splitlines())
+        # Without the kernel's list of locks, the lock counts as held while its process exists.
         return pid > 0 and os.getpgid(pid) >= 0
     except (OSError, ValueError, OverflowError):
         return False

@@ -76,9 +76,10 @@ def free_memory() -> float:
 def _group_tasks() -> Iterator[tuple[int, int]]:
     """Yield each limit on the number of threads and processes, and how many of them exist."""
     for folder in _folders("pids"):
-        most, used = ("".join(_words(folder / name)) for name in ("pids.max", "pids.current"))
-        if most.isdecimal() and used.isdecimal():
-            yield int(most), int(used)
+        allowed = "".join(_words(folder / "pids.max"))
+        used = "".join(_words(folder / "pids.current"))
+        if allowed.isdecimal() and used.isdecimal():
+            yield int(allowed), int(used)
 
 
 def available_memory() -> float:
@@ -181,7 +182,9 @@ def pool_threads() -> int:
     limit = thread_limit()
     if limit is None:
         return cores()
-    return max(min(cores(), (limit.free - NODE_THREADS) // POOLS), 1)
+    # For example, 128 free threads leave (128 - 64) / 8 = 8 for each pool.
+    per_pool = (limit.free - NODE_THREADS) // POOLS
+    return max(min(cores(), per_pool), 1)
 
 
 def small_pools() -> dict[str, str]:
@@ -202,7 +205,8 @@ def thread_shortage(output: str) -> str | None:
     limit = thread_limit() if output else None
     # A refused fork() gives only EAGAIN, which has other causes too.
     is_tight = limit is not None and limit.free < NODE_THREADS
-    if not _REFUSED.search(output) and not (is_tight and "Resource temporarily unavailable" in output):
+    is_fork_refused = is_tight and "Resource temporarily unavailable" in output
+    if not (_REFUSED.search(output) or is_fork_refused):
         return None
     if limit is None:
         return "the system refuses further threads; raise `ulimit -u` or the container's limit, or free some memory"

@@ -48,4 +48,7 @@ def _installer() -> list[str]:
 
 def hf(arguments: str) -> str:
     """Return a command of Hugging Face's ``hf`` in backticks. pipx and uv do not put that program on the PATH."""
-    return f"`{'hf' if shutil.which('hf') else shlex.quote(str(Path(sys.executable).with_name('hf')))} {arguments}`"
+    program = "hf"
+    if not shutil.which(program):
+        program = shlex.quote(str(Path(sys.executable).with_name(program)))
+    return f"`{program} {arguments}`"

@@ -25,7 +25,8 @@ class Period:
             return
         if self._step >= 0:
             self._intervals.append(self.elapsed())
-        self._step, self._stepped_at = outer_step, self._now()
+        self._step = outer_step
+        self._stepped_at = self._now()
 
     def elapsed(self) -> float:
         """Return the seconds since the last outer step, or since the start."""
@@ -33,7 +34,8 @@ class Period:
 
     def shorter(self) -> float:
         """Return an estimate that one long wait does not raise, for limits that a peer must not be able to stretch."""
-        return statistics.median_low([*list(self._intervals)[-2:], self.elapsed()])
+        last_two = list(self._intervals)[-2:]
+        return statistics.median_low([*last_two, self.elapsed()])
 
     def longer(self) -> float | None:
         """Return an estimate that a few quick rounds do not lower, or None before the second outer step."""

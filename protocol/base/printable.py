@@ -6,8 +6,9 @@ import unicodedata
 
 _JOINERS = "\u200c\u200d"
 """They shape emoji, Persian and Indic scripts."""
+_BLACK_FLAG = "\U0001f3f4"
 _TAGS = range(0xE0020, 0xE0080)
-"""They spell the region of a flag, such as Scotland's."""
+"""After a black flag, they spell the region whose flag it is, such as Scotland."""
 
 
 def harmless(text: str, keep: str = "\n\t") -> str:
@@ -24,11 +25,19 @@ def readable(text: str) -> str:
     """Like :func:`harmless`, for a document. It keeps all kinds of spaces, joined emoji, and characters that are newer
     than Python. What is invisible or would control the terminal is written as an escape, so that it is not taken for
     damage."""
-    shown, is_flag = [], False
+    shown: list[str] = []
+    is_in_flag = False
     for character in text:
-        is_flag = character == "\U0001f3f4" or (is_flag and ord(character) in _TAGS)
+        if character == _BLACK_FLAG:
+            is_in_flag = True
+        elif ord(character) not in _TAGS:
+            is_in_flag = False
+        # "Zs" are the spaces, and "Cn" the characters that this Python does not know.
         is_text = character in f"\n\t{_JOINERS}" or unicodedata.category(character) in ("Zs", "Cn")
-        shown.append(character if character.isprintable() or is_text or is_flag else ascii(character)[1:-1])
+        if character.isprintable() or is_text or is_in_flag:
+            shown.append(character)
+        else:
+            shown.append(ascii(character)[1:-1])
     return "".join(shown)
 
 

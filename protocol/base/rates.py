@@ -24,8 +24,11 @@ class Caps:
     @property
     def helping(self) -> float:
         """The rate that a helper offers: its upload cap or else its relay's, within its download cap. 0 is no limit."""
-        upload = self.upload if self.upload < math.inf else self.relay or math.inf
-        return rate if (rate := min(upload, self.download)) < math.inf else 0.0
+        upload = self.upload
+        if upload == math.inf and self.relay:
+            upload = self.relay
+        rate = min(upload, self.download)
+        return rate if rate < math.inf else 0.0
 
 
 UNCAPPED = Caps()

@@ -128,8 +128,10 @@ FETCH = Wait(4)
 """The part of the time for fetching a commit's averages that does not depend on links. Several donors may fail."""
 COMING_COMMIT = Wait(2)
 """Before a peer catches up with a head that one of its own rounds may be about to reach."""
-FIRST_DISTRUST, LONGEST_DISTRUST = Wait(8), Wait(64)
+FIRST_DISTRUST = Wait(8)
 """For which the signers of a false or unavailable commit cannot end a round with another one."""
+LONGEST_DISTRUST = Wait(64)
+"""The most to which :data:`FIRST_DISTRUST` grows."""
 LONGEST_DOUBT = Wait(60)
 """The most for which a peer's claims of a head are ignored after they could not be verified."""
 UNPROVEN_LOG = Wait(120)

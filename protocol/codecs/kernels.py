@@ -74,6 +74,7 @@ class Kernels:
 
 
 NAMES = tuple(field.name for field in fields(Kernels) if field.name != "name" and field.default is not None)
+"""The kernels that every implementation has, and whose bits are the same on every machine."""
 NUMPY = Kernels("numpy", **{name: getattr(kernels_numpy, name) for name in NAMES})
 
 _lock = threading.Lock()
@@ -219,17 +220,17 @@ def compile_kernels(*, cache: bool, cache_dir: Path | None = None) -> Kernels:
         cache_dir.mkdir(parents=True, exist_ok=True)
         numba.config.CACHE_DIR = str(cache_dir)
     try:
-        return Kernels(
-            "numba",
-            **{
-                # Only inner products, whose bits may differ between peers, may be reordered. The "numpy" error model
-                # omits the check for division by zero, which cannot happen here and would prevent vectorisation.
-                name: numba.njit(
-                    signature, nogil=True, cache=cache, fastmath=name not in NAMES and {"reassoc"}, error_model="numpy"
-                )(getattr(kernels_numba if name in NAMES else kernels_blocks, name))
-                for name, signature in signatures.items()
-            },
-        )
+        compiled: dict[str, Any] = {}
+        for name, signature in signatures.items():
+            is_bit_exact = name in NAMES
+            source = kernels_numba if is_bit_exact else kernels_blocks
+            # Only inner products, whose bits may differ between peers, may be reordered.
+            fastmath = False if is_bit_exact else {"reassoc"}
+            # The "numpy" error model omits the check for division by zero, which cannot happen here and would prevent
+            # vectorisation.
+            compile_kernel = numba.njit(signature, nogil=True, cache=cache, fastmath=fastmath, error_model="numpy")
+            compiled[name] = compile_kernel(getattr(source, name))
+        return Kernels("numba", **compiled)
     finally:
         numba.config.CACHE_DIR = before
 
@@ -321,11 +322,14 @@ def results(kernels: Kernels) -> dict[str, bytes]:
         getattr(kernels, f"{codec}_add")(frozen(payload), f4(12345), into)
         found[f"{codec}_decode"], found[f"{codec}_add"] = out.tobytes(), into.tobytes()
         if codec.startswith("int"):
-            gram = np.full((4, 4), square := float(np.square(out, dtype=np.float64).sum()))
+            # Without the kernels for inner products, the expected result stands in for theirs.
+            square = float(np.square(out, dtype=np.float64).sum())
+            gram = np.full((4, 4), square)
             if kernels.block_products is not None and kernels.int8_dot is not None:
                 gram[:] = 0
                 kernels.block_products(np.full(4, payload.ctypes.data, np.int64), n, codec == "int4", gram)
-                square = kernels.int8_dot(frozen(payload), n, values[:0]) if codec == "int8" else square
+                if codec == "int8":
+                    square = kernels.int8_dot(frozen(payload), n, values[:0])
             found[f"{codec}_products"] = np.sqrt([square, *gram.flat]).astype(f4).tobytes()
 
     few = values.copy()

@@ -38,9 +38,10 @@ MAX_LEEWAY = 4.0
 """The largest factor by which a small weight widens a contribution's limit. A sixteenth of the median reaches it."""
 SPREAD = 4.0
 """The median deviations by which a product with the centre must be below the median one to count as opposing."""
-DELICATE_RADIUS, DELICATE_PRODUCT = 0.2, 0.002
-"""Rounding can decide what is clipped if τ is below this multiple of the median norm, or the median product with the
-centre is below this multiple of its square."""
+DELICATE_RADIUS = 0.2
+"""Rounding can decide what is clipped if τ is below this multiple of the median norm."""
+DELICATE_PRODUCT = 0.002
+"""Rounding can also decide if the median product with the centre is below this multiple of the squared median norm."""
 ITERATIONS = 10
 TILE = 8
 """The rows in a tile of the Gram matrix. At most twice as many contributions are decoded at once."""
@@ -181,32 +182,43 @@ def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
     """
     shares, lengths = sizes.shares, sizes.lengths
     norms = np.sqrt(gram.diagonal())
-    start, trim = clip_norms(norms, sizes), sizes.trim(norms)
+    start = clip_norms(norms, sizes)
+    trim = sizes.trim(norms)
     if len(shares) < FEWEST:
         return start
     scale = trim / lengths
-    if isinstance(gram, np.ndarray):  # In this order, it rounds as in every release.
-        gram, scale = gram * np.outer(trim, trim) / np.outer(lengths, lengths), np.ones(len(scale))
+    if isinstance(gram, np.ndarray):
+        # The matrix is scaled in place of each product, because in this order it rounds as in every release.
+        gram = gram * np.outer(trim, trim) / np.outer(lengths, lengths)
+        scale = np.ones(len(scale))
     squares = scale * scale * gram.diagonal()
-    usual, is_delicate = float(np.median(np.sqrt(squares))), False
+    median_norm = float(np.median(np.sqrt(squares)))
+    is_delicate = False
 
     def factors(centre: Doubles) -> Doubles:
+        """Return the share of each contribution's pull that is kept around this centre."""
         nonlocal is_delicate
         products = scale * (gram @ (scale * centre))
         distances = np.sqrt(np.maximum(squares - 2 * products + centre @ products, 0))
-        radius = max(RADIUS * median(distances.tolist()), LEAST_RADIUS * usual)
-        if sizes.is_divided:  # What remains is a margin for noise, which few members cannot estimate from each other.
+        radius = max(RADIUS * median(distances.tolist()), LEAST_RADIUS * median_norm)
+        if sizes.is_divided:
+            # A contribution's own part of the centre would hide that it opposes the others, so most of that part is
+            # taken out. What remains is a margin for noise, which few members cannot estimate from each other.
             products -= centre * (1 - centre) * squares
-        is_delicate |= radius < DELICATE_RADIUS * usual
-        is_delicate |= sizes.is_guarded and median(products.tolist()) < DELICATE_PRODUCT * usual**2
+        if radius < DELICATE_RADIUS * median_norm:
+            is_delicate = True
+        if sizes.is_guarded and median(products.tolist()) < DELICATE_PRODUCT * median_norm**2:
+            is_delicate = True
         kept = _shortened(distances / sizes.leeway, radius)
         return kept * _unopposed(products) if sizes.is_guarded else kept
 
     centre = shares * start.kept
     kept = factors(centre)
     for _ in range(ITERATIONS):
-        before, centre = centre, centre * (shares @ (1 - kept)) + shares * kept
-        kept = kept if (centre == before).all() else factors(centre)
+        previous = centre
+        centre = centre * (shares @ (1 - kept)) + shares * kept
+        if not (centre == previous).all():
+            kept = factors(centre)
     along = (shares * lengths) @ (1 - kept) + sizes.shortfall
     return Clipping(trim * (centre / lengths * along + shares * kept), kept, is_delicate)
 

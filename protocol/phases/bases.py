@@ -62,9 +62,11 @@ class Bases:
         self._transport = ScopedTransport(gossip.transport, f"base/{chain.index}/")
         self._store = Store(disks.open(bases_folder(chain.index)), chain.run_id, chain.layout, warn=self._warn)
         self.donor = Donor(
-            self._transport, self._store, warn=self._warn,
+            self._transport,
+            self._store,
+            warn=self._warn,
             admits=lambda peer: gossip.log.admits(peer, self._transport.passes) or peer == chain.owner,
-        )  # fmt: skip
+        )
         self._told_at = float("-inf")
         self._verified: set[bytes] = set()
 

@@ -174,7 +174,8 @@ class PhaseFollower:
             await asyncio.wait([task, change], return_when=asyncio.FIRST_COMPLETED)
             if not task.done():
                 newest = change.result()
-                self._witnessed = None if any(map(self._log.has_ended, newest.manifest.chains)) else newest
+                has_ended = any(self._log.has_ended(chain) for chain in newest.manifest.chains)
+                self._witnessed = None if has_ended else newest
                 if not (self._peers or self._is_stopping):
                     task.cancel()
                 for peer in self._peers:

@@ -165,9 +165,15 @@ class PhaseGossip:
     """
 
     def __init__(
-        self, transport: Transport, log: PhaseLog, disks: Disks | None = None, *, bootstrap: Sequence[PeerId] = (),
-        events: Events = lambda event, /, **fields: None, takes_any_ending: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        transport: Transport,
+        log: PhaseLog,
+        disks: Disks | None = None,
+        *,
+        bootstrap: Sequence[PeerId] = (),
+        events: Events = lambda event, /, **fields: None,
+        takes_any_ending: bool = False,
+    ) -> None:
         self.transport = transport
         self.log = log
         log.may_send_ending = lambda peer: takes_any_ending or peer in self.bootstrap
@@ -211,8 +217,9 @@ class PhaseGossip:
     @property
     def bootstrap(self) -> list[PeerId]:
         """The bootstrap peers of the run address and of the newest phase. Those that answer come first."""
-        peers = dict.fromkeys([*self._given, *map(peer_of, self.log.newest.bootstrap)])
-        others = [one for one in peers if one != self.transport.peer_id and one not in self.log.newest.servers.removed]
+        newest = self.log.newest
+        named = dict.fromkeys([*self._given, *map(peer_of, newest.bootstrap)])
+        others = [peer for peer in named if peer != self.transport.peer_id and peer not in newest.servers.removed]
         return sorted(others, key=lambda peer: peer not in self.transport.contacts())
 
     def peers(self, count: int) -> list[PeerId]:

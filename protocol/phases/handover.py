@@ -80,7 +80,9 @@ class Handover:
         try:
             await asyncio.shield(running)
         except (AtollError, OSError) as error:
-            if self._log.newest.outer_step or type(error) is not StateError:  # An archive lacks the initial weights.
+            # An archive lacks the initial weights, so that error is expected before the first outer step.
+            is_expected = self._log.newest.outer_step == 0 and type(error) is StateError
+            if not is_expected:
                 self._warn(f"the state of the previous phase could not be used: {error}")
         finally:
             # Even if this task is cancelled, the thread must end before the next phase closes its store.
@@ -155,7 +157,9 @@ class Handover:
     async def obtain(self, phase: Phase) -> None:
         """Wait until this peer has the base of ``phase``, which it has entered."""
         base, silence, now = phase.bases[self._index], phase.manifest.round.silence, self._transport.now
-        began, tried_at, pause = now(), now(), silence / 10
+        began = now()
+        tried_at = now()
+        pause = silence / 10
         has_warned = not base.head.outer_step  # The initial weights cannot be lost, since every node builds them.
         peers = self._gossip.peers(MAX_DONORS)
         if not self.bases.has(base.digest):

@@ -92,7 +92,8 @@ class PhaseLog:
         elif isinstance(content, Announcement):
             is_new = self._add_announcement(key, content)
         else:
-            is_new = (sender is None or self.may_send_ending(sender)) and self._add_ending(key, content.commit)
+            is_trusted = sender is None or self.may_send_ending(sender)
+            is_new = is_trusted and self._add_ending(key, content.commit)
         if is_new:
             self._sealed[key] = sealed
         return is_new

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from itertools import pairwise
 from typing import Annotated
 
@@ -15,7 +15,7 @@ import msgspec
 
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.phases import base_at
+from atoll.protocol.rules.phases import Phase, base_at
 from atoll.protocol.wire.cursor import MAX_CURSOR_BYTES
 from atoll.protocol.wire.messages import NO_DIGEST, Digest, encode
 from atoll.protocol.wire.requests import anybody, ask, serve_requests
@@ -76,37 +76,50 @@ class OfferServer:
     def promised(self) -> set[bytes]:
         """Return the chains whose offered states must stay, and stop offering those whose stores may be removed."""
         running = [phase for phase in self._log.phases if phase.state == "running"]
-        kept = {one for phase in running[-2:] for one in phase.chain_ids}
-        self._left = {one: bases for one, bases in self._left.items() if one in kept}
+        kept = _recent_chains(running)
+        self._left = {run_id: bases for run_id, bases in self._left.items() if run_id in kept}
         return {chain for chain, until in self._promised_until.items() if self._transport.now() < until}
 
     async def offers(self, run_id: bytes) -> list[Base]:
         """Return the states of a chain that this peer can rebuild, and keep them for :data:`PROMISE` seconds."""
         running = [phase for phase in self._log.phases if phase.state == "running" and phase.error is None]
-        chain = next((one for phase in running for one in phase.manifest.chains if one.run_id == run_id), None)
+        chains = (chain for phase in running for chain in phase.manifest.chains)
+        chain = next((chain for chain in chains if chain.run_id == run_id), None)
         if chain is None:
             return []
+        until = self._transport.now() + PROMISE
         # Anybody may ask, so a chain that only a promise has kept is not promised again.
-        newest, until = self._log.newest, self._transport.now() + PROMISE
-        kept = {one for phase in running[-2:] for one in phase.chain_ids} | {base.chain for base in newest.bases}
+        kept = _recent_chains(running) | {base.chain for base in self._log.newest.bases}
         if run_id not in kept:
-            return [] if chain.phase else [base_at(chain, chain.start.head, NO_DIGEST, 0, 0)]
+            return [] if chain.phase else [_start_of(chain)]
         self._promised_until[run_id] = until
-        found = self._left.get(run_id, [])
-        if (peer := self._peers.get(run_id)) is not None and peer.head.height:
+
+        bases = self._left.get(run_id, [])
+        peer = self._peers.get(run_id)
+        if peer is not None and peer.head.height:
             position = peer.replica.position
             promised = peer.store.promise(peer.head, lambda: self._transport.now() < until)
             digest = await peer.replica.digest(self._transport)
-            is_current = peer.replica.position is position
-            found = await self._transport.offload(_logged, peer, promised)
+            is_current = peer.replica.position is position  # A commit may have been applied during the wait.
+            bases = await self._transport.offload(_logged, peer, promised)
             if is_current:
-                found.append(Base(run_id, position.head, digest, position.tokens, position.cursor))
-        has_start = not chain.phase or self._has_base(chain)
-        return [base_at(chain, chain.start.head, NO_DIGEST, 0, 0)] * has_start + found
+                bases.append(Base(run_id, position.head, digest, position.tokens, position.cursor))
+        if not chain.phase or self._has_base(chain):
+            return [_start_of(chain), *bases]
+        return list(bases)
 
     async def _reply(self, peer: PeerId, request: _Request) -> bytes:
         async with self._reading:  # Rounds need the other threads.
             return encode(_Offers(await self.offers(request.chain)))
+
+
+def _recent_chains(running: Sequence[Phase]) -> set[bytes]:
+    """Return the chains of the last two running phases. The stores of older ones are removed."""
+    return {run_id for phase in running[-2:] for run_id in phase.chain_ids}
+
+
+def _start_of(chain: Manifest) -> Base:
+    return base_at(chain, chain.start.head, NO_DIGEST, 0, 0)
 
 
 def _logged(peer: Peer, restorable: Collection[bytes]) -> list[Base]:

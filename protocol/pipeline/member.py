@@ -218,7 +218,8 @@ class LaneMember(Island):
 
     def set_batch(self, batch: float) -> None:
         shape = self.compute.shape
-        self._batch = min(max(round(batch / shape.micro_batch), 1) * shape.micro_batch, shape.batch)
+        micro_batches = max(round(batch / shape.micro_batch), 1)
+        self._batch = min(micro_batches * shape.micro_batch, shape.batch)
 
     def lease(self, spans: list[Span]) -> None:
         if self._is_first and (granted := [(span.start, span.count) for span in spans if span.count]):

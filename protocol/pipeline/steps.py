@@ -59,6 +59,12 @@ class _Step:
     """The number of micro-batches that have arrived, gone on, come back, and completed their backward pass here."""
     is_dropped: bool = False
 
+    def expects(self, frame: Backward) -> bool:
+        """Return whether this is the next gradient that is due. The last one, and no other, must carry the norms."""
+        is_next = frame.index == self.returned and frame.index < self.forwarded
+        is_last = frame.index == self.count - 1
+        return is_next and bool(frame.norms) == is_last
+
 
 class Steps:
     """Runs the steps of one lane member.
@@ -80,7 +86,9 @@ class Steps:
         """The micro-batches of the next step."""
         self._is_last = lane.stage == lane.count - 1
         self._step: _Step | None = None
-        self._begun = self._decided = 0
+        self._begun = 0
+        self._decided_count = 0
+        """The micro-batches of the step that was decided last."""
         self.decision: Apply | None = None
         """The step that counts, but has not been applied here yet."""
 
@@ -92,7 +100,7 @@ class Steps:
     @property
     def batch(self) -> int:
         """The sequences of the step that was decided last."""
-        return min(self._decided * self._compute.shape.micro_batch, self._compute.shape.batch)
+        return min(self._decided_count * self._compute.shape.micro_batch, self._compute.shape.batch)
 
     async def begin(self, units: list[int]) -> None:
         """In the first stage, begin a step on these sample units."""
@@ -152,7 +160,7 @@ class Steps:
             return  # The step was given up while the frame was under way.
         elif isinstance(frame, Cancel):
             self._cancel(step, is_non_finite=frame.is_non_finite)
-        elif frame.index == step.returned < step.forwarded and bool(frame.norms) == (frame.index == step.count - 1):
+        elif step.expects(frame):
             step.returned += 1
             step.gradients.append(frame)
         else:
@@ -193,7 +201,8 @@ class Steps:
         if step.later is not None:
             step.later.send(decision)
         if self.decision is None:  # Otherwise this step was skipped before it reached the device.
-            self.decision, self._decided = decision, step.count
+            self.decision = decision
+            self._decided_count = step.count
             self._on_decided()
 
     def _cancel(self, step: _Step, *, is_non_finite: bool = False) -> None:
@@ -239,7 +248,8 @@ class Steps:
 
     async def _pass_back(self, step: _Step, frame: Backward) -> None:
         """Send a gradient on. The last one collects the norms, and with it the first stage decides the step."""
-        is_final, norm = frame.index == step.count - 1, 0.0
+        is_final = frame.index == step.count - 1
+        norm = 0.0
         if is_final:
             norms, loss = await self._compute.summarise()
             frame = Backward(step.number, frame.index, frame.gradient, norms + frame.norms, loss or frame.loss)

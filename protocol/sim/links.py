@@ -128,6 +128,7 @@ class Uplink:
         self.rate = rate
         self._small_size = small
         self._cycle = small_turns + 1
+        """The turns in a cycle. Bulk data has turn 0, and small messages have the others."""
         self.free_at = 0.0
         self.paused = False
         self._small: deque[Flow] = deque()
@@ -196,6 +197,7 @@ class Downlink:
         self.rate = rate
         self._small_size = small
         self._cycle = small_turns + 1
+        """The turns in a cycle. Bulk data has turn 0, and small messages have the others."""
         self.free_at = 0.0
         self._current: Piece | None = None
         self._small: deque[Inflow] = deque()
@@ -238,15 +240,19 @@ class Detour:
 
     def __init__(self, relay: Downlink, link: Link, downlink: Downlink) -> None:
         self.arriving: deque[Piece] = deque()
-        self._relay, self._link, self._downlink = relay, link, downlink
+        self._relay = relay
+        self._link = link
+        self._downlink = downlink
         self._pieces: deque[Piece] = deque()
+        """The pieces that are on their way. The relay's queue holds a stand-in of the same size for each."""
 
     def offer(self, piece: Piece) -> None:
         self._pieces.append(piece)
         self._relay.offer(Piece(self, piece.size, earliest=piece.earliest))
 
     def deliver(self, piece: Piece) -> None:
-        forwarded, loop = self._pieces.popleft(), self._relay.loop
+        forwarded = self._pieces.popleft()
+        loop = self._relay.loop
         when = loop.clock + self._link.latency
         forwarded.earliest = when - piece.size / self._downlink.rate
         loop.kernel_at(when, self._downlink.offer, forwarded)

@@ -273,7 +273,9 @@ class SimNetwork(WireObserver):
 
     def relayed_share(self, host: SimHost) -> float | None:
         """Return the share of a host's calls to others behind NAT that needed a circuit, if it made any."""
-        calls = self.relay.calls.get(host.name) if self.relay is not None else None
+        if self.relay is None:
+            return None
+        calls = self.relay.calls.get(host.name)
         return sum(calls.values()) / len(calls) if calls else None
 
     def latency_of(self, source: str, target: str) -> float:
@@ -394,7 +396,8 @@ class SimNetwork(WireObserver):
         there.carry(when, lambda: self._dialled(dial, target))
 
     def _dialled(self, dial: Dial, target: SimHost) -> None:
-        caller, relay = dial.transport.host, self.relay
+        caller = dial.transport.host
+        relay = self.relay
         behind_nat = not target.reachable and not dial.transport.nic.connected(target.transport.nic)
         if not target.powered:
             return

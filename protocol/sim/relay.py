@@ -57,10 +57,13 @@ class SimRelay:
 
     def carries(self, one: SimHost, other: SimHost) -> bool:
         """Return whether the traffic between two hosts needs a circuit."""
-        if one.reachable or other.reachable or (one.box is not None and one.box is other.box):
+        is_same_box = one.box is not None and one.box is other.box
+        if one.reachable or other.reachable or is_same_box:
             return False
+        # A hash decides whether a pair can punch a hole, so the answer is the same in both directions and at all times.
         pair = f"{self.host.network.seed}/punch/{sorted([one.name, other.name])}"
-        return int.from_bytes(blake3(pair.encode()).digest(4)) >= self.punches * 2**32
+        draw = int.from_bytes(blake3(pair.encode()).digest(4))
+        return draw >= self.punches * 2**32
 
     def introduces(self, caller: SimHost, target: SimHost) -> bool:
         """Return whether both hosts are in contact with the relay."""
@@ -73,13 +76,15 @@ class SimRelay:
             self.calls.setdefault(caller.name, {})[target.name] = needs_circuit
         if not needs_circuit:
             return True
-        network, pair = self.host.network, frozenset([caller.transport.nic, target.transport.nic])
+        network = self.host.network
+        pair = frozenset([caller.transport.nic, target.transport.nic])
         if pair not in self._circuits:
             self._expire()
+            # Both counts include the new circuit. That of a host also includes its reservation.
             reservations = sum(not (host.reachable or host.dead) for host in network.hosts.values())
-            streams = reservations + 2 * len(self._circuits) + 2
-            held = max(sum(nic in circuit for circuit in self._circuits) for nic in pair) + 2
-            if streams > self.max_streams or held > self.max_per_peer:
+            streams = reservations + 2 * (len(self._circuits) + 1)
+            streams_of_busier_host = max(self._circuits_of(nic) for nic in pair) + 2
+            if streams > self.max_streams or streams_of_busier_host > self.max_per_peer:
                 self.refusals += 1
                 return False
             self.most_streams = max(self.most_streams, streams)
@@ -89,15 +94,23 @@ class SimRelay:
     def stop(self, hosts: Collection[SimHost]) -> None:
         """Close all circuits, and break the streams that ``hosts`` have on them."""
         self._circuits.clear()
-        for wire in [wire for host in hosts for wire in host.transport.nic.wires.values() if wire.relay is not None]:
-            wire.reset("its relay has stopped")
+        wires = [wire for host in hosts for wire in host.transport.nic.wires.values()]
+        for wire in wires:
+            if wire.relay is not None:
+                wire.reset("its relay has stopped")
+
+    def _circuits_of(self, nic: Nic) -> int:
+        return sum(nic in circuit for circuit in self._circuits)
 
     def _expire(self) -> None:
-        now, network = self.host.network.loop.clock, self.host.network
+        """Close the circuits of dead hosts and the idle ones, and renew those that carry a stream."""
+        network = self.host.network
+        now = network.loop.clock
         alive = {host.transport.nic for host in network.hosts.values() if not host.dead}
-        for pair, used in list(self._circuits.items()):
+        for pair, used_at in list(self._circuits.items()):
             one, other = pair
-            if pair <= alive and one.connected(other):
+            are_both_alive = pair <= alive
+            if are_both_alive and one.connected(other):
                 self._circuits[pair] = now
-            elif not pair <= alive or now - used >= IDLE:
+            elif not are_both_alive or now - used_at >= IDLE:
                 del self._circuits[pair]

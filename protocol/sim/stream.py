@@ -133,7 +133,8 @@ class Pipe:
     # -- the sender's side
 
     def push(self, frame: bytes) -> None:
-        size, uplink = HEADER + self._size_of(frame), self._uplink
+        size = HEADER + self._size_of(frame)
+        uplink = self._uplink
         self.writer.bytes_sent += self.writer.wire.counted(size - HEADER)
         fits = size <= PACKET and self.accepted + size <= self.acknowledged + self.window
         if fits and not self._queue and uplink.idle:
@@ -163,7 +164,8 @@ class Pipe:
 
     def _piece_size(self) -> int:
         rate = min(self._uplink.rate, self._downlink.rate, self.link.bandwidth)
-        largest, carried = self.writer.wire.piece, rate * self.writer.wire.scale.piece_time
+        largest = self.writer.wire.piece
+        carried = rate * self.writer.wire.scale.piece_time
         return largest if carried >= largest else max(PACKET, int(carried))
 
     def sendable(self) -> bool:

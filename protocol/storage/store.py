@@ -361,7 +361,9 @@ class Store:
             since: A height from which to keep the log in any case, because other peers still need it.
         """
         promised = {start for start, is_binding in self._promised.items() if is_binding()}
-        self._keep({*self._leading_to(head), *keep, *promised}, 0 if NO_DIGEST in promised else since)
+        if NO_DIGEST in promised:
+            since = 0  # The states after the initial one are restored from the start of the log.
+        self._keep({*self._leading_to(head), *keep, *promised}, since)
         # An abandoned download that is older than all checkpoints that peers keep cannot be resumed.
         remove_up_to(self.disk, min((held.head.height for held in self.checkpoints.all()), default=0))
 
@@ -372,10 +374,12 @@ class Store:
         disk ends all promises.
         """
         starts = self._leading_to(head)
-        starts |= {NO_DIGEST} if len(starts) < 2 else set()
-        earlier = {start: test for start, test in self._promised.items() if test()}
-        self._promised = earlier | dict.fromkeys(starts, is_binding)
-        return {*starts, *self.log.above(starts)} & self.restorable().keys()
+        if len(starts) < 2:  # Until there are two checkpoints, the older recent states start from the initial one.
+            starts.add(NO_DIGEST)
+        still_binding = {start: test for start, test in self._promised.items() if test()}
+        self._promised = still_binding | dict.fromkeys(starts, is_binding)
+        recent = {*starts, *self.log.above(starts)}
+        return recent & self.restorable().keys()
 
     def _chain(self, head: Head) -> set[bytes]:
         """Return the ids of a commit and of its ancestors, as far as the log knows them."""

@@ -87,6 +87,9 @@ def box_of_member(member: Member) -> str:
 
 def remember_box(passes: Passes, run_id: bytes, peer: str, data: bytes, admits: Callable[[PeerId], bool]) -> None:
     """Note the box of a peer that has itself shown the pass ``data``, if it is genuine and ``admits`` takes the box."""
-    found = open_pass(run_id, peer, data)
-    if found is not None and found.index and passes.box_of(found.box) == found.box and admits(PeerId(found.box)):
-        passes.add(peer, found.box, found.index)
+    shown = open_pass(run_id, peer, data)
+    if shown is None or shown.index == 0:  # The first node has the id of its box anyway.
+        return
+    is_box_inside_another = passes.box_of(shown.box) != shown.box
+    if not is_box_inside_another and admits(PeerId(shown.box)):
+        passes.add(peer, shown.box, shown.index)

@@ -22,7 +22,8 @@ def has_relay(addresses: Iterable[str]) -> bool:
 
 def relays_in(addresses: Iterable[str]) -> list[str]:
     """Return the peer ids of the relays at which a peer with these multiaddresses holds reservations."""
-    return [text.partition("/p2p-circuit")[0].rpartition("/")[2] for text in addresses if is_circuit(text)]
+    relay_addresses = [text.partition("/p2p-circuit")[0] for text in addresses if is_circuit(text)]
+    return [address.rpartition("/")[2] for address in relay_addresses]
 
 
 def connection_of(is_reachable: bool | None, is_relayed: bool) -> Connection:
@@ -32,7 +33,9 @@ def connection_of(is_reachable: bool | None, is_relayed: bool) -> Connection:
     """
     if is_reachable is None:
         return "unknown"
-    return "direct" if is_reachable else "relayed" if is_relayed else "outbound only"
+    if is_reachable:
+        return "direct"
+    return "relayed" if is_relayed else "outbound only"
 
 
 def can_connect(record: Record) -> bool:

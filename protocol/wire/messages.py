@@ -200,13 +200,17 @@ else:
 
 def shorten_seal(message: Any) -> None:
     """Replace the ``seal`` of a frozen message with a plain :class:`Seal` if it has no helpers."""
-    if isinstance(seal := message.seal, HelpedSeal) and not seal.helping:
-        msgspec.structs.force_setattr(message, "seal", Seal(*msgspec.structs.astuple(seal)[:-1]))
+    seal = message.seal
+    if isinstance(seal, HelpedSeal) and not seal.helping:
+        plain = Seal(*msgspec.structs.astuple(seal)[:-1])
+        msgspec.structs.force_setattr(message, "seal", plain)
 
 
 def helped(seal: Seal, helpers: tuple[Helper, ...]) -> Seal:
     """Return a plain seal with helpers added, or unchanged if there are none."""
-    return HelpedSeal(**msgspec.structs.asdict(seal), helping=helpers) if helpers else seal
+    if not helpers:
+        return seal
+    return HelpedSeal(**msgspec.structs.asdict(seal), helping=helpers)
 
 
 class ChunkEntry(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):

@@ -16,10 +16,16 @@ class Passes:
 
     def add(self, peer: str, box: str, index: int) -> None:
         """Note a node. A box has one node for each index, so a new one replaces the old one."""
-        for place in ((box, index), *([next(iter(self._nodes))] if len(self._nodes) >= MAX_REMEMBERED else [])):
-            if self._boxes.get(old := self._nodes.pop(place, "")) == place[0]:
-                del self._boxes[old]
-        self._nodes[box, index], self._boxes[peer] = peer, box
+        displaced = [(box, index)]
+        if len(self._nodes) >= MAX_REMEMBERED:
+            oldest = next(iter(self._nodes))
+            displaced.append(oldest)
+        for old_box, old_index in displaced:
+            old_peer = self._nodes.pop((old_box, old_index), "")
+            if self._boxes.get(old_peer) == old_box:  # Otherwise the place was empty, or its node has moved on.
+                del self._boxes[old_peer]
+        self._nodes[box, index] = peer
+        self._boxes[peer] = box
 
     def box_of(self, peer: str) -> str:
         """Return the box of a peer, or the peer itself if none is known."""

@@ -32,8 +32,10 @@ MAX_USES = 4096
 MAX_BOOTSTRAP_PEERS = 8
 """The most bootstrap peers that one ticket names."""
 MAX_LABEL = 64
-MAX_SPEED, MAX_GRANT = 4, 1000
-"""The largest speed allowance before protocol version 5, and since."""
+MAX_SPEED = 4
+"""The largest speed allowance before protocol version 5."""
+MAX_GRANT = 1000
+"""The largest speed allowance since protocol version 5."""
 LATEST = 253_402_300_799
 """The last second of the year 9999, in Unix time."""
 

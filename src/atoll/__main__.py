@@ -174,7 +174,8 @@ def _defect(error: BaseException, state: Path | None) -> int:
     """Save the traceback of a bug to a file and tell the user its path. An error after Ctrl-C is not a bug."""
     if early.interrupted():
         return early.INTERRUPTED
-    if (shortage := thread_shortage("".join(traceback.format_exception(error)))) is not None:
+    shortage = thread_shortage("".join(traceback.format_exception(error)))
+    if shortage is not None:
         return _fail(shortage, 7)
     text = _without_secrets(
         f"atoll {__version__}, Python {platform.python_version()}, {platform.platform()}\n"

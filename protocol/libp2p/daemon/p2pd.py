@@ -270,7 +270,8 @@ class _Watch(asyncio.SubprocessProtocol):
                 self.lines.append(text[:300])
                 if text.startswith("runtime") and self.shortage is None:
                     cause = thread_shortage(text)
-                    self.shortage = cause and f"{text[:100]}. That is, {cause}"
+                    if cause is not None:
+                        self.shortage = f"{text[:100]}. That is, {cause}"
                 if text.startswith("Peer ID:"):
                     self.ready.set()
 
@@ -335,7 +336,8 @@ class Daemon:
         launcher = [sys.executable, "-I", "-S", "-c", _DIE_WITH_PARENT, str(os.getpid()), str(HAS_PRCTL)]
         command = [*launcher, str(P2PD), *options.arguments(control)]
         # The peer needs more CPU time for each byte than the daemon, whose spare threads would only wake one another.
-        threads = {"GOMAXPROCS": str(min(max(pool_threads() // 2, 1), 2 * HELPER_THREADS))}
+        half_of_a_pool = max(pool_threads() // 2, 1)
+        threads = {"GOMAXPROCS": str(min(half_of_a_pool, 2 * HELPER_THREADS))}
         try:
             process, watch = await asyncio.get_running_loop().subprocess_exec(
                 _Watch,

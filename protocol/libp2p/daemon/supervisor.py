@@ -228,8 +228,11 @@ class Supervisor:
             daemon, p2p = self.current(), self._p2p
             status = await daemon.wait()
             if self._is_wanted.is_set():
-                log.warning("the p2p daemon exited with status %d and is being restarted; it said: %s",
-                            status, daemon.last_words())  # fmt: skip
+                log.warning(
+                    "the p2p daemon exited with status %d and is being restarted; it said: %s",
+                    status,
+                    daemon.last_words(),
+                )
             self.up.clear()
             self.daemon = self._p2p = None
             await self._drop(daemon, p2p)

@@ -97,7 +97,7 @@ class RelayClient:
         """Whether to announce the reservations. It is False once other peers have reached this one directly."""
         self.is_refused = False
         """Whether the last request for a reservation was refused because the relay is full."""
-        self._ways: deque[bool] = deque(maxlen=32)
+        self._needed_circuit: deque[bool] = deque(maxlen=32)
         """For each recent connection that we made to a peer behind NAT, whether it needed a circuit."""
         self._supervisor = supervisor
         self._book = book
@@ -135,7 +135,9 @@ class RelayClient:
 
     def relayed_share(self) -> float | None:
         """See :meth:`atoll.protocol.wire.transport.Transport.relayed_share`."""
-        return sum(self._ways) / len(self._ways) if self._ways and self.is_needed else None
+        if not (self._needed_circuit and self.is_needed):
+            return None
+        return sum(self._needed_circuit) / len(self._needed_circuit)
 
     def carries(self, where: bytes) -> bool:
         """Return whether a connection from the binary multiaddress ``where`` really comes from another machine."""
@@ -174,7 +176,7 @@ class RelayClient:
         try:
             await self._reach(daemon, peer, routes, min(timeout / _UNHURRIED, 1.0))
             if peer in self._used or peer not in self._answering:  # Otherwise the peer's own call has connected us.
-                self._ways.append(peer in self._used)
+                self._needed_circuit.append(peer in self._used)
         except AtollError as error:
             return error
         finally:

@@ -26,8 +26,10 @@ async def drops_large_packets(host: str, port: int) -> bool | None:
     The result is None if no such listener answers there.
     """
     is_answered = await _is_answered(host, port, None)
-    if is_answered is not False:
-        return None if is_answered is None else False
+    if is_answered is None:
+        return None
+    if is_answered:
+        return False
     if not await _is_answered(host, port, SMALL_SEGMENT):
         return None
     # Full packets get a second try, so that a short outage is not mistaken for this fault.
@@ -36,7 +38,8 @@ async def drops_large_packets(host: str, port: int) -> bool | None:
 
 async def _is_answered(host: str, port: int, segment: int | None) -> bool | None:
     """Return whether long proposals are declined in time, or None if not even the short greeting is returned."""
-    loop, is_greeted = asyncio.get_running_loop(), False
+    loop = asyncio.get_running_loop()
+    is_greeted = False
 
     async def receives(expected: bytes) -> bool:
         while expected:
@@ -59,7 +62,8 @@ async def _is_answered(host: str, port: int, segment: int | None) -> bool | None
                 return None
             async with asyncio.timeout(PATIENCE):
                 await loop.sock_sendall(connection, _PROPOSAL * _PROPOSALS)
-                return await receives(_DECLINED * _PROPOSALS) or None
+                is_declined = await receives(_DECLINED * _PROPOSALS)
+                return True if is_declined else None  # Any other answer is not that of a libp2p listener.
     except TimeoutError:
         return False if is_greeted else None
     except OSError:
