@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from tests.means import read_commit
 from tests.real.harness import Place, Process, disagreements
 from tests.real.namespaces import Internet
+from tests.recomputed_averages import read_commit
 
 from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.rules.commits import contributed

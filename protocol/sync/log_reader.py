@@ -9,10 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from atoll.protocol.base.errors import (
-    PeerMisbehaved,
-    PeerSlow,
-)
+from atoll.protocol.base.errors import PeerMisbehaved, PeerSlow
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.allotments import cursor_before
 from atoll.protocol.rules.commits import (
@@ -30,29 +27,11 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.anchor_proofs import MAX_LINEAGE, MAX_LINEAGE_BYTES
 from atoll.protocol.wire.anchor import Anchor
 from atoll.protocol.wire.identity import Signer
-from atoll.protocol.wire.messages import (
-    MAX_MEMBERS,
-    NO_DIGEST,
-    Body,
-    Commit,
-    Head,
-    decode,
-    encode,
-    hash_of,
-    head_of,
-)
+from atoll.protocol.wire.messages import MAX_MEMBERS, NO_DIGEST, Body, Commit, Head, decode, encode, hash_of, head_of
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
 
 from .client import SLOWEST, Declined, expect, receive_response, send_request
-from .messages import (
-    PAGE_BYTES,
-    PAGE_COMMITS,
-    PROTOCOL,
-    Bodies,
-    Chain,
-    GetChain,
-    GetLineage,
-)
+from .messages import PAGE_BYTES, PAGE_COMMITS, PROTOCOL, Bodies, Chain, GetChain, GetLineage
 from .plan import Step
 
 MAX_LOG = 1 << 14

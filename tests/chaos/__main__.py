@@ -33,9 +33,9 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Ed25519Signer
 
 from ..commands import add_faults, run_command
-from ..means import Means
 from ..real import leaks
 from ..real.harness import OWNER, TooLate, place, text_folder, until
+from ..recomputed_averages import Means
 from . import judge
 from .field import Field, Slot
 from .hosts import Hosts, Unavailable

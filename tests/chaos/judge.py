@@ -29,10 +29,10 @@ from atoll.protocol.rules.manifest import Manifest, RoundSection
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Commit, hash_of
 
-from ..due import BUSY, inner_seconds
-from ..means import read_commit
+from ..recomputed_averages import read_commit
 from ..simulated.accounts import DROPPED
 from ..simulated.bound import round_seconds
+from ..time_until_round import BUSY, inner_seconds
 from .field import Life, Slot, Strike
 from .schedule import AWAY, LEAVING
 
@@ -350,8 +350,8 @@ def waits(
     """Time from each fault to the next commit that the others have without its victim, against the bound.
 
     That is (v + 1)·(D + 3T) for v void rosters, the inner steps that those in that commit still had to do at the fault,
-    and :data:`~tests.due.BUSY`. Where a round was in flight at the fault and was committed with the victim, it has the
-    same without inner steps, and the next one counts from its commit.
+    and :data:`~tests.time_until_round.BUSY`. Where a round was in flight at the fault and was committed with the
+    victim, it has the same without inner steps, and the next one counts from its commit.
     A roster sealed after the fault may have the victim again, when it has come back by then. What a node only catches
     up with was committed when the first of them had it.
 

@@ -37,7 +37,6 @@ from atoll.node.runtime.contribution_log import FOLDER, SUFFIX
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Ed25519Signer
 
-from ..means import Means
 from ..real import leaks
 from ..real.harness import (
     LOOPBACK,
@@ -53,6 +52,7 @@ from ..real.harness import (
     text_folder,
     until,
 )
+from ..recomputed_averages import Means
 from . import judge
 from .field import LEAVE, ROSTERS, Life, Slot, Strike
 from .mortal import KILL, ORDER, PHASES, ROLES, STOP, Order, Struck

@@ -28,7 +28,7 @@ from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Ed25519Signer
 
-from ..means import Found, Means, read_commit
+from ..recomputed_averages import Found, Means, read_commit
 from ..stopping import stop
 from ..support.kernel_cache import STATE_HOME
 from . import leaks

@@ -21,8 +21,8 @@ from atoll.node.monitor.events import Event
 from atoll.protocol.wire.address import Multiaddr, RunAddress
 from atoll.protocol.wire.identity import load_identity
 
-from ..due import BUSY, inner_seconds
 from ..stopping import stop
+from ..time_until_round import BUSY, inner_seconds
 from . import leaks
 from .harness import (
     LEAVE,

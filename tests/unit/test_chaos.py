@@ -29,9 +29,9 @@ from ..chaos.__main__ import parse, repeating
 from ..chaos.field import Life, Slot, Strike, keep_export
 from ..chaos.hosts import Hosts
 from ..chaos.schedule import KINDS, NAMED, schedule
-from ..due import BUSY
 from ..simulated.swarm import Swarm, manifest, start_params
 from ..soak.payload import late
+from ..time_until_round import BUSY
 
 
 def life(events: list[dict[str, Any]], peer: str, began: float = 0.0, ended: float | None = None) -> Life:

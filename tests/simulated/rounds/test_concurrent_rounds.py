@@ -33,7 +33,7 @@ from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import Body, Commit, Head, Member, Part, Seal, Vote, hash_of, vote_bytes
 from atoll.protocol.wire.transport import PeerId
 
-from ...flights import InFlight, measure
+from ...rounds_in_flight import InFlight, measure
 from ..faults import Chaos
 from ..island import SimulatedIsland
 from ..support.plain_training import ALL, PLAIN, island_of, trained, trained_steps

@@ -17,7 +17,7 @@ from atoll.protocol.rules.averaged_chunk import hash_chunk
 from atoll.protocol.rules.commits import bitmap
 from atoll.protocol.wire.messages import ChunkEntry, Commit, hash_of
 
-from ..means import Found, Means
+from ..recomputed_averages import Found, Means
 from ..simulated.swarm import Swarm, manifest
 
 

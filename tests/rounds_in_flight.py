@@ -1,4 +1,4 @@
-"""What several rounds in flight save: ``python -m tests.flights``.
+"""What several rounds in flight save: ``python -m tests.rounds_in_flight``.
 
 A simulated swarm whose model is cut into fragments, with one round in flight at a time (τ = H / P) and with several (up
 to τ = H), on the same links. Printed are the share of the time in which one trainer stood still, how long its rounds
@@ -113,7 +113,9 @@ def measure(
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print the table; returns the exit code."""
     parser = argparse.ArgumentParser(
-        prog="python -m tests.flights", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="python -m tests.rounds_in_flight",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--fragments", type=int, default=3)
     parser.add_argument("--inner-steps", type=int, default=21, help="of 0.1 s each")
