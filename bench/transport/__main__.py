@@ -18,8 +18,8 @@ from typing import Any
 from atoll.protocol.libp2p.transport import HivemindTransport
 from atoll.protocol.wire.transport import PeerId, Stream
 
-from .support.common import Row, add_rows, cpu, stamp
-from .support.options import at_least, rows_file
+from ..support.common import Row, add_rows, cpu, stamp
+from ..support.options import at_least, rows_file
 
 RUN = bytes(range(32))
 KEYS = [f"peers/{bucket}" for bucket in range(4)]
