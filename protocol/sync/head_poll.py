@@ -5,14 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-from atoll.protocol.base.errors import (
-    NetworkDown,
-)
+from atoll.protocol.base.errors import NetworkDown
 from atoll.protocol.wire.transport import PeerId
 
-from .messages import (
-    Heads,
-)
+from .messages import Heads
 
 
 class HeadPoll:

@@ -12,42 +12,22 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate
 
-from atoll.protocol.base.errors import (
-    Fault,
-    NetworkDown,
-    PeerMisbehaved,
-    PeerUnreachable,
-    TransportError,
-    fault_of,
-)
+from atoll.protocol.base.errors import Fault, NetworkDown, PeerMisbehaved, PeerUnreachable, TransportError, fault_of
 from atoll.protocol.codecs import averages_codec, get_codec
 from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.rules.commits import (
-    parent_of,
-)
+from atoll.protocol.rules.commits import parent_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.checkpoints import digest_of
 from atoll.protocol.wire.anchor import Anchor, could_hold
 from atoll.protocol.wire.identity import Signer
-from atoll.protocol.wire.messages import (
-    NO_DIGEST,
-    Body,
-    Head,
-    better,
-    encode,
-)
+from atoll.protocol.wire.messages import NO_DIGEST, Body, Head, better, encode
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .anchor_gossip import AnchorTracker
 from .client import Declined, ask
 from .head_poll import HeadPoll
 from .log_reader import HASH_BYTES, LINEAGE_RATE, MAX_LOG, WAY, LogReader, commit_limit, position_before
-from .messages import (
-    Data,
-    GetHashes,
-    GetHeads,
-    Heads,
-)
+from .messages import Data, GetHashes, GetHeads, Heads
 from .plan import Plan, Start, Step
 
 __all__ = [
