@@ -2,8 +2,10 @@
 
 The units of an epoch that are not leased yet are divided into *allotments*. A peer leases from the front of its own.
 One that has none, or will finish much earlier than another, takes the back of the allotment that would last longest,
-so that both finish together. An epoch is therefore used up before the next one begins, whoever joins or leaves. The
-rules are specified in docs/spec/leases.md, and use only integers.
+so that both finish together. An epoch is therefore used up before the next one begins, whoever joins or leaves.
+
+This is consensus, apart from the forecast :func:`allotted_to`. The rules are specified in docs/spec/leases.md, and use
+only integers.
 """
 
 from __future__ import annotations
@@ -19,17 +21,26 @@ from .group_share import tag_of
 from .manifest import Manifest
 
 MEMORY = 32
-"""With each commit, every pace loses one part in this many."""
+"""The commits over which a peer's *pace* is averaged. The pace measures how fast it leases units.
+
+Each commit takes 1/32 off every pace, and adds the units that the peer asks for. A peer that asks for 10 units in every
+commit therefore approaches a pace of about 300.
+"""
 REST = 128
-"""Peers that are present may finish the last part in this many of an epoch, while others begin the next."""
+"""The last 1/128 of an epoch is left to the roster's members that hold it, while others begin the next epoch."""
 MAX_SPANS = 4
 """The most leases that one commit grants to a member."""
+
+_Range = tuple[int, int]
+"""The first unit and the number of units."""
 
 
 def epoch_units(manifest: Manifest) -> int:
     """Return the sample units in an epoch, or 0 if the run's leases are adjacent."""
     units = manifest.data.get("epoch_units", 0)
-    return units if isinstance(units, int) and manifest.round.max_lease <= units <= 2**53 else 0
+    if isinstance(units, int) and manifest.round.max_lease <= units <= 2**53:
+        return units
+    return 0
 
 
 def cursor_after(body: Body) -> int | Cursor:
@@ -40,143 +51,192 @@ def cursor_after(body: Body) -> int | Cursor:
 def cursor_before(body: Body) -> int | Cursor:
     """Return the data position that a commit claims for its parent. Raises :class:`PeerMisbehaved`."""
     if isinstance(body.cursor, int):
-        if (cursor := body.cursor - sum(lease.span.count for lease in body.leases)) < 0:
+        cursor = body.cursor - sum(lease.span.count for lease in body.leases)
+        if cursor < 0:
             raise PeerMisbehaved("a body whose cursor is less than its own leases")
         return cursor
-    ranges = sorted(one for allotment in body.cursor.before.allotments for one in allotment.ranges)
-    starts = [start for start, _ in ranges] + [body.cursor.before.end]
-    if any(not 0 < count <= later - start for (start, count), later in zip(ranges, starts[1:], strict=True)):
-        raise PeerMisbehaved("a body whose allotments overlap")
-    return _plain(body.cursor.before)
+    before = body.cursor.before
+    ranges = sorted(unit_range for allotment in before.allotments for unit_range in allotment.ranges)
+    starts = [start for start, _ in ranges] + [before.end]
+    for (start, count), next_start in zip(ranges, starts[1:], strict=True):
+        if not 0 < count <= next_start - start:
+            raise PeerMisbehaved("a body whose allotments overlap")
+    return _plain(before)
 
 
 def _plain(cursor: Cursor) -> int | Cursor:
+    """Return a cursor in its stored form, which is only a number if it has no allotments."""
     return cursor if cursor.allotments else cursor.leased
 
 
 def allotted_to(peer: str, cursor: Cursor) -> list[tuple[int, int]]:
     """Return the first unit and the count of each range from which a peer's next leases will probably come."""
     tag = tag_of(peer)
-    return [one for allotment in cursor.allotments if allotment.tag == tag for one in allotment.ranges]
+    return [unit_range for allotment in cursor.allotments if allotment.tag == tag for unit_range in allotment.ranges]
 
 
 def allot(seal: Seal, cursor: int | Cursor, manifest: Manifest) -> tuple[list[Lease], Cursors]:
     """Return the leases that a roster's commit grants, in member order, and the cursors before and after them."""
     before = cursor if isinstance(cursor, Cursor) else Cursor(cursor, ())
-    most = manifest.round.max_lease
-    wants = {index: min(member.want, most) for index, member in enumerate(seal.members) if member.want}
+    max_lease = manifest.round.max_lease
+    wants = {index: min(member.want, max_lease) for index, member in enumerate(seal.members) if member.want}
     tags = [tag_of(member.peer) for member in seal.members]
+    epoch_size = epoch_units(manifest)
     # A phase without epochs uses up the allotments that it has inherited, and opens one lease's worth at a time.
-    table = _Table(before, epoch_units(manifest) or most, set(tags))
-    leases = [Lease(index, span) for index, count in wants.items() for span in table.lease(tags[index], count)]
-    for index in wants if epoch_units(manifest) else ():
-        table.look_ahead(tags[index])
-    return leases, Cursors(before, table.cursor(before.leased + sum(lease.span.count for lease in leases)))
+    table = _AllotmentTable(before, epoch_size or max_lease, set(tags))
+
+    leases: list[Lease] = []
+    for index, count in wants.items():
+        leases += [Lease(index, span) for span in table.lease(tags[index], count)]
+    if epoch_size:
+        for index in wants:
+            table.look_ahead(tags[index])
+
+    leased = before.leased + sum(lease.span.count for lease in leases)
+    return leases, Cursors(before, table.cursor(leased))
 
 
 @dataclass(eq=False)
 class _Holder:
+    """One peer's allotment. Its ranges are ordered by epoch."""
+
     tag: bytes
     pace: int
-    ranges: list[tuple[int, int]] = field(default_factory=list)
+    ranges: list[_Range] = field(default_factory=list)
 
 
-class _Table:
+class _AllotmentTable:
     """The allotments while a commit changes them. ``present`` holds the tags of the roster's members."""
 
-    def __init__(self, cursor: Cursor, units: int, present: Collection[bytes]) -> None:
-        self._units, self._present, self._end = units, present, cursor.end
-        self._holders = {
-            one.tag: _Holder(one.tag, one.pace * (MEMORY - 1) // MEMORY, list(one.ranges)) for one in cursor.allotments
-        }
+    def __init__(self, cursor: Cursor, epoch_size: int, present: Collection[bytes]) -> None:
+        self._epoch_size = epoch_size
+        self._present = present
+        self._end = cursor.end
+        """The first unit that is neither leased nor allotted."""
+        self._holders: dict[bytes, _Holder] = {}
+        for allotment in cursor.allotments:
+            decayed_pace = allotment.pace * (MEMORY - 1) // MEMORY
+            self._holders[allotment.tag] = _Holder(allotment.tag, decayed_pace, list(allotment.ranges))
 
     def cursor(self, leased: int) -> Cursor:
-        held = (holder for holder in self._holders.values() if holder.ranges)
-        return Cursor(leased, tuple(Allotment(holder.tag, holder.pace, tuple(holder.ranges)) for holder in held))
+        """Return the allotments that still have ranges, as the cursor of a chain that has leased ``leased`` units."""
+        holders = (holder for holder in self._holders.values() if holder.ranges)
+        return Cursor(leased, tuple(Allotment(holder.tag, holder.pace, tuple(holder.ranges)) for holder in holders))
 
     def lease(self, tag: bytes, count: int) -> list[Span]:
         """Remove up to ``count`` units from the front of a peer's allotment, which is refilled as needed."""
-        # A first lease lasts about two rounds.
+        # A first lease lasts about two rounds, so a newcomer starts with the pace of half as many units per commit.
         holder = self._holders.setdefault(tag, _Holder(tag, count * MEMORY // 2))
         holder.pace += count
         spans: list[Span] = []
         while count and len(spans) < MAX_SPANS:
             self._refill(holder, count)
             start, size = holder.ranges.pop(0)
-            spans.append(Span(start, min(size, count)))
-            if size > count:
-                holder.ranges.insert(0, (start + count, size - count))
-            count -= spans[-1].count
+            taken = min(size, count)
+            spans.append(Span(start, taken))
+            if size > taken:
+                holder.ranges.insert(0, (start + taken, size - taken))
+            count -= taken
         return spans
 
     def look_ahead(self, tag: bytes) -> None:
         """Give a peer the ranges that it would otherwise take later, so that it can download them in time."""
-        holder, epochs = self._holders[tag], self._epochs()
-        if self._has_room(holder) and (not epochs or (len(epochs) == 1 and 2 * self._free(epochs[0]) < self._units)):
-            self._open(holder)
+        holder = self._holders[tag]
+        epochs = self._open_epochs()
+        if self._has_room(holder) and self._is_running_out(epochs):
+            self._open_epoch(holder)
         for epoch in epochs:
-            other = self._slowest(epoch, holder)
-            if other is None or not self._has_room(holder) or len(self._ranges(holder, epoch)) > 1:
+            slowest = self._slowest(epoch, holder)
+            if slowest is None or not self._has_room(holder) or len(self._ranges_in(holder, epoch)) > 1:
                 continue
-            is_uneven = 2 * self._left(other, epoch) * holder.pace > 3 * self._left(holder, epoch) * other.pace
-            least = self._units // (REST * self._count()) if epoch == epochs[0] else 0
-            if is_uneven and (share := self._share(holder, other, epoch)) > least:
-                self._take(holder, other, epoch, share)
+            # Each move costs downloads, so small differences stay: the slowest must need over 1.5 times as long.
+            own_units = self._units_of(holder, epoch)
+            is_uneven = 2 * self._units_of(slowest, epoch) * holder.pace > 3 * own_units * slowest.pace
+            too_few = self._epoch_size // (REST * self._holder_count()) if epoch == epochs[0] else 0
+            if is_uneven:
+                units = self._units_to_even_out(holder, slowest, epoch)
+                if units > too_few:
+                    self._take(holder, slowest, epoch, units)
+
+    def _is_running_out(self, epochs: list[int]) -> bool:
+        """Return whether the open epochs are none, or one of which less than half is left."""
+        if not epochs:
+            return True
+        return len(epochs) == 1 and 2 * self._unleased(epochs[0]) < self._epoch_size
 
     def _refill(self, holder: _Holder, count: int) -> None:
         """Make sure that a peer's first range is in the oldest epoch that is not left to others."""
         has_room = self._has_room(holder)
-        for epoch in self._epochs():
-            if self._ranges(holder, epoch):
+        for epoch in self._open_epochs():
+            if self._ranges_in(holder, epoch):
                 return
-            is_nearly_over = has_room and REST * self._free(epoch) < self._units
-            if (other := self._slowest(epoch, holder, self._present if is_nearly_over else ())) is not None:
-                self._take(holder, other, epoch, max(self._share(holder, other, epoch) * has_room, count))
+            is_nearly_over = has_room and REST * self._unleased(epoch) < self._epoch_size
+            spared = self._present if is_nearly_over else ()
+            slowest = self._slowest(epoch, holder, spared)
+            if slowest is not None:
+                # A peer without room for a range takes only what this lease uses up.
+                units = self._units_to_even_out(holder, slowest, epoch) if has_room else 0
+                self._take(holder, slowest, epoch, max(units, count))
                 return
-        self._open(holder)
+        self._open_epoch(holder)
 
-    def _open(self, holder: _Holder) -> None:
+    def _open_epoch(self, holder: _Holder) -> None:
         """Give a peer the next epoch, or the rest of the one in which allotments begin."""
-        count = self._units - self._end % self._units
+        count = self._epoch_size - self._end % self._epoch_size
         holder.ranges.append((self._end, count))
         self._end += count
 
     def _take(self, holder: _Holder, other: _Holder, epoch: int, count: int) -> None:
-        """Move up to ``count`` units from the back of the largest range that ``other`` has in an epoch."""
-        start, size = largest = max(self._ranges(other, epoch), key=lambda one: one[1])
-        at, kept = other.ranges.index(largest), max(size - count, 0)
-        other.ranges[at : at + 1] = [(start, kept)] if kept else []
+        """Move up to ``count`` units to ``holder`` from the back of the largest range of ``other`` in an epoch."""
+        largest = max(self._ranges_in(other, epoch), key=lambda unit_range: unit_range[1])
+        start, size = largest
+        index = other.ranges.index(largest)
+        kept = max(size - count, 0)
+        if kept:
+            other.ranges[index] = (start, kept)
+        else:
+            del other.ranges[index]
         holder.ranges.append((start + kept, size - kept))
-        holder.ranges.sort(key=lambda one: one[0] // self._units)
+        holder.ranges.sort(key=lambda unit_range: unit_range[0] // self._epoch_size)
 
-    def _share(self, holder: _Holder, other: _Holder, epoch: int) -> int:
-        """Return how many units have to move from ``other`` to ``holder`` for both to finish an epoch together."""
-        surplus = self._left(other, epoch) * holder.pace - self._left(holder, epoch) * other.pace
+    def _units_to_even_out(self, holder: _Holder, other: _Holder, epoch: int) -> int:
+        """Return how many units have to move from ``other`` to ``holder`` for both to finish an epoch together.
+
+        If ``other`` has 900 units and ``holder`` has none but twice the pace, 600 have to move.
+        """
+        surplus = self._units_of(other, epoch) * holder.pace - self._units_of(holder, epoch) * other.pace
         return surplus // (holder.pace + other.pace)
 
     def _slowest(self, epoch: int, holder: _Holder, spared: Collection[bytes] = ()) -> _Holder | None:
         """Return the other peer whose units of an epoch would last longest. Those that have stopped come first."""
-        others = [one for one in self._holders.values() if one is not holder and one.tag not in spared]
-        return max(
-            (one for one in others if self._ranges(one, epoch)),
-            key=lambda one: (not one.pace, MEMORY * self._left(one, epoch) // max(one.pace, 1)),
-            default=None,
-        )
+
+        def slowness(other: _Holder) -> tuple[bool, int]:
+            has_stopped = not other.pace
+            commits_left = MEMORY * self._units_of(other, epoch) // max(other.pace, 1)
+            return has_stopped, commits_left
+
+        others = [other for other in self._holders.values() if other is not holder and other.tag not in spared]
+        in_epoch = [other for other in others if self._ranges_in(other, epoch)]
+        return max(in_epoch, key=slowness) if in_epoch else None
 
     def _has_room(self, holder: _Holder) -> bool:
-        return len(holder.ranges) < MAX_RANGES if holder.ranges else self._count() < MAX_HOLDERS
+        """Return whether the size limits of a cursor let a peer hold one more range."""
+        if holder.ranges:
+            return len(holder.ranges) < MAX_RANGES
+        return self._holder_count() < MAX_HOLDERS
 
-    def _count(self) -> int:
+    def _holder_count(self) -> int:
         return sum(bool(holder.ranges) for holder in self._holders.values())
 
-    def _epochs(self) -> list[int]:
-        return sorted({start // self._units for holder in self._holders.values() for start, _ in holder.ranges})
+    def _open_epochs(self) -> list[int]:
+        """Return the epochs in which anybody has a range, oldest first."""
+        return sorted({start // self._epoch_size for holder in self._holders.values() for start, _ in holder.ranges})
 
-    def _ranges(self, holder: _Holder, epoch: int) -> list[tuple[int, int]]:
-        return [one for one in holder.ranges if one[0] // self._units == epoch]
+    def _ranges_in(self, holder: _Holder, epoch: int) -> list[_Range]:
+        return [unit_range for unit_range in holder.ranges if unit_range[0] // self._epoch_size == epoch]
 
-    def _left(self, holder: _Holder, epoch: int) -> int:
-        return sum(count for _, count in self._ranges(holder, epoch))
+    def _units_of(self, holder: _Holder, epoch: int) -> int:
+        return sum(count for _, count in self._ranges_in(holder, epoch))
 
-    def _free(self, epoch: int) -> int:
-        return sum(self._left(holder, epoch) for holder in self._holders.values())
+    def _unleased(self, epoch: int) -> int:
+        return sum(self._units_of(holder, epoch) for holder in self._holders.values())

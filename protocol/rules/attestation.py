@@ -2,7 +2,7 @@
 
 A member signs each contribution. A reducer signs each average together with the hash of the signed contributions that
 it merged, and appends this :class:`Attestation` to the averaged chunk. Anybody who has those contributions can then
-repeat the merge, and show to others that the average is false.
+repeat the merge, and show to others that the average is false. All of this is consensus.
 """
 
 from __future__ import annotations
@@ -86,12 +86,17 @@ def expected_members(seal: Seal) -> frozenset[int]:
     These are the members with weight, except those that have a portion and state a slow upload. The coordinator's word
     is not enough, or it could list honest members as slow until its accomplices were the majority of a chunk.
     """
-    weighed = frozenset(number for number, member in enumerate(seal.members) if member.weight)
+    with_weight = frozenset(number for number, member in enumerate(seal.members) if member.weight)
     if seal.pace is None:
-        return weighed
+        return with_weight
     uploads = [link.upload for link in links_of(seal.members)]
-    usual, chunks = sorted(uploads, reverse=True)[len(uploads) // 2], sum(part.count for part in seal.parts)
-    return weighed - {m for m, portion in seal.slow.items() if portion < chunks and uploads[m] < SLOWER * usual}
+    majority_upload = sorted(uploads, reverse=True)[len(uploads) // 2]
+    chunks = sum(part.count for part in seal.parts)
+    excused: set[int] = set()
+    for member, portion in seal.slow.items():
+        if portion < chunks and uploads[member] < SLOWER * majority_upload:
+            excused.add(member)
+    return with_weight - excused
 
 
 def idleness(
@@ -106,32 +111,40 @@ def idleness(
         members: The size of the roster.
         vouched: The helpers that count as so many members, because they may be the only reducers.
     """
+    # For each member, the marks that each other reducer has given it.
     marks: list[dict[int, list[int]]] = [{} for _ in range(members)]
-    for attestation, inside in attested:
-        for member, mark in zip(inside, attestation.marks, strict=False):
+    for attestation, contributors in attested:
+        for member, mark in zip(contributors, attestation.marks, strict=False):
             if mark != Mark.UNJUDGED and member != attestation.reducer:
                 marks[member].setdefault(attestation.reducer, []).append(mark)
 
-    def reports(by_reducer: dict[int, list[int]]) -> list[int]:
-        weights = (members // 3 + 1 if reducer in vouched else 1 for reducer in by_reducer)
-        return [
-            _usual(found) for found, weight in zip(by_reducer.values(), weights, strict=True) for _ in range(weight)
-        ]
+    record = bytearray()
+    for marks_by_reducer in marks:
+        reports: list[int] = []
+        for reducer, given in marks_by_reducer.items():
+            votes = members // 3 + 1 if reducer in vouched else 1
+            reports += [_prevailing_mark(given)] * votes
+        record.append(_verdict(reports, members))
+    return bytes(record) if any(record) else b""
 
-    record = bytes(_verdict(reports(by_reducer), members) for by_reducer in marks)
-    return record if any(record) else b""
 
-
-def _usual(marks: list[int]) -> int:
+def _prevailing_mark(marks: list[int]) -> int:
     """Return the most frequent idle mark if most marks are idle, the lowest on a tie, and otherwise ``WORK``."""
     idle = sorted(mark for mark in marks if mark != Mark.WORK)
-    return Counter(idle).most_common(1)[0][0] if 2 * len(idle) > len(marks) else Mark.WORK
+    if 2 * len(idle) <= len(marks):
+        return Mark.WORK
+    mark, _ = Counter(idle).most_common(1)[0]
+    return mark
 
 
 def _verdict(reports: list[int], members: int) -> int:
+    """Return a member's byte in the record, given the prevailing mark of each reducer that has judged it."""
     idle = [report for report in reports if report != Mark.WORK]
     if 3 * len(idle) <= members:
         return 0
-    # Two identities that share one contribution each arrive second at only half of the reducers.
-    kind = _usual(idle)
-    return kind if kind == Mark.COPY or 3 * len(idle) > 2 * len(reports) else 0
+    mark = _prevailing_mark(idle)
+    # Two identities that share one contribution each arrive second at only half of the reducers. Only the other marks
+    # therefore need more than two thirds of the reports.
+    if mark == Mark.COPY or 3 * len(idle) > 2 * len(reports):
+        return mark
+    return 0

@@ -1,5 +1,7 @@
 """The byte format of an averaged chunk. Commits refer to these bytes by hash, and peers store and serve them as is.
 
+This is consensus, apart from :func:`outsized_in`, which only informs.
+
 The header is big-endian: version (u8, 1), bitmap length (u8), chunk index (u32) and sum of weights (u64). It is
 followed by the contributor bitmap and by the mean, encoded with the run's codec for averages (the union codec if
 contributions are sparse). A chunk without contributors has no bit set, weight 0 and no payload.
@@ -34,7 +36,9 @@ from atoll.protocol.wire.messages import MAX_HELPERS, Body, Helper, Member
 from .attestation import OVERHEAD, Attestation, Mark, detach, idleness
 from .commits import members_in
 
-VERSION, WITH_NORMS = 1, 2
+VERSION = 1
+WITH_NORMS = 2
+"""The version with radial merging."""
 WITH_CLIPPING = 2
 """What robust merging adds to the version."""
 ATTESTED = 4
@@ -58,13 +62,23 @@ class Averaged:
 
 
 def pack(
-    index: int, contributors: bytes, weight: int, payload: bytes | bytearray | memoryview, norms: bytes | None = None,
+    index: int,
+    contributors: bytes,
+    weight: int,
+    payload: bytes | bytearray | memoryview,
+    norms: bytes | None = None,
     clipped: bytes | None = None,
-) -> bytes:  # fmt: skip
+) -> bytes:
     """Serialise an averaged chunk. ``norms`` is only for radial merging, and ``clipped`` only for robust merging."""
-    version = (VERSION if norms is None else WITH_NORMS) + (0 if clipped is None else WITH_CLIPPING)
+    version = _version_of(has_norms=norms is not None, has_clipping=clipped is not None)
     header = _HEADER.pack(version, len(contributors), index, weight)
     return b"".join((header, contributors, clipped or b"", norms or b"", payload))
+
+
+def _version_of(*, has_norms: bool, has_clipping: bool) -> int:
+    """Return the version of a chunk without an attestation."""
+    version = WITH_NORMS if has_norms else VERSION
+    return version + WITH_CLIPPING if has_clipping else version
 
 
 def unpack(data: bytes, pieces: int | None = None, robust: bool = False) -> Averaged:
@@ -78,42 +92,58 @@ def unpack(data: bytes, pieces: int | None = None, robust: bool = False) -> Aver
     Raises:
         PeerMisbehaved: The chunk is too short, has the wrong version or contains an invalid norm.
     """
-    index, (version, length, _, weight) = index_of(data), _HEADER.unpack_from(data)
-    start, stop, attestation = _HEADER.size + length, len(data), None
+    index = index_of(data)
+    version, bitmap_size, _, weight = _HEADER.unpack_from(data)
+
+    payload_end = len(data)
+    attestation: Attestation | None = None
     if robust and version > ATTESTED:
-        version, (stop, attestation) = version - ATTESTED, detach(data)
-    contributors = data[_HEADER.size : start]
-    inside, clipped = int.from_bytes(contributors, "little").bit_count(), None
+        version -= ATTESTED
+        payload_end, attestation = detach(data)
+
+    bitmap_end = _HEADER.size + bitmap_size
+    contributors = data[_HEADER.size : bitmap_end]
+    contributor_count = int.from_bytes(contributors, "little").bit_count()
+
+    norms_start = bitmap_end
+    clipped: bytes | None = None
     if robust:
-        clipped, start = data[start : start + inside], start + inside
-    count = (pieces or 0) * inside
-    end = start + NORM_BYTES * count
-    if version != (VERSION if pieces is None else WITH_NORMS) + WITH_CLIPPING * robust or stop < end:
+        norms_start += contributor_count
+        clipped = data[bitmap_end:norms_start]
+
+    norm_count = (pieces or 0) * contributor_count
+    payload_start = norms_start + NORM_BYTES * norm_count
+    if version != _version_of(has_norms=pieces is not None, has_clipping=robust) or payload_end < payload_start:
         raise PeerMisbehaved(f"an averaged chunk of version {version} and {len(data)} bytes")
     norms = np.empty((pieces or 0, 0), np.float32)
-    if count:
-        norms = read(memoryview(data)[start:end]).reshape(len(norms), -1)
-    return Averaged(index, contributors, weight, memoryview(data)[end:stop], norms, clipped, attestation)
+    if norm_count:
+        norms = read(memoryview(data)[norms_start:payload_start]).reshape(len(norms), -1)
+    payload = memoryview(data)[payload_start:payload_end]
+    return Averaged(index, contributors, weight, payload, norms, clipped, attestation)
 
 
 def index_of(data: bytes) -> int:
     """Return the index that an averaged chunk states. Raises :class:`PeerMisbehaved` if it has no header."""
     if len(data) < _HEADER.size:
         raise PeerMisbehaved(f"an averaged chunk of {len(data)} bytes")
-    return int(_HEADER.unpack_from(data)[2])
+    _, _, index, _ = _HEADER.unpack_from(data)
+    return int(index)
 
 
 def is_empty(data: bytes) -> bool:
     """Return whether a valid averaged chunk has no contributors."""
-    return not _HEADER.unpack_from(data)[3]
+    _, _, _, weight = _HEADER.unpack_from(data)
+    return not weight
 
 
 def size_limit(codec: Codec, elements: int, members: int, merging: Merging) -> int:
     """Return the maximum size in bytes of an averaged chunk with ``elements`` values."""
+    bitmap = (members + 7) // 8
+    clipped = members if merging.robust else 0
     norms = NORM_BYTES * members * merging.most_norms
     payload = averages_codec(codec.name).average_size(elements, members)
-    trailer = (OVERHEAD + members) * merging.checked
-    return _HEADER.size + (members + 7) // 8 + members * merging.robust + norms + payload + trailer
+    trailer = OVERHEAD + members if merging.checked else 0
+    return _HEADER.size + bitmap + clipped + norms + payload + trailer
 
 
 def hash_chunk(data: bytes) -> bytes:
@@ -133,27 +163,32 @@ def check_all(
     """
     if len(chunks) != len(body.chunks):
         raise PeerMisbehaved(f"{len(chunks)} chunks for a body of {len(body.chunks)}")
-    found = []
-    wire, merging = layout.wire(body.fragment, body.seal.rank), merging.of(body.fragment)
+    wire = layout.wire(body.fragment, body.seal.rank)
+    merging = merging.of(body.fragment)
+    averages = []
     for index, (data, entry) in enumerate(zip(chunks, body.chunks, strict=True)):
         averaged = check(data, index, body.seal.members, codec, wire.size(index), merging)
         if averaged.contributors != entry.contributors:
             raise PeerMisbehaved(f"chunk {index} has other contributors than its commit says")
         if averaged.attestation is not None and averaged.attestation.reducer >= len(body.seal.peers):
             raise PeerMisbehaved(f"averaged chunk {index} has an invalid attestation")
-        found.append(averaged)
-    if merging.robust and body.clipped != clipping_of(found, len(body.seal.members), layout.fragment(body.fragment)):
+        averages.append(averaged)
+    members = len(body.seal.members)
+    if merging.robust and body.clipped != clipping_of(averages, members, layout.fragment(body.fragment)):
         raise PeerMisbehaved("a commit whose record of clipping does not follow from its chunks")
-    if body.idle != idleness_of(found, len(body.seal.members), body.seal.helpers):
+    if body.idle != idleness_of(averages, members, body.seal.helpers):
         raise PeerMisbehaved("a commit whose record of free riders does not follow from its chunks")
-    return found
+    return averages
 
 
 def idleness_of(averages: Sequence[Averaged], members: int, helpers: Sequence[Helper] = ()) -> bytes:
     """Return a commit's record of free riders (:func:`.attestation.idleness`)."""
-    marked = [(each.attestation, each.contributors) for each in averages if each.attestation and each.attestation.marks]
+    attested = []
+    for averaged in averages:
+        if averaged.attestation and averaged.attestation.marks:
+            attested.append((averaged.attestation, members_in(averaged.contributors, members)))
     vouched = [number for number, helper in enumerate(helpers, members) if helper.is_vouched]
-    return idleness(((attestation, members_in(bits, members)) for attestation, bits in marked), members, vouched)
+    return idleness(attested, members, vouched)
 
 
 def clipping_of(averages: Sequence[Averaged], members: int, part: ChunkLayout) -> bytes:
@@ -162,7 +197,8 @@ def clipping_of(averages: Sequence[Averaged], members: int, part: ChunkLayout) -
     The byte is the mean of the member's bytes in the chunks that include it, weighted by the chunks' elements in the
     fragment ``part`` and rounded down. It is 0 for a member that is in no chunk.
     """
-    sums, elements = [0] * members, [0] * members
+    sums = [0] * members
+    elements = [0] * members
     for averaged in averages:
         size = part.size(averaged.index)
         for member, clipped in zip(members_in(averaged.contributors, members), averaged.clipped or b"", strict=False):
@@ -180,14 +216,15 @@ def outsized_in(body: Body, averages: Sequence[Averaged]) -> dict[int, float]:
         For each such member's roster index, the highest ratio of its norm to the largest norm of the others.
     """
     members = body.seal.members
-    found: dict[int, float] = {}
+    ratios: dict[int, float] = {}
     for averaged in averages:
-        inside = members_in(averaged.contributors, len(members))
-        steps = [members[i].steps for i in inside]
+        contributors = members_in(averaged.contributors, len(members))
+        steps = [members[number].steps for number in contributors]
         for norms in averaged.norms:
-            for place, times in outsized(list(map(float, norms)), steps).items():
-                found[inside[place]] = max(found.get(inside[place], 0.0), times)
-    return found
+            for place, ratio in outsized(list(map(float, norms)), steps).items():
+                member = contributors[place]
+                ratios[member] = max(ratios.get(member, 0.0), ratio)
+    return ratios
 
 
 def check(
@@ -209,16 +246,18 @@ def check(
     chunk = unpack(data, merging.pieces(index), merging.robust)
     if chunk.index != index:
         raise PeerMisbehaved(f"averaged chunk {chunk.index} where chunk {index} was expected")
-    inside = members_in(chunk.contributors, len(members))
-    weight = merging.total(members, inside)
-    if weight != chunk.weight or any(members[i].weight == 0 for i in inside):
+    contributors = members_in(chunk.contributors, len(members))
+    weight = merging.total(members, contributors)
+    if weight != chunk.weight or any(members[number].weight == 0 for number in contributors):
         raise PeerMisbehaved(f"averaged chunk {index} states weight {chunk.weight}, its contributors have {weight}")
-    if (attestation := chunk.attestation) is not None:
-        are_marks_valid = len(attestation.marks) in (0, len(inside)) and max(attestation.marks, default=0) <= max(Mark)
+    attestation = chunk.attestation
+    if attestation is not None:
+        marks = attestation.marks
+        are_marks_valid = len(marks) in (0, len(contributors)) and max(marks, default=0) <= max(Mark)
         if not (merging.checked and attestation.reducer < len(members) + MAX_HELPERS and are_marks_valid):
             raise PeerMisbehaved(f"averaged chunk {index} has an invalid attestation")
-    if inside:
-        averages_codec(codec.name).validate(chunk.payload, elements, len(inside))
+    if contributors:
+        averages_codec(codec.name).validate(chunk.payload, elements, len(contributors))
     elif len(chunk.payload):
         raise PeerMisbehaved(f"averaged chunk {index} has a payload and no contributors")
     return chunk

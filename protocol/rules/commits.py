@@ -1,4 +1,8 @@
-"""Validity rules for rosters, commit bodies and commits. The functions are pure, so all peers agree on the result."""
+"""Which rosters, commit bodies and commits are valid (docs/spec/protocol.md, Rules of a commit). This is consensus.
+
+The checks build on each other. :func:`check_seal` accepts a *sound* roster, :func:`check_body` a sound body with its
+roster, and :func:`verify_commit` a sound body with enough votes. :func:`check_child` ties a body to its parent.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +81,8 @@ def lacks_contributors(members: Sequence[Member], manifest: Manifest, slow: Cont
     needed = manifest.round.contributors
     if needed == 1 or not any(member.weight for member in members):
         return False
-    return sum(member.weight > 0 and number not in slow for number, member in enumerate(members)) < needed
+    awaited = [member for number, member in enumerate(members) if number not in slow]
+    return sum(member.weight > 0 for member in awaited) < needed
 
 
 def within_allowances(members: Sequence[Member], manifest: Manifest) -> list[Member]:
@@ -85,12 +90,15 @@ def within_allowances(members: Sequence[Member], manifest: Manifest) -> list[Mem
 
     One seat or entry of the access list admits a whole box, whose nodes could otherwise be a roster's majority.
     """
-    if (speed_of := manifest.merging.speed_of) is None or manifest.access.admit == "open":
+    speed_of = manifest.merging.speed_of
+    if speed_of is None or manifest.access.admit == "open":
         return list(members)
-    counts, kept = Counter[str](), []
+    nodes_of_box = Counter[str]()
+    kept = []
     for member in members:
-        if counts[box := box_of_member(member)] < speed_of(member):
-            counts[box] += 1
+        box = box_of_member(member)
+        if nodes_of_box[box] < speed_of(member):
+            nodes_of_box[box] += 1
             kept.append(member)
     return kept
 
@@ -119,15 +127,20 @@ def _leases_after(seal: Seal, parent: Position, manifest: Manifest) -> tuple[lis
 
 
 def make_body(
-    seal: Seal, roster_id: bytes, parent: Position, state: bytes, chunks: list[ChunkEntry], manifest: Manifest,
-    layout: ChunkLayout, clipped: bytes = b"",
-) -> Body:  # fmt: skip
+    seal: Seal,
+    roster_id: bytes,
+    parent: Position,
+    state: bytes,
+    chunks: list[ChunkEntry],
+    manifest: Manifest,
+    layout: ChunkLayout,
+    clipped: bytes = b"",
+) -> Body:
     """Build the commit body for a roster, its parent and its averaged chunks. Every proposer gets the same body.
 
     With robust merging, ``clipped`` must be the result of :func:`.averaged_chunk.clipping_of`.
     """
     leases, cursor = _leases_after(seal, parent, manifest)
-    tokens = averaged_tokens(seal, chunks, layout)
     height = parent.head.height + 1
     body = Body(
         run=seal.run,
@@ -142,8 +155,7 @@ def make_body(
         leases=leases,
         cursor=cursor,
         tokens=parent.tokens,
-        # Single-peer commits add no chain weight, so that one peer can never outweigh a swarm.
-        weight=parent.head.weight + (tokens if len(seal.members) > 1 else 0),
+        weight=parent.head.weight + _added_weight(seal, chunks, layout),
     )
     body = extended(body, clipped, groups_of(seal, parent.groups, manifest))
     # What counts depends on the merge record, and the outer step depends on what counts.
@@ -151,18 +163,44 @@ def make_body(
     return replace(body, outer_step=outer_step_after(parent.head.outer_step, body, manifest))
 
 
+def _added_weight(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> int:
+    """Return what a commit adds to the weight of its chain, by which forks are compared."""
+    tokens = averaged_tokens(seal, chunks, layout)
+    # Single-peer commits add no chain weight, so that one peer can never outweigh a swarm.
+    return tokens if len(seal.members) > 1 else 0
+
+
 def check_seal(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
     """Raise :class:`PeerMisbehaved` if a finalised roster breaks the run's rules."""
-    count = len(seal.members)
     if seal.run != manifest.run_id:
         raise PeerMisbehaved("a roster of another run", seal.coordinator)
-    due, most = layout.due(seal.base.outer_step), reach(seal.base.outer_step, manifest) if not seal.leases else 1
-    if seal.fragment >= layout.fragments or (seal.fragment - due) % layout.fragments >= most:
-        others = f", or one of {most - 1} after it" if most > 1 else ""
+    _check_turn(seal, manifest, layout)
+    _check_members(seal, manifest)
+    # A roster states a rank exactly if the run re-estimates it.
+    if bool(seal.rank) != bool(manifest.codec.window) or seal.rank > manifest.codec.rank:
+        raise PeerMisbehaved(f"a rank of {seal.rank} that the manifest does not allow", seal.coordinator)
+    _check_deadline(seal, manifest, layout)
+    _check_helpers(seal, manifest)
+    _check_partitions(seal, layout)
+
+
+def _check_turn(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
+    """Check that the roster's fragment and round number can follow its base."""
+    base = seal.base
+    due = layout.due(base.outer_step)
+    # With several rounds in flight, the fragments after the due one may start too, unless the round only leases.
+    slots = 1 if seal.leases else reach(base.outer_step, manifest)
+    slots_ahead = (seal.fragment - due) % layout.fragments
+    if seal.fragment >= layout.fragments or slots_ahead >= slots:
+        others = f", or one of {slots - 1} after it" if slots > 1 else ""
         raise PeerMisbehaved(f"fragment {seal.fragment} where {due} is due{others}", seal.coordinator)
-    part = layout.fragment(seal.fragment)
-    if not seal.base.round < seal.round <= seal.base.round + MAX_ROUND_GAP:
-        raise PeerMisbehaved(f"round {seal.round} on a base of round {seal.base.round}", seal.coordinator)
+    if not base.round < seal.round <= base.round + MAX_ROUND_GAP:
+        raise PeerMisbehaved(f"round {seal.round} on a base of round {base.round}", seal.coordinator)
+
+
+def _check_members(seal: Seal, manifest: Manifest) -> None:
+    """Check who is in the roster, and with which weight."""
+    count = len(seal.members)
     if len({member.peer for member in seal.members}) != count:
         raise PeerMisbehaved("a member is listed twice in a roster", seal.coordinator)
     if count < manifest.round.quorum:
@@ -182,80 +220,110 @@ def check_seal(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
         raise PeerMisbehaved("a coordinator outside its roster", seal.coordinator)
     if seal.leases and any(member.weight for member in seal.members):
         raise PeerMisbehaved("a nonzero weight in a roster for leases only", seal.coordinator)
-    if bool(seal.rank) != bool(manifest.codec.window) or seal.rank > manifest.codec.rank:
-        raise PeerMisbehaved(f"a rank of {seal.rank} that the manifest does not allow", seal.coordinator)
-    rules, wire = manifest.round, layout.wire(seal.fragment, seal.rank)
-    deadline = deadline_seconds(seal.members, wire, manifest.codec.format, rules.silence, rules.in_flight)
+
+
+def _check_deadline(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
+    """Check the roster's slow members, and that its deadline is within 1 % of what follows from the stated rates."""
+    rules = manifest.round
+    codec = manifest.codec.format
+    wire = layout.wire(seal.fragment, seal.rank)
+    deadline = deadline_seconds(seal.members, wire, codec, rules.silence, rules.in_flight)
     if seal.pace is not None:
         if rules.pace != "majority":
             raise PeerMisbehaved("slow members, which the manifest does not allow", seal.coordinator)
-        check_pace(seal, deadline)
-        deadline = deadline_seconds(
-            seal.members, wire, manifest.codec.format, rules.silence, rules.in_flight, seal.slow
-        )
-        deadline += seal.spare
+        check_pace(seal, longest=deadline)
+        deadline = deadline_seconds(seal.members, wire, codec, rules.silence, rules.in_flight, seal.slow) + seal.spare
     elif isinstance(seal.limit, Limit) and not seal.rank:
+        # Such a roster must state a plain number, so that it has only one encoding.
         raise PeerMisbehaved("a limit with neither a rank nor slow members", seal.coordinator)
     if not 0.99 * deadline <= seal.deadline <= 1.01 * deadline:
         raise PeerMisbehaved(f"a deadline of {seal.deadline:.1f} s instead of {deadline:.1f} s", seal.coordinator)
-    _check_helpers(seal, manifest)
-    at = 0
-    for piece in seal.parts:
-        if piece.first != at or piece.count == 0 or piece.reducer >= count + len(seal.helpers):
-            raise PeerMisbehaved("partitions that do not cover the fragment once", seal.coordinator)
-        at += piece.count
-    if at != (part.count if any(member.weight for member in seal.members) else 0):
-        raise PeerMisbehaved(f"partitions cover {at} of {part.count} chunks", seal.coordinator)
 
 
 def _check_helpers(seal: Seal, manifest: Manifest) -> None:
     if not seal.helpers:
         return
-    peers, reducers = seal.peers, {part.reducer for part in seal.parts}
     if not (manifest.round.helpers and all(manifest.admits(helper.peer) for helper in seal.helpers)):
         raise PeerMisbehaved("a roster with a helper that the manifest does not allow", seal.coordinator)
-    if len(set(peers)) < len(peers) or not reducers.issuperset(range(len(seal.members), len(peers))):
+    peers = seal.peers
+    helper_indices = range(len(seal.members), len(peers))
+    reducers = {part.reducer for part in seal.parts}
+    if len(set(peers)) < len(peers) or not reducers.issuperset(helper_indices):
         raise PeerMisbehaved("a helper that is listed twice, or has no partition", seal.coordinator)
+
+
+def _check_partitions(seal: Seal, layout: ChunkLayout) -> None:
+    """Check that the partitions cover the fragment in order. A roster without contributions has none."""
+    peer_count = len(seal.members) + len(seal.helpers)
+    covered = 0
+    for part in seal.parts:
+        if part.first != covered or part.count == 0 or part.reducer >= peer_count:
+            raise PeerMisbehaved("partitions that do not cover the fragment once", seal.coordinator)
+        covered += part.count
+    chunks = layout.fragment(seal.fragment).count
+    has_contributions = any(member.weight for member in seal.members)
+    if covered != (chunks if has_contributions else 0):
+        raise PeerMisbehaved(f"partitions cover {covered} of {chunks} chunks", seal.coordinator)
 
 
 def check_body(body: Body, manifest: Manifest, layout: ChunkLayout) -> None:
     """Raise :class:`PeerMisbehaved` if a commit body is inconsistent in itself. Its parent is not checked."""
+    check_seal(body.seal, manifest, layout)
+    if not _fits_roster(body, manifest):
+        raise PeerMisbehaved("a body that does not fit its roster", body.seal.coordinator)
+    _check_chunks(body, layout)
+    _check_merge_record(body, manifest)
+    if not _follows_from_base(body, manifest, layout):
+        raise PeerMisbehaved(
+            "a body whose height, outer step or weight does not follow from its base", body.seal.coordinator
+        )
+
+
+def _fits_roster(body: Body, manifest: Manifest) -> bool:
     seal = body.seal
-    check_seal(seal, manifest, layout)
-    base, single = seal.base, manifest.round.in_flight == 1
-    number = seal.round if single else body.height
-    if (body.run, body.round, body.fragment) != (seal.run, number, seal.fragment) or (
-        single and body.parent != base.id
-    ):
-        raise PeerMisbehaved("a body that does not fit its roster", seal.coordinator)
+    if body.run != seal.run or body.fragment != seal.fragment:
+        return False
+    if manifest.round.in_flight == 1:
+        return body.round == seal.round and body.parent == seal.base.id
+    # With several rounds in flight, other commits may come between the base and the parent (see parent_of).
+    return body.round == body.height
+
+
+def _check_chunks(body: Body, layout: ChunkLayout) -> None:
+    """Check that a body lists every chunk of its fragment, or none if no member has weight, with valid contributors."""
+    seal = body.seal
     weights = [member.weight for member in seal.members]
     count = layout.fragment(body.fragment).count
     if len(body.chunks) != (count if any(weights) else 0):
         raise PeerMisbehaved(f"a body of {len(body.chunks)} chunks, the fragment has {count}", seal.coordinator)
     for entry in body.chunks:
-        if any(weights[i] == 0 for i in members_in(entry.contributors, len(weights))):
+        if any(weights[number] == 0 for number in members_in(entry.contributors, len(weights))):
             raise PeerMisbehaved("a contributor of weight 0", seal.coordinator)
-    _check_merge_record(body, manifest)
-    tokens = averaged_tokens(seal, body.chunks, layout)
-    parent = parent_of(body, manifest, layout)
-    outer_step = outer_step_after(parent.outer_step, body, manifest)
-    expected = (parent.height + 1, outer_step, parent.weight + tokens * (len(weights) > 1))
-    if (body.height, body.outer_step, body.weight) != expected or not (single or _descends(parent, seal, layout)):
-        raise PeerMisbehaved(
-            "a body whose height, outer step or weight does not follow from its base", seal.coordinator
-        )
 
 
 def _check_merge_record(body: Body, manifest: Manifest) -> None:
+    """Check that a body records clipping, groups and free riders only as the manifest asks."""
     seal = body.seal
-    before = groups_before(body) if manifest.outer.group_scaling else ()
+    clipped_bytes = len(seal.members) if manifest.round.robust else 0
+    earlier_groups = groups_before(body) if manifest.outer.group_scaling else ()
     if (
-        len(body.clipped) != len(seal.members) * manifest.round.robust
-        or body.groups != groups_of(seal, before, manifest)
+        len(body.clipped) != clipped_bytes
+        or body.groups != groups_of(seal, earlier_groups, manifest)
         or (body.idle and not manifest.round.is_checked)
+        # A body with an empty record must use the short form, so that it has only one encoding.
         or isinstance(body, ExtendedBody) != bool(body.clipped or body.groups)
     ):
         raise PeerMisbehaved("a body whose merge record does not fit its roster or the manifest", seal.coordinator)
+
+
+def _follows_from_base(body: Body, manifest: Manifest, layout: ChunkLayout) -> bool:
+    """Return whether a body's height, outer step and weight follow from the parent that it implies."""
+    added_weight = _added_weight(body.seal, body.chunks, layout)
+    parent = parent_of(body, manifest, layout)
+    outer_step = outer_step_after(parent.outer_step, body, manifest)
+    if (body.height, body.outer_step, body.weight) != (parent.height + 1, outer_step, parent.weight + added_weight):
+        return False
+    return manifest.round.in_flight == 1 or _descends(parent, body.seal, layout)
 
 
 def _descends(parent: Head, seal: Seal, layout: ChunkLayout) -> bool:
@@ -279,9 +347,10 @@ def parent_of(body: Body, manifest: Manifest, layout: ChunkLayout) -> Head:
     """
     if manifest.round.in_flight == 1:
         return body.seal.base
-    alone = len(body.seal.members) == 1
-    weight = body.weight - (0 if alone else averaged_tokens(body.seal, body.chunks, layout))
-    height, outer_step = body.height - 1, body.outer_step - bool(body.chunks)
+    is_single_peer = len(body.seal.members) == 1
+    weight = body.weight - (0 if is_single_peer else averaged_tokens(body.seal, body.chunks, layout))
+    height = body.height - 1
+    outer_step = body.outer_step - 1 if body.chunks else body.outer_step
     if min(height, weight, outer_step) < 0:
         raise PeerMisbehaved(
             "a body whose height, outer step or weight does not follow from its base", body.seal.coordinator
@@ -294,8 +363,8 @@ def check_child(body: Body, parent: Position, manifest: Manifest, layout: ChunkL
     """Raise :class:`PeerMisbehaved` if the body does not follow from ``parent``. The state digest is not checked."""
     if parent_of(body, manifest, layout) != parent.head:
         raise PeerMisbehaved("a body whose base is not the parent", body.seal.coordinator)
-    kept = not manifest.estimates(parent.head.outer_step)
-    if kept and parent.rank and body.seal.rank != parent.rank:
+    is_rank_kept = not manifest.estimates(parent.head.outer_step)
+    if is_rank_kept and parent.rank and body.seal.rank != parent.rank:
         raise PeerMisbehaved(
             f"rank {body.seal.rank} after {parent.rank}, and no estimate between", body.seal.coordinator
         )
@@ -331,13 +400,13 @@ def new_votes(
         raise PeerMisbehaved(
             f"{len(votes)} votes that are not from distinct members of a roster of {len(body.seal.members)}"
         )
-    found = {}
+    signatures = {}
     for vote in votes:
         if vote.member not in known:
             if not check_vote(body, commit_id, vote.member, vote.signature, signer):
                 raise PeerMisbehaved(f"a vote of member {vote.member} that does not verify")
-            found[vote.member] = vote.signature
-    return found
+            signatures[vote.member] = vote.signature
+    return signatures
 
 
 def verify_commit(commit: Commit, manifest: Manifest, layout: ChunkLayout, signer: Signer) -> bytes:

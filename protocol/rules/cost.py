@@ -1,10 +1,13 @@
 """The cost model of an all-reduce: who should reduce how much, and how long that takes.
 
+This is local policy, not consensus. The exception is :func:`links_of`, with :func:`completed`, from which
+:mod:`.attestation` derives the members that a chunk must include.
+
 With n members and a fragment of S bytes, a member that reduces the share s sends and receives S (1 + (n - 2) s), and a
 helper S n s. The relay is one more link, which carries the traffic between members behind NAT that could not punch a
 hole. The best shares minimise the time of the busiest link. Coordinators, members and ``atoll plan`` use this model.
 
-Rates are in bytes per second. Nothing here is consensus.
+Rates are in bytes per second.
 """
 
 from __future__ import annotations
@@ -20,10 +23,12 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.wire.messages import Helper, Member, Part
 
 from .deadline import ASSUMED
-from .load_balancing import believed, shares
+from .load_balancing import believed
+from .load_balancing import shares as balanced_shares
 
 RELAY = -1
 """Stands for the relay among the indices of a roster's members and helpers."""
+_BISECTIONS = 24
 
 
 class Link(NamedTuple):
@@ -42,9 +47,12 @@ class Load(NamedTuple):
 
     @classmethod
     def of(cls, wire: ChunkLayout, codec: str, members: Sequence[Member]) -> Load:
-        sizes, contributors = [wire.size(index) for index in range(wire.count)], sum(m.weight > 0 for m in members)
+        """Return the load of a fragment whose wire layout is ``wire``. A sparse average grows with its members."""
+        sizes = [wire.size(index) for index in range(wire.count)]
+        contributors = sum(member.weight > 0 for member in members)
         average = sum(averages_codec(codec).expected_size(size, contributors) for size in sizes)
-        return cls(sum(map(get_codec(codec).encoded_size, sizes)), average, wire.count)
+        contribution = sum(map(get_codec(codec).encoded_size, sizes))
+        return cls(contribution, average, wire.count)
 
 
 class Relay(NamedTuple):
@@ -77,11 +85,17 @@ class Routes(NamedTuple):
         return cls(hidden, relay, tuple((number, helper.rate) for number, helper in numbered), server)
 
     def unhelped(self) -> Routes:
+        """Return the same routes without any helper."""
         return Routes(self.hidden, self.relay)
 
     def relayed(self, awaited: Collection[int]) -> float:
-        """Return how many of the members ``awaited`` reach a reducer behind NAT through the relay."""
-        return self.relay.share * max(len(self.hidden.intersection(awaited)) - 1, 0)
+        """Return how many of the members ``awaited`` reach a reducer behind NAT through the relay.
+
+        These are the other members behind NAT that could not punch a hole. With five behind NAT, and half of the pairs
+        relayed, it is 0.5 × 4 = 2.
+        """
+        others_behind_nat = max(len(self.hidden.intersection(awaited)) - 1, 0)
+        return self.relay.share * others_behind_nat
 
 
 DIRECT = Routes()
@@ -109,51 +123,97 @@ def divide(rates: Mapping[int, float], awaited: Collection[int], routes: Routes 
         awaited: The members that the round waits for.
         routes: The relay and the helpers.
     """
-    trusted = tuple(zip(rates, believed(list(rates.values())), strict=True))
-    through = 2 * routes.relayed(awaited)
-    if rates and (len(awaited) <= 2 or not (routes.helpers or through)):
-        return dict(zip(rates, shares([rate for _, rate in trusted], len(awaited)), strict=True))
-    return dict(_divide(trusted, len(awaited), through, routes))
+    believed_rates = believed(list(rates.values()))
+    # Each relayed member sends its contribution through the relay, and gets the average back the same way.
+    relay_cost = 2 * routes.relayed(awaited)
+    has_shared_links = bool(routes.helpers or relay_cost)
+    # Two members exchange the fragment once whoever reduces it, so a helper would gain nothing.
+    if rates and (len(awaited) <= 2 or not has_shared_links):
+        return dict(zip(rates, balanced_shares(believed_rates, len(awaited)), strict=True))
+    reducers = tuple(zip(rates, believed_rates, strict=True))
+    return dict(_search_shares(reducers, len(awaited), relay_cost, routes))  # a copy, because the result is cached
 
 
 @lru_cache(maxsize=256)
-def _divide(rates: tuple[tuple[int, float], ...], count: int, through: float, routes: Routes) -> dict[int, float]:
-    """Bisect for the shortest time in which the links have room for the whole fragment.
+def _search_shares(
+    reducers: tuple[tuple[int, float], ...], members: int, relay_cost: float, routes: Routes
+) -> dict[int, float]:
+    """Return the shares at the shortest time in which the links have room for the whole fragment."""
 
-    ``through`` is the bytes at the relay for each byte that a member behind NAT reduces.
-    """
-    helpers, relay = dict(routes.helpers), routes.relay.rate
+    def is_too_short(time: float) -> bool:
+        return sum(_shares_within(time, reducers, members, relay_cost, routes).values()) < 1
 
-    def room(time: float) -> dict[int, float]:
-        found = {member: max(time * rate - 1, 0.0) / (count - 2) for member, rate in rates}
-        found |= {helper: time * rate / count for helper, rate in helpers.items()}
-        wanted = through * sum(found.get(member, 0.0) for member in routes.hidden)
-        carried = min(wanted, time * relay)
-        if (server := routes.server) is not None:  # The use that costs its link less comes first.
-            whole = time * max(helpers[server], relay)
-            carried = carried if through < count else min(carried, max(whole - count * found[server], 0.0))
-            found[server] = min(found[server], (whole - carried) / count)
-        factor = carried / wanted if wanted else 1.0
-        return {number: share * (factor if number in routes.hidden else 1.0) for number, share in found.items()}
-
-    low, high = 0.0, 1 / max(rate for _, rate in (*rates, *routes.helpers))
-    while sum(room(high).values()) < 1:
-        low, high = high, 2 * high
-    for _ in range(24):
+    # Double the time until it is enough, and then bisect.
+    low = 0.0
+    high = 1 / max(rate for _, rate in (*reducers, *routes.helpers))
+    while is_too_short(high):
+        low = high
+        high = 2 * high
+    for _ in range(_BISECTIONS):
         middle = (low + high) / 2
-        low, high = (middle, high) if sum(room(middle).values()) < 1 else (low, middle)
-    total = sum((best := room(high)).values())
-    return {number: share / total for number, share in best.items()}
+        if is_too_short(middle):
+            low = middle
+        else:
+            high = middle
+
+    shares = _shares_within(high, reducers, members, relay_cost, routes)
+    total = sum(shares.values())
+    return {number: share / total for number, share in shares.items()}
 
 
-def cut(found: Mapping[int, float], first: int, count: int) -> list[Part]:
-    """Return partitions with these shares of the ``count`` chunks from ``first`` on."""
-    parts, given, total = list[Part](), 0, 0.0
-    for reducer, share in found.items():
-        total += share
-        if (upto := min(round(count * total), count)) > given:
-            parts.append(Part(reducer, first + given, upto - given))
-            given = upto
+def _shares_within(
+    time: float, reducers: Sequence[tuple[int, float]], members: int, relay_cost: float, routes: Routes
+) -> dict[int, float]:
+    """Return the largest share that each reducer and helper can average in a given time.
+
+    Args:
+        time: The seconds for each byte of the fragment. A link thus carries ``time * rate`` fragments.
+        reducers: The index and the rate of each member that may reduce.
+        members: The number of members that the round waits for.
+        relay_cost: The bytes at the relay for each byte that a member behind NAT reduces.
+        routes: The relay and the helpers.
+    """
+    helper_rates = dict(routes.helpers)
+    # A member's link carries 1 + (n - 2) s fragments, and a helper's n s. Solve both for the share s.
+    shares = {member: max(time * rate - 1, 0.0) / (members - 2) for member, rate in reducers}
+    shares |= {helper: time * rate / members for helper, rate in helper_rates.items()}
+
+    relay_demand = relay_cost * sum(shares.get(member, 0.0) for member in routes.hidden)
+    relayed = min(relay_demand, time * routes.relay.rate)
+
+    server = routes.server
+    if server is not None:
+        # The server relays and helps over one link. The use that costs fewer bytes for a reduced byte comes first:
+        # helping costs one for each member, and relaying costs relay_cost.
+        capacity = time * max(helper_rates[server], routes.relay.rate)
+        if relay_cost >= members:
+            left_after_helping = max(capacity - members * shares[server], 0.0)
+            relayed = min(relayed, left_after_helping)
+        shares[server] = min(shares[server], (capacity - relayed) / members)
+
+    # The members behind NAT reduce only as much as the relay carries.
+    if relay_demand:
+        carried_share = relayed / relay_demand
+        for member in routes.hidden.intersection(shares):
+            shares[member] *= carried_share
+    return shares
+
+
+def cut(shares: Mapping[int, float], first: int, count: int) -> list[Part]:
+    """Return partitions with these shares of the ``count`` chunks from ``first`` on.
+
+    The boundaries are rounded rather than the sizes, so no chunk is lost: three equal shares of 10 chunks end at 3, 7
+    and 10. A reducer whose share rounds to nothing gets no partition.
+    """
+    parts: list[Part] = []
+    start = 0
+    total_share = 0.0
+    for reducer, share in shares.items():
+        total_share += share
+        end = min(round(count * total_share), count)
+        if end > start:
+            parts.append(Part(reducer, first + start, end - start))
+            start = end
     return parts
 
 
@@ -171,25 +231,30 @@ def link_seconds(link: Link, load: Load, share: float = 0.0, others: int = 0) ->
 
 
 def shared_seconds(
-    load: Load, awaited: Collection[int], found: Mapping[int, float], routes: Routes
+    load: Load, awaited: Collection[int], shares: Mapping[int, float], routes: Routes
 ) -> dict[int, float]:
     """Return the seconds for which the link of each helper, and the :data:`RELAY`, are busy with these shares."""
-    hidden = sum(share for reducer, share in found.items() if reducer in routes.hidden)
-    relayed = routes.relayed(awaited) * hidden * (load.contribution + load.average)
-    busy = {RELAY: relayed / routes.relay.rate}
+    hidden_share = sum(share for reducer, share in shares.items() if reducer in routes.hidden)
+    # The relay forwards both the contributions and the averages, so each of its directions carries both.
+    relayed_bytes = routes.relayed(awaited) * hidden_share * (load.contribution + load.average)
+    busy = {RELAY: relayed_bytes / routes.relay.rate}
     for helper, rate in routes.helpers:
-        carried = len(awaited) * found.get(helper, 0.0) * max(load.contribution, load.average)
-        both = (carried + relayed) / max(rate, routes.relay.rate) if helper == routes.server else 0.0
-        busy[helper] = max(carried / rate, both)
+        # A helper receives contributions and sends averages. The direction with the larger ones counts.
+        helped_bytes = len(awaited) * shares.get(helper, 0.0) * max(load.contribution, load.average)
+        busy[helper] = helped_bytes / rate
+        if helper == routes.server:
+            for_both_uses = (helped_bytes + relayed_bytes) / max(rate, routes.relay.rate)
+            busy[helper] = max(busy[helper], for_both_uses)
     return busy
 
 
 def busy_seconds(
-    links: Sequence[Link], load: Load, awaited: Collection[int], found: Mapping[int, float], routes: Routes = DIRECT
+    links: Sequence[Link], load: Load, awaited: Collection[int], shares: Mapping[int, float], routes: Routes = DIRECT
 ) -> dict[int, float]:
     """Like :func:`shared_seconds`, with the links of the members ``awaited`` too. The longest is the round's time."""
-    own = {member: link_seconds(links[member], load, found.get(member, 0.0), len(awaited) - 1) for member in awaited}
-    return own | shared_seconds(load, awaited, found, routes)
+    others = len(awaited) - 1
+    busy = {member: link_seconds(links[member], load, shares.get(member, 0.0), others) for member in awaited}
+    return busy | shared_seconds(load, awaited, shares, routes)
 
 
 def ideal_time(
@@ -198,5 +263,7 @@ def ideal_time(
     """Return the shortest all-reduce among the members ``awaited`` in seconds, or infinity if nobody can reduce."""
     if not (reducers or routes.helpers):
         return math.inf
-    found = divide({member: min(links[member]) for member in reducers}, awaited, routes)
-    return max(busy_seconds(links, load, awaited, found, routes).values())
+    # A reducer sends about as much as it receives, so its slower direction counts.
+    rates = {member: min(links[member]) for member in reducers}
+    shares = divide(rates, awaited, routes)
+    return max(busy_seconds(links, load, awaited, shares, routes).values())

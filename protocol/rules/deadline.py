@@ -1,4 +1,7 @@
-"""Computes the round deadline from the bandwidths that a roster's members state."""
+"""Computes the round deadline from the bandwidths that a roster's members state.
+
+This is consensus, because a roster must state that deadline. Only :func:`chunk_seconds` serves local waits instead.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,9 @@ def slowest_link(members: Sequence[Member], slow: Collection[int] = ()) -> float
 
 def encoded_size(layout: ChunkLayout, codec: str, members: Sequence[Member]) -> int:
     """Return the maximum encoded size in bytes of an averaged fragment. ``layout`` is the fragment's wire layout."""
-    kind = averages_codec(codec)  # an average is never smaller than a contribution
+    average_codec = averages_codec(codec)  # an average is never smaller than a contribution
     contributions = sum(member.weight > 0 for member in members)
-    return sum(kind.average_size(layout.size(index), contributions) for index in range(layout.count))
+    return sum(average_codec.average_size(layout.size(index), contributions) for index in range(layout.count))
 
 
 def transfer_seconds(size: int, members: int, rate: float) -> float:
@@ -63,5 +66,7 @@ def deadline_seconds(
         in_flight: Number of rounds that may share the links.
         slow: The indices of the slow members, whose links do not count. The roster's spare time must be added.
     """
-    size = encoded_size(layout, codec, members) if any(member.weight for member in members) else 0
-    return 4 * silence + 4 * in_flight * transfer_seconds(size, len(members), slowest_link(members, slow))
+    has_contributions = any(member.weight for member in members)
+    size = encoded_size(layout, codec, members) if has_contributions else 0
+    transfer = transfer_seconds(size, len(members), slowest_link(members, slow))
+    return 4 * silence + 4 * in_flight * transfer

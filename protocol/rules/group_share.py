@@ -1,5 +1,7 @@
 """A group's share of the swarm's tokens, which scales its outer step if the manifest has ``outer.group_scaling``.
 
+This is consensus (docs/spec/protocol.md, Group scaling), apart from :func:`capacity`, which only advises.
+
 When more peers train than fit in a roster, groups take turns, and the chain takes several outer steps in the time that
 one large group would take one. The chain remembers its recent groups, so it knows how many tokens were committed since
 a peer last contributed. Each contributor's *estimate* is the share of those tokens that the present group holds. The
@@ -65,47 +67,71 @@ def groups_after(body: Body) -> tuple[Group, ...]:
     """
     if not body.groups or not body.chunks:
         return body.groups
-    moved = set(_tags(body.groups[-1]))
-    kept, turns, tags = [body.groups[-1]], Counter([body.fragment]), len(moved)
+    return _without_leading_empty(_within_limits(body))
+
+
+def _within_limits(body: Body) -> list[Group]:
+    """Return a commit's newest groups that fit the limits, oldest first. Its members leave their earlier groups."""
+    own = body.groups[-1]
+    own_tags = set(_tags(own))
+    kept = [own]
+    groups_of_fragment = Counter([body.fragment])
+    tag_count = len(own_tags)
     for group in reversed(body.groups[:-1]):
-        stay = [tag for tag in _tags(group) if group.fragment != body.fragment or tag not in moved]
-        turns[group.fragment] += 1
-        if turns[group.fragment] > TURNS:
+        staying = _tags(group)
+        if group.fragment == body.fragment:
+            staying = [tag for tag in staying if tag not in own_tags]
+        groups_of_fragment[group.fragment] += 1
+        if groups_of_fragment[group.fragment] > TURNS:
             continue
-        tags += len(stay)
-        if tags > MAX_TAGS or len(kept) == MAX_GROUPS:
+        tag_count += len(staying)
+        if tag_count > MAX_TAGS or len(kept) == MAX_GROUPS:
             break
-        kept.append(Group(group.fragment, group.tokens, b"".join(stay)))
-    found: list[Group] = []
-    begun: set[int] = set()
-    for group in reversed(kept):
-        if group.tags or group.fragment in begun:
-            begun.add(group.fragment)
-            found.append(group)
-    return tuple(found)
+        kept.append(Group(group.fragment, group.tokens, b"".join(staying)))
+    return kept[::-1]
+
+
+def _without_leading_empty(groups: list[Group]) -> tuple[Group, ...]:
+    """Drop the oldest groups of each fragment that name nobody. Later empty ones count for the peers before them."""
+    kept: list[Group] = []
+    begun_fragments: set[int] = set()
+    for group in groups:
+        if group.tags or group.fragment in begun_fragments:
+            begun_fragments.add(group.fragment)
+            kept.append(group)
+    return tuple(kept)
 
 
 def group_share(body: Body, manifest: Manifest) -> Fraction:
-    """Return the share of the swarm's tokens, above 0 and at most 1, by which a sound body scales its outer step."""
+    """Return the share of the swarm's tokens, above 0 and at most 1, by which a sound body scales its outer step.
+
+    If three full groups with equal tokens take turns, each member finds two other groups since its last turn, and the
+    share is 1/3.
+    """
     if not body.groups or not body.chunks or not _is_scaled(manifest):
         return Fraction(1)
-    own, members, most = body.groups[-1], body.seal.members, manifest.round.max_group
-    tokens, peers = own.tokens, set(_tags(own))
+    own = body.groups[-1]
+    members = body.seal.members
+    max_group = manifest.round.max_group
+    # The window starts as the commit's own group, and grows into the past.
+    window_tokens = own.tokens
+    window_peers = set(_tags(own))
 
-    def estimate() -> Fraction:
+    def share_of_window() -> Fraction:
         # Peers that would all have fitted into one roster are one group, even if some of them missed rounds.
-        return Fraction(own.tokens, tokens) if len(peers) > most else Fraction(1)
+        return Fraction(own.tokens, window_tokens) if len(window_peers) > max_group else Fraction(1)
 
-    estimates: dict[bytes, Fraction] = {}
+    estimate_by_tag: dict[bytes, Fraction] = {}
     for group in reversed(body.groups[:-1]):
         if group.fragment == own.fragment:
-            estimates |= dict.fromkeys(_tags(group), estimate())
-            tokens += group.tokens
-            peers.update(_tags(group))
+            estimate_by_tag |= dict.fromkeys(_tags(group), share_of_window())
+            window_tokens += group.tokens
+            window_peers.update(_tags(group))
     # A newcomer to a full roster may have waited through all remembered groups. Otherwise it did not have to wait.
-    newcomer = estimate() if len(members) == most else Fraction(1)
-    found = [estimates.get(tag_of(member.peer), newcomer) for member in members]
-    return max(_weighted_median(found, _counted(body.seal, manifest)), Fraction(1, 2 * TURNS))
+    newcomer_estimate = share_of_window() if len(members) == max_group else Fraction(1)
+    estimates = [estimate_by_tag.get(tag_of(member.peer), newcomer_estimate) for member in members]
+    median = _weighted_median(estimates, _counted(body.seal, manifest))
+    return max(median, Fraction(1, 2 * TURNS))
 
 
 def _is_scaled(manifest: Manifest) -> bool:
@@ -123,7 +149,8 @@ def _counted(seal: Seal, manifest: Manifest) -> list[int]:
 
 def _weighted_median(values: Sequence[Fraction], weights: Sequence[int]) -> Fraction:
     """Return the smallest value for which the values up to it hold more than half of the weight."""
-    below, total = 0, sum(weights)
+    total = sum(weights)
+    below = 0
     for value, weight in sorted(zip(values, weights, strict=True)):
         below += weight
         if 2 * below > total:

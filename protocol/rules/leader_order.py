@@ -1,4 +1,8 @@
-"""The order in which candidates coordinate a round, as a pure function of what a peer knows."""
+"""The order in which candidates coordinate a round, as a pure function of what a peer knows.
+
+This is local policy, not consensus. Peers that know the same candidates get the same order, but a round is valid
+whoever has called it.
+"""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
 """Divides a round's fragment among the reducers according to the bandwidths that they state.
 
+This is local policy, not consensus: the coordinator chooses the partitions, and members accept any choice that covers
+the fragment. :mod:`.cost` adds the relay and helpers.
+
 Every member sends its contribution to the reducers, and each reducer sends its averages to all members. With n members
 and a fragment of S bytes, a member that reduces the share s transfers S (1 + (n - 2) s) bytes in each direction. Equal
 shares are best for equal links. A slow link needs a less than proportional share, possibly none, to finish at the same
 time as a fast one.
-
-The coordinator chooses the partitions. Members accept any choice that covers the fragment and gives each member at most
-one partition. :mod:`.cost` adds the relay and helpers.
 """
 
 from __future__ import annotations
@@ -40,17 +40,18 @@ def shares(rates: Sequence[float], members: int) -> list[float]:
     if members <= 2:
         total = sum(rates)  # everything crosses the link once each way, whichever member reduces it
         return [rate / total for rate in rates]
-    fastest = sorted(range(len(rates)), key=lambda index: -rates[index])
+
+    # Add reducers, the fastest first, until the next would need the whole time just for its own contribution.
     time = 0.0
-    run = 0.0
-    for count, index in enumerate(fastest, start=1):
-        if count > 1 and time * rates[index] <= 1:
+    total_rate = 0.0
+    for count, rate in enumerate(sorted(rates, reverse=True), start=1):
+        if count > 1 and time * rate <= 1:
             break
-        run += rates[index]
-        time = (members - 2 + count) / run
-    raw = [max(time * rate - 1, 0.0) / (members - 2) for rate in rates]
-    total = sum(raw)
-    return [share / total for share in raw]
+        total_rate += rate
+        time = (members - 2 + count) / total_rate  # With this time, the shares of these reducers sum to 1.
+    unscaled = [max(time * rate - 1, 0.0) / (members - 2) for rate in rates]
+    total = sum(unscaled)
+    return [share / total for share in unscaled]
 
 
 def believed(rates: Sequence[float]) -> list[float]:
@@ -77,14 +78,16 @@ def split_parts(seal_members: Sequence[tuple[bool, float, float]], chunks: int) 
         seal_members: (reachable, upload, download) for each member. Rates are in bytes per second, 0 if unknown.
         chunks: Number of chunks in the fragment.
     """
-    able = [i for i, (reachable, _, _) in enumerate(seal_members) if reachable] or [0]
+    reducers = [index for index, (reachable, _, _) in enumerate(seal_members) if reachable] or [0]
     # A reducer sends as much as it receives, so its slower direction counts.
-    rates = [min(seal_members[i][1], seal_members[i][2]) for i in able]
-    given, parts, run = 0, [], 0.0
-    for index, share in zip(able, reducer_shares(rates, len(seal_members)), strict=True):
-        run += share
-        upto = chunks if index == able[-1] else min(round(chunks * run), chunks)
-        if upto > given:
-            parts.append(Part(index, given, upto - given))
-            given = upto
+    rates = [min(seal_members[index][1:]) for index in reducers]
+    parts = []
+    first = 0
+    total_share = 0.0
+    for reducer, share in zip(reducers, reducer_shares(rates, len(seal_members)), strict=True):
+        total_share += share
+        end = chunks if reducer == reducers[-1] else min(round(chunks * total_share), chunks)
+        if end > first:
+            parts.append(Part(reducer, first, end - first))
+            first = end
     return parts

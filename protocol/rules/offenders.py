@@ -1,4 +1,8 @@
-"""Finds the peers that are clipped heavily or ride free round after round, so that the organiser can remove them."""
+"""Finds the peers that are clipped heavily or ride free round after round, so that the organiser can remove them.
+
+This is local policy, not consensus. The exceptions are :data:`HEAVY` and :func:`idle_of`, on which the counted tokens
+of :mod:`.counting.work` depend.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from atoll.protocol.diloco.robust import FEWEST, FULL, LENGTH_LIMIT, kept_with, 
 from atoll.protocol.wire.messages import Body
 
 from .attestation import Mark
-from .counting.contributions import members_in
+from .counting.contributions import included_in
 
 COMMITS = 64
 """The number of recent commits that are examined."""
@@ -53,9 +57,11 @@ def clipped_of(body: Body) -> dict[str, float]:
     """
     if not body.clipped:
         return {}
+    contributors = included_in(body)
+    if len(contributors) < FEWEST:
+        return {}
     members = body.seal.members
-    inside = {i for bits in {entry.contributors for entry in body.chunks} for i in members_in(bits, len(members))}
-    return {members[i].peer: round(body.clipped[i] / FULL, 3) for i in sorted(inside) if len(inside) >= FEWEST}
+    return {members[number].peer: round(body.clipped[number] / FULL, 3) for number in sorted(contributors)}
 
 
 def judged_of(body: Body, inner_steps: int) -> dict[str, float]:
@@ -65,18 +71,19 @@ def judged_of(body: Body, inner_steps: int) -> dict[str, float]:
     not explain counts. A member with far more of a round's steps than the median member is left out. This happens to
     the few peers that did not fit into a round, because the others have hardly trained when the next round begins.
     """
-    found = clipped_of(body)
-    if not found:
+    clipped = clipped_of(body)
+    if not clipped:
         return {}
-    members = [member for member in body.seal.members if member.peer in found]
-    steps = {member.peer: min(member.steps, inner_steps) for member in members}
-    limit = LENGTH_LIMIT * max(statistics.median(steps.values()), 1)
-    leeways = leeway_of([max(member.weight, 1) for member in members])
-    return {
-        member.peer: round(1 - kept_with(1 - found[member.peer], leeway), 3)
-        for member, leeway in zip(members, leeways, strict=True)
-        if steps[member.peer] <= limit
-    }
+    contributors = [member for member in body.seal.members if member.peer in clipped]
+    steps = {member.peer: min(member.steps, inner_steps) for member in contributors}
+    most_steps = LENGTH_LIMIT * max(statistics.median(steps.values()), 1)
+    leeways = leeway_of([max(member.weight, 1) for member in contributors])
+    judged = {}
+    for member, leeway in zip(contributors, leeways, strict=True):
+        if steps[member.peer] <= most_steps:
+            kept = kept_with(1 - clipped[member.peer], leeway)
+            judged[member.peer] = round(1 - kept, 3)
+    return judged
 
 
 def standings(commits: Iterable[Mapping[str, float]]) -> dict[str, Standing]:
@@ -85,11 +92,15 @@ def standings(commits: Iterable[Mapping[str, float]]) -> dict[str, Standing]:
     for commit in commits:
         for peer, share in commit.items():
             shares.setdefault(peer, []).append(share)
-    recent = {peer: found[-ROUNDS:] for peer, found in shares.items()}
-    return {
-        peer: Standing(len(found), sum(share >= HEAVY for share in found), round(statistics.median(found), 3))
-        for peer, found in recent.items()
-    }
+    return {peer: _standing(history[-ROUNDS:]) for peer, history in shares.items()}
+
+
+def _standing(clipped_shares: list[float]) -> Standing:
+    return Standing(
+        rounds=len(clipped_shares),
+        heavy_rounds=sum(share >= HEAVY for share in clipped_shares),
+        clipped=round(statistics.median(clipped_shares), 3),
+    )
 
 
 def offenders(found: Mapping[str, Standing], names: Mapping[str, str]) -> list[dict[str, object]]:
@@ -101,7 +112,8 @@ def offenders(found: Mapping[str, Standing], names: Mapping[str, str]) -> list[d
 def idle_of(body: Body) -> dict[str, str]:
     """Return the members that a commit records as free riders, each with its :attr:`Riding.kind`."""
     kinds = {mark.value: mark.name.lower() for mark in (Mark.ZERO, Mark.AVERAGE, Mark.COPY)}
-    return {m.peer: kinds[mark] for m, mark in zip(body.seal.members, body.idle, strict=False) if mark in kinds}
+    marks = zip(body.seal.members, body.idle, strict=False)  # The record is empty if nobody is idle.
+    return {member.peer: kinds[mark] for member, mark in marks if mark in kinds}
 
 
 def free_riders(commits: Iterable[tuple[Collection[str], Mapping[str, str]]]) -> dict[str, Riding]:
@@ -114,13 +126,16 @@ def free_riders(commits: Iterable[tuple[Collection[str], Mapping[str, str]]]) ->
     for contributors, idle in commits:
         for peer in contributors:
             rounds.setdefault(peer, []).append(idle.get(peer, ""))
-    found = {}
+    riders = {}
     for peer, kinds in rounds.items():
-        counts = Counter(filter(None, recent := kinds[-ROUNDS:]))
-        if _is_repeated(counts.total(), len(recent)):
-            found[peer] = Riding(len(recent), counts.total(), counts.most_common(1)[0][0])
-    return found
+        recent = kinds[-ROUNDS:]
+        idle_kinds = Counter(kind for kind in recent if kind)
+        if _is_repeated(idle_kinds.total(), len(recent)):
+            usual_kind, _ = idle_kinds.most_common(1)[0]
+            riders[peer] = Riding(len(recent), idle_kinds.total(), usual_kind)
+    return riders
 
 
 def _is_repeated(times: int, rounds: int) -> bool:
+    """Return whether something happened in at least :data:`REPEATS` of a peer's recent rounds, and in half of them."""
     return times >= REPEATS and 2 * times >= rounds

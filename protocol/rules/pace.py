@@ -1,10 +1,13 @@
 """Lets a round run at the pace of its faster majority (docs/spec/protocol.md, Slow members).
 
+Who is slow, and the advised rates, are local policy. Only :func:`check_pace`, :func:`course_of` and :class:`Course` are
+consensus.
+
 The coordinator lists the members whose links would delay the round as *slow*, and allots each as many chunks as its
 uplink carries while the others average. A slow member's chunks are the last that each reducer averages, so they have
 the whole round to arrive. The reducers start at another chunk in every round, which rotates that portion.
 
-Rates are in bytes per second. Apart from :func:`check_pace` and :func:`course_of`, nothing here is consensus.
+Rates are in bytes per second.
 """
 
 from __future__ import annotations
@@ -27,25 +30,33 @@ from .deadline import SLOWEST
 SPARE = 0.03
 """The share of the training time between two rounds that a round may spend waiting for slow members."""
 DELAY = 0.9
-"""The most of a fragment's inner steps by which slow members may delay its average. Late averages teach less."""
-TOLERATED = 0.25, 0.1
-"""A member is not slow if it delays the round by at most this share of the transfer time, or of the failure timeout."""
+"""The largest share of a fragment's inner steps by which slow members may delay its average.
+
+Late averages teach less.
+"""
+TOLERATED_OF_TRANSFER = 0.25
+"""A member is not slow if it delays the round by at most this share of the others' transfer time."""
+TOLERATED_OF_SILENCE = 0.1
+"""Nor is it slow if it delays the round by at most this share of the failure timeout."""
 MARGIN = 0.9
 """The share of its stated upload rate that a slow member is expected to reach."""
 HEADROOM = 1.25
 """A link's rate as a multiple of the payload that it can be relied on to carry."""
 CHECKPOINTS = 2
 """The intervals between checkpoints in which a newcomer should get the state. Its donors keep only the last two."""
-_ROTATION, _SHIFT = 0x9E3779B9, 0x6A09E667
+_GOLDEN_RATIO = 0x9E3779B9
+_ROOT_OF_TWO = 0x6A09E667
 """The fractional parts of the golden ratio and of √2, times 2³². Their multiples spread evenly at every scale, so a
 member's chunks cover the model whatever its share is, and whichever rounds it misses."""
 
 
 class Slack(NamedTuple):
-    """The seconds of training between two rounds, and the seconds for which training may overlap a round."""
+    """The time that a round can take without costing any training."""
 
     interval: float = 0.0
+    """The seconds of training between two rounds."""
     overlap: float = 0.0
+    """The seconds for which training may overlap a round."""
     window: float = 0.0
     """The seconds for which a round may stay open for slow members, if nobody stops training for it."""
 
@@ -118,37 +129,85 @@ def choose_pace(
         roster: The bytes of the roster, with which each stream to a reducer begins.
     """
     links = completed(links)
-    everyone = sorted(range(len(links)), key=lambda member: link_seconds(links[member], load))
-    bringing = [place for place, member in enumerate(everyone) if member not in idle][:contributors]
-    majority = everyone[: max([len(links) // 2, *bringing]) + 1]
-    # Helpers shorten a round, but must not turn members into slow ones.
-    seconds = max(
-        min(ideal_time(links, load, majority, reducers(among), ways) for among in (majority, everyone))
-        for ways in ({routes, DIRECT} if reducers(everyone) else {routes})
+    own_seconds = [link_seconds(link, load) for link in links]  # to send one contribution, or receive one average
+    everyone = sorted(range(len(links)), key=lambda member: own_seconds[member])
+    majority = _faster_majority(everyone, contributors, idle)
+
+    # The round waits for the majority, and for each other member that would hardly delay it.
+    majority_seconds = _majority_seconds(links, load, majority, everyone, reducers, routes)
+    tolerated_delay = max(
+        _spare_seconds(slack, majority_seconds),
+        TOLERATED_OF_TRANSFER * majority_seconds,
+        TOLERATED_OF_SILENCE * silence,
     )
+    limit = majority_seconds + tolerated_delay
+    awaited = majority + [member for member in everyone[len(majority) :] if own_seconds[member] <= limit]
+    if not (reducers(awaited) or routes.helpers):
+        awaited = everyone  # Only slow members could reduce, so the round has to wait for them.
+    seconds = ideal_time(links, load, awaited, reducers(awaited), routes)
+    spare = _spare_seconds(slack, seconds)
 
-    def spare_after(seconds: float) -> float:
-        return max(SPARE * slack.interval, (slack.overlap - seconds) / 2, slack.window - seconds)
+    # A member that has only a slow download still contributes every chunk. The others get a portion.
+    portions = dict.fromkeys(sorted(set(everyone) - set(awaited)), load.chunks)
+    slow_uploads = {
+        member: links[member].upload for member in portions if load.contribution / links[member].upload > limit
+    }
+    streams = len(reducers(awaited)) + len(routes.helpers)
 
-    limit = seconds + max(spare_after(seconds), TOLERATED[0] * seconds, TOLERATED[1] * silence)
-    fast = majority + [member for member in everyone[len(majority) :] if link_seconds(links[member], load) <= limit]
-    if not (reducers(fast) or routes.helpers):
-        fast = everyone
-    seconds = ideal_time(links, load, fast, reducers(fast), routes)
-    spare, slow = spare_after(seconds), dict.fromkeys(sorted(set(everyone) - set(fast)), load.chunks)
-    # The other slow members have only a slow download.
-    uploads = {member: links[member].upload for member in slow if load.contribution / links[member].upload > limit}
-    # If a link does not carry even one chunk in time, one round in a few gets the spare time of them all.
-    chunk, streams = load.contribution / load.chunks, len(reducers(fast)) + len(routes.helpers)
-    waits = ((chunk + roster) / (MARGIN * upload) - seconds for upload in uploads.values())
-    wait = min(max(waits, default=0.0), silence)  # A rate that is stated too low can rise only if a chunk arrives.
-    if turn is not None and wait > spare > 0 and turn % math.ceil(min(wait / spare, 2**32)) == 0:
-        spare = wait
-    for member, upload in uploads.items():
-        carried = MARGIN * upload * (seconds + spare)
-        fit = max((carried - streams * roster) / chunk, min(carried / (chunk + roster), streams))
-        slow[member] = max(int(min(fit, load.chunks)), 1)
-    return Pacing(seconds, spare, slow)
+    # A rate that is stated too low can rise only if a chunk arrives. If a link does not carry even one chunk in time,
+    # one round in a few therefore gets the spare time of them all: every third, if it needs three times the spare time.
+    chunk_bytes = load.contribution / load.chunks
+    waits = [(chunk_bytes + roster) / (MARGIN * upload) - seconds for upload in slow_uploads.values()]
+    wait = min(max(waits, default=0.0), silence)
+    if turn is not None and wait > spare > 0:
+        period = math.ceil(min(wait / spare, 2**32))
+        if turn % period == 0:
+            spare = wait
+
+    for member, upload in slow_uploads.items():
+        carried_bytes = MARGIN * upload * (seconds + spare)
+        portions[member] = _portion(carried_bytes, load, roster, streams)
+    return Pacing(seconds, spare, portions)
+
+
+def _faster_majority(everyone: list[int], contributors: int, idle: Container[int]) -> list[int]:
+    """Return the fewest members from the front of ``everyone`` that are more than half and include the contributors."""
+    contributor_places = [place for place, member in enumerate(everyone) if member not in idle]
+    last_place = max([len(everyone) // 2, *contributor_places[:contributors]])
+    return everyone[: last_place + 1]
+
+
+def _majority_seconds(
+    links: Sequence[Link],
+    load: Load,
+    majority: list[int],
+    everyone: list[int],
+    reducers: Callable[[Sequence[int]], list[int]],
+    routes: Routes,
+) -> float:
+    """Return the ideal time of an all-reduce among the faster majority, by which the other members are judged."""
+
+    def best_seconds(by_routes: Routes) -> float:
+        return min(ideal_time(links, load, majority, reducers(among), by_routes) for among in (majority, everyone))
+
+    # Helpers shorten a round, but must not turn members into slow ones. The time without them counts if it is longer.
+    compared = {routes, DIRECT} if reducers(everyone) else {routes}
+    return max(map(best_seconds, compared))
+
+
+def _spare_seconds(slack: Slack, transfer_seconds: float) -> float:
+    """Return how long a round may wait for slow members, beyond the transfer time of the others."""
+    return max(SPARE * slack.interval, (slack.overlap - transfer_seconds) / 2, slack.window - transfer_seconds)
+
+
+def _portion(carried_bytes: float, load: Load, roster_bytes: float, streams: int) -> int:
+    """Return how many chunks, at least one, fit into ``carried_bytes`` if every open stream begins with the roster."""
+    chunk_bytes = load.contribution / load.chunks
+    with_all_streams = (carried_bytes - streams * roster_bytes) / chunk_bytes
+    # A member with fewer chunks than there are reducers opens only the streams that carry one.
+    with_one_stream_each = min(carried_bytes / (chunk_bytes + roster_bytes), streams)
+    chunks = max(with_all_streams, with_one_stream_each)
+    return max(int(min(chunks, load.chunks)), 1)
 
 
 def check_pace(seal: Seal, longest: float) -> None:
@@ -158,10 +217,13 @@ def check_pace(seal: Seal, longest: float) -> None:
     """
     if seal.pace is None:
         return
-    listed, chunks = [portion.member for portion in seal.pace.slow], sum(part.count for part in seal.parts)
-    if listed != sorted(set(listed)) or listed[-1] >= len(seal.members) or 2 * len(listed) >= len(seal.members):
+    slow = [portion.member for portion in seal.pace.slow]
+    chunks = sum(part.count for part in seal.parts)
+    # As a minority without partitions, slow members cannot keep the others from committing.
+    is_ascending = slow == sorted(set(slow))
+    if not is_ascending or slow[-1] >= len(seal.members) or 2 * len(slow) >= len(seal.members):
         raise PeerMisbehaved("slow members that are no minority of the roster, in order", seal.coordinator)
-    if any(part.reducer in listed for part in seal.parts):
+    if any(part.reducer in slow for part in seal.parts):
         raise PeerMisbehaved("a slow member that reduces", seal.coordinator)
     if not all(0 < portion.chunks <= chunks for portion in seal.pace.slow):
         raise PeerMisbehaved(f"a slow member whose portion is not 1 to {chunks} chunks", seal.coordinator)
@@ -171,7 +233,10 @@ def check_pace(seal: Seal, longest: float) -> None:
 
 @dataclass(frozen=True)
 class Course:
-    """The order in which a partition is averaged. Its *positions* have the same range as its chunks."""
+    """The order in which a partition is averaged. Its *positions* have the same range as its chunks.
+
+    For the chunks 10 to 13 and an offset of 1, the positions 10, 11, 12 and 13 stand for the chunks 11, 12, 13 and 10.
+    """
 
     part: Part
     offset: int = 0
@@ -188,6 +253,7 @@ class Course:
         return self.part.first + (position - self.part.first + self.offset) % self.part.count
 
     def start(self, member: int) -> int:
+        """Return the first position to which a member contributes. It contributes to all later ones too."""
         return self.starts.get(member, self.part.first)
 
 
@@ -195,11 +261,21 @@ def course_of(seal: Seal, part: Part, turn: int) -> Course:
     """Return the course of a sealed or reassigned partition. ``turn`` counts the fragment's earlier outer steps."""
     if seal.pace is None:
         return Course(part)
-    chunks, end = sum(piece.count for piece in seal.parts), part.first + part.count
-    shift = (turn * _SHIFT % 2**32) * chunks >> 32
-    starts = {
-        member: end - ((end * allotted + shift) // chunks - (part.first * allotted + shift) // chunks)
-        for member, allotted in seal.slow.items()
-        if allotted < chunks
-    }
-    return Course(part, (turn * _ROTATION % 2**32) * part.count >> 32, frozenset(seal.slow), starts, seal.spare)
+    chunks = sum(sealed.count for sealed in seal.parts)
+    end = part.first + part.count
+    # A portion is spread over the partitions in proportion to their sizes. The shift varies which ones round up.
+    shift = _spread(turn, _ROOT_OF_TWO, chunks)
+    starts = {}
+    for member, portion in seal.slow.items():
+        if portion < chunks:
+            in_earlier_parts = (part.first * portion + shift) // chunks
+            in_this_part = (end * portion + shift) // chunks - in_earlier_parts
+            starts[member] = end - in_this_part
+    offset = _spread(turn, _GOLDEN_RATIO, part.count)
+    return Course(part, offset, frozenset(seal.slow), starts, seal.spare)
+
+
+def _spread(turn: int, multiplier: int, count: int) -> int:
+    """Return a number from 0 to ``count`` - 1. Those of consecutive turns are spread evenly over that range."""
+    fraction = turn * multiplier % 2**32
+    return (fraction * count) >> 32

@@ -1,4 +1,4 @@
-"""Where a chain stands after a commit, or before its first."""
+"""Where a chain stands after a commit, or before its first. This is consensus."""
 
 from __future__ import annotations
 

@@ -2,8 +2,8 @@
 
 Fragments take turns, one per outer step, so a round's fragment and base determine its slot. If the overlap is longer
 than the interval between rounds (inner steps / fragments), rounds for later slots may form their rosters and reduce
-while earlier ones are in flight. Each is signed when its turn comes. The functions are pure, so all peers agree on the
-result (docs/spec/protocol.md, "Several rounds in flight").
+while earlier ones are in flight. Each is signed when its turn comes. This is consensus (docs/spec/protocol.md,
+Several rounds in flight).
 """
 
 from __future__ import annotations

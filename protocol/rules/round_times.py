@@ -1,7 +1,8 @@
 """The times from which a member derives every wait of a round (docs/spec/protocol.md, The deadline).
 
-A seal's deadline follows from the slowest stated link alone. Each member corrects it with the cost model, which knows
-the partitions and the relay. Members may differ in the result, because no commit's validity depends on time.
+This is local policy, not consensus. A roster's deadline follows from the slowest stated link alone. Each member
+corrects it with the cost model, which knows the partitions and the relay. Members may differ in the result, because no
+commit's validity depends on time.
 """
 
 from __future__ import annotations
@@ -18,13 +19,17 @@ from .manifest import Manifest
 ROUNDING = 1.25
 """The model may exceed the seal's transfer time by this factor without changing it, because chunks are whole."""
 STRETCH = 2.0
-"""Stated rates can make the transfer time this many times the usual one, plus the usual time between two rounds."""
+"""Slow stated rates can make a transfer this many times as long as it would be with the median link.
+
+The usual time between two rounds is added to that limit.
+"""
 
 
 class Times(NamedTuple):
     """The seconds of one round."""
 
     deadline: float
+    """How long after the roster's arrival the round is aborted."""
     spare: float
     """How long a reducer may wait for slow members."""
     travel: float
@@ -41,26 +46,51 @@ class Times(NamedTuple):
 
 def times_of(seal: Seal, manifest: Manifest, relay: Relay, usual: float) -> Times:
     """Return the times of a sound roster. ``usual`` is the seconds between two rounds, as this peer has seen them."""
-    rules, members = manifest.round, seal.members
-    stated = max(seal.deadline - seal.spare - 4 * rules.silence, 0.0) / (4 * rules.in_flight)
-    rate = slowest_link(members, seal.slow)
-    if not (seal.parts and stated):
-        return Times(seal.deadline, seal.spare, stated, rate)
+    rules = manifest.round
+    members = seal.members
+    # The sealed deadline is 4 × silence + 4 × in_flight × transfer time + spare time. Solve it for the transfer time.
+    sealed_travel = max(seal.deadline - seal.spare - 4 * rules.silence, 0.0) / (4 * rules.in_flight)
+    sealed_rate = slowest_link(members, seal.slow)
+    if not (seal.parts and sealed_travel):
+        return Times(seal.deadline, seal.spare, sealed_travel, sealed_rate)
+
     load = Load.of(manifest.layout.wire(seal.fragment, seal.rank), manifest.codec.format, members)
-    links = [Link(max(up, SLOWEST), max(down, SLOWEST)) for up, down in links_of(members)]
-    routes, awaited = Routes.of(members, relay, seal.helpers), [m for m in range(len(members)) if m not in seal.slow]
+    links = _raised_to(SLOWEST, links_of(members))
+    routes = Routes.of(members, relay, seal.helpers)
+    awaited = [number for number in range(len(members)) if number not in seal.slow]
+    dialable = [number for number in awaited if members[number].reachable or members[number].peer in relay.reserved]
+    reducers = dialable or awaited
     busy = busy_seconds(links, load, awaited, shares_of(seal.parts), routes)
-    able = [m for m in awaited if members[m].reachable or members[m].peer in relay.reserved] or awaited
-    ideal, unhelped = max(busy.values()), ideal_time(links, load, awaited, able, routes.unhelped())
+    ideal = max(busy.values())
+    unhelped = ideal_time(links, load, awaited, reducers, routes.unhelped())
+
+    # A slow relay or a single reducer gets the time that it needs. So do the members if the helpers fail.
     needed = max(ideal, unhelped if seal.helpers else 0.0)
-    travel, spare, hindered = needed if needed > ROUNDING * stated else stated, seal.spare, math.inf
+    travel = needed if needed > ROUNDING * sealed_travel else sealed_travel
+    spare = seal.spare
+    hindered = math.inf
+
     if rules.pace == "majority":
-        # This is the round if no link were slower than those of the faster majority.
-        floor = sorted(map(min, links), reverse=True)[len(links) // 2]
-        raised = [Link(max(up, floor), max(down, floor)) for up, down in links]
-        most = STRETCH * ideal_time(raised, load, awaited, able, routes.unhelped())
-        travel, spare = min(travel, most + usual), min(spare, most + usual + rules.silence)
-        if busy.get(seal.peers.index(seal.coordinator), 0.0) > most:
-            hindered = most + 2 * rules.silence
-    deadline = seal.deadline + 4 * rules.in_flight * (travel - stated) + (spare - seal.spare)
-    return Times(deadline, spare, travel, rate * stated / travel, min(ideal, travel), unhelped, hindered)
+        # One stated rate must not hold a round for long. The yardstick is a round with no link below the median.
+        median_rate = sorted(map(min, links), reverse=True)[len(links) // 2]
+        longest = STRETCH * ideal_time(_raised_to(median_rate, links), load, awaited, reducers, routes.unhelped())
+        travel = min(travel, longest + usual)
+        spare = min(spare, longest + usual + rules.silence)
+        coordinator = seal.peers.index(seal.coordinator)
+        if busy.get(coordinator, 0.0) > longest:
+            hindered = longest + 2 * rules.silence
+
+    return Times(
+        deadline=seal.deadline + 4 * rules.in_flight * (travel - sealed_travel) + (spare - seal.spare),
+        spare=spare,
+        travel=travel,
+        rate=sealed_rate * sealed_travel / travel,
+        ideal=min(ideal, travel),
+        unhelped=unhelped,
+        hindered=hindered,
+    )
+
+
+def _raised_to(rate: float, links: list[Link]) -> list[Link]:
+    """Return the links with at least ``rate`` bytes per second in each direction."""
+    return [Link(max(link.upload, rate), max(link.download, rate)) for link in links]

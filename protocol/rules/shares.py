@@ -1,6 +1,7 @@
-"""Whose work counts for how much, and how the nodes divide a run's batch by it (docs/spec/protocol.md, The batch).
+"""Whose work is believed, and how the nodes divide a run's batch by it (docs/spec/protocol.md, The batch).
 
-The functions read only commits. Each node applies them for itself, and nothing depends on the nodes agreeing.
+This is local policy, not consensus. Each node applies it to the commits that it has seen, and nothing depends on the
+nodes agreeing.
 """
 
 from __future__ import annotations
@@ -9,14 +10,17 @@ from collections.abc import Collection, Mapping
 from statistics import median_high
 from typing import NamedTuple
 
-from atoll.protocol.wire.messages import Body
+from atoll.protocol.wire.messages import Body, Member
 
-from .counting.work import work_of
+from .counting.work import Work, work_of
 from .manifest import Manifest
 from .offenders import ROUNDS, clipped_of, idle_of, judged_of
 
-DOUBT = 0.3
-"""The mean share of its work that a suspect has lost. An honest fast member loses about a tenth."""
+SUSPECT_LOSS = 0.3
+"""The share of its work, averaged over the last :data:`ROUNDS` commits, whose loss makes a member a suspect.
+
+An honest fast member loses about a tenth to clipping.
+"""
 LIMITS = {
     "link": "its link is too slow",
     "speed": "it is faster than the run allows",
@@ -24,54 +28,83 @@ LIMITS = {
 }
 """What can keep a member's work from counting, in words."""
 NEARLY_ALL = 0.9
-"""No limit is named for a share above this."""
+"""No limit is named for a member of whose work at least this share counts."""
 
 
 class Counted(NamedTuple):
-    """The share of a member's work that a commit has put into the model, and a key of :data:`LIMITS` or ``""``."""
+    """How much of a member's work a commit has put into the model."""
 
     share: float
+    """From 0 to 1."""
     limit: str
+    """The key in :data:`LIMITS` of what cost it most, or ``""`` if nearly all counts."""
 
 
 def doubted_in(body: Body, manifest: Manifest) -> dict[str, float]:
     """Return the share of each contribution to a commit that was clipped away, which is 1 for a free rider."""
-    return judged_of(body, manifest.round.inner_steps) | dict.fromkeys(idle_of(body), 1.0)
+    clipped = judged_of(body, manifest.round.inner_steps)
+    return clipped | dict.fromkeys(idle_of(body), 1.0)
 
 
 def suspects_of(doubted: Collection[Mapping[str, float]]) -> set[str]:
-    """Return the members whose tokens are not believed, given :func:`doubted_in` for the last commits."""
-    return {peer for peer in set().union(*doubted) if sum(one.get(peer, 0) for one in doubted) >= DOUBT * ROUNDS}
+    """Return the members whose tokens are not believed, given :func:`doubted_in` for the last commits.
+
+    A suspect has lost at least 0.3 × 8 = 2.4 contributions in them.
+    """
+    suspects: set[str] = set()
+    for peer in set().union(*doubted):
+        lost = sum(commit.get(peer, 0) for commit in doubted)
+        if lost >= SUSPECT_LOSS * ROUNDS:
+            suspects.add(peer)
+    return suspects
 
 
 def share_of(peer: str, work: Mapping[str, float], delivered: Mapping[str, float] | None = None) -> float:
-    """Return a peer's share of the batch, at most 1.
+    """Return a peer's share of the batch, which is proportional to its speed and at most 1.
 
     Args:
         peer: The peer.
-        work: Each peer's speed in any unit, and 0 for those who start now.
-        delivered: The share that arrives of a slow member's work. Only what arrives adds up to the batch, so with
-            four equal peers of which one delivers nothing, each takes a third.
+        work: Each peer's speed in any unit. A peer that starts now has 0, and counts like the median one.
+        delivered: For each slow member, the share of its work that arrives. Only what arrives adds up to the batch, so
+            with four equal peers of which one delivers nothing, each takes a third.
     """
-    usual = median_high([tokens for tokens in work.values() if tokens] or [1])
-    trained = {name: tokens or usual for name, tokens in {peer: 0, **work}.items()}
-    arriving = sum(tokens * (delivered or {}).get(name, 1.0) for name, tokens in trained.items())
-    return trained[peer] / max(arriving, trained[peer])
+    delivered = delivered or {}
+    known_speeds = [speed for speed in work.values() if speed]
+    median_speed = median_high(known_speeds or [1])
+    speeds = {name: speed or median_speed for name, speed in {peer: 0, **work}.items()}
+    arriving = sum(speed * delivered.get(name, 1.0) for name, speed in speeds.items())
+    return speeds[peer] / max(arriving, speeds[peer])
 
 
 def counted_of(body: Body, manifest: Manifest) -> dict[str, Counted]:
-    """Return how much of each contributor's work counts in a sound commit, by peer id."""
-    bringing = [member for member in body.seal.members if member.weight]
+    """Return how much of each contributor's work counts in a sound commit, by peer id.
+
+    The limits multiply: if half of a member's chunks arrive and a fifth of them is clipped away, 0.5 × 0.8 counts.
+    """
     if not body.chunks:
         return {}
+    contributors = [member for member in body.seal.members if member.weight]
     work = dict(zip(body.seal.peers, work_of(body, manifest), strict=False))
-    steps = max(median_high(one.steps for one in bringing), 1)
-    clipped, found = clipped_of(body), {}
-    for member in bringing:
-        shares = {"link": work[member.peer].arrived, "speed": 1.0, "clipping": 1 - clipped.get(member.peer, 0.0)}
-        if (speed_of := manifest.merging.speed_of) is not None:
-            allowed = work[member.peer].allowed / member.weight
-            shares["speed"] = min(allowed, speed_of(member) * steps / max(member.steps, 1), 1.0)
-        share, limit = shares["link"] * shares["speed"] * shares["clipping"], min(shares, key=shares.__getitem__)
-        found[member.peer] = Counted(round(share, 3), limit if share < NEARLY_ALL else "")
-    return found
+    median_steps = max(median_high(member.steps for member in contributors), 1)
+    clipped = clipped_of(body)
+    counted = {}
+    for member in contributors:
+        kept = {
+            "link": work[member.peer].arrived,
+            "speed": _share_within_allowance(member, work[member.peer], median_steps, manifest),
+            "clipping": 1 - clipped.get(member.peer, 0.0),
+        }
+        share = kept["link"] * kept["speed"] * kept["clipping"]
+        limit = min(kept, key=kept.__getitem__) if share < NEARLY_ALL else ""
+        counted[member.peer] = Counted(round(share, 3), limit)
+    return counted
+
+
+def _share_within_allowance(member: Member, work: Work, median_steps: int, manifest: Manifest) -> float:
+    """Return the share of a member's work that its allowance covers. The allowance limits both tokens and steps."""
+    speed_of = manifest.merging.speed_of
+    if speed_of is None:
+        return 1.0
+    share_of_tokens = work.allowed / member.weight
+    share_of_steps = speed_of(member) * median_steps / max(member.steps, 1)
+    return min(share_of_tokens, share_of_steps, 1.0)

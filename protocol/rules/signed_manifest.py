@@ -1,4 +1,4 @@
-"""Reads a manifest that is ready to be served."""
+"""Reads a manifest that is ready to be served. This is a local check, not consensus."""
 
 from __future__ import annotations
 

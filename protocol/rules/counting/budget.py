@@ -3,6 +3,8 @@
 The learning rate, the checkpoints and the end of a run all follow the outer step. A round that takes longer than
 planned holds more tokens, because the nodes train through it. Its commit may then skip outer steps, so that the run
 has fewer rounds instead of more tokens. The next round's size makes up for the rest, which is at most half a round.
+
+Only :func:`outer_step_after` is consensus. The size of the next round and the other functions are local policy.
 """
 
 from __future__ import annotations
@@ -17,9 +19,9 @@ from atoll.protocol.wire.messages import Body
 from .work import contributors_of, credited
 
 STRETCH = 0.6, 1.5
-"""The least and the most of its planned tokens that a round is due at, in order to bring the run back to its budget."""
+"""The smallest and the largest factor on a round's planned tokens that may bring the run back to its budget."""
 LAST_STRETCH = 0.05, 2.0
-"""The same for the last round that trains, since no later one can make up for it."""
+"""The same for the last round that trains. The range is wider, since no later round can make up for this one."""
 NEARLY_DONE = Fraction(1, 50)
 """The most of its budget that a run may leave untrained by skipping its last round."""
 
@@ -28,50 +30,82 @@ def outer_step_after(before: int, body: Body, manifest: Manifest) -> int:
     """Return the outer step of a commit whose parent has the outer step ``before``. ``body.tokens`` must be set."""
     if not body.chunks:
         return before
-    step, fragments, last = before + 1, manifest.round.fragments, manifest.regular_steps
-    if not manifest.is_elastic or step >= last:
-        return step
-    # The other fragments have not had their turn for the newest work. On average they lack half a round of it.
-    waiting = Fraction(sum(credited(body, manifest)) * (fragments - 1), 2)
-    reached = _steps_for(body.tokens + waiting, manifest)
+    next_step = before + 1
+    if not manifest.is_elastic or next_step >= manifest.regular_steps:
+        return next_step
     # Only whole rounds are skipped, so that the fragments keep their order.
-    rounds = min(math.floor((reached - step) / fragments + Fraction(1, 2)), (last - step) // fragments)
+    return next_step + _skipped_rounds(next_step, body, manifest) * manifest.round.fragments
+
+
+def _skipped_rounds(next_step: int, body: Body, manifest: Manifest) -> int:
+    """Return how many rounds of all fragments a commit skips beyond ``next_step``.
+
+    With one fragment and 400 tokens in a planned round, a commit that brings the chain from 2,000 to 3,200 tokens goes
+    from outer step 5 to 8, and so skips two rounds.
+    """
+    fragments = manifest.round.fragments
+    last_step = manifest.regular_steps
+
+    # The other fragments have not had their turn for the newest work. On average they lack half a round of it.
+    waiting_tokens = Fraction(sum(credited(body, manifest)) * (fragments - 1), 2)
+    earned_step = _planned_step(body.tokens + waiting_tokens, manifest)
+    rounds_by_tokens = math.floor((earned_step - next_step) / fragments + Fraction(1, 2))  # rounded to the nearest
+
     # A long round gives every member more steps. A minority that overstates its tokens does not.
-    steps = median_high([member.steps for member in contributors_of(body)] or [0])
-    rounds = min(rounds, (steps - 1) // manifest.round.inner_steps)
-    if step + rounds * fragments == last and last - reached > NEARLY_DONE * last:
+    median_steps = median_high([member.steps for member in contributors_of(body)] or [0])
+    rounds_by_steps = (median_steps - 1) // manifest.round.inner_steps
+
+    rounds_left = (last_step - next_step) // fragments
+    rounds = min(rounds_by_tokens, rounds_by_steps, rounds_left)
+
+    # Rounding up must not end the run while a noticeable part of its budget is untrained.
+    is_last = next_step + rounds * fragments == last_step
+    if is_last and last_step - earned_step > NEARLY_DONE * last_step:
         rounds -= 1
-    return step + max(rounds, 0) * fragments
+    return max(rounds, 0)
 
 
 def has_passed(body: Body, every: int, manifest: Manifest) -> bool:
     """Return whether a commit has reached or skipped an outer step that is a multiple of ``every``."""
-    before = body.seal.base.outer_step if manifest.is_elastic else body.outer_step - bool(body.chunks)
+    if manifest.is_elastic:
+        before = body.seal.base.outer_step
+    elif body.chunks:
+        before = body.outer_step - 1
+    else:
+        before = body.outer_step
     return body.outer_step // every > before // every
 
 
 def stretch_of(outer_step: int, tokens: float, manifest: Manifest) -> float:
-    """Return the factor on the next round's tokens that makes up for those that earlier rounds lacked or added."""
-    start, fragments = manifest.start, manifest.round.fragments
+    """Return the factor on the next round's tokens that makes up for those that earlier rounds lacked or added.
+
+    If five rounds have counted the tokens of 4.75, the next one gets 1.25 times its planned tokens.
+    """
+    start = manifest.start
+    fragments = manifest.round.fragments
     steps = outer_step - start.head.outer_step
-    is_last = manifest.is_elastic and outer_step + 1 == manifest.regular_steps
     if steps < fragments or not manifest.round_tokens:
         return 1.0
-    rounds = (steps - (fragments - 1) / 2) / fragments  # The first round of all fragments but one is shorter.
-    done = (tokens - start.tokens) / manifest.round_tokens
-    least, most = LAST_STRETCH if is_last else STRETCH
-    return min(max(1 + rounds - done, least), most)
+    # The first round of all fragments but one is shorter.
+    planned_rounds = (steps - (fragments - 1) / 2) / fragments
+    counted_rounds = (tokens - start.tokens) / manifest.round_tokens
+    is_last = manifest.is_elastic and outer_step + 1 == manifest.regular_steps
+    smallest, largest = LAST_STRETCH if is_last else STRETCH
+    return min(max(1 + planned_rounds - counted_rounds, smallest), largest)
 
 
 def tokens_left(outer_step: int, tokens: int, manifest: Manifest) -> float:
     """Return the tokens that a run has yet to count after an outer step at which its chain has ``tokens``."""
-    rules, last = manifest.round, manifest.regular_steps
+    rules = manifest.round
+    last_step = manifest.regular_steps
+    steps_in_budget = float(last_step - _planned_step(tokens, manifest))
     # False claims can use up the budget early. The remaining outer steps then still get their shortest rounds.
-    least = STRETCH[0] * (last - outer_step - 2 * rules.fragments)
-    return max(float(last - _steps_for(tokens, manifest)), least) * rules.every / rules.fragments
+    fewest_steps = STRETCH[0] * (last_step - outer_step - 2 * rules.fragments)
+    return max(steps_in_budget, fewest_steps) * rules.every / rules.fragments
 
 
-def _steps_for(tokens: Fraction | int, manifest: Manifest) -> Fraction:
+def _planned_step(tokens: Fraction | int, manifest: Manifest) -> Fraction:
     """Return the outer step at which the plan has trained ``tokens``. A phase counts from its own start."""
-    start, rules = manifest.start, manifest.round
+    start = manifest.start
+    rules = manifest.round
     return start.head.outer_step + (tokens - start.tokens) * rules.fragments / Fraction(rules.every)

@@ -1,4 +1,4 @@
-"""Which members' contributions the chunks of a commit include."""
+"""Which members' contributions the chunks of a commit include. This is consensus."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.wire.messages import ChunkEntry, Seal
+from atoll.protocol.wire.messages import Body, ChunkEntry, Seal
 
 
 def bitmap(indices: Sequence[int], members: int) -> bytes:
@@ -29,10 +29,17 @@ def members_in(contributors: bytes, members: int) -> list[int]:
     return [i for i in range(members) if value >> i & 1]
 
 
+def included_in(body: Body) -> set[int]:
+    """Return the roster indices of the members whose contribution is in at least one chunk of a commit."""
+    roster_size = len(body.seal.members)
+    distinct_bitmaps = {entry.contributors for entry in body.chunks}
+    return {number for bits in distinct_bitmaps for number in members_in(bits, roster_size)}
+
+
 def contributed(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> list[float]:
     """Return, for each member, the fraction (0 to 1) of the fragment's elements that include its contribution."""
-    whole = layout.fragment(seal.fragment).parameters
-    return [count / whole for count in elements_of(seal, chunks, layout)]
+    fragment_size = layout.fragment(seal.fragment).parameters
+    return [count / fragment_size for count in elements_of(seal, chunks, layout)]
 
 
 def averaged_of(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> list[int]:
@@ -52,10 +59,10 @@ def averaged_tokens(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayou
 
 def elements_of(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> list[int]:
     """Return, for each member, the number of the fragment's elements that include its contribution."""
-    part = layout.fragment(seal.fragment)
+    fragment = layout.fragment(seal.fragment)
     elements = [0] * len(seal.members)
     for index, entry in enumerate(chunks):
-        size = part.size(index)
+        size = fragment.size(index)
         for member in members_in(entry.contributors, len(seal.members)):
             elements[member] += size
     return elements

@@ -1,6 +1,8 @@
 """The record of what each member's work has counted for in a commit (docs/spec/protocol.md, Counted work).
 
-The budget, the trigger of the next round, the shares of the batch, the seats and the credits all read this record.
+The budget, the trigger of the next round, the shares of the batch, the seats and the credits all read this record. It
+is consensus in a run with ``budget.by = "tokens"``, whose chain adds up the counted tokens. In other runs, only local
+policy reads it.
 """
 
 from __future__ import annotations
@@ -13,12 +15,16 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import HEAVY, idle_of
 from atoll.protocol.wire.messages import Body, Member
 
-from .contributions import averaged_of, elements_of, members_in
+from .contributions import averaged_of, elements_of, included_in
 
 OPEN_SPEED = 8
-"""With a divided batch, the multiple of the median member's tokens that counts without any grant."""
+"""With a divided batch, a member's tokens count up to this multiple of the median member's, even without a ticket.
+
+A fast card must shorten the run, so its tokens have to count. A liar can waste budget with them, but cannot steer the
+model, because its weight in the average is limited separately.
+"""
 REJECTED = 0.9
-"""A contribution that is mostly whole counts for nothing if this share of it is clipped away."""
+"""A contribution to at least half of the fragment counts for nothing if this share of it is clipped away."""
 
 
 class Work(NamedTuple):
@@ -35,37 +41,47 @@ class Work(NamedTuple):
 def token_speed(member: Member, manifest: Manifest) -> int:
     """Return the multiple of the median member's tokens that counts for a member, in a run with allowances."""
     assert manifest.merging.speed_of is not None
-    return max(manifest.merging.speed_of(member), OPEN_SPEED if manifest.batch else 1)
+    speed = manifest.merging.speed_of(member)
+    return max(speed, OPEN_SPEED if manifest.batch else 1)
 
 
 def work_of(body: Body, manifest: Manifest) -> list[Work]:
-    """Return the work of each member of a sound commit. Every peer gets the same tokens."""
-    members, layout = body.seal.members, manifest.layout
+    """Return the work of each member of a sound commit, in roster order. Every peer gets the same tokens.
+
+    A member that may count 300 tokens, and whose chunks cover a quarter of the model, counts 75.
+    """
+    layout = manifest.layout
     elements = elements_of(body.seal, body.chunks, layout)
-    usual = median_high([member.weight for member in contributors_of(body)] or [0])
-    allowed = [member.weight for member in members]
-    if manifest.round.is_guarded:
-        allowed = [min(member.weight, token_speed(member, manifest) * usual) for member in members]
-    fragment, idle = layout.fragment(body.fragment).parameters, idle_of(body)
-    found = []
-    for number, (member, count) in enumerate(zip(members, elements, strict=True)):
+    median_tokens = median_high([member.weight for member in contributors_of(body)] or [0])
+    fragment_size = layout.fragment(body.fragment).parameters
+    free_riders = idle_of(body)
+
+    work = []
+    for number, member in enumerate(body.seal.members):
+        allowed = member.weight
+        if manifest.round.is_guarded:
+            allowed = min(allowed, token_speed(member, manifest) * median_tokens)
+
         clipped = body.clipped[number] / FULL if body.clipped else 0.0
-        counted = allowed[number] * count
-        # Nobody can check a claim, so a member that sends noise or nothing must not use up the budget. Honest members
-        # are clipped too, after an uneven round or if their chunks have waited, so they keep the usual tokens.
-        if member.peer in idle or (clipped >= REJECTED and 2 * count >= fragment):
-            counted = 0
+        is_rejected = clipped >= REJECTED and 2 * elements[number] >= fragment_size
+        # Tokens are multiplied by elements, and divided by the model's size last, so that only integers are needed.
+        token_elements = allowed * elements[number]
+        if member.peer in free_riders or is_rejected:
+            # Nobody can check a claim, so a member that sends noise or nothing must not use up the budget.
+            token_elements = 0
         elif clipped >= HEAVY:
-            counted = min(counted, usual * fragment)
-        found.append(Work(allowed[number], count / fragment, counted // layout.parameters))
-    return found
+            # Honest members are clipped too, after an uneven round or if their chunks have waited. They keep as much as
+            # a whole contribution of the median member.
+            token_elements = min(token_elements, median_tokens * fragment_size)
+
+        arrived = elements[number] / fragment_size
+        work.append(Work(allowed, arrived, counted=token_elements // layout.parameters))
+    return work
 
 
 def contributors_of(body: Body) -> list[Member]:
     """Return the members that are in any chunk. Only they set medians, since a coordinator can invent the others."""
-    count = len(body.seal.members)
-    bitmaps = {entry.contributors for entry in body.chunks}
-    return [body.seal.members[number] for number in {n for bits in bitmaps for n in members_in(bits, count)}]
+    return [body.seal.members[number] for number in included_in(body)]
 
 
 def credited(body: Body, manifest: Manifest) -> list[int]:
