@@ -1,4 +1,7 @@
-"""The properties of a manifest's fields, which are declared with them: ``robust: Annotated[bool, Since(3)]``."""
+"""The properties of a manifest's fields, which are declared with them: ``robust: Annotated[bool, Since(3)]``.
+
+:class:`Since`, :class:`Fixed` and :class:`Written` are consensus. The other marks only guide the organiser's commands.
+"""
 
 from __future__ import annotations
 

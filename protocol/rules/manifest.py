@@ -4,8 +4,9 @@ The run id is the hash of the manifest's canonical form (RFC 8785 JSON of everyt
 with the same name cannot mix. The owner signs the run id with Ed25519. The tables ``[model]``, ``[data]`` and
 ``[inner]`` are opaque to the protocol: they are flat tables of scalars that the node interprets.
 
-:mod:`.manifest_sections` defines the typed tables, :mod:`.manifest_checks` the rules across tables and
-:mod:`.manifest_file` the file format. docs/spec/records.md is the specification.
+This is consensus, and docs/spec/records.md is its specification. :mod:`.tables.settings` declares the fields, and the
+rules that follow from them alone. This module adds the run's identity, its chains and who is admitted.
+:mod:`.manifest_checks` has the rules across tables, and :mod:`.manifest_file` the file format.
 """
 
 from __future__ import annotations
@@ -13,44 +14,30 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Collection, Mapping, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from types import MappingProxyType
-from typing import Annotated, Any, ClassVar, Self
+from typing import Any, ClassVar, Self
 
 from blake3 import blake3
-from pydantic import (
-    Field,
-    PrivateAttr,
-    SerializerFunctionWrapHandler,
-    ValidationError,
-    field_validator,
-    model_serializer,
-    model_validator,
-)
+from pydantic import PrivateAttr, ValidationError, model_validator
 
 from atoll.protocol.base.canonical_json import canonical_json
 from atoll.protocol.base.errors import ManifestError, SignatureError, VersionError
-from atoll.protocol.base.validation_errors import explain, shown
-from atoll.protocol.codecs import CODECS
-from atoll.protocol.diloco.fragments import make_layout
-from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.diloco.merging import Merging
-from atoll.protocol.diloco.radial import Radial
+from atoll.protocol.base.validation_errors import explain
 from atoll.protocol.diloco.round_schedule import Schedule
-from atoll.protocol.diloco.staleness import Stale
 from atoll.protocol.wire.box import open_pass, split_pass
 from atoll.protocol.wire.identity import Signer, verify
-from atoll.protocol.wire.messages import MAX_MEMBERS, NO_DIGEST, Head, Member
+from atoll.protocol.wire.messages import NO_DIGEST, Head, Member
 from atoll.protocol.wire.passes import Passes
-from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED, is_seat_of, member_speed
+from atoll.protocol.wire.ticket import is_seat_of
 from atoll.protocol.wire.transition import Base
 from atoll.protocol.wire.transport import PeerId
 
-from .field_marks import Fixed, Written
 from .manifest_checks import (
     MAX_FRAGMENTS,
     MAX_NORMS,
     SIGNING,
+    check_combinations,
     check_fragments,
     check_rank,
     check_tensors,
@@ -84,16 +71,17 @@ from .manifest_sections import (
     RoundSection,
     Scalar,
     Scalars,
-    Section,
     StateSection,
     Strings,
     Table,
-    check_peer_id,
     rounds_in_flight,
 )
 from .position import START, Position
-from .stages import StageSchedule, StagesSection, check_stages, model_digest, stage_folder, stage_run_id, stage_tables
-from .versions import NEWEST_PROTOCOL, PROTOCOL, TYPED_TABLES, check_version, lowest_version
+from .stages import StageSchedule, check_stages, model_digest, stage_folder, stage_run_id, stage_tables
+from .tables.canonical_form import LATER, OPTIONAL, manifest_bytes, written_fields
+from .tables.defaults import SUGGESTED, fill_in, suggested_chunk, with_version
+from .tables.settings import Settings
+from .versions import NEWEST_PROTOCOL, PROTOCOL, check_version, lowest_version
 
 __all__ = [
     "AUTO",
@@ -140,112 +128,16 @@ __all__ = [
     "with_version",
 ]
 
-LATER = (("round", "fragments"), ("round", "packing"), ("state", "layers"))
-"""Fields that are omitted from the file and the canonical form if the model is a single fragment.
 
-``state.layers`` is kept if radial merging or the low-rank codec needs it.
-"""
-OPTIONAL: Mapping[tuple[str, str], Any] = MappingProxyType(
-    {
-        (section, key): field.default
-        for section, table in TYPED_TABLES.items()
-        for key, field in table.model_fields.items()
-        if not field.is_required() and not any(isinstance(mark, Written) for mark in field.metadata)
-    }
-)
-"""Fields that are omitted from the file and the canonical form if they have these default values."""
-_HEX = r"^([0-9a-f]{64,256})?$"
-
-
-class Manifest(Section):
+class Manifest(Settings):
     """A run's manifest. Instances are immutable and always valid, but not necessarily signed."""
 
-    protocol: int = Field(description="version of the protocol")
-    name: Annotated[str, Fixed()] = Field(min_length=1, max_length=64, description="display name of the run")
-    owner: Annotated[str, Fixed()] = Field(
-        default="", max_length=128, description="peer id of the signer; empty until signed"
-    )
-    signature: str = Field(default="", pattern=_HEX, description="the owner's signature, hex; empty until signed")
-    model: Annotated[Table, Fixed()] = Field(description="the model; read by the node")
-    data: Table = Field(description="the training data; read by the node")
-    inner: Table = Field(description="the inner optimizer; read by the node")
-    round: RoundSection = Field(description="how long a round is and who takes part")
-    outer: OuterSection = Field(description="the outer optimizer")
-    codec: CodecSection = Field(description="how pseudo-gradients are compressed")
-    state: StateSection = Field(description="the shape and initial value of the global state")
-    budget: BudgetSection = Field(description="the length of the run")
-    access: AccessSection = Field(description="who may take part")
-    stages: StagesSection = Field(default=StagesSection(), description="the pipeline stages of the model")
-
-    SUGGESTED: ClassVar[Mapping[str, Mapping[str, Any]]] = {
-        "round": {
-            "inner_steps": 50,
-            "fragments": 1,
-            "packing": "balanced",
-            "quorum": 2,
-            "max_group": 16,
-            "silence": 5.0,
-            "grace": 0.25,
-            "overlap": 0,
-            "merge": "carry",
-            "mix": 0.5,
-        },
-        "outer": {"optimizer": "nesterov", "lr": 0.7, "momentum": 0.6, "period": 1},
-        "codec": {"name": "int8", "error_feedback": 1.0},
-        "state": {"checkpoint_every": 10, "layers": ()},
-        "budget": {"rounds": 60},
-        "access": {"admit": "open", "peers": []},
-    }
+    SUGGESTED: ClassVar[Mapping[str, Mapping[str, Any]]] = SUGGESTED
     """The defaults that :meth:`make` fills in. They never apply when a manifest is read, which must be complete."""
-
-    @field_validator("protocol")
-    @classmethod
-    def _known_version(cls, value: int) -> int:
-        if not PROTOCOL <= value <= NEWEST_PROTOCOL:
-            newer = "update atoll to take part" if value > PROTOCOL else "an older atoll is needed to take part"
-            raise VersionError(
-                f"the run speaks protocol version {value}, and this atoll speaks {PROTOCOL} to {NEWEST_PROTOCOL}; "
-                f"{newer}"
-            )
-        return value
-
-    @field_validator("name")
-    @classmethod
-    def _printable(cls, value: str) -> str:
-        if not value.isprintable() or value.strip() != value or "/" in value or "\\" in value:
-            raise ValueError(
-                f"expected printable characters without slashes or surrounding spaces, found {shown(value)}"
-            )
-        return value
-
-    @field_validator("owner")
-    @classmethod
-    def _owner(cls, value: str) -> str:
-        return value and check_peer_id(value)
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
-        if self.access.admit == "list" and self.round.quorum > len(self.access.peers):
-            raise ValueError(
-                f"round.quorum = {self.round.quorum} exceeds the {len(self.access.peers)} peers of access.peers: "
-                "no round could start"
-            )
-        if self.access.admit == "ticket" and self.round.max_group > MAX_MEMBERS // 2:
-            raise ValueError(
-                f'access.admit = "ticket" makes rosters larger, and allows round.max_group = {MAX_MEMBERS // 2} at '
-                f"most; found {self.round.max_group}"
-            )
-        if self.round.merge == "eager" and self.outer.optimizer == "delayed-nesterov":
-            raise ValueError(
-                'round.merge = "eager" previews the outer step of "nesterov" or "sgd", which outer.optimizer = '
-                '"delayed-nesterov" does not take; use round.merge = "carry"'
-            )
-        if self.round.allowance > self.most_speed:
-            raise ValueError(f"round.allowance = {self.round.allowance} needs protocol 5; the maximum is {MAX_SPEED}")
-        if self.round.nodes and not (type(batch := self.inner.get("batch")) is int and batch > 0):
-            raise ValueError("round.nodes needs inner.batch, a whole number above 0")
-        if self.budget.by == "tokens" and not (self.round.by == "tokens" and self.round.nodes):
-            raise ValueError('budget.by = "tokens" needs round.by = "tokens" and round.nodes; set budget.by = "steps"')
+        check_combinations(self)
         check_version(self.model_dump(), self.protocol)
         check_rank(self)
         check_fragments(self)
@@ -253,7 +145,7 @@ class Manifest(Section):
         if self.stages.count > 1:
             check_stages(self.stages, self.state, self.round)
             for index in range(self.stages.count):
-                self._stage(index)
+                self._stage(index)  # Building a stage validates it.
         if self.signature and not self.owner:
             raise ValueError("there is a signature, but no owner; sign it again")
         size = len(canonical_json(self._signed_part()))
@@ -261,18 +153,14 @@ class Manifest(Section):
             raise ValueError(f"expected at most {MAX_MANIFEST} bytes, found {size}")
         return self
 
-    @model_serializer(mode="wrap")
-    def _without_unused_stages(self, handler: SerializerFunctionWrapHandler) -> Any:
-        """Leave ``[stages]`` out of every dump of a run that has none, so that its hashes do not change."""
-        values = handler(self)
-        if self.stages.count == 1:
-            values.pop("stages", None)
-        return values
+    # --- chains and phases
 
     @cached_property
     def stage_manifests(self) -> tuple[StageManifest, ...]:
         """The manifest of each pipeline stage. It is empty in a run without stages."""
-        return tuple(map(self._stage, range(self.stages.count))) if self.stages.count > 1 else ()
+        if self.stages.count == 1:
+            return ()
+        return tuple(self._stage(index) for index in range(self.stages.count))
 
     @property
     def chains(self) -> tuple[Manifest, ...]:
@@ -305,7 +193,8 @@ class Manifest(Section):
         if not self.bases:
             return START
         base = self.bases[self.index]
-        return Position(Head(NO_DIGEST, 0, 0, 0, base.head.outer_step), base.cursor, base.tokens)
+        genesis = Head(NO_DIGEST, 0, 0, 0, base.head.outer_step)
+        return Position(genesis, base.cursor, base.tokens)
 
     @property
     def index(self) -> int:
@@ -331,44 +220,11 @@ class Manifest(Section):
             stage = StageManifest.from_dict(stage_tables(self.model_dump(), index))
         except ManifestError as error:
             raise ValueError(f"stage {index}: {error}") from None
-        stage._parent, stage._index = self, index
+        stage._parent = self
+        stage._index = index
         return stage
 
-    @cached_property
-    def layout(self) -> ChunkLayout:
-        """The division of the model into fragments and chunks."""
-        state, rules = self.state, self.round
-        return make_layout(
-            state.parameters, state.chunk, state.layers, rules.fragments, rules.packing, state.columns, self.codec.rank
-        )
-
-    @cached_property
-    def merging(self) -> Merging:
-        """The rule that merges contributions into an average."""
-        rules, state = self.round, self.state
-        radial = Radial(self.layout, state.layers, state.embeddings) if rules.average == "radial" else None
-        speed_of = partial(member_speed, rules.allowance) if rules.is_guarded else None
-        return Merging(
-            rules.weights,
-            rules.weight_cap,
-            rules.inner_steps,
-            radial,
-            robust=rules.robust,
-            speed_of=speed_of,
-            checked=rules.is_checked,
-            is_divided=rules.nodes > 0,
-            has_leeway=self.protocol >= 6,
-        )
-
-    @property
-    def most_speed(self) -> int:
-        """The largest allowance that all nodes of the run can read."""
-        return MAX_GRANT if self.protocol >= 5 else MAX_SPEED
-
-    @property
-    def batch(self) -> int:
-        """The sample units in one step of all nodes together, or 0 if the run does not fix that."""
-        return self.round.nodes and self.round.nodes * int(self.inner["batch"])
+    # --- rules that depend on the whole run, also in a stage
 
     @property
     def has_seats(self) -> bool:
@@ -388,58 +244,6 @@ class Manifest(Section):
     def trains_through(self) -> bool:
         """Whether nodes train through a round however long it takes, because the overlap is the largest possible."""
         return self.is_elastic and self.round.overlap == self.round.inner_steps // self.round.fragments
-
-    @property
-    def round_tokens(self) -> float:
-        """The tokens between two rounds of a fragment, or 0 if they depend on the nodes. A loop counts samples."""
-        if self.round.by != "steps":
-            return self.round.every if self.round.by == "tokens" else 0
-        context = self.model.get("context")
-        return self.batch * self.round.inner_steps * (context if type(context) is int else 1)
-
-    @property
-    def stale(self) -> Stale:
-        """The rule for stale contributions, which have missed rounds."""
-        return Stale(self.round.stale, self.round.max_age, self.round.inner_steps)
-
-    @cached_property
-    def schedule(self) -> Schedule:
-        """The rule that decides when a round is due."""
-        rules, fragments = self.round, self.round.fragments
-        regular = self.budget.rounds * fragments
-        majority = rules.max_group if rules.is_guarded else 0
-        return Schedule(
-            rules.by, rules.every, rules.quorum, fragments, rules.weight_cap, regular, majority, rules.contributors
-        )
-
-    def estimates(self, outer_step: int) -> bool:
-        """Return whether the rank is re-estimated after this outer step: every ``codec.window`` steps per fragment."""
-        window = self.codec.window * self.round.fragments
-        return window > 0 and outer_step % window == 0
-
-    def inner_steps(self, rank: int) -> int:
-        """Return the inner steps per round at the given low-rank ``rank`` (0 means the manifest's rank).
-
-        The inner steps fall in proportion to the data that a round sends, as in DiLoCoX (arXiv 2506.21263).
-        """
-        rules = self.round
-        if not rank or not rules.least_steps:
-            return rules.inner_steps
-        return max(-(-rules.inner_steps * rank // self.codec.rank), rules.least_steps)
-
-    @property
-    def regular_steps(self) -> int:
-        """The number of outer steps before the closing rounds: ``budget.rounds`` for each fragment."""
-        return self.budget.rounds * self.round.fragments
-
-    @property
-    def outer_steps(self) -> int:
-        """The number of outer steps in the whole run.
-
-        After :attr:`regular_steps`, every fragment except the last has one closing round, which averages what was
-        trained since its last regular round.
-        """
-        return self.regular_steps + self.round.fragments - 1
 
     # --- construction
 
@@ -473,16 +277,7 @@ class Manifest(Section):
         for section, values in cls.SUGGESTED.items():
             raw[section] = {**values, **sections.pop(section, {})}
         raw |= sections
-        raw.setdefault("protocol", lowest_version(raw))
-        raw["codec"] = with_version(raw["codec"])
-        chunk = suggested_chunk(parameters, raw["round"].get("fragments"))
-        raw["state"] = {"parameters": parameters, "theta0": theta0, "chunk": chunk} | raw["state"]
-        steps = raw["round"]["inner_steps"]
-        if isinstance(steps, int):
-            first = raw["round"].setdefault("first_lease", 2 * steps)
-            if isinstance(first, int):
-                raw["round"].setdefault("max_lease", 4 * first)
-            raw["round"].setdefault("weight_cap", 8 * steps * 64)
+        fill_in(raw, parameters, theta0)
         return cls.from_dict(raw)
 
     @classmethod
@@ -505,8 +300,11 @@ class Manifest(Section):
         """
         raw = self.model_dump(exclude={"owner", "signature"})
         for key, value in changes.items():
-            raw[key] = {**raw[key], **value} if isinstance(value, Mapping) and key in raw else value
-            if key == "codec" and isinstance(value, Mapping) and "version" not in value:
+            if not (isinstance(value, Mapping) and key in raw):
+                raw[key] = value
+                continue
+            raw[key] = {**raw[key], **value}
+            if key == "codec" and "version" not in value:  # Another codec may have another version.
                 del raw[key]["version"]
                 raw[key] = with_version(raw[key])
         if "protocol" not in changes:
@@ -520,20 +318,8 @@ class Manifest(Section):
     # --- run id and signature
 
     def written(self) -> dict[str, Any]:
-        """Return the fields as they are written to a file.
-
-        Unused fields of :data:`LATER` and :data:`OPTIONAL` are omitted. A manifest that does not use them therefore
-        keeps its run id and stays readable by versions that do not know them.
-        """
-        values = self.model_dump()
-        if self.round.fragments == 1:
-            for section, key in LATER:
-                if key != "layers" or not values[section][key]:
-                    del values[section][key]
-        for (section, key), usual in OPTIONAL.items():
-            if key in values.get(section, ()) and values[section][key] == usual:
-                del values[section][key]
-        return values
+        """Return the fields as they are written to a file, without the unused ones (:mod:`.tables.canonical_form`)."""
+        return written_fields(self)
 
     def _signed_part(self) -> dict[str, Any]:
         signed = self.written()
@@ -552,7 +338,8 @@ class Manifest(Section):
     def sign(self, signer: Signer) -> Manifest:
         """Return a copy that is owned and signed by ``signer``."""
         owned = self.from_dict(self._signed_part() | {"owner": signer.peer_id})
-        return self.from_dict(owned._signed_part() | {"signature": signer.sign(manifest_bytes(owned.run_id)).hex()})
+        signature = signer.sign(manifest_bytes(owned.run_id))
+        return self.from_dict(owned._signed_part() | {"signature": signature.hex()})
 
     def check_signature(self, path: str | os.PathLike[str] = "FILE") -> None:
         """Verify the owner's signature.
@@ -581,6 +368,8 @@ class Manifest(Section):
     def __hash__(self) -> int:
         return hash((self.run_id, self.signature))
 
+    # --- admission
+
     def admits(self, peer: str, passes: Passes | None = None) -> bool:
         """Return whether the manifest alone leaves ``peer`` free to take part.
 
@@ -591,13 +380,19 @@ class Manifest(Section):
 
     def admits_member(self, member: Member) -> bool:
         """Return whether ``member`` may be in a roster. The answer is the same on every peer and at all times."""
-        (shown, seat), box = split_pass(member.seat), member.peer
-        if shown:
-            if not self.has_boxes or (found := open_pass(self.first.run_id, member.peer, shown)) is None:
+        box_pass, seat = split_pass(member.seat)
+        box = member.peer  # A peer without a pass is a box of its own.
+        if box_pass:
+            if not self.has_boxes:
                 return False
-            box = found.box
-        has_tickets = self.access.admit == "ticket"
-        is_seated = is_seat_of(seat, box, self.first.run_id, self.owner, self.granters) if has_tickets else not seat
+            opened = open_pass(self.first.run_id, member.peer, box_pass)
+            if opened is None:
+                return False
+            box = opened.box
+        if self.access.admit == "ticket":
+            is_seated = is_seat_of(seat, box, self.first.run_id, self.owner, self.granters)
+        else:
+            is_seated = not seat
         return is_seated and self._admits(member.peer, box)
 
     @property
@@ -726,34 +521,3 @@ def _not_signed(path: str | os.PathLike[str]) -> str:
 
 def _in_file(path: str | os.PathLike[str], error: ManifestError) -> str:
     return str(error) if str(path) in str(error) else f"{path}: {error}"
-
-
-def with_version(codec: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the ``[codec]`` table with this package's codec version filled in, unless it already has one."""
-    name = codec.get("name")
-    known = CODECS.get(name) if isinstance(name, str) else None
-    return {"version": known.version, **codec} if known is not None else dict(codec)
-
-
-def manifest_bytes(run_id: bytes) -> bytes:
-    """Return the bytes that the owner signs for a manifest."""
-    return b"atoll manifest 1\0" + run_id
-
-
-def suggested_chunk(parameters: int, fragments: object = 1, largest: int = 0) -> int:
-    """Suggest a chunk size in elements: a power of two near 1/128 of a fragment, between 2^12 and 2^20.
-
-    A reducer can send its first average only after the first chunk has arrived, so large chunks leave the link idle.
-    Each chunk also costs some CPU time, so very small chunks are slow too.
-
-    Args:
-        parameters: Number of elements in the model.
-        fragments: Number of fragments. It may come from an unvalidated manifest, and an invalid value counts as 1.
-        largest: With the low-rank codec, the number of elements in the largest matrix. The chunk is enlarged to hold
-            that matrix, up to 2^20.
-    """
-    if largest:
-        return max(min(1 << (largest - 1).bit_length(), 1 << 20), suggested_chunk(parameters, fragments))
-    if isinstance(fragments, int) and fragments > 0:
-        parameters //= fragments
-    return min(max(1 << max(parameters // 128, 1).bit_length() - 1, 1 << 12), 1 << 20)

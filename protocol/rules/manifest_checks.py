@@ -1,21 +1,16 @@
-"""Validation rules that involve several tables of a manifest. Each check raises :class:`ValueError`."""
+"""Validation rules that involve several tables of a manifest. Each check raises :class:`ValueError`.
+
+This is consensus, because all peers must accept the same manifests.
+"""
 
 from __future__ import annotations
 
-from typing import Protocol
-
-from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.lowrank import LowRankLayout, largest_rank
-from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.diloco.radial import NORM_BYTES
-from atoll.protocol.wire.messages import MAX_CHUNKS
+from atoll.protocol.wire.messages import MAX_CHUNKS, MAX_MEMBERS
+from atoll.protocol.wire.ticket import MAX_SPEED
 
-from .manifest_sections import (
-    CodecSection,
-    OuterSection,
-    RoundSection,
-    StateSection,
-)
+from .tables.settings import Settings
 
 MAX_FRAGMENTS = 64
 MAX_NORMS = 1 << 20
@@ -24,26 +19,37 @@ SIGNING = "signing puts them in"
 """The hint that ends an error message about missing tensor shapes."""
 
 
-class _Tables(Protocol):
-    """The parts of a :class:`~.manifest.Manifest` that the checks read."""
+def check_combinations(manifest: Settings) -> None:
+    """Check the settings of ``[round]`` that need or exclude a setting of another table."""
+    rules = manifest.round
+    access = manifest.access
+    if access.admit == "list" and rules.quorum > len(access.peers):
+        raise ValueError(
+            f"round.quorum = {rules.quorum} exceeds the {len(access.peers)} peers of access.peers: no round could start"
+        )
+    if access.admit == "ticket" and rules.max_group > MAX_MEMBERS // 2:
+        raise ValueError(
+            f'access.admit = "ticket" makes rosters larger, and allows round.max_group = {MAX_MEMBERS // 2} at '
+            f"most; found {rules.max_group}"
+        )
+    if rules.merge == "eager" and manifest.outer.optimizer == "delayed-nesterov":
+        raise ValueError(
+            'round.merge = "eager" previews the outer step of "nesterov" or "sgd", which outer.optimizer = '
+            '"delayed-nesterov" does not take; use round.merge = "carry"'
+        )
+    if rules.allowance > manifest.most_speed:
+        raise ValueError(f"round.allowance = {rules.allowance} needs protocol 5; the maximum is {MAX_SPEED}")
+    batch = manifest.inner.get("batch")
+    if rules.nodes and not (type(batch) is int and batch > 0):
+        raise ValueError("round.nodes needs inner.batch, a whole number above 0")
+    if manifest.budget.by == "tokens" and not (rules.by == "tokens" and rules.nodes):
+        raise ValueError('budget.by = "tokens" needs round.by = "tokens" and round.nodes; set budget.by = "steps"')
 
-    @property
-    def round(self) -> RoundSection: ...
-    @property
-    def outer(self) -> OuterSection: ...
-    @property
-    def codec(self) -> CodecSection: ...
-    @property
-    def state(self) -> StateSection: ...
-    @property
-    def layout(self) -> ChunkLayout: ...
-    @property
-    def merging(self) -> Merging: ...
 
-
-def check_rank(manifest: _Tables) -> None:
+def check_rank(manifest: Settings) -> None:
     """Check that the low-rank codec's settings are consistent with the other tables."""
-    codec, state = manifest.codec, manifest.state
+    codec = manifest.codec
+    state = manifest.state
     if manifest.round.least_steps and not codec.window:
         raise ValueError(
             f"round.least_steps = {manifest.round.least_steps} without codec.window does nothing; leave it out, or let "
@@ -77,60 +83,70 @@ def check_rank(manifest: _Tables) -> None:
         )
 
 
-def _check_largest_rank(manifest: _Tables) -> None:
-    layout, rank = manifest.layout, manifest.codec.rank
+def _check_largest_rank(manifest: Settings) -> None:
+    """Check that the low-rank codec at least halves the size of some matrix."""
+    layout = manifest.layout
+    rank = manifest.codec.rank
     if not isinstance(layout, LowRankLayout):
         return
     shapes = [(piece.rows, piece.columns) for pieces in layout.pieces for piece in pieces]
-    most = largest_rank(shapes)
-    if most == 0:
+    max_rank = largest_rank(shapes)
+    if max_rank == 0:
         raise ValueError(
             'codec.name = "lowrank" cannot halve the size of any matrix with state.chunk = '
             f'{manifest.state.chunk}; use larger chunks, or codec.name = "int4"'
         )
-    if rank > most:
+    if rank > max_rank:
         rows, columns = max(shapes, key=lambda shape: largest_rank([shape]))
         raise ValueError(
             f"codec.rank = {rank} is too high to halve the size of any matrix: the largest in one chunk has {rows} "
-            f"rows and {columns} columns; the maximum is {most}"
+            f"rows and {columns} columns; the maximum is {max_rank}"
         )
 
 
-def check_fragments(manifest: _Tables) -> None:
-    rules, state = manifest.round, manifest.state
-    if rules.fragments == 1 and manifest.codec.name == "lowrank":
-        if rules.packing != "balanced":
-            raise ValueError(
-                f'round.packing = "{rules.packing}" with round.fragments = 1 does nothing; leave it out, or set '
-                "round.fragments to 2 or more"
-            )
-        _check_count(manifest)
-        return
+def check_fragments(manifest: Settings) -> None:
+    """Check that the model can be divided into ``round.fragments`` fragments."""
+    rules = manifest.round
+    state = manifest.state
     if rules.fragments == 1:
-        idle = state.layers and rules.average == "mean"
-        if rules.packing != "balanced" or idle:
-            what = "state.layers" if idle else f'round.packing = "{rules.packing}"'
-            raise ValueError(
-                f"{what} with round.fragments = 1 does nothing; leave it out, or set round.fragments to 2 or more"
-            )
+        _check_single_fragment(manifest)
         return
     if not state.layers:
         raise ValueError(
             f"round.fragments = {rules.fragments} needs state.layers, the sizes of the model's tensors; {SIGNING}"
         )
-    tensors, layers = sum(map(len, state.layers)), len(state.layers)
-    most, what = (tensors, "tensors") if rules.packing == "balanced" else (layers, "layers")
-    if rules.fragments > MAX_FRAGMENTS <= most:
+    if rules.packing == "balanced":
+        pieces = sum(map(len, state.layers))
+        what = "tensors"
+    else:
+        pieces = len(state.layers)
+        what = "layers"
+    # The message names the lower of the two limits.
+    if rules.fragments > MAX_FRAGMENTS and pieces >= MAX_FRAGMENTS:
         raise ValueError(f"round.fragments = {rules.fragments}: the maximum is {MAX_FRAGMENTS}")
-    if rules.fragments > most:
+    if rules.fragments > pieces:
         raise ValueError(
-            f"round.fragments = {rules.fragments} exceeds the {most} {what} of the model (state.layers); the maximum "
-            f"is {most}"
+            f"round.fragments = {rules.fragments} exceeds the {pieces} {what} of the model (state.layers); the maximum "
+            f"is {pieces}"
         )
-    _check_count(manifest)
+    _check_layout(manifest)
 
 
-def _check_count(manifest: _Tables) -> None:
+def _check_single_fragment(manifest: Settings) -> None:
+    """Refuse the settings that do nothing if the model is one fragment."""
+    rules = manifest.round
+    is_lowrank = manifest.codec.name == "lowrank"
+    advice = "with round.fragments = 1 does nothing; leave it out, or set round.fragments to 2 or more"
+    if manifest.state.layers and rules.average == "mean" and not is_lowrank:
+        raise ValueError(f"state.layers {advice}")
+    if rules.packing != "balanced":
+        raise ValueError(f'round.packing = "{rules.packing}" {advice}')
+    if is_lowrank:
+        _check_layout(manifest)
+
+
+def _check_layout(manifest: Settings) -> None:
+    """Check the chunks that result from the fragments and the codec."""
     if manifest.layout.count > MAX_CHUNKS:
         raise ValueError(
             f"round.fragments = {manifest.round.fragments} makes {manifest.layout.count} chunks, and {MAX_CHUNKS} are "
@@ -139,8 +155,10 @@ def _check_count(manifest: _Tables) -> None:
     _check_largest_rank(manifest)
 
 
-def check_tensors(manifest: _Tables) -> None:
-    rules, state = manifest.round, manifest.state
+def check_tensors(manifest: Settings) -> None:
+    """Check the list of tensors that radial merging needs."""
+    rules = manifest.round
+    state = manifest.state
     if rules.average == "mean":
         if state.embeddings:
             raise ValueError(
@@ -151,22 +169,25 @@ def check_tensors(manifest: _Tables) -> None:
     if not state.layers:
         raise ValueError(f'round.average = "radial" needs state.layers, the sizes of the model\'s tensors; {SIGNING}')
     tensors = sum(map(len, state.layers))
-    last = -1
+    previous = -1
     for number in state.embeddings:
-        if not last < number < tensors:
+        if previous < number < tensors:
+            previous = number
+        elif previous < 0:
+            raise ValueError(f"state.embeddings: expected tensor indices from 0 to {tensors - 1}, found {number}")
+        else:
             raise ValueError(
                 f"state.embeddings: expected increasing tensor indices from 0 to {tensors - 1}, found {number} "
-                f"after {last}" if last >= 0 else
-                f"state.embeddings: expected tensor indices from 0 to {tensors - 1}, found {number}"
-            )  # fmt: skip
-        last = number
+                f"after {previous}"
+            )
     if len(state.embeddings) == tensors:
         raise ValueError(
             'round.average = "radial" with all tensors in state.embeddings is the mean; set round.average to "mean"'
         )
-    most = MAX_NORMS // (NORM_BYTES * manifest.merging.most_norms)
-    if rules.max_group > most:
+    most_norms = manifest.merging.most_norms
+    largest_group = MAX_NORMS // (NORM_BYTES * most_norms)
+    if rules.max_group > largest_group:
         raise ValueError(
             f'round.max_group = {rules.max_group} with round.average = "radial" makes more than {MAX_NORMS} bytes '
-            f"of norms per chunk ({manifest.merging.most_norms} tensors); the maximum is {most}, or use smaller chunks"
+            f"of norms per chunk ({most_norms} tensors); the maximum is {largest_group}, or use smaller chunks"
         )

@@ -1,4 +1,7 @@
-"""Reading and writing manifest files and drafts as TOML."""
+"""Reading and writing manifest files and drafts as TOML.
+
+The layout and the comments of a file are not consensus, because the run id covers only its values.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +39,11 @@ AUTO = "auto"
 
 def automatic(raw: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Return the (table, key) pairs whose value is :data:`AUTO` in a draft."""
-    tables = ((name, table) for name, table in raw.items() if isinstance(table, Mapping))
-    return [(name, key) for name, table in tables for key, value in table.items() if value == AUTO and key != "path"]
+    pairs: list[tuple[str, str]] = []
+    for name, table in raw.items():
+        if isinstance(table, Mapping):
+            pairs += [(name, key) for key, value in table.items() if value == AUTO and key != "path"]
+    return pairs
 
 
 def replace_draft_heading(text: str) -> str:
@@ -100,7 +106,8 @@ def _syntax_hint(source: str, error: str) -> str:
     position = re.search(r"\(at line (\d+), column (\d+)\)$", error)
     if position is None:
         return ""
-    rest = source.split("\n")[int(position[1]) - 1][int(position[2]) - 1 :]
+    line = source.split("\n")[int(position[1]) - 1]
+    rest = line[int(position[2]) - 1 :]
     if rest.startswith("```"):
         return "; remove the Markdown code fences"
     if not rest[:1].isascii():
@@ -123,25 +130,33 @@ def render_toml(
         comments: Comments for the opaque tables, by table and key.
         auto: The (table, key) pairs to write as :data:`AUTO`. If there are any, the result is a draft.
     """
-    now = {}
-    for table, name in auto:
-        if name in values.get(table, ()):
-            value, values[table][name] = values[table][name], AUTO
-            now[table, name] = f" (now {value})" if not isinstance(value, tuple) and len(f"{value}") <= BRIEF else ""
+    notes = _replace_with_auto(values, auto)
     lines = [DRAFT_HEADING if auto else HEADING, ""]
-    tables = []
-    for key, field in type(manifest).model_fields.items():
-        if key not in values:
+    table_lines: list[str] = []  # TOML needs the plain fields before the first table.
+    for name, field in type(manifest).model_fields.items():
+        if name not in values:
             continue
-        if isinstance(values[key], dict):
-            tables += ["", f"# {field.description}", f"[{key}]"]
-            section = getattr(type(getattr(manifest, key)), "model_fields", {})
-            for inner, value in values[key].items():
-                known = section[inner].description if inner in section else comments.get(key, {}).get(inner)
-                tables.append(_line(inner, value, (known or "") + now.get((key, inner), "")))
-        else:
-            lines.append(_line(key, values[key], field.description or ""))
-    return "\n".join(lines + tables) + "\n"
+        if not isinstance(values[name], dict):
+            lines.append(_line(name, values[name], field.description or ""))
+            continue
+        table_lines += ["", f"# {field.description}", f"[{name}]"]
+        declared = getattr(type(getattr(manifest, name)), "model_fields", {})  # An opaque table declares nothing.
+        for key, value in values[name].items():
+            comment = declared[key].description if key in declared else comments.get(name, {}).get(key)
+            table_lines.append(_line(key, value, (comment or "") + notes.get((name, key), "")))
+    return "\n".join(lines + table_lines) + "\n"
+
+
+def _replace_with_auto(values: dict[str, Any], auto: Collection[tuple[str, str]]) -> dict[tuple[str, str], str]:
+    """Overwrite the entries named in ``auto``, and return for each a note that shows its value if that is short."""
+    notes = {}
+    for table, key in auto:
+        if key in values.get(table, ()):
+            value = values[table][key]
+            values[table][key] = AUTO
+            is_brief = not isinstance(value, tuple) and len(f"{value}") <= BRIEF
+            notes[table, key] = f" (now {value})" if is_brief else ""
+    return notes
 
 
 def _line(key: str, value: Any, comment: str) -> str:

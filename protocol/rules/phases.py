@@ -1,6 +1,6 @@
 """The phases of a run: which transitions are valid, which one wins, and the manifest of each phase.
 
-The functions are pure, so all peers that hold the same records agree. docs/spec/phases.md is the specification.
+This is consensus: all peers that hold the same records agree. docs/spec/phases.md is the specification.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ _STATES: dict[Kind, PhaseState] = {"pause": "paused", "stop": "stopped"}
 
 FIXED = tuple(key for key, _ in marked(Manifest, Fixed))
 """The fields and tables that are the same in all phases. :func:`check_change` has the further rules."""
-GRANTERS_PROTOCOL = 5  # From this version on, every server that the owner has signed grants the seats of every ticket.
+GRANTERS_PROTOCOL = 5
+"""From this version on, every server that the owner has signed grants the seats of every ticket."""
 
 
 class PhaseManifest(Manifest):
@@ -117,7 +118,8 @@ class Phase:
         """A bootstrap peer is removed if it is banned, or an earlier transition lists it and this one does not."""
         signed = frozenset(peer_of(text) for phase in self.line for text in phase.bootstrap)
         removed = signed.difference(map(peer_of, self.bootstrap)).union(self.manifest.access.banned)
-        return Servers(signed if self.first.protocol >= GRANTERS_PROTOCOL else frozenset(), removed)
+        granters: frozenset[str] = signed if self.first.protocol >= GRANTERS_PROTOCOL else frozenset()
+        return Servers(granters, removed)
 
     def address(self, given: RunAddress) -> RunAddress:
         """Return an address with the bootstrap peers that the owner has added, and without those that were removed."""
@@ -134,23 +136,26 @@ class Phase:
     @property
     def line(self) -> list[Phase]:
         """The phases that lead to this one, from the first to this one itself."""
-        found = [self]
-        while (previous := found[-1].previous) is not None:
-            found.append(previous)
-        return found[::-1]
+        phases = []
+        phase: Phase | None = self
+        while phase is not None:
+            phases.append(phase)
+            phase = phase.previous
+        return phases[::-1]
 
     @property
     def last_rewind(self) -> int:
         """The number of the newest rewind up to this phase, or 0. Inner optimizer state from before it is void."""
-        return max((p.number for p in self.line if p.transition and p.transition.kind == "rewind"), default=0)
+        rewinds = [phase.number for phase in self.line if phase.transition and phase.transition.kind == "rewind"]
+        return max(rewinds, default=0)
 
     @property
     def bans(self) -> dict[str, Phase]:
         """For each banned peer, the phase since which it has been banned."""
-        found: dict[str, Phase] = {}
+        since: dict[str, Phase] = {}
         for phase in self.line:
-            found = {peer: found.get(peer, phase) for peer in phase.manifest.access.banned}
-        return found
+            since = {peer: since.get(peer, phase) for peer in phase.manifest.access.banned}
+        return since
 
     @property
     def reason(self) -> str:
@@ -174,12 +179,24 @@ class Phase:
 
     @property
     def rank(self) -> tuple[int, bool, int, bytes]:
-        """The phase with the highest rank is in force."""
-        return self.number, not self.delegate, 0 if self.transition is None else self.transition.time, self.id
+        """The phase with the highest rank is in force.
+
+        Of two with the same number, the owner's beats a delegate's, and then the newer one wins.
+        """
+        is_owners = not self.delegate
+        return self.number, is_owners, self._time, self.id
+
+    @property
+    def _time(self) -> int:
+        """The Unix time of the transition, or 0 for the first phase."""
+        return 0 if self.transition is None else self.transition.time
 
     def holding(self, base: Base) -> Phase | None:
         """Return the phase up to this one whose chain contains a base."""
-        return next((p for p in self.line if p.state == "running" and base.chain in p.chain_ids), None)
+        for phase in self.line:
+            if phase.state == "running" and base.chain in phase.chain_ids:
+                return phase
+        return None
 
     def followed_by(self, transition: Transition, transition_id: bytes, delegate: str = "") -> Phase:
         """Validate a transition from this phase, and return the phase that it starts.
@@ -205,8 +222,10 @@ class Phase:
                 f"budget.rounds = {settings.budget.rounds} leaves nothing to train after outer step {reached}; "
                 "extend the run with `atoll run extend`"
             )
-        manifest = PhaseManifest.from_dict(_starting_from(settings, [base.digest.hex() for base in transition.bases]))
-        manifest._phase, phase.manifest = phase, manifest
+        digests = [base.digest.hex() for base in transition.bases]
+        manifest = PhaseManifest.from_dict(_starting_from(settings, digests))
+        manifest._phase = phase
+        phase.manifest = manifest
         return phase
 
     def _check(self, transition: Transition, delegate: str) -> None:
@@ -231,9 +250,15 @@ class Phase:
                 raise ManifestError(f"bootstrap peers: {error}") from None
 
     def next_transition(
-        self, kind: Kind, bases: Sequence[Base], *, now: float, settings: Manifest | None = None,
-        bootstrap: Sequence[str] | None = None, reason: str = "",
-    ) -> Transition:  # fmt: skip
+        self,
+        kind: Kind,
+        bases: Sequence[Base],
+        *,
+        now: float,
+        settings: Manifest | None = None,
+        bootstrap: Sequence[str] | None = None,
+        reason: str = "",
+    ) -> Transition:
         """Build and validate an unsigned transition from this phase.
 
         Args:
@@ -258,13 +283,14 @@ class Phase:
         if kind not in _STATES or settings is not None:
             tables = (settings or self.manifest).model_dump() | {"owner": self.first.owner, "signature": ""}
             text = Manifest.from_dict(tables).to_toml()
-        time = max(int(now), 0 if self.transition is None else self.transition.time)
+        time = max(int(now), self._time)  # Peers refuse a transition that is dated before the previous one.
         peers = self.bootstrap if bootstrap is None else tuple(bootstrap)
         transition = Transition(
             self.first.run_id, self.number + 1, self.id, time, kind, tuple(bases), text, peers, reason
         )
-        if (error := self.followed_by(transition, NO_DIGEST).error) is not None:
-            raise error
+        following = self.followed_by(transition, NO_DIGEST)
+        if following.error is not None:
+            raise following.error
         return transition
 
 
@@ -276,7 +302,8 @@ def phase_of(chain: Manifest) -> Phase:
 
 def check_not_banned(manifest: Manifest, peer: str, passes: Passes | None = None) -> None:
     """Raise :class:`Banned`, with the organiser's reason, if ``manifest`` bans ``peer`` or its box."""
-    peer = peer if peer in manifest.access.banned else manifest.box_of(peer, passes)
+    if peer not in manifest.access.banned:
+        peer = manifest.box_of(peer, passes)
     if peer in manifest.access.banned:
         ban = phase_of(manifest).bans[peer]
         why = f", with the reason: {ban.reason}" if ban.reason else ", and gave no reason"
@@ -310,7 +337,7 @@ def check_change(first: Manifest, settings: Manifest) -> None:
         raise refuse("[data], which selects what is read from the volunteers' private files,")
     if (first.access.admit == "ticket") != (settings.access.admit == "ticket"):
         raise refuse('whether access.admit is "ticket"')
-    if list(map(_division, first.chains)) != list(map(_division, settings.chains)):
+    if list(map(_chunk_spans, first.chains)) != list(map(_chunk_spans, settings.chains)):
         raise refuse("the division of the model into chunks, which the low-rank codec and state.layers affect,")
 
 
@@ -319,9 +346,10 @@ def _value(manifest: Manifest, name: str) -> Any:
     return getattr(getattr(manifest, table), key) if key else getattr(manifest, table)
 
 
-def _division(chain: Manifest) -> list[list[slice]]:
-    parts = map(chain.layout.fragment, range(chain.layout.fragments))
-    return [[part.span(index) for index in range(part.count)] for part in parts]
+def _chunk_spans(chain: Manifest) -> list[list[slice]]:
+    """Return the elements of each chunk of each fragment."""
+    fragments = map(chain.layout.fragment, range(chain.layout.fragments))
+    return [[fragment.span(index) for index in range(fragment.count)] for fragment in fragments]
 
 
 def _starting_from(settings: Manifest, digests: list[str]) -> dict[str, Any]:
@@ -329,5 +357,7 @@ def _starting_from(settings: Manifest, digests: list[str]) -> dict[str, Any]:
     tables = settings.model_dump()
     if len(digests) > 1:
         tables["stages"]["theta0"] = digests
-    tables["state"]["theta0"] = initial_digest_of(digests) if len(digests) > 1 else digests[0]
+        tables["state"]["theta0"] = initial_digest_of(digests)
+    else:
+        tables["state"]["theta0"] = digests[0]
     return tables

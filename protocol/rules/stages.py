@@ -1,4 +1,7 @@
-"""The ``[stages]`` table, and how each pipeline stage becomes a run of its own (docs/spec/stages.md)."""
+"""The ``[stages]`` table, and how each pipeline stage becomes a run of its own (docs/spec/stages.md).
+
+This is consensus, apart from :func:`stage_folder` and :class:`StageSchedule`, which are local policy.
+"""
 
 from __future__ import annotations
 
@@ -41,9 +44,11 @@ class StagesSection(Section):
         default=1, ge=1, le=1 << 16, description="sequences that travel through a lane together"
     )
     in_flight: Annotated[int, Written()] = Field(
-        default=1, ge=1, le=256,
+        default=1,
+        ge=1,
+        le=256,
         description="micro-batches in a lane at once; more of them hide more latency and take more memory",
-    )  # fmt: skip
+    )
     parameters: Annotated[Columns, Fixed(), Written()] = Field(
         default=(), max_length=MAX_STAGES, description="elements of the flattened model in each stage"
     )
@@ -103,7 +108,9 @@ def check_stages(stages: StagesSection, state: StateSection, rules: RoundSection
             f"stages.parameters add up to {sum(stages.parameters)}, but state.parameters = {state.parameters}; write "
             '"auto" for both, and sign again'
         )
-    if state.layers and not set(accumulate(stages.parameters)) <= set(accumulate(map(sum, state.layers))):
+    stage_ends = set(accumulate(stages.parameters))
+    layer_ends = set(accumulate(map(sum, state.layers)))
+    if state.layers and not stage_ends <= layer_ends:
         raise ValueError("stages.parameters: a stage ends inside a layer of state.layers")
     if state.buffers:
         raise ValueError("a model with state.buffers cannot be cut into stages")
@@ -116,18 +123,26 @@ def check_stages(stages: StagesSection, state: StateSection, rules: RoundSection
 
 def stage_tables(whole: Mapping[str, Any], stage: int) -> dict[str, Any]:
     """Return the tables of a stage's own manifest, from ``model_dump()`` of the run's manifest."""
-    stages, state = whole["stages"], dict(whole["state"])
+    stages = whole["stages"]
+    # The stage holds the elements from start to stop of the flattened model.
     start = sum(stages["parameters"][:stage])
     stop = start + stages["parameters"][stage]
-    ends = list(accumulate(map(sum, state["layers"])))
-    skipped = sum(len(layer) for layer, end in zip(state["layers"], ends, strict=True) if end <= start)
-    state["layers"] = tuple(layer for layer, end in zip(state["layers"], ends, strict=True) if start < end <= stop)
-    tensors = sum(map(len, state["layers"]))
-    state["columns"] = state["columns"][skipped : skipped + tensors]
-    state["embeddings"] = tuple(number - skipped for number in state["embeddings"] if 0 <= number - skipped < tensors)
+
+    state = dict(whole["state"])
+    layer_ends = accumulate(map(sum, state["layers"]))
+    layers = list(zip(state["layers"], layer_ends, strict=True))
+    state["layers"] = tuple(layer for layer, end in layers if start < end <= stop)
+
+    # A stage numbers its own tensors from 0.
+    first_tensor = sum(len(layer) for layer, end in layers if end <= start)
+    end_tensor = first_tensor + sum(map(len, state["layers"]))
+    state["columns"] = state["columns"][first_tensor:end_tensor]
+    embeddings = [number for number in state["embeddings"] if first_tensor <= number < end_tensor]
+    state["embeddings"] = tuple(number - first_tensor for number in embeddings)
+
     state |= {"parameters": stop - start, "theta0": stages["theta0"][stage]}
-    own = {name: table for name, table in whole.items() if name not in ("stages", "signature")}
-    return own | {"state": state, "model": {**whole["model"], "stage": stage}}
+    tables = {name: table for name, table in whole.items() if name not in ("stages", "signature")}
+    return tables | {"state": state, "model": {**whole["model"], "stage": stage}}
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Protocol versions, and the manifest settings that need each of them."""
+"""Protocol versions, and the manifest settings that need each of them. This is consensus."""
 
 from __future__ import annotations
 
@@ -45,12 +45,14 @@ class Feature(NamedTuple):
     def is_used(self, tables: Mapping[str, Any]) -> bool:
         """Return whether the tables of a manifest use this feature. They need not be valid or complete."""
         table = tables.get(self.section)
-        found = table.get(self.key) if isinstance(table, Mapping) else None
+        setting = table.get(self.key) if isinstance(table, Mapping) else None
         if self.is_any_value:
-            return found is not None
+            return setting is not None
         if self.above is not None:
-            return isinstance(found, int) and found > self.above
-        return bool(found) and found != self.usual if self.value is None else found == self.value
+            return isinstance(setting, int) and setting > self.above
+        if self.value is not None:
+            return bool(setting == self.value)
+        return bool(setting) and setting != self.usual
 
     def __str__(self) -> str:
         name = f"{self.section}.{self.key}"

@@ -27,7 +27,7 @@ A, B = (Ed25519Signer.from_seed(bytes([seed]) * 32).peer_id for seed in (201, 20
 
 @pytest.fixture(autouse=True)
 def simulated_identities(monkeypatch):
-    monkeypatch.setattr("atoll.protocol.rules.manifest_sections.check_peer_id", str)
+    monkeypatch.setattr("atoll.protocol.rules.tables.access_section.check_peer_id", str)
     monkeypatch.setattr(verify, "Ed25519Signer", SimpleNamespace(generate=lambda: SIGNER))
 
 

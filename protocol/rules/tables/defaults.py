@@ -1,0 +1,79 @@
+"""The values that a new manifest gets where its author gives none.
+
+This is local policy, not consensus. A signed manifest spells out its values, so these never apply when one is read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from atoll.protocol.codecs import CODECS
+from atoll.protocol.rules.versions import lowest_version
+
+SUGGESTED: Mapping[str, Mapping[str, Any]] = {
+    "round": {
+        "inner_steps": 50,
+        "fragments": 1,
+        "packing": "balanced",
+        "quorum": 2,
+        "max_group": 16,
+        "silence": 5.0,
+        "grace": 0.25,
+        "overlap": 0,
+        "merge": "carry",
+        "mix": 0.5,
+    },
+    "outer": {"optimizer": "nesterov", "lr": 0.7, "momentum": 0.6, "period": 1},
+    "codec": {"name": "int8", "error_feedback": 1.0},
+    "state": {"checkpoint_every": 10, "layers": ()},
+    "budget": {"rounds": 60},
+    "access": {"admit": "open", "peers": []},
+}
+_SMALLEST_CHUNK = 1 << 12
+_LARGEST_CHUNK = 1 << 20
+
+
+def fill_in(raw: dict[str, Any], parameters: int, theta0: str) -> None:
+    """Add the values that follow from the others to a new manifest's tables, which have not been validated yet."""
+    raw.setdefault("protocol", lowest_version(raw))
+    raw["codec"] = with_version(raw["codec"])
+    rules = raw["round"]
+    chunk = suggested_chunk(parameters, rules.get("fragments"))
+    raw["state"] = {"parameters": parameters, "theta0": theta0, "chunk": chunk} | raw["state"]
+    steps = rules["inner_steps"]
+    if isinstance(steps, int):
+        # These assume one sequence of 64 tokens per step: a first lease of two rounds, and a cap of eight.
+        first_lease = rules.setdefault("first_lease", 2 * steps)
+        if isinstance(first_lease, int):
+            rules.setdefault("max_lease", 4 * first_lease)
+        rules.setdefault("weight_cap", 8 * steps * 64)
+
+
+def with_version(codec: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the ``[codec]`` table with this package's codec version filled in, unless it already has one."""
+    name = codec.get("name")
+    known = CODECS.get(name) if isinstance(name, str) else None
+    return {"version": known.version, **codec} if known is not None else dict(codec)
+
+
+def suggested_chunk(parameters: int, fragments: object = 1, largest: int = 0) -> int:
+    """Suggest a chunk size in elements: a power of two near 1/128 of a fragment, between 2^12 and 2^20.
+
+    A reducer can send its first average only after the first chunk has arrived, so large chunks leave the link idle.
+    Each chunk also costs some CPU time, so very small chunks are slow too.
+
+    Args:
+        parameters: Number of elements in the model.
+        fragments: Number of fragments. It may come from an unvalidated manifest, and an invalid value counts as 1.
+        largest: With the low-rank codec, the number of elements in the largest matrix. The chunk is enlarged to hold
+            that matrix, up to 2^20.
+    """
+    if largest:
+        rounded_up = 1 << (largest - 1).bit_length()
+        return max(min(rounded_up, _LARGEST_CHUNK), suggested_chunk(parameters, fragments))
+    if isinstance(fragments, int) and fragments > 0:
+        parameters //= fragments
+    wanted = max(parameters // 128, 1)
+    rounded_down = 1 << (wanted.bit_length() - 1)
+    return min(max(rounded_down, _SMALLEST_CHUNK), _LARGEST_CHUNK)

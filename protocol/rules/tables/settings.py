@@ -1,0 +1,191 @@
+"""All fields of a manifest, and the rules that follow from those fields alone."""
+
+from __future__ import annotations
+
+from functools import cached_property, partial
+from typing import Annotated, Any
+
+from pydantic import Field, SerializerFunctionWrapHandler, field_validator, model_serializer
+
+from atoll.protocol.base.errors import VersionError
+from atoll.protocol.base.validation_errors import shown
+from atoll.protocol.diloco.fragments import make_layout
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.diloco.merging import Merging
+from atoll.protocol.diloco.radial import Radial
+from atoll.protocol.diloco.round_schedule import Schedule
+from atoll.protocol.diloco.staleness import Stale
+from atoll.protocol.rules.field_marks import Fixed
+from atoll.protocol.rules.stages import StagesSection
+from atoll.protocol.rules.versions import NEWEST_PROTOCOL, PROTOCOL
+from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED, member_speed
+
+from .access_section import AccessSection
+from .budget_section import BudgetSection
+from .codec_section import CodecSection
+from .outer_section import OuterSection
+from .round_section import RoundSection
+from .state_section import StateSection
+from .values import (
+    Section,
+    Table,
+    check_peer_id,
+)
+
+_HEX = r"^([0-9a-f]{64,256})?$"
+
+
+class Settings(Section):
+    """The base class of :class:`~..manifest.Manifest`, which adds the run's identity, its chains and its admission."""
+
+    protocol: int = Field(description="version of the protocol")
+    name: Annotated[str, Fixed()] = Field(min_length=1, max_length=64, description="display name of the run")
+    owner: Annotated[str, Fixed()] = Field(
+        default="", max_length=128, description="peer id of the signer; empty until signed"
+    )
+    signature: str = Field(default="", pattern=_HEX, description="the owner's signature, hex; empty until signed")
+    model: Annotated[Table, Fixed()] = Field(description="the model; read by the node")
+    data: Table = Field(description="the training data; read by the node")
+    inner: Table = Field(description="the inner optimizer; read by the node")
+    round: RoundSection = Field(description="how long a round is and who takes part")
+    outer: OuterSection = Field(description="the outer optimizer")
+    codec: CodecSection = Field(description="how pseudo-gradients are compressed")
+    state: StateSection = Field(description="the shape and initial value of the global state")
+    budget: BudgetSection = Field(description="the length of the run")
+    access: AccessSection = Field(description="who may take part")
+    stages: StagesSection = Field(default=StagesSection(), description="the pipeline stages of the model")
+
+    @field_validator("protocol")
+    @classmethod
+    def _known_version(cls, value: int) -> int:
+        if not PROTOCOL <= value <= NEWEST_PROTOCOL:
+            advice = "update atoll to take part" if value > PROTOCOL else "an older atoll is needed to take part"
+            raise VersionError(
+                f"the run speaks protocol version {value}, and this atoll speaks {PROTOCOL} to {NEWEST_PROTOCOL}; "
+                f"{advice}"
+            )
+        return value
+
+    @field_validator("name")
+    @classmethod
+    def _printable(cls, value: str) -> str:
+        if not value.isprintable() or value.strip() != value or "/" in value or "\\" in value:
+            raise ValueError(
+                f"expected printable characters without slashes or surrounding spaces, found {shown(value)}"
+            )
+        return value
+
+    @field_validator("owner")
+    @classmethod
+    def _owner(cls, value: str) -> str:
+        return value and check_peer_id(value)
+
+    @model_serializer(mode="wrap")
+    def _without_unused_stages(self, handler: SerializerFunctionWrapHandler) -> Any:
+        """Leave ``[stages]`` out of every dump of a run that has none, so that its hashes do not change."""
+        values = handler(self)
+        if self.stages.count == 1:
+            values.pop("stages", None)
+        return values
+
+    @cached_property
+    def layout(self) -> ChunkLayout:
+        """The division of the model into fragments and chunks."""
+        state = self.state
+        rules = self.round
+        return make_layout(
+            state.parameters, state.chunk, state.layers, rules.fragments, rules.packing, state.columns, self.codec.rank
+        )
+
+    @cached_property
+    def merging(self) -> Merging:
+        """The rule that merges contributions into an average."""
+        rules = self.round
+        state = self.state
+        radial = Radial(self.layout, state.layers, state.embeddings) if rules.average == "radial" else None
+        speed_of = partial(member_speed, rules.allowance) if rules.is_guarded else None
+        return Merging(
+            rules.weights,
+            rules.weight_cap,
+            rules.inner_steps,
+            radial,
+            robust=rules.robust,
+            speed_of=speed_of,
+            checked=rules.is_checked,
+            is_divided=rules.nodes > 0,
+            has_leeway=self.protocol >= 6,
+        )
+
+    @property
+    def most_speed(self) -> int:
+        """The largest allowance that all nodes of the run can read."""
+        return MAX_GRANT if self.protocol >= 5 else MAX_SPEED
+
+    @property
+    def batch(self) -> int:
+        """The sample units in one step of all nodes together, or 0 if the run does not fix that."""
+        if not self.round.nodes:
+            return 0
+        return self.round.nodes * int(self.inner["batch"])
+
+    @property
+    def round_tokens(self) -> float:
+        """The tokens between two rounds of a fragment, or 0 if they depend on the nodes. A loop counts samples."""
+        if self.round.by == "tokens":
+            return self.round.every
+        if self.round.by == "time":
+            return 0
+        context = self.model.get("context")
+        tokens_per_unit = context if type(context) is int else 1
+        return self.batch * self.round.inner_steps * tokens_per_unit
+
+    @property
+    def stale(self) -> Stale:
+        """The rule for stale contributions, which have missed rounds."""
+        return Stale(self.round.stale, self.round.max_age, self.round.inner_steps)
+
+    @cached_property
+    def schedule(self) -> Schedule:
+        """The rule that decides when a round is due."""
+        rules = self.round
+        majority = rules.max_group if rules.is_guarded else 0
+        return Schedule(
+            rules.by,
+            rules.every,
+            rules.quorum,
+            rules.fragments,
+            rules.weight_cap,
+            self.regular_steps,
+            majority,
+            rules.contributors,
+        )
+
+    def estimates(self, outer_step: int) -> bool:
+        """Return whether the rank is re-estimated after this outer step: every ``codec.window`` steps per fragment."""
+        window = self.codec.window * self.round.fragments
+        return window > 0 and outer_step % window == 0
+
+    def inner_steps(self, rank: int) -> int:
+        """Return the inner steps per round at the given low-rank ``rank`` (0 means the manifest's rank).
+
+        The inner steps fall in proportion to the data that a round sends, as in DiLoCoX (arXiv 2506.21263).
+        """
+        rules = self.round
+        if not rank or not rules.least_steps:
+            return rules.inner_steps
+        scaled_steps = -(-rules.inner_steps * rank // self.codec.rank)  # rounded up
+        return max(scaled_steps, rules.least_steps)
+
+    @property
+    def regular_steps(self) -> int:
+        """The number of outer steps before the closing rounds: ``budget.rounds`` for each fragment."""
+        return self.budget.rounds * self.round.fragments
+
+    @property
+    def outer_steps(self) -> int:
+        """The number of outer steps in the whole run.
+
+        After :attr:`regular_steps`, every fragment except the last has one closing round, which averages what was
+        trained since its last regular round.
+        """
+        return self.regular_steps + self.round.fragments - 1
