@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from atoll.__main__ import run
 from atoll.node.data.index import Index, Shard
 from atoll.node.data.loader import open_samples
-from atoll.node.data.mixture import Mixture, counts
+from atoll.node.data.mixture import Mixture, Position, counts, positions_after
 from atoll.node.data.pinning import read_pinned
 from atoll.node.data.shards import schedule_of
 from atoll.node.models.catalog import spec_of
@@ -26,6 +26,7 @@ from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.allotments import allot
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import locate_pieces
+from atoll.protocol.wire.cursor import Allotment, Cursor
 from atoll.protocol.wire.identity import load_identity
 from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.transition import Base, seal
@@ -85,6 +86,28 @@ def test_the_parts_that_are_prepared_are_those_that_are_read():
         for source, _, units in mixture.split(np.arange(start, start := start + count)):
             assert {source.part(position) for _, _, position, _ in source.locate(units)} <= set(parts)
     assert start == 903
+
+
+@pytest.mark.parametrize(
+    ("rank", "count", "spans"),
+    [(0, 4, [(5, 4)]), (7, 4, [(12, 2), (40, 2)]), (11, 3, [(42, 1), (90, 2)]), (15, 2, [(93, 2)])],
+)
+def test_a_source_is_read_from_its_gaps_before_its_end(rank, count, spans):
+    """The ranks 0 to 8 are the units 5 to 13, the ranks 9 to 11 are 40 to 42, and rank 12 is unit 90."""
+    assert Position(end=90, gaps=((5, 9), (40, 3))).spans(rank, count) == spans
+
+
+def test_a_change_records_the_units_that_were_not_leased_as_gaps():
+    def after(positions, cursor):
+        data = DataConfig(source="files", path="x", examples=True, reader=2, weights="1", positions=positions)
+        return positions_after(data, cursor, {})
+
+    # Of the first 100 units, 12 are allotted but not leased.
+    positions = after(None, Cursor(88, (Allotment(b"abcd", 1, ((40, 3), (5, 9))),)))
+    key = positions.partition(":")[0]
+    assert positions == f"{key}:100 5+9 40+3"
+    assert after(positions, 10) == f"{key}:100 41+2"  # The next phase uses up one gap, and one unit of the other.
+    assert after(positions, 15) == f"{key}:103"
 
 
 def test_text_and_examples_are_mixed_by_their_weights(capsys):

@@ -61,6 +61,21 @@ def test_other_hours_are_refused(text):
         minutes_of(text)
 
 
+@pytest.mark.parametrize(
+    ("time_of_day", "reasons"), [("08:14", ["hours"]), ("08:15", []), ("17:44", []), ("17:45", ["hours"])]
+)
+def test_hours_begin_and_end_on_the_minute(start, monkeypatch, time_of_day, reasons):
+    assert reasons_at(start(hours="08:15-17:45"), monkeypatch, f"2030-01-01 {time_of_day}") == reasons
+
+
+@pytest.mark.parametrize(("box_size", "reasons"), [(1, []), (3, []), (4, ["traffic"])])
+def test_the_nodes_of_a_box_share_the_traffic_cap(start, monkeypatch, box_size, reasons):
+    """250 MB count as 275 MB on the line, which is less than a third of the cap and more than a quarter."""
+    node = start(max_traffic=10**9, box_size=box_size)
+    node.transport.bytes_sent = 250_000_000
+    assert reasons_at(node, monkeypatch, "2030-01-30 12:00") == reasons
+
+
 def test_a_node_trains_only_when_no_reason_is_left(start, tmp_path, monkeypatch):
     node = start(hours="22:00-07:00")
     assert reasons_at(node, monkeypatch, "2030-01-01 06:59") == []

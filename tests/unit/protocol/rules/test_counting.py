@@ -5,40 +5,11 @@ import pytest
 
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.rules.attestation import Mark
-from atoll.protocol.rules.commits import Position, bitmap, check_body, check_child, make_body
+from atoll.protocol.rules.commits import check_body
 from atoll.protocol.rules.counting.budget import has_passed, stretch_of, tokens_left
-from atoll.protocol.rules.counting.work import credited
-from atoll.protocol.rules.deadline import deadline_seconds
-from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.messages import ChunkEntry, Head, Member, Part, Seal, hash_of
+from atoll.protocol.rules.counting.work import Work, credited, work_of
 
-EVERY, ROUNDS, CHUNKS = 400, 20, 4
-
-
-def run_of(fragments=1, by="tokens", **tables):
-    rules = {"nodes": 4, "by": "tokens", "every": EVERY, "grace": 0.0, "robust": True, "allowance": 1, "check": True}
-    layers = {"layers": [[CHUNKS * 256]] * fragments} if fragments > 1 else {}
-    return Manifest.make(
-        "counting", parameters=fragments * CHUNKS * 256, theta0="0" * 64, inner={"batch": 1},
-        round=rules | {"fragments": fragments}, budget={"rounds": ROUNDS, "by": by}, state={"chunk": 256, **layers},
-        **tables,
-    )  # fmt: skip
-
-
-def commit(run, weights, *, step=0, tokens=0, clipped=(0, 0, 0, 0), idle=(), last_sends=CHUNKS):
-    """Return a valid body of four members on a parent with this outer step and these tokens."""
-    parent = Position(Head(bytes([1] * 32), 50, 0, 50, step), 0, tokens)
-    members = [  # A planned round has 100 tokens for each member, in 50 steps.
-        Member(str(number), bytes(16), weight, weight // 2, 0, 0.0, 0.0, True) for number, weight in enumerate(weights)
-    ]
-    fragment = run.layout.due(step)
-    deadline = deadline_seconds(members, run.layout.wire(fragment), run.codec.format, run.round.silence, 1)
-    seal = Seal(run.run_id, 51, fragment, parent.head, "0", bytes(16), members, [Part(0, 0, CHUNKS)], False, deadline)
-    chunks = [ChunkEntry(bytes(32), bitmap(range(3 + (index < last_sends)), 4)) for index in range(CHUNKS)]
-    body = make_body(seal, hash_of(seal), parent, bytes(32), chunks, run, run.layout, bytes([*clipped, *idle]))
-    check_body(body, run, run.layout)
-    check_child(body, parent, run, run.layout)
-    return body
+from .counted_runs import EVERY, ROUNDS, commit, run_of
 
 
 @pytest.mark.parametrize(
@@ -46,13 +17,15 @@ def commit(run, weights, *, step=0, tokens=0, clipped=(0, 0, 0, 0), idle=(), las
     [
         (300, {}, 300),
         (5000, {}, 800),  # Eight times the median.
-        (300, {"last_sends": 1}, 75),
+        (300, {"last_sends": 1}, 75),  # One of four chunks.
         (300, {"clipped": (0, 0, 0, 127)}, 300),
-        (300, {"clipped": (0, 0, 0, 128)}, 100),
+        (300, {"clipped": (0, 0, 0, 128)}, 100),  # Half of 255 is clipped, which leaves the median's tokens.
         (50, {"clipped": (0, 0, 0, 128)}, 50),
-        (300, {"clipped": (0, 0, 0, 230)}, 0),
-        (300, {"clipped": (0, 0, 0, 255), "last_sends": 1}, 75),
-        (800, {"clipped": (0, 0, 0, 255), "last_sends": 1}, 100),
+        (300, {"clipped": (0, 0, 0, 229)}, 100),
+        (300, {"clipped": (0, 0, 0, 230)}, 0),  # Nine tenths of 255 are clipped.
+        (300, {"clipped": (0, 0, 0, 230), "last_sends": 2}, 0),  # Half of the chunks are enough to be rejected.
+        (300, {"clipped": (0, 0, 0, 255), "last_sends": 1}, 75),  # A quarter is not.
+        (800, {"clipped": (0, 0, 0, 255), "last_sends": 1}, 100),  # The median's tokens instead of 800 / 4.
         (300, {"idle": (0, 0, 0, Mark.COPY)}, 0),
     ],
 )
@@ -61,6 +34,26 @@ def test_the_tokens_that_count(claimed, record, counted):
     body = commit(run, [100, 100, 100, claimed], tokens=7, **record)
     assert credited(body, run) == [100, 100, 100, counted]
     assert body.tokens == 7 + 300 + counted
+
+
+@pytest.mark.parametrize(
+    ("rules", "allowed"),
+    [
+        pytest.param({}, 800, id="a divided batch: 8 * 100"),
+        pytest.param({"allowance": 10}, 1000, id="a larger allowance: 10 * 100"),
+        pytest.param({"nodes": 0, "allowance": 2}, 200, id="no divided batch: 2 * 100"),
+        pytest.param({"allowance": 0}, 5000, id="no allowances"),
+    ],
+)
+def test_a_claim_is_limited_to_a_multiple_of_the_median(rules, allowed):
+    run = run_of(by="steps", rules=rules)
+    assert work_of(commit(run, [100, 100, 100, 5000]), run)[3].allowed == allowed
+
+
+def test_a_fragment_counts_its_share_of_the_tokens():
+    """Three of four chunks of one of two fragments arrive, so 100 * 3 / 8 tokens count, rounded down."""
+    run = run_of(fragments=2)
+    assert work_of(commit(run, [100] * 4, last_sends=3), run)[3] == Work(allowed=100, arrived=0.75, counted=37)
 
 
 def test_a_budget_of_steps_counts_all_that_was_averaged_and_skips_nothing():
@@ -73,9 +66,11 @@ def test_a_budget_of_steps_counts_all_that_was_averaged_and_skips_nothing():
     [
         (1, 5, 2000, 100, 6),
         (1, 5, 2000, 10, 6),  # A short round still takes its step.
-        (1, 5, 2000, 149, 6),
-        (1, 5, 2000, 150, 7),
-        (1, 5, 2000, 300, 8),
+        (1, 5, 2000, 149, 6),  # 2,596 / 400 = 6.49
+        (1, 5, 2000, 150, 7),  # 2,600 / 400 = 6.5
+        (1, 5, 2000, 300, 8),  # 3,200 / 400 = 8
+        (1, 5, 4000, 100, 6),  # The tokens would make step 11, but 50 inner steps are only one round.
+        (1, 5, 4000, 102, 7),  # 51 inner steps begin a second one.
         (1, 17, 6800, 900, 20),  # Never beyond the end.
         (1, 17, 6800, 260, 20),  # 2 % of the budget is left.
         (1, 17, 6800, 255, 19),  # More is left, and gets another round.
@@ -118,12 +113,33 @@ def test_a_skipped_multiple_is_passed():
     assert [every for every in range(2, 10) if has_passed(body, every, run)] == [2, 3, 4, 6, 7, 8]
 
 
+@pytest.mark.parametrize(("has_chunks", "passed"), [(True, [2, 3, 6]), (False, [])], ids=["from 5 to 6", "no chunks"])
+def test_a_budget_of_steps_passes_only_the_step_that_it_takes(has_chunks, passed):
+    run = run_of(by="steps")
+    body = commit(run, [100] * 4, step=5)
+    if not has_chunks:
+        body = msgspec.structs.replace(body, chunks=[])
+    assert [every for every in range(2, 10) if has_passed(body, every, run)] == passed
+
+
 @pytest.mark.parametrize(
-    ("step", "tokens", "stretch"),
-    [(0, 0, 1), (5, 2000, 1), (5, 1900, 1.25), (5, 2100, 0.75), (5, 0, 1.5), (5, 4000, 0.6), (19, 7920, 0.2)],
+    ("fragments", "step", "tokens", "stretch"),
+    [
+        (1, 0, 0, 1),
+        (1, 5, 2000, 1),
+        (1, 5, 1900, 1.25),  # 100 of 400 are missing.
+        (1, 5, 2100, 0.75),
+        (1, 5, 0, 1.5),
+        (1, 5, 4000, 0.6),
+        (1, 19, 7920, 0.2),  # The last round trains the 80 that are left of 8,000.
+        (1, 19, 8000, 0.05),
+        (1, 19, 0, 2),
+        (2, 1, 0, 1),  # Not every fragment has had a round.
+        (2, 10, 1900, 1),  # The first round of one fragment was half as long, so 9.5 * 200 are planned.
+    ],
 )
-def test_the_next_round_makes_up_for_the_last_ones(step, tokens, stretch):
-    assert stretch_of(step, tokens, run_of()) == pytest.approx(stretch)
+def test_the_next_round_makes_up_for_the_last_ones(fragments, step, tokens, stretch):
+    assert stretch_of(step, tokens, run_of(fragments)) == pytest.approx(stretch)
 
 
 @pytest.mark.parametrize("fragments", [1, 2])
