@@ -1,4 +1,7 @@
-"""The properties of a manifest's fields, which are declared with them: ``robust: Annotated[bool, Since(3)]``."""
+"""The properties of a manifest's fields, which are declared with them: ``robust: Annotated[bool, Since(3)]``.
+
+:class:`Since`, :class:`Fixed` and :class:`Written` are consensus. The other marks only guide the organiser's commands.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,8 @@ class Written:
 def fields_of(model: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
     """Yield the dotted name and the declaration of each field, with those of a typed table in place of the table."""
     for name, field in model.model_fields.items():
-        if isinstance(kind := field.annotation, type) and issubclass(kind, BaseModel):
+        kind = field.annotation
+        if isinstance(kind, type) and issubclass(kind, BaseModel):
             yield from fields_of(kind, f"{prefix}{name}.")
         else:
             yield prefix + name, field
