@@ -76,7 +76,7 @@ def new(
     every: Annotated[
         str | None, option("--every", "Tokens or time between rounds, such as 1M or 90s.", "AMOUNT", group=ROUNDS)
     ] = None,
-    quorum: Annotated[int | None, setting("--quorum", group=ROUNDS, default="2, or more than half of --peers")] = None,
+    quorum: Annotated[int | None, setting("--quorum", group=ROUNDS, default="a third of --peers, from 2 to 9")] = None,
     max_group: Annotated[int | None, setting("--max-group", group=ROUNDS)] = None,
     average: Annotated[str | None, setting("--average", group=ROUNDS)] = None,
     weights: Annotated[str | None, setting("--weights", group=ROUNDS)] = None,

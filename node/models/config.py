@@ -283,7 +283,7 @@ class InnerConfig(Table):
     adamw_lr: float = Field(default=INNER["adamw_lr"], gt=0, le=1)
     """The peak learning rate of AdamW."""
     momentum: float = Field(default=0.95, ge=0, lt=1)
-    """The momentum of Muon."""
+    """The momentum of Muon. A new pre-training run with a token budget has 0.85."""
     beta1: float = Field(default=0.9, ge=0, lt=1)
     """The decay of AdamW's moving average of gradients."""
     beta2: float = Field(default=0.95, ge=0, lt=1)

@@ -36,10 +36,6 @@ from .head_tracker import HeadTracker
 from .island_control import IslandControl
 from .leader_election import LeaderElection
 from .peer_progress import PeerProgress
-from .trigger.late_peers import CATCHING_UP as CATCHING_UP
-from .trigger.late_peers import LATE_COMMITS as LATE_COMMITS
-from .trigger.late_peers import LATE_MARGIN as LATE_MARGIN
-from .trigger.late_peers import LONGEST_TRANSFER as LONGEST_TRANSFER
 from .trigger.late_peers import LatePeers
 from .trigger.lease_rounds import LeaseRounds
 

@@ -101,7 +101,7 @@ class RoundSection(Section):
     )
     robust: Annotated[bool, Since(3), NewRuns(True)] = Field(
         default=False,
-        description="limit each peer's influence: cap weights at twice the median, and clip outlying contributions",
+        description="limit each peer's influence: cap weights near the median, and clip outlying contributions",
     )
     check: Annotated[bool, Since(4), NewRuns(True, needs_robust=True)] = Field(
         default=False,
