@@ -139,7 +139,7 @@ def learning_rates(given: RunSettings, prediction: Prediction) -> dict[str, floa
         rates |= scaling.learning_rates(job.shape, job.tokens, steps, job.optimizer)
         if job.optimizer == "muon":
             momentum = given.values.get("inner.momentum", scaling.MUON_MOMENTUM)
-            rates |= scaling.muon_settings(rates["lr"], steps, found.replicas, momentum)
+            rates |= scaling.muon_settings(rates["lr"], steps, prediction.replicas, momentum)
     keys = ("lr", "adamw_lr") if job.optimizer == "muon" else ("adamw_lr",)
     return {key: given.values.get(f"inner.{key}", rates[key]) for key in keys}
 
