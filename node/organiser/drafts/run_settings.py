@@ -171,7 +171,13 @@ class RunSettings:
             raw["codec"].setdefault("density", NEW_DENSITY)
         if limit < LAYERS_PROTOCOL and raw["stages"].get("count", 1) != 1:
             check_cuttable(model, is_protocol_3=True)
+        # A rule for merging is valid only with an overlap, and the default overlap follows from the budget.
+        merge = {}
+        if "round.overlap" not in self.values:
+            merge = {key: raw["round"].pop(key) for key in ("merge", "mix", "eager") if f"round.{key}" in self.values}
         manifest = self.counting_tokens(build_manifest(raw, **options))
+        if merge:
+            manifest = manifest.replace(round=merge)
         if manifest.protocol > limit:
             tables = manifest.model_dump()
             newer = (f"{f.section}.{f.key}" for f in FEATURES if f.version > limit and f.is_used(tables))

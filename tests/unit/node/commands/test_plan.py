@@ -356,6 +356,11 @@ def test_longer_runs_get_larger_batches_and_lower_rates(new):
     assert new("--preset 10m --peers 16 --tokens 30B").inner["batch"] < long["batch"]
 
 
+def test_a_rule_for_merging_works_with_the_default_overlap(new):
+    rules = new("--preset tiny --tokens 4M --peers 8 --set round.merge=eager --set round.eager=0.25").round
+    assert (rules.merge, rules.eager, rules.overlap) == ("eager", 0.25, rules.inner_steps)
+
+
 def test_muon_fits_the_rounds_and_a_given_momentum_brings_its_rate(new):
     line = "--preset tiny --batch 4 --tokens 16.384M --peers 8"  # Each peer takes 4,000 steps.
     fitted, usual = new(line).inner, new(f"{line} --set inner.momentum=0.95").inner
