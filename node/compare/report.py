@@ -126,7 +126,7 @@ _REAL = (
 )
 _ENDS = (
     " A sweep's best value was the lowest or highest one tried, so a better value may lie outside its range. "
-    "A token cost is then a lower bound, and a --study can have wider ranges. This concerns: {rows}."
+    "A token cost is then a lower bound. A --study of your own can widen the range of: {rows}."
 )
 _COSTS = (
     "\n\nToken cost, a row's tokens divided by those with which tuned data-parallel training reaches its loss: {rows}."
