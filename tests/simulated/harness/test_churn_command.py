@@ -174,7 +174,7 @@ def test_an_exception_in_a_check_fails_only_its_own_seed(
 def test_a_violation_exits_with_1_and_prints_the_replay_command(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Accounts, "check_together", lambda self, since: ["p0 is on another fork"])
+    monkeypatch.setattr(Accounts, "check_together", lambda *_: ["p0 is on another fork"])
     file = tmp_path / "seed.json"
     assert churn.main([*SHORT, "--seed", "1", "--faults", "crash", "--json", str(file)]) == 1
     assert json.loads(file.read_text())["violations"] == ["p0 is on another fork"]
@@ -191,7 +191,7 @@ def test_the_replay_command_preserves_empty_and_joined_arguments(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No faults at all are an empty argument; and the file goes on by this text."""
-    monkeypatch.setattr(Accounts, "check_together", lambda self, since: ["p0 is on another fork"])
+    monkeypatch.setattr(Accounts, "check_together", lambda *_: ["p0 is on another fork"])
     file = tmp_path / "all seeds.jsonl"
     command = [*SHORT, "--seeds=1..2", "--faults", "", "--json", str(file)]
     assert churn.main(command) == 1
