@@ -127,6 +127,8 @@ class RoundRunner:
         """Set and replaced whenever a round starts. Streams that arrive before their round wait for it."""
         self._has_run = False
         """Whether this process has been in a round."""
+        self._pinged: dict[PeerId, bytes] = {}
+        """Before its first round, the unknown roster for which each peer has last sent a ping."""
         self._early: deque[tuple[float, PeerId, RoundMessage]] = deque(maxlen=EARLY_LIMIT)
         """Buffered messages for unknown rosters, each with its arrival time and sender."""
         self._unfit: dict[PeerId, None] = {}
@@ -164,11 +166,21 @@ class RoundRunner:
         if isinstance(message, Ballot) and self._flights.limbo_of(message.roster) is not None:
             self._inbox.merge(message)
             return
-        has_joined_nothing = not self._has_run and self._call_state.whose is None
-        if isinstance(message, Ping) and has_joined_nothing and self._island is not None:
-            # The roster names an earlier process of this peer. Ours is not silent, so the members would wait for it.
-            self._context.messenger.post(peer, Voided(message.roster, "this peer has restarted"))
+        if isinstance(message, Ping) and not self._has_run and self._island is not None:
+            self._pinged[peer] = message.roster
+            if self._call_state.whose is None:  # Otherwise the ping may have overtaken the seal that we await.
+                self._leave_earlier_rosters()
         self._keep_early(self._transport.now(), peer, message)
+
+    def _leave_earlier_rosters(self) -> None:
+        """Answer the pings for rosters that name an earlier process of this peer.
+
+        This process is not silent, so the members of those rosters would wait for it.
+        """
+        for peer, roster_id in self._pinged.items():
+            if self._round_of(roster_id) is None:
+                self._context.messenger.post(peer, Voided(roster_id, "this peer has restarted"))
+        self._pinged.clear()
 
     def _round_of(self, roster_id: bytes) -> Round | None:
         flight = self._flights.of(roster_id)
@@ -365,6 +377,7 @@ class RoundRunner:
         self._round_began.set()
         self._round_began = asyncio.Event()
         self._has_run = True
+        self._leave_earlier_rosters()
         self._deliver_early(current)
         return flight
 
@@ -582,6 +595,7 @@ class RoundRunner:
         self.helping.new_head()
 
     def forget(self, peer: PeerId) -> None:
+        self._pinged.pop(peer, None)
         self.ratings.forget(peer)
         self.helping.forget(peer)
 
