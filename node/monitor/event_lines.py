@@ -203,9 +203,11 @@ def _describe_rest(event: dict[str, Any]) -> str:
 
 def describe_phase(event: dict[str, Any]) -> str:
     """Describe a ``phase`` event: what has happened to the run, and what this peer does about it."""
-    at, number = outer_step(event, event.get("rounds")), event.get("phase")
+    at = outer_step(event, event.get("rounds"))
+    number = event.get("phase")
     if event.get("state") == "paused":
-        who, why = "archive" if event.get("delegate") else "organiser", event.get("reason")
+        who = "archive" if event.get("delegate") else "organiser"
+        why = event.get("reason")
         paused = f"the {who} has paused the run at {at}" + (f" ({why})" if why else "")
         return f"phase {number}: {paused}; this peer continues by itself when the run is resumed"
     if event.get("state") == "stopped":
@@ -227,7 +229,8 @@ def is_outdated(version: str, needed: Any) -> bool:
 
 def describe_announcement(event: dict[str, Any]) -> str:
     """Describe an ``announcement`` event."""
-    text, version = event.get("text"), event.get("min_version")
+    text = event.get("text")
+    version = event.get("min_version")
     if not text and not version:
         return "the organiser has withdrawn the announcement"
     upgrade = ""
@@ -241,7 +244,8 @@ def describe_reachable(event: dict[str, Any]) -> str:
     ports = " and ".join(str(port) for port in event.get("ports") or [])
     if event.get("reachable"):
         return f"peers can open connections to this node, at TCP port {ports}"
-    answers, seen = event.get("answers", "?"), " or ".join(event.get("seen") or ["its address"])
+    answers = event.get("answers", "?")
+    seen = " or ".join(event.get("seen") or ["its address"])
     through = "the run's relay" if event.get("relayed") else "reachable peers, which do its share of the averaging"
     return (
         f"peers cannot open connections to this node: {answers} tried and failed at {seen}, TCP port {ports}. It "
