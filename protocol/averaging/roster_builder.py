@@ -79,7 +79,7 @@ class Shown:
 
 @dataclass
 class Calling:
-    """One matchmaking in progress. ``expected`` holds the recently heard peers whose answers the coordinator awaits."""
+    """One matchmaking in progress. ``expected`` holds the invited peers at our head, whose answers are awaited."""
 
     nonce: bytes
     round: int
@@ -92,6 +92,8 @@ class Calling:
     """The peers that joined or refused. Busy peers are not included, because they are invited again."""
     busy: dict[PeerId, PeerId] = field(default_factory=dict)
     """Maps each peer that joined another coordinator's round to that coordinator."""
+    invited: list[PeerId] = field(default_factory=list, kw_only=True)
+    """The peers that were invited to be members, including those that seem to be at another head."""
     refused: set[PeerId] = field(default_factory=set, kw_only=True)
     """The expected peers that have refused although they are at the base."""
     unanswered: set[PeerId] = field(default_factory=set, kw_only=True)
@@ -231,9 +233,13 @@ def _reducer_selector(
         candidates = [number for number in among if can_be_called[number] and members[number].peer not in unfit]
         # A newcomer's link may be slow. Its first round measures it, so it gets no partition if most are measured.
         measured = [number for number in candidates if members[number].upload]
-        if manifest.round.pace == "majority" and 2 * len(measured) > len(candidates):
+        if manifest.round.pace != "majority":
+            return candidates
+        if 2 * len(measured) > len(candidates):
             return measured
-        return candidates
+        # Only a contribution measures an uplink, so a slow member without one would hold up every round.
+        measurable = [number for number in candidates if members[number].upload or members[number].weight]
+        return measurable if 2 * len(measurable) >= len(candidates) else candidates
 
     return select_reducers
 

@@ -352,6 +352,8 @@ class Voting(EmptyAverages, Gathering):
         count = len(self.members)
         needed = self._votes_needed
         lost = self._lost_members() | self._overdue_voters()
+        if self.signed is None and not self._excessive.isdisjoint(self.chunks):
+            lost.add(self.me)  # This member abstains. If its vote is needed, leaving tells the others.
         undecided = count - len(self._voters() | lost)
         most_votes = max((len(proposal.votes) for proposal in self.proposals.values()), default=0)
         if most_votes + undecided < needed:

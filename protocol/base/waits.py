@@ -79,6 +79,8 @@ WELCOME = Wait(3)
 
 LEASE_CALL = Wait(part=2)
 """For the answers to a call that needs no snapshot, and the least time from a commit to such a call."""
+SLOW_ANSWER = Wait(part=2)
+"""For an answer that may need a new connection or a slow link, if the members train meanwhile."""
 LONGEST_CALL = Wait(2)
 """For the answers to any call, however long the members' inner steps are."""
 BETTER_HEAD = Wait(part=2)

@@ -75,10 +75,12 @@ class Coordinator:
         self._penalties = core.penalties
         self._silence = core.silence
         self._refuse = core.refuse
+        # Where nodes train through rounds, waiting for an answer costs less than leaving its sender out.
+        patience = waits.SLOW_ANSWER if core.manifest.trains_through else waits.BRIEF
+        self._patience = patience(core.silence)
+        """The seconds for which a round that has a quorum waits for a peer that may never answer."""
         self._awaited_head_check: asyncio.Task[None] | None = None
         """The last check of better heads that one of our matchmakings waited for."""
-        self._withdrawn_nonce = b""
-        """The nonce of our last invitation that we withdrew."""
 
     async def call(self, due: Due) -> None:
         """Invite peers, collect their answers, seal the roster and take part in the round."""
@@ -95,7 +97,7 @@ class Coordinator:
             own_entry, snapshot = await self._island_control.enter(call)
             must_withdraw = True
             await self._collect(calling, call, own_entry, live, began)
-            await self._await_helpers(calling, began)
+            await self._await_others(calling, began)
             self._call_state.end_call()
             if self._gives_way(calling, over=True):
                 return
@@ -188,7 +190,8 @@ class Coordinator:
             nonce=self._transport.nonce(),
             round=self._context.next_round,
             base=head,
-            expected=self._expected_among(invited, live),
+            expected={peer for peer in invited if peer in live or self._head_tracker.is_here(peer)},
+            invited=invited,
             leases=leases,
             fragment=fragment,
             seen=Shown(self._manifest, self._layout, self._signer),
@@ -199,14 +202,6 @@ class Coordinator:
         if self._manifest.round.helpers and not leases:
             self._invite_helpers(calling, call)
         return calling, call
-
-    def _expected_among(self, invited: list[PeerId], live: dict[PeerId, Report]) -> set[PeerId]:
-        """Return the invited peers whose answers we wait for: the live ones, and the last roster's members at our head.
-
-        Members that have passed us over send us no reports, so only their answers can tell us.
-        """
-        members = {member.peer for member in self._rosters.members}
-        return {peer for peer in invited if peer in live or (peer in members and self._head_tracker.is_here(peer))}
 
     def _invite_helpers(self, calling: Calling, call: Call) -> None:
         offered = self._directory.helpers()
@@ -228,8 +223,6 @@ class Coordinator:
         if calling is None or calling.nonce != message.call:
             # That call is over, so a peer that joins it now must not wait for a seal.
             if isinstance(message, Enter):
-                if message.call == self._withdrawn_nonce:
-                    self._messenger.post(peer, Refuse(message.call, self._context.head))
                 self._messenger.post(peer, Release(message.call))
             return
         match message:
@@ -282,10 +275,12 @@ class Coordinator:
                 return
             # Stop waiting for some peers, by counting them as having answered.
             for peer in calling.expected - calling.answered:
-                if self._is_gone(peer):
-                    calling.answer(peer)
                 step_time = live[peer].step_time if peer in live else slowest_step
-                is_late = self._transport.now() - frozen_at > waits.BRIEF(self._silence) + step_time
+                is_late = self._transport.now() - frozen_at > self._patience + step_time
+                # A peer that sends us no reports has had no reason to be heard before our invitation.
+                is_silence_telling = peer in live or is_late
+                if self._messenger.failing(peer) or (is_silence_telling and self._is_silent(peer)):
+                    calling.answer(peer)
                 may_never_answer = self._may_never_answer(peer, live)
                 if is_late and may_never_answer and self._is_quorum(calling, own_entry):
                     calling.answer(peer)
@@ -310,9 +305,9 @@ class Coordinator:
         # Freezing a large model takes longer, both here and at the invited peers.
         return max(deadline, frozen_at + waits.REPEAT(self._silence))
 
-    def _is_gone(self, peer: PeerId) -> bool:
+    def _is_silent(self, peer: PeerId) -> bool:
         # Silence counts from the peer's last message, which may predate the invitation.
-        return self._messenger.silent_for(peer, float("-inf")) > self._silence or self._messenger.failing(peer)
+        return self._messenger.silent_for(peer, float("-inf")) > self._silence
 
     def _may_never_answer(self, peer: PeerId, live: dict[PeerId, Report]) -> bool:
         """Return whether a peer is awaited only briefly once the round has a quorum.
@@ -333,14 +328,21 @@ class Coordinator:
                 self._penalties.miss(peer, Role.MEMBER, "it has ignored an invitation")
                 calling.unanswered.add(peer)
 
-    async def _await_helpers(self, calling: Calling, began: float) -> None:
-        """Wait briefly for the helpers that have not answered yet. No round needs them."""
+    async def _await_others(self, calling: Calling, began: float) -> None:
+        """Wait briefly for the helpers, and for the peers that may have just reached our head. No round needs them."""
         seconds_left = max(began + waits.BRIEF(self._silence) - self._transport.now(), 0)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds_left):
-                while any(rate is None and not self._messenger.failing(peer) for peer, rate in calling.helpers.items()):
+                while any(not self._messenger.failing(peer) for peer in self._may_still_answer(calling)):
                     calling.changed.clear()
                     await calling.changed.wait()
+
+    def _may_still_answer(self, calling: Calling) -> list[PeerId]:
+        helpers = [peer for peer, rate in calling.helpers.items() if rate is None]
+        if not self._manifest.trains_through:
+            return helpers  # The members would stand still meanwhile.
+        awaited = [peer for peer in calling.invited if peer not in calling.answered and peer not in calling.busy]
+        return helpers + [peer for peer in awaited if not self._is_silent(peer)]
 
     async def _send_keep_alives(self, calling: Calling) -> None:
         """Send keep-alives to the peers that joined, until the roster is sealed.
@@ -378,10 +380,9 @@ class Coordinator:
         return 4 * len(missing) > peers_with_us
 
     def _take_back(self, calling: Calling) -> None:
-        """Move back in the order, and say so. The others would keep waiting for a peer that is alive and first."""
-        self._election.void(self._me)
-        self._withdrawn_nonce = calling.nonce
+        """Withdraw our invitation, and let the next candidate call."""
         self._messenger.post_all(calling.entered, Refuse(calling.nonce, self._context.head))
+        self._election.pass_turn(told=calling.entered)
 
     async def _may_seal(self, calling: Calling, call: Call, own_entry: Member, chosen: list[PeerId]) -> bool:
         """Act on what the answers have shown, and return whether the peers that joined should have their round."""
@@ -415,7 +416,7 @@ class Coordinator:
             # Peers that report tokens and then bring none must not keep their seats in the next call.
             if entry is None or (not entry.weight and not call.leases):
                 self._rosters.had_turn(peer, call.fragment)
-        self._election.void(self._me)
+        self._election.pass_turn()
 
     def _would_be_rejected(self, members: list[Member]) -> bool:
         """Return whether members would object to a roster. They see it a little differently, so this is stricter."""

@@ -203,8 +203,9 @@ class IslandControl:
     def _stated_work(self, snapshot: Snapshot, fragment: int) -> tuple[int, int]:
         """Return the tokens and steps that this peer declares for its frozen contribution to a fragment."""
         work = self.accounts.snapshot(snapshot, fragment)
+        tokens, steps = self.after_shortening(work.tokens, work.steps, fragment)
         # Work that has missed rounds may be discounted (``round.stale``). After that, ``round.weight_cap`` applies.
-        tokens, steps = self._manifest.stale.stated(work.tokens, work.steps, self.accounts.age(fragment))
+        tokens, steps = self._manifest.stale.stated(tokens, steps, self.accounts.age(fragment))
         return self._manifest.merging.stated(tokens, steps)
 
     def counted(self) -> Snapshot:
@@ -265,6 +266,20 @@ class IslandControl:
             return 0
         self.accounts.grow_old(body.fragment, missed=False)  # The work that follows starts at age 0.
         return tokens
+
+    def after_shortening(self, tokens: int, steps: int, fragment: int) -> tuple[int, int]:
+        """Return the tokens and steps that a stale contribution is worth once it has been scaled down.
+
+        Of 80 steps that are shortened to 20, a quarter of the tokens counts. The rest never reaches the model, so it
+        must neither make a round due nor use up a budget of tokens.
+        """
+        if self._manifest.budget.by != "tokens" or not tokens:
+            return tokens, steps
+        length, _ = self.accounts.length(steps, fragment)
+        kept_steps = max(round(length * self._share(steps, fragment)), 1)
+        if kept_steps >= steps:
+            return tokens, steps
+        return max(tokens * kept_steps // steps, 1), kept_steps
 
     def _share(self, steps: int, fragment: int) -> float:
         """Return the share to which the pseudo-gradient of ``steps`` stale steps must be scaled down."""

@@ -17,6 +17,7 @@ from atoll.protocol.averaging.roster_builder import Calling
 from atoll.protocol.base import waits
 from atoll.protocol.rules.cost import links_of
 from atoll.protocol.rules.leader_order import put_back, rank
+from atoll.protocol.wire.control_messages import NO_CALL, Refuse
 from atoll.protocol.wire.messages import Seal
 from atoll.protocol.wire.transport import PeerId
 
@@ -30,6 +31,8 @@ SLOWER = 0.8
 LED_RECENTLY = 64
 """The commits after one of its own during which a peer may coordinate only in its turn. Otherwise a peer that always
 calls first could choose the members of every round."""
+TOLD_OF_PASS = 4
+"""In a crowd, the number of candidates that are told when this peer passes its turn. One of them calls next."""
 
 
 class _BusyClaim(NamedTuple):
@@ -315,6 +318,15 @@ class LeaderElection:
     def void(self, coordinator: PeerId) -> None:
         """Move a coordinator back in the order for this base, because its call or its round led to no commit."""
         self.voids[coordinator] = self.voids.get(coordinator, 0) + 1
+
+    def pass_turn(self, told: Collection[PeerId] = ()) -> None:
+        """Move ourselves back in the order for this base, and say so to the candidates that were not ``told`` yet.
+
+        They would otherwise keep waiting for a peer that is alive and first.
+        """
+        recipients = [peer for peer in self.contacts(TOLD_OF_PASS) if peer not in told]
+        self._messenger.post_all(recipients, Refuse(NO_CALL, self._context.head))
+        self.void(self._me)
 
     def held(self, coordinator: PeerId, seconds: float) -> None:
         """Record time spent waiting for a live coordinator that did not seal.

@@ -97,6 +97,8 @@ class PastRosters:
         # This peer's part of the batch
         self._speeds: dict[str, float] = {}
         """Each peer's speed in its last whole round, relative to the others. The median peer starts at 1."""
+        self._late_starters: set[str] = set()
+        """The peers that got their samples in the middle of this round. Their work says nothing about their speed."""
         self.share = 0.0
         """This peer's expected share of a round's tokens, or 0 if it is unknown."""
         self.batch = context.manifest.batch / max(self._rules.nodes, 1)
@@ -209,6 +211,9 @@ class PastRosters:
         self.yielding = ""
         if body.chunks:
             self._note_work(body)
+            self._late_starters.clear()
+        elif any(member.steps for member in body.seal.members):
+            self._late_starters |= {member.peer for member in body.seal.members if not member.steps}
         if is_by_tokens and body.outer_step == manifest.outer_steps:
             self._advice.note_end(body.tokens, self._disbelieved)
         trainers = body.seal.members
@@ -242,7 +247,7 @@ class PastRosters:
         covers_half_a_round = 2 * median_high(steps_since.values() or [0]) >= self._rules.inner_steps
         if covers_half_a_round:
             return {peer: steps for peer, steps in steps_since.items() if steps > 0}
-        return {member.peer: member.weight for member in contributors}
+        return {member.peer: member.weight for member in contributors if member.peer not in self._late_starters}
 
     def _resize_batch(self, trainers: list[Member]) -> None:
         """Give this peer its share of the batch, if the run divides it.
@@ -285,7 +290,7 @@ class PastRosters:
         Those also contributed to the previous commit. A peer that has just started or has missed a round has trained
         for another time, so it keeps its last speed.
         """
-        tokens = {peer: done.allowed for peer, done in work.items() if done.allowed}
+        tokens = {peer: done.allowed for peer, done in work.items() if done.allowed and peer not in self._late_starters}
         if not self._speeds:
             return tokens  # No speed is known yet, so there is none to keep.
         in_previous = {peer for peer, done in self._work.items() if done.allowed}

@@ -40,6 +40,7 @@ from atoll.protocol.sync.initial_state import InitialOffer
 from atoll.protocol.sync.server import Donor
 from atoll.protocol.wire.box import with_pass
 from atoll.protocol.wire.control_messages import (
+    NO_CALL,
     Assist,
     Ballot,
     Busy,
@@ -667,6 +668,8 @@ class Peer:
                 self.directory.known[peer].relayed_share = message.share
             case Call():
                 self._member.called(peer, message)
+            case Refuse() if message.call == NO_CALL:
+                self._call_state.passed(peer, message.head)
             case Enter() | Busy() | Refuse():
                 if isinstance(message, Refuse):
                     self._call_state.taken_back(peer, message.call)

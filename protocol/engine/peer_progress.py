@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+import msgspec
+
 from atoll.protocol.diloco.round_schedule import PAUSED
 from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.transport import PeerId
@@ -37,8 +39,8 @@ class PeerProgress:
         slot = self._flights.next(head)
         fragment = self._layout.due(head.outer_step if slot is None else slot)
         progress = accounts.progress(self._island.progress(), fragment)
-        steps = progress.steps
-        tokens = progress.tokens
+        tokens, steps = self._island_control.after_shortening(progress.tokens, progress.steps, fragment)
+        progress = msgspec.structs.replace(progress, tokens=tokens, steps=steps)
         ready, eta = context.rosters.schedule.own(
             progress,
             accounts.wanting(steps, fragment),

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import math
 from enum import Enum
+from statistics import median_low
 from typing import NamedTuple
 
 from atoll.protocol.base import waits
@@ -344,14 +345,18 @@ class RoundTrigger:
     def slack(self) -> Slack:
         """Return the seconds of training between two rounds and during one, at the usual speed of the live peers."""
         rules = self._rules
-        step_time = self._usual_step_time(self._peer_progress.live())
+        live = self._peer_progress.live()
+        step_time = self._usual_step_time(live)
         steps = self._island_control.accounts.inner_steps / rules.fragments
         interval = self._schedule.seconds if rules.by == "time" else steps * step_time
         overlap = min(rules.overlap, steps) * step_time
         window = 0.0
         if self._manifest.trains_through:
-            # A slow member's first chunk leaves only when its stream has opened.
-            window = window_of(interval, rules.fragments) + waits.LATENCY(self._silence)
+            # A round that comes late holds more of the slow members' work, so it gives them more time. It takes only
+            # half of that, or each long round would make the next one as long.
+            trained_seconds = median_low(report.steps * report.step_time for report in live.values())
+            window = window_of(max(interval, trained_seconds / rules.fragments / 2), rules.fragments)
+            window += waits.LATENCY(self._silence)  # A slow member's first chunk leaves only when its stream is open.
         return Slack(interval, overlap, window)
 
     def _usual_step_time(self, live: dict[PeerId, Report]) -> float:
@@ -383,6 +388,8 @@ class RoundTrigger:
         """Let other peers coordinate while our dead or hung island restarts."""
         self._context.events("warning", message=f"the island did not freeze: {error}")
         self.rests_until = self._transport.now() + self._silence
+        if self._me not in self._election.voids:
+            self._election.pass_turn()
         # The island remembers this request for its next incarnation.
         await self._island_control.thaw(self._context.fragment)
 
@@ -414,6 +421,7 @@ class RoundTrigger:
         """Reset the timers, because the next round is for another outer-step slot."""
         self.quorum_since = None
         self._failed_calls = 0
+        self._late_peers.note_head()
         # A pause that has grown with failed calls must not delay the next round, which this peer may have to call.
         self.rests_until = min(self.rests_until, self._transport.now() + waits.BRIEF(self._silence))
 
@@ -428,6 +436,10 @@ class RoundTrigger:
     def contributed(self, peer: PeerId) -> None:
         """Reset a peer's lease backoff, because it contributed to a commit."""
         self._lease_rounds.reset(peer)
+
+    def left_chain(self) -> None:
+        """Reset every lease backoff, because the leases of the chain that this peer has left are void."""
+        self._lease_rounds = LeaseRounds(self._context)
 
     def forget(self, peer: PeerId) -> None:
         self._lease_rounds.reset(peer)

@@ -25,6 +25,8 @@ from .messages import (
 )
 
 Nonce = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
+NO_CALL = bytes(16)
+"""The nonce of a :class:`Refuse` that answers no invitation."""
 
 
 class Report(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="report"):
@@ -108,7 +110,8 @@ class Busy(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
 class Refuse(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="refuse"):
     """Declines a :class:`Call` because the sender is at another head or its island cannot take part.
 
-    A coordinator sends it to the peers that have joined when its own island cannot take part.
+    A coordinator sends it to the peers that have joined when it withdraws its call. With the nonce :data:`NO_CALL`, it
+    says that the sender passes its turn to coordinate on that head.
     """
 
     call: Nonce

@@ -60,6 +60,7 @@ def averaged_tokens(swarm, names):
     """Return the tokens that these peers have trained and the final chain has averaged, by their islands' count.
 
     Tokens beyond a member's allowance are cut from its update, so the ledger does not count them as merged either.
+    Nor does it count the steps that have missed a round and were scaled away, which a member leaves out of its weight.
     """
     total = 0.0
     for commit in swarm.chain(swarm.best_head().id):
@@ -68,7 +69,8 @@ def averaged_tokens(swarm, names):
             name = swarm.name_of(body.seal.members[number].peer)
             if name in names and (brought := swarm.contributions.get((name, roster))) is not None:
                 trained = brought.count * swarm.life(name).island.tokens_per_unit
-                total += share * swarm.share(body) * min(trained, allowed_tokens(swarm, body, number))
+                stated = body.seal.members[number].weight
+                total += share * swarm.share(body) * min(trained, stated, allowed_tokens(swarm, body, number))
     return total
 
 

@@ -648,6 +648,20 @@ class Swarm:
             if fields["group_share"] != wanted:
                 self.violations.append(f"round {body.round}: a group share of {fields['group_share']}, not {wanted}")
 
+    def _is_shortened(self, body, member, steps):
+        """Return whether a member rightly states only part of its ``steps``, because they have missed a round."""
+        rules = self.manifest.round
+        if rules.stale != "shorten" or self.manifest.budget.by != "tokens" or member.weight >= rules.weight_cap:
+            return False
+        if not 0 < member.steps < steps:
+            return False
+        earlier = [commit.body for commit in self.chain(body.parent) if commit.body.fragment == body.fragment]
+        last = next((before for before in reversed(earlier) if before.chunks), None)
+        if last is None:
+            return False
+        shares = dict(zip(last.seal.peers, contributed(last.seal, last.chunks, self.layout), strict=False))
+        return shares.get(member.peer, 0.0) < 1
+
     def _check_mean(self, name: str, commit: Commit, roster: bytes) -> None:
         """The averages that were applied are the weighted means of what exactly the contributors brought, and their
         weights are what those had trained on."""
@@ -661,6 +675,8 @@ class Swarm:
                     # By an age that only its peer knows: one round, or another whole number of them.
                     _, age = min((abs(min(tokens // n, cap) - member.weight), n) for n in range(1, 100))
                     tokens, steps = tokens // age, max(steps // age, 1)
+                if self._is_shortened(body, member, steps):
+                    tokens, steps = tokens * member.steps // steps, member.steps
                 if tokens > cap:  # of what is above it, the steps that as many tokens took
                     tokens, steps = cap, -(-steps * cap // tokens)
                 rounded = self.life(self.name_of(member.peer)).partial.get(body.fragment, 0)

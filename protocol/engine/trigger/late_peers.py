@@ -19,8 +19,8 @@ from atoll.protocol.wire.transport import PeerId
 LATE_COMMITS = 2
 """The most commits by which a peer that is waited for may seem to be behind. Its record can be a commit old."""
 CATCHING_UP = 8
-"""Replaces :data:`LATE_COMMITS` where nodes train through rounds. If rounds follow each other at once, a slow downlink
-gains on the run only while they wait for it."""
+"""Replaces :data:`LATE_COMMITS` for a peer that does not gain on a run whose nodes train through rounds. If rounds
+follow each other at once, a slow downlink gains only while they wait for it."""
 LATE_MARGIN = 1.5
 """The wait for a late peer, as a multiple of the time in which its downlink must carry a commit. Its requests and its
 report take time too."""
@@ -47,10 +47,28 @@ class LatePeers:
         """The duration of the last round that averaged with this peer."""
         self._asked_at = float("-inf")
         """When this peer last asked the late peers for a sign of life."""
+        self._noted_head = context.genesis
+        self._noted_heights: dict[PeerId, int] = {}
+        """The height that each peer claimed when this peer reached that head."""
+        self._not_gaining: set[PeerId] = set()
+        """The peers that have advanced during the last outer step, but no more than the run has."""
 
     def note_round(self, seconds: float, ideal: float) -> None:
         """Record the ``seconds`` that a round took to average, and its ``ideal`` transfer time."""
         self._round_seconds = min(seconds, LONGEST_TRANSFER * ideal)
+
+    def note_head(self) -> None:
+        """Compare the others' progress with the run's, once for each outer step."""
+        head = self._context.head
+        if head.outer_step == self._noted_head.outer_step:
+            return
+        heights = {peer: claimed.height for peer, claimed in self._head_tracker.claimed.items()}
+        new_commits = head.height - self._noted_head.height
+        self._not_gaining = {
+            peer for peer, before in self._noted_heights.items() if 0 < heights.get(peer, 0) - before <= new_commits
+        }
+        self._noted_head = head
+        self._noted_heights = heights
 
     def should_wait(self, live: dict[PeerId, Report]) -> bool:
         """Return whether a round that is due for the ``live`` peers should wait for others."""
@@ -80,7 +98,9 @@ class LatePeers:
         if self._messenger.silent_for(peer, self._context.base_since) > self._silence:
             return False
         head = self._context.head
-        max_commits = CATCHING_UP if self._context.manifest.trains_through else LATE_COMMITS
+        # A peer that is further behind and gains would arrive after the wait anyway, and needs none.
+        needs_waiting = self._context.manifest.trains_through and peer in self._not_gaining
+        max_commits = CATCHING_UP if needs_waiting else LATE_COMMITS
         # A peer on a lighter fork is about to follow too, however long that fork is.
         return claimed.height >= head.height - max_commits and better(head, claimed)
 
