@@ -182,7 +182,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         from .run_archive import running
 
         others = [peer for text in options.peers if (peer := Multiaddr.parse(text).peer) is not None]
-        await fetch_phases(transport, phases, ())  # The stored seats may come from servers that the owner has added.
+        await fetch_phases(transport, phases, ())  # The stored badges may come from servers that the owner has added.
         await open_admission(transport, signer, run.manifest, "bootstrap", others, folder=run.folder, events=log.write)
         await _check_peers(transport, others, log)
         stack.enter_context(on_signals(stop.set))

@@ -80,7 +80,7 @@ class TicketOffice:
 
         Args:
             name: A ticket's id or at least its first four digits, its label, or the name or id of a peer that has one
-                of its seats. The last six characters of a peer id suffice.
+                of its badges. The last six characters of a peer id suffice.
 
         Raises:
             UsageError: No ticket or several tickets fit, or a peer's name stands for a ticket that others have used.
@@ -127,10 +127,10 @@ class TicketOffice:
         state = "revoked" if ticket is None else ticket_state(self.admission, ticket)
         return {
             "id": ticket_id, "label": issue.label if issue else "", "state": state,
-            "uses": ticket.uses if ticket else None, "used": len(page.seats),
+            "uses": ticket.uses if ticket else None, "used": len(page.badges),
             "speed": ticket.speed if ticket else None,
-            "peers": [seat.claim.peer for seat in page.seats],
-            "names": [self.names.get(seat.claim.peer, "") for seat in page.seats],
+            "peers": [badge.claim.peer for badge in page.badges],
+            "names": [self.names.get(badge.claim.peer, "") for badge in page.badges],
             "issued": issue.issued if issue else None, "expires": ticket.expires if ticket else None,
         }  # fmt: skip
 

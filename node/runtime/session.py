@@ -185,7 +185,7 @@ async def open_session(
 
     If a step fails, its error is raised and the existing contents of the folder stay intact. ``check`` compares the
     machine with the run's needs before the model's weights are downloaded. In a run with tickets, ``role``
-    says whether this peer takes one of its ticket's seats. ``name`` is shown while the run is paused, and None derives
+    says whether this peer takes one of its ticket's badges. ``name`` is shown while the run is paused, and None derives
     it from the peer id. With a ``box_pass``, the peer joins on the strength of its box.
 
     In a steerable run, the session has the newest manifest that its peers know. With a ``check``, its model is fetched
@@ -246,7 +246,7 @@ async def open_session(
             if local_data is not None:
                 require_known_model(first.model)
                 if not first.access.steerable or first.data.get("source") == "private":
-                    local_data(first)  # Fail before taking a ticket's seat, where no later phase can help.
+                    local_data(first)  # Fail before taking a ticket's badge, where no later phase can help.
             if first.access.admit == "ticket":
                 with contextlib.suppress(OSError):
                     phases = admitted[0] = PhaseLog.read(folder, first, signer)

@@ -253,7 +253,7 @@ class Coordinator:
         if entry.peer != peer or entry.weight > max_weight:
             self._refuse(peer, f"it joins with weight {entry.weight}, but the limit is {max_weight}")
         elif not self._manifest.admits_member(entry):
-            self._refuse(peer, "it joins without a valid seat")
+            self._refuse(peer, "it joins without a valid badge")
         else:
             calling.enter(peer, message)
             return

@@ -149,7 +149,7 @@ class Peer:
         self._resumed_at = float("-inf")
         """The time at which this process resumed from a stored state."""
         self._finished_at: float | None = None
-        nonce = transport.nonce() + with_pass(signer.box_pass, transport.admission.seat)
+        nonce = transport.nonce() + with_pass(signer.box_pass, transport.admission.badge)
         agenda = Agenda(transport.now)
         self._wake = agenda.wake
         self._events = Refusals(events, transport.now)

@@ -1,4 +1,4 @@
-"""Admission by ticket: who may use this peer now, and how peers learn of seats and revocations.
+"""Admission by ticket: who may use this peer now, and how peers learn of badges and revocations.
 
 The transport consults a :class:`TicketAdmission` for every stream and DHT call, so a protocol needs no check of its
 own. Admission changes over time and may briefly differ between peers. It therefore never decides whether a commit is
@@ -33,15 +33,15 @@ from atoll.protocol.wire.box import Pass, open_pass, remember_box
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.ticket import (
+    Badge,
     Claim,
     Entry,
     Invitation,
     Revocation,
-    Seat,
     Ticket,
     is_genuine,
+    make_badge,
     make_claim,
-    make_seat,
 )
 from atoll.protocol.wire.transport import DHT_READ, Admission, PeerId, Standing, Stream, Transport
 
@@ -69,7 +69,7 @@ READ_ONLY = frozenset(
     {DHT_READ, "sync/1", "files/1", "watch/1", "anchor/1", "delegated-anchor/1", "archive/1", "clock/1", "dialback/1"}
     | {"upload/1", "restore/1", "offers/1", "names/1", "credits/1", "proofs/1", "about/1", "disk/1"}
 )
-"""The services that a guest may use. Every other service needs a seat."""
+"""The services that a guest may use. Every other service needs a badge."""
 EVERY = 10.0
 """Seconds between two comparisons of our entries with those of a bootstrap peer and of one other peer."""
 FANOUT = 6
@@ -82,7 +82,7 @@ MORE_GUESTS = 8
 """A peer serves this many guests of one ticket at a time, plus one for each of the ticket's uses."""
 
 Role = Literal["member", "guest", "bootstrap"]
-"""A member takes one of its ticket's seats. A guest only reads, and takes none. A bootstrap peer needs no ticket."""
+"""A member takes one of its ticket's badges. A guest only reads, and takes none. A bootstrap peer needs no ticket."""
 
 
 class TicketAdmission(Admission):
@@ -94,7 +94,7 @@ class TicketAdmission(Admission):
         manifest: The run's manifest.
         bootstrap_peers: For a bootstrap peer, the others that its operator named. Otherwise those of the run address,
             which count only if this peer's ticket or the owner's transitions name them.
-        file: Stores the entries and this peer's seat.
+        file: Stores the entries and this peer's badge.
         events: Receives warnings, and the events ``ticket`` and ``refused``.
     """
 
@@ -119,13 +119,13 @@ class TicketAdmission(Admission):
         self._is_refused_by_server = False
         """Whether this is a bootstrap peer that another one has refused, and nobody has accepted lately."""
         self._pass = open_pass(manifest.first.run_id, signer.peer_id, signer.box_pass)
-        """The pass with which this peer uses the seat of its box."""
-        self._seat: Seat | None = None
-        self._stored_seat: Seat | None = None
-        """The seat of the previous start, which stays in the file until another one is granted."""
+        """The pass with which this peer uses the badge of its box."""
+        self._badge: Badge | None = None
+        self._stored_badge: Badge | None = None
+        """The badge of the previous start, which stays in the file until another one is granted."""
         self._claim: Claim | None = None
         """This peer's claim, unless it is a bootstrap peer."""
-        self._wants_seat = False
+        self._wants_badge = False
         self._refusal: TicketRefused | None = None
         self._is_refused = asyncio.Event()
         self._guests: dict[str, dict[PeerId, None]] = {}
@@ -157,9 +157,9 @@ class TicketAdmission(Admission):
 
     def admits(self, peer: str) -> bool:
         if peer == self._transport.peer_id:
-            return self._claim is None or self._seat is not None  # A bootstrap peer or a member, but no guest.
+            return self._claim is None or self._badge is not None  # A bootstrap peer or a member, but no guest.
         is_allowed = peer not in self.servers.removed and self._admits(peer)
-        return self.is_bootstrap(peer) or (is_allowed and self._is_seated(peer))
+        return self.is_bootstrap(peer) or (is_allowed and self._holds_badge(peer))
 
     @property
     def _trusted_servers(self) -> list[PeerId]:
@@ -177,21 +177,21 @@ class TicketAdmission(Admission):
         return self._is_refused_by_server and self._manifest.access.steerable and not is_named
 
     def is_full(self, ticket: Ticket) -> bool:
-        """Return whether a ticket's seats are taken, or the owner has closed it by banning its key."""
+        """Return whether a ticket's badges are taken, or the owner has closed it by banning its key."""
         page = self.book.pages.get(ticket.id)
-        taken = len(page.seats) if page is not None else 0
+        taken = len(page.badges) if page is not None else 0
         return taken >= ticket.uses or not self._admits(ticket.key)
 
     def restrict(self, admits: Callable[[str], bool]) -> None:
         """Refuse the peers that ``admits`` rejects, whatever their tickets. This enforces the newest phase's bans."""
         self._admits = admits
 
-    def _is_seated(self, peer: str) -> bool:
+    def _holds_badge(self, peer: str) -> bool:
         now = self.now()
         box = self._manifest.box_of(peer, self._transport.passes)
         if self.book.admits(peer, now):
             return True
-        return box != peer and self.book.admits(box, now)  # The nodes of a box share the seat of its first node.
+        return box != peer and self.book.admits(box, now)  # The nodes of a box share the badge of its first node.
 
     def allows(self, peer: PeerId, service: str) -> bool:
         if service in PUBLIC or self.admits(peer):
@@ -256,22 +256,22 @@ class TicketAdmission(Admission):
     # --- joining
 
     async def join(self, role: Role, invitation: Invitation | None, timeout: float) -> None:
-        """Load the stored entries, get a seat if one is needed, and start following the run's tickets.
+        """Load the stored entries, get a badge if one is needed, and start following the run's tickets.
 
         Raises:
             TicketRefused: The ticket is missing or not accepted.
             NetworkError: No bootstrap peer answered within ``timeout`` seconds.
         """
-        stored = self._stored_seat = self._file.load(self.book, self._warn)
+        stored = self._stored_badge = self._file.load(self.book, self._warn)
         self._transport.admission = self
         if role != "bootstrap":
             ticket = self._choose_claim(role, invitation, stored).ticket
             self._bootstrap_peers = [peer for peer in self._bootstrap_peers if ticket.names(peer)]
-            if self._seat is None or self._own_reason() is not None:
+            if self._badge is None or self._own_reason() is not None:
                 await self._apply(timeout)
             self._events("ticket", ticket=ticket.id, expires=ticket.expires, role=role)
-        if self._seat is not None:
-            self.seat = encode(self._seat)
+        if self._badge is not None:
+            self.badge = encode(self._badge)
         if role != "guest":
             await self._transport.serve(PROTOCOL, self._serve)
         self._tasks.spawn(self._follow(), name="tickets").add_done_callback(self._stopped)
@@ -283,20 +283,20 @@ class TicketAdmission(Admission):
             task.get_loop().call_exception_handler(context)
             self._is_refused.set()
 
-    def _choose_claim(self, role: Role, invitation: Invitation | None, stored: Seat | None) -> Claim:
-        """Return this peer's claim: that of its stored seat, unless it was invited with another ticket."""
+    def _choose_claim(self, role: Role, invitation: Invitation | None, stored: Badge | None) -> Claim:
+        """Return this peer's claim: that of its stored badge, unless it was invited with another ticket."""
         own = self._transport.peer_id
         holder = own if self._pass is None else self._pass.box
         if stored is not None and stored.claim.peer == holder:
             has_other_ticket = invitation is not None and invitation.ticket != stored.claim.ticket
             if not has_other_ticket:
-                self._seat = stored
+                self._badge = stored
                 self._claim = stored.claim
                 return stored.claim
         if invitation is None:
             raise refusal_of("missing", self._manifest, None)
         claim = self._claim = make_claim(self._manifest.first.run_id, invitation, own)
-        self._wants_seat = role == "member"
+        self._wants_badge = role == "member"
         has_granter = self.servers.granters or any(map(invitation.ticket.names, self._bootstrap_peers))
         if not (has_granter and self._is_genuine(claim)):
             raise refusal_of("foreign", self._manifest, invitation.ticket)
@@ -332,7 +332,7 @@ class TicketAdmission(Admission):
         if self._claim is None:
             return None
         ticket = self._claim.ticket
-        is_displaced = self._seat is not None and not self.book.is_seated(self._claim.peer, ticket)
+        is_displaced = self._badge is not None and not self.book.has_badge(self._claim.peer, ticket)
         if reason := self.book.why_ended(ticket, self.now()):
             return reason
         return "overused" if is_displaced else None
@@ -349,7 +349,7 @@ class TicketAdmission(Admission):
     # --- the opener's side
 
     async def introduce(self, peer: PeerId, timeout: float, *, compare: bool = False) -> None:
-        """Show our seat or claim to ``peer``, and check its own.
+        """Show our badge or claim to ``peer``, and check its own.
 
         Args:
             peer: The other peer.
@@ -363,10 +363,10 @@ class TicketAdmission(Admission):
         began = self._transport.now()
         stream = await self._transport.open(peer, PROTOCOL, timeout=timeout)
         try:
-            claim = self._claim if self._seat is None else None
-            shown = self._pass or self._seat
+            claim = self._claim if self._badge is None else None
+            shown = self._pass or self._badge
             digest = self.book.digest if compare else b""
-            await send(stream, Hello(shown, claim, self._wants_seat, digest))
+            await send(stream, Hello(shown, claim, self._wants_badge, digest))
             # The answer gets some time even if opening the stream has used up the timeout.
             seconds_left = max(began + timeout - self._transport.now(), timeout / 5)
             answer = await receive(stream, Answer, within=seconds_left)
@@ -398,18 +398,18 @@ class TicketAdmission(Admission):
             self.add(answer.revocation)
         if answer.refusal is not None:
             # Any peer could claim that our ticket has ended. Only our bootstrap peers are believed without evidence.
-            # Even they call a seat foreign if they have not heard of its granter yet.
-            may_not_know_granter = answer.refusal == "foreign" and self._seat and self.servers.granters
+            # Even they call a badge foreign if they have not heard of its granter yet.
+            may_not_know_granter = answer.refusal == "foreign" and self._badge and self.servers.granters
             if is_trusted and not may_not_know_granter:
                 self._note_own_reason(answer.refusal)
             raise PeerUnreachable(f"{peer} refuses this peer, because {REFUSAL_TEXTS[answer.refusal]}")
-        if answer.seat is not None:
-            self.add(answer.seat)
-        if self._wants_seat and is_trusted:
-            if answer.seat is None or answer.seat.claim != self._claim:
-                raise PeerMisbehaved("an answer without the seat that was asked for", peer)
-            self._seat = answer.seat
-            self._wants_seat = False
+        if answer.badge is not None:
+            self.add(answer.badge)
+        if self._wants_badge and is_trusted:
+            if answer.badge is None or answer.badge.claim != self._claim:
+                raise PeerMisbehaved("an answer without the badge that was asked for", peer)
+            self._badge = answer.badge
+            self._wants_badge = False
             self._is_saved = False
         if not self.admits(peer):
             raise PeerUnreachable(f"{peer} has no valid ticket")
@@ -420,11 +420,11 @@ class TicketAdmission(Admission):
     async def _serve(self, stream: Stream) -> None:
         try:
             hello = await receive(stream, Hello)
-            reason, seat = self._judge(stream.peer, hello)
+            reason, badge = self._judge(stream.peer, hello)
             if reason is not None:
                 await self._send_refusal(stream, hello, reason)
             else:
-                await self._send_acceptance(stream, hello, seat)
+                await self._send_acceptance(stream, hello, badge)
             async with asyncio.timeout(PATIENCE):
                 await stream.receive(FRAME_LIMIT)  # Wait for the other side to close, or the answer could be lost.
         except (StreamClosed, TimeoutError):
@@ -438,20 +438,20 @@ class TicketAdmission(Admission):
         self._events.refuse(stream.peer, REFUSAL_TEXTS[reason], fault)
         # The owner's revocation is evidence that the opener believes from any peer.
         revocation: Revocation | None = None
-        claim = hello.seat.claim if isinstance(hello.seat, Seat) else hello.claim
+        claim = hello.badge.claim if isinstance(hello.badge, Badge) else hello.claim
         if reason == "revoked" and claim is not None and claim.ticket.id in self.book.pages:
             revocation = self.book.pages[claim.ticket.id].revocation
         await send(stream, Answer(reason, self._wall(), revocation))
 
-    async def _send_acceptance(self, stream: Stream, hello: Hello, seat: Seat | None) -> None:
+    async def _send_acceptance(self, stream: Stream, hello: Hello, badge: Badge | None) -> None:
         """Answer an admitted peer, and exchange entries with it if it has asked for that and has other ones."""
         self._lobby.leave(stream)
-        if hello.wants_seat or hello.digest:
-            await self._save()  # The opener takes the answer to mean that its seat and entries are stored here.
+        if hello.wants_badge or hello.digest:
+            await self._save()  # The opener takes the answer to mean that its badge and entries are stored here.
         if hello.digest in (b"", self.book.digest):
-            await send(stream, Answer(None, self._wall(), None, seat, b""))
+            await send(stream, Answer(None, self._wall(), None, badge, b""))
             return
-        await send(stream, Answer(None, self._wall(), None, seat, self.book.digest))
+        await send(stream, Answer(None, self._wall(), None, badge, self.book.digest))
         await send_lacking(stream, self.book)
         await send_keys(stream, self.book)
         await receive_lacking(stream, self.add)
@@ -461,48 +461,48 @@ class TicketAdmission(Admission):
     def _wall(self) -> float:
         return max(self.now(), 0.0)
 
-    def _judge(self, peer: PeerId, hello: Hello) -> tuple[Reason | None, Seat | None]:
-        """Return why a peer is refused, or None and the seat to answer with (docs/spec/tickets.md)."""
-        shown = hello.seat if hello.seat is not None else hello.claim
+    def _judge(self, peer: PeerId, hello: Hello) -> tuple[Reason | None, Badge | None]:
+        """Return why a peer is refused, or None and the badge to answer with (docs/spec/tickets.md)."""
+        shown = hello.badge if hello.badge is not None else hello.claim
         if isinstance(shown, Pass):
             remember_box(self._transport.passes, self._manifest.first.run_id, peer, encode(shown), self.admits)
         if shown is None or isinstance(shown, Pass):
             # A bootstrap peer or a later node of a box has no ticket of its own.
             if self.admits(peer):
-                return None, self._seat
-            return "missing", self._seat
-        claim = shown.claim if isinstance(shown, Seat) else shown
+                return None, self._badge
+            return "missing", self._badge
+        claim = shown.claim if isinstance(shown, Badge) else shown
         if claim.peer != peer or not self._is_genuine(shown):
             return "foreign", None
         if reason := self.book.why_ended(claim.ticket, self.now()):
             return reason, None
-        if isinstance(shown, Seat):
+        if isinstance(shown, Badge):
             self.add(shown)
-            if self.book.is_seated(peer, claim.ticket):
-                return None, self._seat
-            return "overused", self._seat  # Earlier seats have taken all uses of the ticket.
-        if hello.wants_seat:
+            if self.book.has_badge(peer, claim.ticket):
+                return None, self._badge
+            return "overused", self._badge  # Earlier badges have taken all uses of the ticket.
+        if hello.wants_badge:
             return self._grant(claim)
         self._add_guest(peer, claim.ticket)
-        return None, self._seat
+        return None, self._badge
 
-    def _grant(self, claim: Claim) -> tuple[Reason | None, Seat | None]:
-        """Give a newcomer a seat, or the one that it already has. The result is as in :meth:`_judge`."""
+    def _grant(self, claim: Claim) -> tuple[Reason | None, Badge | None]:
+        """Give a newcomer a badge, or the one that it already has. The result is as in :meth:`_judge`."""
         ticket = claim.ticket
         if not (ticket.names(self._transport.peer_id) or self._transport.peer_id in self.servers.granters):
             return "foreign", None
         page = self.book.pages.get(ticket.id)
-        if page is not None and (held := page.seat_of(claim.peer)) is not None:
+        if page is not None and (held := page.badge_of(claim.peer)) is not None:
             return None, held
         if self.is_full(ticket):
             return "overused", None
         granted = int(1000 * self._wall())
-        if page is not None and page.seats:
-            # A seat never ranks before a known one, even if this clock is behind that of the other's granter.
-            granted = max(granted, page.seats[-1].granted + 1)
-        seat = make_seat(self._manifest.first.run_id, self._signer, claim, granted)
-        self.add(seat)
-        return None, seat
+        if page is not None and page.badges:
+            # A badge never ranks before a known one, even if this clock is behind that of the other's granter.
+            granted = max(granted, page.badges[-1].granted + 1)
+        badge = make_badge(self._manifest.first.run_id, self._signer, claim, granted)
+        self.add(badge)
+        return None, badge
 
     def _add_guest(self, peer: PeerId, ticket: Ticket) -> None:
         """Serve a peer as the newest guest of a ticket. If that makes too many, the oldest is dropped."""
@@ -518,7 +518,7 @@ class TicketAdmission(Admission):
             del self._guest_tickets[oldest]
             self._end_streams()
 
-    def _is_genuine(self, item: Claim | Seat) -> bool:
+    def _is_genuine(self, item: Claim | Badge) -> bool:
         return is_genuine(item, self._manifest.first.run_id, self._manifest.owner, self.servers.granters)
 
     # --- spreading and storing entries
@@ -582,9 +582,9 @@ class TicketAdmission(Admission):
                 return
             self._is_saved = True
             try:
-                seat = self._seat or self._stored_seat
+                badge = self._badge or self._stored_badge
                 entries = list(self.book.entries.values())
-                await self._transport.offload(self._file.save, seat, entries)
+                await self._transport.offload(self._file.save, badge, entries)
             except OSError as error:
                 if self._can_save:
                     self._warn(f"the run's tickets could not be saved, and this is retried: {error.strerror or error}")
@@ -615,7 +615,7 @@ async def open_admission(
     """Set ``transport.admission`` to the manifest's access rule, and return it. Closing the transport closes it.
 
     Call this before serving any protocol. In a run with tickets, it returns once this peer is admitted. The
-    transport must have the run's phases by then (``fetch_phases``), because they say who may grant seats.
+    transport must have the run's phases by then (``fetch_phases``), because they say who may grant badges.
 
     Args:
         transport: The network.
@@ -623,7 +623,7 @@ async def open_admission(
         manifest: The run's manifest.
         role: What this peer does in the run.
         bootstrap_peers: The bootstrap peers in the run address, or the ones that a bootstrap peer was given.
-        invitation: The ticket to join with. A member needs none if its seat is stored in ``folder``.
+        invitation: The ticket to join with. A member needs none if its badge is stored in ``folder``.
         folder: The state folder, or None to store nothing.
         events: Receives warnings and refusals.
         timeout: Seconds to wait for a bootstrap peer.

@@ -1,4 +1,4 @@
-"""What one peer knows about a run's tickets: which were issued, who has their seats, and which were revoked.
+"""What one peer knows about a run's tickets: which were issued, who has their badges, and which were revoked.
 
 The contents depend only on which entries were added, not on their order, so peers that exchange entries converge.
 """
@@ -14,7 +14,7 @@ from blake3 import blake3
 
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.messages import encode
-from atoll.protocol.wire.ticket import Entry, Issue, Revocation, Seat, Ticket, is_genuine, tag_of
+from atoll.protocol.wire.ticket import Badge, Entry, Issue, Revocation, Ticket, is_genuine, tag_of
 
 MAX_ENTRIES = 1 << 17
 """The most entries that peers can compare. The owner's command issues no ticket that could exceed it."""
@@ -33,16 +33,23 @@ class Page:
     """The ticket, unless only its revocation is known."""
     issue: Issue | None = None
     revocation: Revocation | None = None
-    seats: list[Seat] = field(default_factory=list)
-    """The seats that count, earliest first, and one for each peer."""
+    seats: list[Badge] = field(default_factory=list)
+    """Holds :attr:`badges` under its released name."""
 
-    def seat_of(self, peer: str) -> Seat | None:
-        return next((seat for seat in self.seats if seat.claim.peer == peer), None)
+    @property
+    def badges(self) -> list[Badge]:
+        """The badges that count, earliest first, and one for each peer."""
+        return self.seats
+
+    def badge_of(self, peer: str) -> Badge | None:
+        return next((badge for badge in self.badges if badge.claim.peer == peer), None)
+
+    seat_of = badge_of  # The released name.
 
 
-def _rank(seat: Seat) -> tuple[int, str, str, bytes, bytes]:
-    """Order seats by the time of their grant. The other fields break ties, so that all peers agree."""
-    return seat.granted, seat.claim.peer, seat.granter, seat.claim.signature, seat.signature
+def _rank(badge: Badge) -> tuple[int, str, str, bytes, bytes]:
+    """Order badges by the time of their grant. The other fields break ties, so that all peers agree."""
+    return badge.granted, badge.claim.peer, badge.granter, badge.claim.signature, badge.signature
 
 
 def _key(entry: Entry) -> bytes:
@@ -55,7 +62,7 @@ class TicketBook:
     Args:
         run_id: The run's id.
         owner: The peer id of the run's owner.
-        granters: Returns the bootstrap peers that may grant the seats of every ticket.
+        granters: Returns the bootstrap peers that may grant the badges of every ticket.
     """
 
     def __init__(self, run_id: bytes, owner: str, granters: Callable[[], frozenset[str]] = frozenset) -> None:
@@ -67,8 +74,8 @@ class TicketBook:
         self.entries: dict[bytes, Entry] = {}
         """All entries by their hash."""
         self._xor = 0
-        self._seated: dict[str, dict[str, Ticket]] = {}
-        """For each peer, the tickets of its seats by id."""
+        self._tickets_of: dict[str, dict[str, Ticket]] = {}
+        """For each peer, the tickets of its badges by id."""
         self._naming: dict[bytes, dict[str, Ticket]] = {}
         """For each bootstrap peer's tag, the tickets that name it by id."""
 
@@ -85,8 +92,8 @@ class TicketBook:
         """
         if _key(entry) in self.entries:
             return False
-        # Only the signatures are verified here. `_add_seat` decides whether the granter may grant seats.
-        granters = frozenset([entry.granter] if isinstance(entry, Seat) else ())
+        # Only the signatures are verified here. `_add_badge` decides whether the granter may grant badges.
+        granters = frozenset([entry.granter] if isinstance(entry, Badge) else ())
         if not is_genuine(entry, self._run_id, self._owner, granters):
             raise PeerMisbehaved("a ticket entry that this run's owner did not authorise")
         match entry:
@@ -100,8 +107,8 @@ class TicketBook:
                 if page.issue is not None:
                     return False
                 page.issue = entry
-            case Seat():
-                if not self._add_seat(entry):
+            case Badge():
+                if not self._add_badge(entry):
                     return False
         self._toggle(entry)
         return True
@@ -114,25 +121,25 @@ class TicketBook:
                 self._naming.setdefault(tag, {})[ticket.id] = ticket
         return page
 
-    def _add_seat(self, seat: Seat) -> bool:
-        """Add a seat if it is among the ticket's earliest, and return whether it is."""
-        ticket = seat.claim.ticket
-        peer = seat.claim.peer
-        if not (ticket.names(seat.granter) or seat.granter in self._granters()):
-            return False  # The transition that adds its granter may still be on its way. The seat is then sent again.
+    def _add_badge(self, badge: Badge) -> bool:
+        """Add a badge if it is among the ticket's earliest, and return whether it is."""
+        ticket = badge.claim.ticket
+        peer = badge.claim.peer
+        if not (ticket.names(badge.granter) or badge.granter in self._granters()):
+            return False  # The transition that adds its granter may still be on its way. The badge is then sent again.
         page = self._page(ticket)
-        # The new seat competes with the peer's own, or with the latest one of a full ticket. The earlier one stays.
-        rival = page.seat_of(peer) if self.is_seated(peer, ticket) else None
-        if rival is None and len(page.seats) >= ticket.uses:
-            rival = page.seats[-1]
+        # The new badge competes with the peer's own, or with the latest one of a full ticket. The earlier one stays.
+        rival = page.badge_of(peer) if self.has_badge(peer, ticket) else None
+        if rival is None and len(page.badges) >= ticket.uses:
+            rival = page.badges[-1]
         if rival is not None:
-            if _rank(rival) <= _rank(seat):
+            if _rank(rival) <= _rank(badge):
                 return False
-            page.seats.remove(rival)
-            del self._seated[rival.claim.peer][ticket.id]
+            page.badges.remove(rival)
+            del self._tickets_of[rival.claim.peer][ticket.id]
             self._toggle(rival)
-        insort(page.seats, seat, key=_rank)
-        self._seated.setdefault(peer, {})[ticket.id] = ticket
+        insort(page.badges, badge, key=_rank)
+        self._tickets_of.setdefault(peer, {})[ticket.id] = ticket
         return True
 
     def _toggle(self, entry: Entry) -> None:
@@ -142,9 +149,11 @@ class TicketBook:
         if self.entries.pop(key, None) is None:
             self.entries[key] = entry
 
-    def is_seated(self, peer: str, ticket: Ticket) -> bool:
-        """Return whether ``peer`` has one of the ticket's seats, even if the ticket has ended."""
-        return ticket.id in self._seated.get(peer, ())
+    def has_badge(self, peer: str, ticket: Ticket) -> bool:
+        """Return whether ``peer`` has one of the ticket's badges, even if the ticket has ended."""
+        return ticket.id in self._tickets_of.get(peer, ())
+
+    is_seated = has_badge  # The released name.
 
     def why_ended(self, ticket: Ticket, now: float) -> Reason | None:
         """Return why a ticket no longer counts at the Unix time ``now``, or None if it does."""
@@ -154,12 +163,12 @@ class TicketBook:
         return "expired" if now >= ticket.expires else None
 
     def admits(self, peer: str, now: float) -> bool:
-        """Return whether a ticket that has not ended gives ``peer`` a seat, or names it as a bootstrap peer."""
+        """Return whether a ticket that has not ended gives ``peer`` a badge, or names it as a bootstrap peer."""
 
         def any_lasts(tickets: Iterable[Ticket]) -> bool:
             return any(self.why_ended(ticket, now) is None for ticket in tickets)
 
-        if any_lasts(self._seated.get(peer, {}).values()):
+        if any_lasts(self._tickets_of.get(peer, {}).values()):
             return True
         return any_lasts(self._naming.get(tag_of(peer), {}).values())
 

@@ -11,7 +11,7 @@ import msgspec
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.box import Pass
 from atoll.protocol.wire.messages import Ratio, decode, encode
-from atoll.protocol.wire.ticket import Claim, Entry, Revocation, Seat
+from atoll.protocol.wire.ticket import Badge, Claim, Entry, Revocation
 from atoll.protocol.wire.transport import Stream
 
 from .ticket_book import KEY_BYTES, MAX_ENTRIES, Reason, TicketBook
@@ -31,15 +31,24 @@ _Digest = Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES)]
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="hello"):
-    """The opener's first frame."""
+    """The opener's first frame. Two fields keep their released names, and are read through the properties."""
 
-    seat: Seat | Pass | None
-    """The later nodes of a box show their pass, because the seat belongs to its first node."""
+    seat: Badge | Pass | None
     claim: Claim | None
-    """The claim of a peer that has no seat. A bootstrap peer sends neither."""
+    """The claim of a peer that has no badge. A bootstrap peer sends neither."""
     wants_seat: bool
     digest: _Digest
     """The digest of the opener's entries, or empty if it does not want to exchange them."""
+
+    @property
+    def badge(self) -> Badge | Pass | None:
+        """The opener's badge. The later nodes of a box show their pass, because the badge belongs to its first node."""
+        return self.seat
+
+    @property
+    def wants_badge(self) -> bool:
+        """Whether the opener asks for one of its ticket's uses."""
+        return self.wants_seat
 
 
 class Answer(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="answer"):
@@ -50,10 +59,15 @@ class Answer(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     """The acceptor's Unix time."""
     revocation: Revocation | None = None
     """The evidence for the refusal ``revoked``."""
-    seat: Seat | None = None
-    """The acceptor's own seat, or the seat that a bootstrap peer grants."""
+    seat: Badge | None = None
+    """Holds :attr:`badge` under its released name."""
     digest: _Digest = b""
     """The digest of the acceptor's entries if they are exchanged next, or else empty."""
+
+    @property
+    def badge(self) -> Badge | None:
+        """The acceptor's own badge, or the badge that a bootstrap peer grants."""
+        return self.seat
 
 
 class _Batch(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="entries"):

@@ -1,4 +1,4 @@
-"""The file in a state folder that holds a peer's own seat and what it knows about the run's tickets."""
+"""The file in a state folder that holds a peer's own badge and what it knows about the run's tickets."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ import msgspec
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.messages import decode, encode
-from atoll.protocol.wire.ticket import Entry, Seat
+from atoll.protocol.wire.ticket import Badge, Entry
 
 from .ticket_book import MAX_ENTRIES, TicketBook
 
 
 class _Stored(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="tickets 1"):
-    seat: Seat | None
+    badge: Badge | None
     entries: list[Entry]
 
 
@@ -35,8 +35,8 @@ class TicketFile:
         """Return whether a peer has stored tickets of this run in the folder."""
         return self._path is not None and self._path.exists()
 
-    def load(self, book: TicketBook, warn: Callable[[str], None]) -> Seat | None:
-        """Add the stored entries to ``book``, and return the peer's own seat. Damage is reported to ``warn``."""
+    def load(self, book: TicketBook, warn: Callable[[str], None]) -> Badge | None:
+        """Add the stored entries to ``book``, and return the peer's own badge. Damage is reported to ``warn``."""
         fix = "they are fetched from other peers again, and a node may need its invitation"
         try:
             data = self._read()
@@ -47,18 +47,18 @@ class TicketFile:
             warn(f"the tickets in {self._path} cannot be read ({getattr(error, 'strerror', 'damaged')}); {fix}")
             return None
         damaged: list[Entry] = []
-        own_seat = [] if stored.seat is None else [stored.seat]
-        for entry in [*stored.entries, *own_seat]:
+        own_badge = [] if stored.badge is None else [stored.badge]
+        for entry in [*stored.entries, *own_badge]:
             try:
                 book.add(entry)
             except PeerMisbehaved:
                 damaged.append(entry)
         if damaged:
             warn(f"some of the tickets in {self._path} are damaged; {fix}")
-        return None if stored.seat in damaged else stored.seat
+        return None if stored.badge in damaged else stored.badge
 
-    def save(self, seat: Seat | None, entries: list[Entry]) -> None:
-        """Replace the file atomically. Raises :class:`OSError`."""
+    def save(self, seat: Badge | None, entries: list[Entry]) -> None:
+        """Replace the file atomically. ``seat`` is the peer's own badge. Raises :class:`OSError`."""
         self._write(encode(_Stored(seat, entries)))
 
     def _read(self) -> bytes | None:

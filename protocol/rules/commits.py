@@ -88,7 +88,7 @@ def lacks_contributors(members: Sequence[Member], manifest: Manifest, slow: Cont
 def within_allowances(members: Sequence[Member], manifest: Manifest) -> list[Member]:
     """Return admitted members without those that exceed their box's allowance. The earlier ones are kept.
 
-    One seat or entry of the access list admits a whole box, whose nodes could otherwise be a roster's majority.
+    One badge or entry of the access list admits a whole box, whose nodes could otherwise be a roster's majority.
     """
     speed_of = manifest.merging.speed_of
     if speed_of is None or manifest.access.admit == "open":

@@ -29,7 +29,7 @@ from atoll.protocol.wire.box import open_pass, split_pass
 from atoll.protocol.wire.identity import Signer, verify
 from atoll.protocol.wire.messages import NO_DIGEST, Head, Member
 from atoll.protocol.wire.passes import Passes
-from atoll.protocol.wire.ticket import is_seat_of
+from atoll.protocol.wire.ticket import is_badge_of
 from atoll.protocol.wire.transition import Base
 from atoll.protocol.wire.transport import PeerId
 
@@ -380,7 +380,7 @@ class Manifest(Settings):
 
     def admits_member(self, member: Member) -> bool:
         """Return whether ``member`` may be in a roster. The answer is the same on every peer and at all times."""
-        box_pass, seat = split_pass(member.seat)
+        box_pass, badge = split_pass(member.badge)
         box = member.peer  # A peer without a pass is a box of its own.
         if box_pass:
             if not self.has_boxes:
@@ -390,14 +390,14 @@ class Manifest(Settings):
                 return False
             box = opened.box
         if self.access.admit == "ticket":
-            is_seated = is_seat_of(seat, box, self.first.run_id, self.owner, self.granters)
+            is_badge_valid = is_badge_of(badge, box, self.first.run_id, self.owner, self.granters)
         else:
-            is_seated = not seat
-        return is_seated and self._admits(member.peer, box)
+            is_badge_valid = not badge
+        return is_badge_valid and self._admits(member.peer, box)
 
     @property
     def granters(self) -> frozenset[str]:
-        """The bootstrap peers whose seats are valid for every ticket. Only later phases have any."""
+        """The bootstrap peers whose badges are valid for every ticket. Only later phases have any."""
         return frozenset()
 
     def _admits(self, peer: str, box: str) -> bool:

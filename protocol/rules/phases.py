@@ -31,7 +31,7 @@ _STATES: dict[Kind, PhaseState] = {"pause": "paused", "stop": "stopped"}
 FIXED = tuple(key for key, _ in marked(Manifest, Fixed))
 """The fields and tables that are the same in all phases. :func:`check_change` has the further rules."""
 GRANTERS_PROTOCOL = 5
-"""From this version on, every server that the owner has signed grants the seats of every ticket."""
+"""From this version on, every server that the owner has signed grants the badges of every ticket."""
 
 
 class PhaseManifest(Manifest):

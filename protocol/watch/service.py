@@ -278,7 +278,7 @@ def _with_invitation(
 ) -> tuple[RunAddress, str | None]:
     """Return the address with the invitation that the page publishes, and the state of its ticket.
 
-    Only the servers that can give a seat for that ticket stay in the address. Without such a server or without an
+    Only the servers that can give a badge for that ticket stay in the address. Without such a server or without an
     invitation, the address is returned as it is, with None.
     """
     if not isinstance(admission, TicketAdmission):

@@ -24,7 +24,7 @@ MAX_NODES = 64
 MAX_PASS = 160
 """The most bytes in an encoded pass."""
 _PAIR = b"\x92"
-"""The first byte of an array of two elements. An encoded seat begins differently."""
+"""The first byte of an array of two elements. An encoded badge begins differently."""
 
 
 class Pass(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="pass"):
@@ -61,14 +61,14 @@ def open_pass(run_id: bytes, peer: str, data: bytes) -> Pass | None:
 # --- in rosters
 
 
-def with_pass(box_pass: bytes, seat: bytes) -> bytes:
-    """Return :attr:`.messages.Member.seat` for a peer with this pass and this encoded seat. Either may be empty."""
-    return encode((box_pass, seat)) if box_pass else seat
+def with_pass(box_pass: bytes, badge: bytes) -> bytes:
+    """Return :attr:`.messages.Member.badge` for a peer with this pass and this encoded badge. Either may be empty."""
+    return encode((box_pass, badge)) if box_pass else badge
 
 
 @lru_cache(maxsize=4096)
 def split_pass(shown: bytes) -> tuple[bytes, bytes]:
-    """Undo :func:`with_pass`. Anything that it cannot have returned counts as a seat without a pass."""
+    """Undo :func:`with_pass`. Anything that it cannot have returned counts as a badge without a pass."""
     try:
         pair = decode(shown, tuple[bytes, bytes]) if shown.startswith(_PAIR) else None
     except PeerMisbehaved:
@@ -78,7 +78,7 @@ def split_pass(shown: bytes) -> tuple[bytes, bytes]:
 
 def box_of_member(member: Member) -> str:
     """Return who gets the credit for a member of a sound roster: its box, or else the member itself."""
-    box_pass = split_pass(member.seat)[0]
+    box_pass = split_pass(member.badge)[0]
     return decode(box_pass, Pass).box if box_pass else member.peer
 
 

@@ -34,8 +34,8 @@ MAX_GROUPS = 1024
 """The most groups that a chain remembers."""
 TAG_BYTES = 4
 """The length of the hash by which a :class:`Group` names a peer."""
-MAX_SEAT = 704
-"""The maximum size in bytes of an encoded seat, together with the pass of a box's node."""
+MAX_BADGE = 704
+"""The maximum size in bytes of an encoded badge, together with the pass of a box's node."""
 
 NO_DIGEST = bytes(32)
 """The id of the genesis head, which is also the parent of a run's first commit."""
@@ -68,10 +68,10 @@ class Member(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     """One member of a roster, with the values that it reported when it joined the round."""
 
     peer: Peer
-    nonce: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16 + MAX_SEAT)]
+    nonce: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16 + MAX_BADGE)]
     """16 random bytes chosen at process start, so that a restarted peer never votes for a roster it joined before.
 
-    In a run with tickets, the member's :attr:`seat` follows them.
+    In a run with tickets, the member's :attr:`badge` follows them.
     """
     weight: Natural
     """The uncommitted tokens in its contribution, clipped to the manifest's cap. With 0 it only receives the average.
@@ -86,9 +86,11 @@ class Member(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     reachable: bool
 
     @property
-    def seat(self) -> bytes:
-        """The encoded :class:`.ticket.Seat` in a run with tickets. A box's node adds its pass (:mod:`.box`)."""
+    def badge(self) -> bytes:
+        """The encoded :class:`.ticket.Badge` in a run with tickets. A box's node adds its pass (:mod:`.box`)."""
         return self.nonce[16:]
+
+    seat = badge  # The released name.
 
 
 class Helper(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -410,3 +412,6 @@ def better(a: Head, b: Head) -> bool:
     if a.height != b.height:
         return a.height > b.height
     return a.id < b.id
+
+
+MAX_SEAT = MAX_BADGE  # The released name.

@@ -2,7 +2,7 @@
 
 Three signatures admit an identity to a run. The owner signs a :class:`Ticket`, which names a key. Whoever holds that
 key signs a :class:`Claim` for one peer id. A bootstrap peer that the ticket or a transition names signs a
-:class:`Seat`, which dates the claim. No check here reads a clock, so all peers agree on its result at all times.
+:class:`Badge`, which dates the claim. No check here reads a clock, so all peers agree on its result at all times.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Ticket(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     expires: Annotated[int, msgspec.Meta(ge=0, le=LATEST)]
     """The Unix time at which the ticket ends."""
     bootstrap_peers: Annotated[tuple[Tag, ...], msgspec.Meta(min_length=1, max_length=MAX_BOOTSTRAP_PEERS)]
-    """The :func:`tag_of` each bootstrap peer that may grant this ticket's seats."""
+    """The :func:`tag_of` each bootstrap peer that may grant this ticket's badges."""
     signature: Signature
 
     @property
@@ -104,13 +104,13 @@ class Claim(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
         msgspec.structs.force_setattr(self, "ticket", _shortened(self.ticket))
 
 
-class Seat(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="seat"):
+class Badge(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="seat"):
     """One of a ticket's uses, which a bootstrap peer has granted to the peer in the claim."""
 
     claim: Claim
     granter: Peer
     granted: Annotated[int, msgspec.Meta(ge=0, le=1000 * LATEST)]
-    """The Unix time in milliseconds on the granter's clock. A ticket's earliest seats are the ones that count."""
+    """The Unix time in milliseconds on the granter's clock. A ticket's earliest badges are the ones that count."""
     signature: Signature
 
 
@@ -135,7 +135,7 @@ class Revocation(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fi
     signature: Signature
 
 
-Entry = Seat | Issue | Revocation
+Entry = Badge | Issue | Revocation
 """Anything that peers store and exchange about a run's tickets."""
 _Signed = Ticket | Claim | Entry
 
@@ -152,7 +152,8 @@ def tag_of(peer: str) -> bytes:
 
 
 def _signed_bytes(kind: type[_Signed], run_id: bytes, fields: tuple[object, ...]) -> bytes:
-    return f"atoll {kind.__name__.lower()} 1\0".encode() + run_id + encode(fields)
+    name = "seat" if kind is Badge else kind.__name__.lower()  # Released peers sign a badge under this name.
+    return f"atoll {name} 1\0".encode() + run_id + encode(fields)
 
 
 def make_claim(run_id: bytes, invitation: Invitation, peer: PeerId) -> Claim:
@@ -161,10 +162,10 @@ def make_claim(run_id: bytes, invitation: Invitation, peer: PeerId) -> Claim:
     return Claim(*fields, Ed25519Signer.from_seed(invitation.secret).sign(_signed_bytes(Claim, run_id, fields)))
 
 
-def make_seat(run_id: bytes, granter: Signer, claim: Claim, granted: int) -> Seat:
-    """Grant a seat at the Unix time ``granted``, in milliseconds."""
+def make_badge(run_id: bytes, granter: Signer, claim: Claim, granted: int) -> Badge:
+    """Grant a badge at the Unix time ``granted``, in milliseconds."""
     fields = claim, granter.peer_id, granted
-    return Seat(*fields, granter.sign(_signed_bytes(Seat, run_id, fields)))
+    return Badge(*fields, granter.sign(_signed_bytes(Badge, run_id, fields)))
 
 
 def make_issue(run_id: bytes, owner: Signer, ticket: Ticket, issued: int, label: str) -> Issue:
@@ -180,14 +181,14 @@ def make_revocation(run_id: bytes, owner: Signer, ticket_id: str) -> Revocation:
 
 @lru_cache(maxsize=8192)
 def is_genuine(item: _Signed, run_id: bytes, owner: str, granters: frozenset[str] = frozenset()) -> bool:
-    """Return whether every signature in ``item`` leads back to the run's owner, or a seat's to one of ``granters``."""
+    """Return whether every signature in ``item`` leads back to the run's owner, or a badge's to one of ``granters``."""
     signer = owner
     match item:
         case Claim():
             if not is_genuine(item.ticket, run_id, owner):
                 return False
             signer = item.ticket.key
-        case Seat():
+        case Badge():
             may_grant = item.claim.ticket.names(item.granter) or item.granter in granters
             if not (item.claim.ticket.uses and may_grant and is_genuine(item.claim, run_id, owner)):
                 return False
@@ -201,24 +202,24 @@ def is_genuine(item: _Signed, run_id: bytes, owner: str, granters: frozenset[str
 
 
 @lru_cache(maxsize=4096)
-def is_seat_of(data: bytes, peer: str, run_id: bytes, owner: str, granters: frozenset[str] = frozenset()) -> bool:
-    """Return whether ``data`` is the canonical encoding of a genuine seat of ``peer``."""
+def is_badge_of(data: bytes, peer: str, run_id: bytes, owner: str, granters: frozenset[str] = frozenset()) -> bool:
+    """Return whether ``data`` is the canonical encoding of a genuine badge of ``peer``."""
     try:
-        seat = decode(data, Seat)
+        badge = decode(data, Badge)
     except PeerMisbehaved:
         return False
-    return seat.claim.peer == peer and encode(seat) == data and is_genuine(seat, run_id, owner, granters)
+    return badge.claim.peer == peer and encode(badge) == data and is_genuine(badge, run_id, owner, granters)
 
 
 def member_speed(allowance: int, member: Member) -> int:
     """Return the speed that counts for a member of a sound roster: its ticket's, or the run's ``allowance`` if more."""
-    seat = split_pass(member.seat)[1]
-    return max(_speed_of_seat(seat), allowance) if seat else allowance
+    badge = split_pass(member.badge)[1]
+    return max(_speed_of_badge(badge), allowance) if badge else allowance
 
 
 @lru_cache(maxsize=4096)
-def _speed_of_seat(data: bytes) -> int:
-    return decode(data, Seat).claim.ticket.speed
+def _speed_of_badge(data: bytes) -> int:
+    return decode(data, Badge).claim.ticket.speed
 
 
 @dataclass(frozen=True)
@@ -238,7 +239,7 @@ class Invitation:
         Args:
             run_id: The run that it is for.
             owner: The run's owner.
-            bootstrap_peers: The peers that may grant its seats, of which the first :data:`MAX_BOOTSTRAP_PEERS` count.
+            bootstrap_peers: The peers that may grant its badges, of which the first :data:`MAX_BOOTSTRAP_PEERS` count.
             uses: The number of identities that it admits.
             expires: The Unix time at which it ends.
             secret: The 32-byte seed of its key. The default is random.
@@ -285,3 +286,9 @@ def format_time(seconds: float) -> str:
 def without_secrets(text: str) -> str:
     """Return ``text`` with the ticket removed from each invitation in it, for messages that quote a command line."""
     return _TOKEN.sub("+…", text)
+
+
+# The released names.
+Seat = Badge
+make_seat = make_badge
+is_seat_of = is_badge_of

@@ -131,7 +131,7 @@ class Servers(NamedTuple):
     """What the owner's transitions say about the run's bootstrap peers."""
 
     granters: frozenset[str] = frozenset()
-    """Those whose seats are valid for every ticket. The seats of one that was removed stay valid."""
+    """Those whose badges are valid for every ticket. The badges of one that was removed stay valid."""
     removed: frozenset[str] = frozenset()
     """Those that no longer count, even if a run address or a ticket names them."""
 
@@ -148,7 +148,7 @@ class Admission:
     """
 
     seat = b""
-    """The proof of admission that this peer puts into rosters, which is empty in a run without tickets."""
+    """Holds :attr:`badge` under its released name, which a subclass may set."""
     servers = Servers()
 
     def __init__(
@@ -157,6 +157,15 @@ class Admission:
         self._admits = admits
         self._bootstrap_peers = list(bootstrap_peers)
         self._added_peers: list[PeerId] = []
+
+    @property
+    def badge(self) -> bytes:
+        """The proof of admission that this peer puts into rosters, which is empty in a run without tickets."""
+        return self.seat
+
+    @badge.setter
+    def badge(self, encoded: bytes) -> None:
+        self.seat = encoded
 
     def is_bootstrap(self, peer: str) -> bool:
         """Return whether the run address or the owner's newest transition names ``peer``, unless it was removed."""
@@ -177,7 +186,7 @@ class Admission:
         return True
 
     def standing(self, peer: PeerId) -> Standing | None:
-        """Return the standing of a peer that has no seat, or None to leave it to :meth:`Transport.guard`."""
+        """Return the standing of a peer that has no badge, or None to leave it to :meth:`Transport.guard`."""
         return None
 
     async def open(

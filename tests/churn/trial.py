@@ -213,7 +213,7 @@ class FixedTrial(Trial):
             self.server = Server(swarm, host, self.machines.scale.caps(caps))
         for name, host in self.machines.hosts.items():
             if has_tickets:
-                swarm.seat(name, swarm.issue(until=settings.get("expiry") if name == "p0" else None))
+                swarm.give_badge(name, swarm.issue(until=settings.get("expiry") if name == "p0" else None))
             swarm.add(name, **host)
 
     def server_caps(self):

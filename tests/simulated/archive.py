@@ -41,7 +41,7 @@ class Archived:
         self.delegation: Grant | None = None
         self.archive: Archive
         if isinstance(swarm, TicketSwarm):
-            swarm.seat(name, swarm.issue())
+            swarm.give_badge(name, swarm.issue())
         self.start()
 
     @classmethod

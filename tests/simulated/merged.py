@@ -15,7 +15,7 @@ import numpy as np
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Body, decode
-from atoll.protocol.wire.ticket import Seat
+from atoll.protocol.wire.ticket import Badge
 
 CANCELLATION = 256
 """How much clipping magnifies the rounding errors of float32 if its radius is at least a fifth of the median norm."""
@@ -42,7 +42,7 @@ def capped(values: list[int]) -> list[int]:
 
 def speeds(body: Body, manifest: Manifest) -> list[int]:
     """Each member's allowance."""
-    granted = [decode(member.seat, Seat).claim.ticket.speed if member.seat else 1 for member in body.seal.members]
+    granted = [decode(member.badge, Badge).claim.ticket.speed if member.badge else 1 for member in body.seal.members]
     return [max(speed, manifest.round.allowance) for speed in granted]
 
 

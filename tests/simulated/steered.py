@@ -111,7 +111,7 @@ class SteeredRun:
 
     def add(self, name, **host):
         if self.has_tickets:
-            self.root.seat(name, self.root.issue())
+            self.root.give_badge(name, self.root.issue())
         self.hosts[name], self.disks[name] = self.network.host(name, **host), MemoryDisk()
         self._start(name)
 

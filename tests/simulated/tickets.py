@@ -13,7 +13,7 @@ from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.sim.host import EPOCH
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import decode
-from atoll.protocol.wire.ticket import LATEST, Invitation, Seat, make_claim, make_revocation, make_seat
+from atoll.protocol.wire.ticket import LATEST, Badge, Invitation, make_badge, make_claim, make_revocation
 
 from .faults import Strike
 from .swarm import Swarm
@@ -87,16 +87,16 @@ class TicketSwarm(Swarm):
         self.admissions[name] = TicketAdmission(transport, signer, self.manifest, peers, file, events)
         return self.admissions[name]
 
-    def seat(self, name, invitation):
-        """Give a peer its seat before it is added, so that it starts at once. No other peer knows that seat yet."""
+    def give_badge(self, name, invitation):
+        """Give a peer its badge before it is added, so that it starts at once. No other peer knows that badge yet."""
         run_id, self.invitations[name] = self.manifest.run_id, invitation
-        seat = make_seat(run_id, BOOTSTRAP, make_claim(run_id, invitation, f"sim-{name}"), int(1000 * EPOCH))
-        self.files.setdefault(name, MemoryFile()).save(seat, [])
+        badge = make_badge(run_id, BOOTSTRAP, make_claim(run_id, invitation, f"sim-{name}"), int(1000 * EPOCH))
+        self.files.setdefault(name, MemoryFile()).save(badge, [])
 
     async def admit(self, name, transport):
         admission = self.admission_of(name, transport, FastSigner(transport.peer_id))
         await admission.join("guest" if name == "export" else "member", self.invitations.get(name), 60.0)
-        if name in self._absences and admission.seat != self._absences[name][0]:
+        if name in self._absences and admission.badge != self._absences[name][0]:
             self._absences.pop(name)[1].until = self.network.loop.time()
 
     def refused(self, name, error: TicketRefused):
@@ -115,11 +115,11 @@ class TicketSwarm(Swarm):
                 self.revoke(self.invitations[name])
             if self.chaos is not None:
                 self.chaos.log.append(strike := Strike(at, "crash", (name,)))
-                self._absences[name] = self.life(name).peer.transport.admission.seat, strike
+                self._absences[name] = self.life(name).peer.transport.admission.badge, strike
 
     def _check_roster(self, name, event, fields):
         members = self.seals[fields["roster"]].members if event == "seal" else []
         for member in members if len(members) > 1 else []:
-            late = self.network.loop.time() - self.ends[decode(member.seat, Seat).claim.ticket.id]
+            late = self.network.loop.time() - self.ends[decode(member.badge, Badge).claim.ticket.id]
             if late > SPREADS_IN:
                 self.violations.append(f"{name} is in a roster with {member.peer}, whose ticket ended {late:.0f} s ago")

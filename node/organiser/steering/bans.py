@@ -143,9 +143,9 @@ def _open_tickets(steering: Steering, peers: Collection[str]) -> dict[Ticket, tu
     tickets: dict[Ticket, tuple[list[str], int]] = {}
     if isinstance(admission, TicketAdmission):
         for page in admission.book.pages.values():
-            holders = [peer for peer in peers if page.seat_of(peer) is not None]
+            holders = [peer for peer in peers if page.badge_of(peer) is not None]
             if holders and page.ticket is not None and ticket_state(admission, page.ticket) == "valid":
-                tickets[page.ticket] = holders, page.ticket.uses - len(page.seats)
+                tickets[page.ticket] = holders, page.ticket.uses - len(page.badges)
     return tickets
 
 

@@ -388,28 +388,28 @@ def check_phases(log: PhaseLog) -> list[Finding]:
 async def _check_ticket(
     client: RunClient, address: RunAddress, manifest: Manifest, options: NodeOptions, scratch: Path
 ) -> Finding:
-    """Show the node's seat, if ``scratch`` has a copy, or else the invitation as a guest, which takes no use."""
+    """Show the node's badge, if ``scratch`` has a copy, or else the invitation as a guest, which takes no use."""
     is_in_use = TicketFile(options.state, address.run_id).exists() and not TicketFile(scratch, address.run_id).exists()
     if address.invitation is None and is_in_use:
-        return Finding("admission", "skipped", "this folder has joined before; only its node can check its seat")
+        return Finding("admission", "skipped", "this folder has joined before; only its node can check its badge")
     try:
         admission = await open_admission(
             client.transport, client.signer, manifest, "guest", address.peer_ids, invitation=address.invitation,
             folder=scratch, timeout=options.timeout,
         )  # fmt: skip
         assert isinstance(admission, TicketAdmission)
-        for peer in address.peer_ids if admission.seat else ():
+        for peer in address.peer_ids if admission.badge else ():
             with contextlib.suppress(TransportError):
                 await admission.introduce(peer, options.timeout, compare=True)
                 break
         admission.check()
     except TicketRefused as error:
         return Finding.of_error("admission", error)
-    if admission.seat or address.invitation is None:
-        return Finding("admission", "ok", "this folder's seat is valid")
+    if admission.badge or address.invitation is None:
+        return Finding("admission", "ok", "this folder's badge is valid")
     ticket = address.invitation.ticket
-    seats = len(admission.book.pages[ticket.id].seats) if ticket.id in admission.book.pages else 0
-    if not ticket.uses or (seats >= ticket.uses and not is_in_use):
+    badges = len(admission.book.pages[ticket.id].badges) if ticket.id in admission.book.pages else 0
+    if not ticket.uses or (badges >= ticket.uses and not is_in_use):
         return Finding.of_error("admission", refusal_of("overused", manifest, ticket))
     return Finding("admission", "ok", f"ticket {ticket.id} is valid; a new state folder needs one of its uses")
 

@@ -39,7 +39,7 @@ from atoll.protocol.wire.box import make_pass
 from atoll.protocol.wire.identity import open_identity
 from atoll.protocol.wire.messages import decode
 from atoll.protocol.wire.peer_records import MAX_NAME
-from atoll.protocol.wire.ticket import MAX_SPEED, Seat
+from atoll.protocol.wire.ticket import MAX_SPEED, Badge
 
 from ..options import NodeOptions
 from ..session import IDENTITY_FILE, Session
@@ -201,7 +201,7 @@ class _Node:
     async def _live_once(self) -> AtollError | str | None:
         """Run one process. Return its error, the rest of a sentence about its death, or None if the run is over."""
         session, box = self._session, self._box
-        for tickets in session.folder.glob("tickets-*"):  # The file has the box's seat, and no secret.
+        for tickets in session.folder.glob("tickets-*"):  # The file has the box's badge, and no secret.
             with contextlib.suppress(OSError):
                 shutil.copy(tickets, node_folder(session.folder, self._index))
         try:
@@ -253,13 +253,13 @@ def _may_pass(error: AtollError) -> bool:
 
 def _allowed(session: Session, devices: Sequence[str]) -> Sequence[str]:
     """Return the devices that the box's allowance lets it use, and warn if that leaves some idle."""
-    manifest, seat = session.manifest, session.transport.admission.seat
+    manifest, badge = session.manifest, session.transport.admission.badge
     if not manifest.round.is_guarded or manifest.access.admit == "open":
         return devices
-    lanes = max(manifest.round.allowance, decode(seat, Seat).claim.ticket.speed if seat else 1)
+    lanes = max(manifest.round.allowance, decode(badge, Badge).claim.ticket.speed if badge else 1)
     if len(devices) > (most := lanes * manifest.stages.count):
         wanted = min(math.ceil(len(devices) / manifest.stages.count), MAX_SPEED)
-        how = f"`atoll ticket issue --speed {wanted}`" if seat else f"`atoll run set round.allowance={wanted}`"
+        how = f"`atoll ticket issue --speed {wanted}`" if badge else f"`atoll run set round.allowance={wanted}`"
         fix = f"the organiser can allow more with {how}" if wanted > lanes else "start a second box on the others"
         message = f"this box uses {most} of its {len(devices)} devices, because it may hold {several(lanes, 'lane')}"
         session.event("warning", message=f"{message}; {fix}")

@@ -51,7 +51,7 @@ def test_invited_nodes_without_open_ports_train_and_the_archive_keeps_the_result
         succeed("anchor", "delegate", address, "--key", owner, "--to", told["peer"], "-o", delegation)
         invitation = succeed("ticket", "issue", address, "--key", owner, "--uses", "2")["invitation"]
         server.wait("the data", lambda: "has downloaded the run's data" in server.err.read_text())
-        first.wait("its observer's seat", lambda: list(first.state.glob("observer/tickets-*")))
+        first.wait("its observer's badge", lambda: list(first.state.glob("observer/tickets-*")))
         first.signal(signal.SIGTERM)
         assert first.ended(LEAVE) == 0
 
@@ -61,8 +61,8 @@ def test_invited_nodes_without_open_ports_train_and_the_archive_keeps_the_result
         nodes = [start(name, "node", invitation, "--client", "--threads", "1", *common) for name in "ab"]
         assert [node.ended(START) for node in nodes] == [0, 0]
         assert nodes[0].digests() == nodes[1].digests()
-        seated = succeed("doctor", address, "--state", str(tmp_path / "a"), "--listen", LOOPBACK, *common)
-        assert "seat is valid" in json.dumps(seated)
+        admitted = succeed("doctor", address, "--state", str(tmp_path / "a"), "--listen", LOOPBACK, *common)
+        assert "badge is valid" in json.dumps(admitted)
         late = atoll(here, "doctor", invitation, "--state", str(tmp_path / "c"), "--listen", LOOPBACK, *common)
         assert (late.returncode, "is used up" in late.stdout) == (4, True)
         wrapped = atoll(here, "status", invitation[:90], invitation[90:])

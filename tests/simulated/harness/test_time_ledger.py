@@ -12,7 +12,7 @@ import pytest
 from atoll.protocol.diloco.robust import Sizes, clip_centered
 from atoll.protocol.sim.host import EPOCH
 from atoll.protocol.wire.messages import encode, hash_of
-from atoll.protocol.wire.ticket import make_claim, make_seat
+from atoll.protocol.wire.ticket import make_badge, make_claim
 
 from ...churn import describe, parse, simulate
 from ...churn.scenarios import SCENARIOS, world_of
@@ -100,8 +100,8 @@ def test_a_scenario_moves_the_bytes_of_its_real_model_and_of_real_rosters():
     seal = next(seal for seal in trial.swarm.seals.values() if seal.parts)
     run_id, member = trial.swarm.manifest.run_id, seal.members[0]
     claim = make_claim(run_id, trial.swarm.invitations["p0"], SECOND.peer_id)
-    seat = encode(make_seat(run_id, BOOTSTRAP, claim, int(1000 * EPOCH)))
-    real = msgspec.structs.replace(member, peer=SECOND.peer_id, nonce=bytes(16) + seat)
+    badge = encode(make_badge(run_id, BOOTSTRAP, claim, int(1000 * EPOCH)))
+    real = msgspec.structs.replace(member, peer=SECOND.peer_id, nonce=bytes(16) + badge)
     assert real_size(encode(member)) == pytest.approx(len(encode(real)), abs=4)
     # The server reduces alone, so each member sends its update once: int8 has 33 bytes for 32 values.
     update = trial.machines.scale.factor * trial.manifest.state.parameters * 33 / 32

@@ -1,4 +1,4 @@
-"""Servers that the owner adds and removes: whose seats count, and who is still believed."""
+"""Servers that the owner adds and removes: whose badges count, and who is still believed."""
 
 import asyncio
 
@@ -74,7 +74,7 @@ class Servers:
 
 
 def member(name, admission):
-    return Member(f"sim-{name}", bytes(16) + admission.seat, 1, 1, 0, 0.0, 0.0, True)
+    return Member(f"sim-{name}", bytes(16) + admission.badge, 1, 1, 0, 0.0, 0.0, True)
 
 
 def test_a_signed_server_honours_earlier_tickets_with_their_uses_and_revocations():
@@ -99,7 +99,7 @@ def test_a_signed_server_honours_earlier_tickets_with_their_uses_and_revocations
     servers.network.run(story())
 
 
-def test_a_removed_server_is_no_longer_believed_and_its_seats_stay():
+def test_a_removed_server_is_no_longer_believed_and_its_badges_stay():
     servers = Servers()
 
     async def story():
@@ -114,13 +114,13 @@ def test_a_removed_server_is_no_longer_believed_and_its_seats_stay():
         assert (ada.admits(BOOTSTRAP.peer_id), ada.is_bootstrap(BOOTSTRAP.peer_id)) == (False, False)
         assert servers.admissions["first"].is_shut_out
         assert phase.manifest.admits_member(member("ada", ada))
-        assert SECOND.peer_id.encode() in (await servers.join("bob", public)).seat
+        assert SECOND.peer_id.encode() in (await servers.join("bob", public)).badge
         ada.check()
 
     servers.network.run(story())
 
 
-def test_below_protocol_5_only_the_servers_of_a_ticket_grant_its_seats():
+def test_below_protocol_5_only_the_servers_of_a_ticket_grant_its_badges():
     servers = Servers(protocol=4)
 
     async def story():

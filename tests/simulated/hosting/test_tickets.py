@@ -18,7 +18,7 @@ from atoll.protocol.sync.messages import GetHeads, Heads
 from atoll.protocol.wire.control_messages import Heard
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import decode
-from atoll.protocol.wire.ticket import Seat, make_claim
+from atoll.protocol.wire.ticket import Badge, make_claim
 from atoll.protocol.wire.transport import DHT_READ, DHT_WRITE
 
 from ... import churn
@@ -91,7 +91,7 @@ def test_a_peer_that_skips_its_own_checks_is_refused_by_the_others(target):
     swarm = swarm_of("a", "b")
 
     async def stranger(transport):
-        seen = decode(swarm.commits[swarm.best.id].body.seal.members[0].seat, Seat)
+        seen = decode(swarm.commits[swarm.best.id].body.seal.members[0].badge, Badge)
         renamed = msgspec.structs.replace(seen.claim, peer=transport.peer_id)
         foreign = make_claim(RUN.run_id, swarm.issue(owner=SECOND), transport.peer_id)
         shown = [
@@ -99,13 +99,13 @@ def test_a_peer_that_skips_its_own_checks_is_refused_by_the_others(target):
             (msgspec.structs.replace(seen, claim=renamed), None),
         ]  # fmt: skip
         answers = []
-        for seat, claim in shown:
+        for badge, claim in shown:
             stream = await transport.open(target, PROTOCOL, timeout=2)
-            await send(stream, Hello(seat, claim, True, bytes(8)))
+            await send(stream, Hello(badge, claim, True, bytes(8)))
             answers.append(await receive(stream, Answer))
             await stream.close()
         assert [answer.refusal for answer in answers] == ["missing"] + 5 * ["foreign"]
-        assert not any(answer.seat or answer.digest for answer in answers)
+        assert not any(answer.badge or answer.digest for answer in answers)
         with pytest.raises(TransportError):
             await ask(transport, "sim-a", GetHeads(), Heads, limit=1 << 16, patience=1.0)
         await send(await transport.open("sim-a", "control/1", timeout=2), Heard(swarm.best, 0))
@@ -167,7 +167,7 @@ def test_a_revoked_peer_is_cut_off_although_the_revocation_spreads_unevenly():
     play(swarm, story)
 
 
-def test_revocations_and_seats_survive_restarts_and_the_loss_of_the_bootstrap_peers_folder():
+def test_revocations_and_badges_survive_restarts_and_the_loss_of_the_bootstrap_peers_folder():
     swarm = swarm_of("a", "b")
     join(swarm, "c", swarm.issue())
     bootstrap = swarm.network.hosts["bootstrap"]
@@ -195,7 +195,7 @@ def test_revocations_and_seats_survive_restarts_and_the_loss_of_the_bootstrap_pe
     play(swarm, story)
 
 
-def test_a_refused_invitation_does_not_cost_a_node_the_seat_that_it_has():
+def test_a_refused_invitation_does_not_cost_a_node_the_badge_that_it_has():
     swarm = swarm_of("a", "b")
 
     async def story():
@@ -212,7 +212,7 @@ def test_a_refused_invitation_does_not_cost_a_node_the_seat_that_it_has():
     play(swarm, story)
 
 
-def test_the_earlier_seat_wins_when_separated_bootstrap_peers_grant_the_same_one():
+def test_the_earlier_badge_wins_when_separated_bootstrap_peers_grant_the_same_one():
     swarm = swarm_of("a")
     swarm.add_bootstrap("second", SECOND, [BOOTSTRAP])
     ticket = swarm.issue(bootstrap_peers=[BOOTSTRAP, SECOND])
@@ -258,7 +258,7 @@ def test_idle_strangers_cannot_use_up_the_stream_slots_of_a_bootstrap_peer():
     play(swarm, story)
 
 
-def test_a_guest_reads_without_taking_a_seat_until_its_ticket_is_revoked():
+def test_a_guest_reads_without_taking_a_badge_until_its_ticket_is_revoked():
     swarm = swarm_of("a", "b")
     ticket = swarm.issue()
 
@@ -334,7 +334,7 @@ def test_the_first_use_of_a_ticket_needs_a_bootstrap_peer():
     play(swarm, story)
 
 
-def test_a_roster_needs_a_genuine_seat_for_every_member():
+def test_a_roster_needs_a_genuine_badge_for_every_member():
     swarm = swarm_of("a", "b")
     play(swarm, lambda: next_members(swarm))
     seal = swarm.commits[swarm.best.id].body.seal
@@ -344,7 +344,7 @@ def test_a_roster_needs_a_genuine_seat_for_every_member():
         forged = msgspec.structs.replace(seal, members=[first, msgspec.structs.replace(second, nonce=nonce)])
         with pytest.raises(PeerMisbehaved, match="does not admit"):
             check_seal(forged, RUN, RUN.layout)
-    assert not manifest().admits_member(first), "released nodes would reject a seat in a run without tickets"
+    assert not manifest().admits_member(first), "released nodes would reject a badge in a run without tickets"
 
 
 @pytest.mark.slow

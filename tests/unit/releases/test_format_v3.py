@@ -105,13 +105,13 @@ def test_the_state_folder_of_a_stage_has_its_weights_and_events(atoll):
     assert (status["commit"]["id"], status["exit"]) == (released["head"]["id"], events[-1])
 
 
-@pytest.mark.parametrize(("folder", "seated"), [("archive", None), ("stage", EXPECTED["node"])])
-def test_stored_tickets_keep_their_seats_and_revocations(manifest, folder, seated):
+@pytest.mark.parametrize(("folder", "holder"), [("archive", None), ("stage", EXPECTED["node"])])
+def test_stored_tickets_keep_their_badges_and_revocations(manifest, folder, holder):
     book = TicketBook(manifest.run_id, manifest.owner)
-    seat = TicketFile(Path(folder), manifest.run_id).load(book, pytest.fail)
-    assert (seat and seat.claim.peer) == seated
+    badge = TicketFile(Path(folder), manifest.run_id).load(book, pytest.fail)
+    assert (badge and badge.claim.peer) == holder
     assert book.admits(EXPECTED["node"], WRITTEN)
-    pages = sorted((len(page.seats), page.revocation is not None) for page in book.pages.values())
+    pages = sorted((len(page.badges), page.revocation is not None) for page in book.pages.values())
     assert pages == [(0, True), (2, False)]
 
 

@@ -170,13 +170,13 @@ def test_every_event_is_read_and_status_summarises_them(atoll, folder):
 def test_every_stored_ticket_is_read(manifest, folder):
     tickets = TicketFile(Path(folder), manifest.run_id)
     assert tickets.exists()
-    seat = tickets.load(TicketBook(manifest.run_id, manifest.owner), pytest.fail)
-    assert (seat is None) == (folder == "host")
+    badge = tickets.load(TicketBook(manifest.run_id, manifest.owner), pytest.fail)
+    assert (badge is None) == (folder == "host")
 
 
 def test_a_ticket_keeps_its_speed(manifest):
-    seat = TicketFile(Path("node"), manifest.run_id).load(TicketBook(manifest.run_id, manifest.owner), pytest.fail)
-    assert {name: getattr(seat.claim.ticket, name) for name in EXPECTED["ticket"]} == EXPECTED["ticket"]
+    badge = TicketFile(Path("node"), manifest.run_id).load(TicketBook(manifest.run_id, manifest.owner), pytest.fail)
+    assert {name: getattr(badge.claim.ticket, name) for name in EXPECTED["ticket"]} == EXPECTED["ticket"]
 
 
 @pytest.mark.parametrize(("month", "causes"), [("2026-12", {"owner", "traffic"}), ("2027-01", {"owner"})])

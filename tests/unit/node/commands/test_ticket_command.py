@@ -51,7 +51,7 @@ def admission_of(book, is_up=lambda: True):
         return int(is_up())
 
     def is_full(ticket):
-        return len(book.pages[ticket.id].seats) >= ticket.uses
+        return len(book.pages[ticket.id].badges) >= ticket.uses
 
     return SimpleNamespace(book=book, add=book.add, now=lambda: 1000.0, exchange=exchange, is_full=is_full)
 
@@ -83,7 +83,7 @@ def test_a_name_is_listed_and_revokes_its_ticket_unless_it_is_ambiguous_or_share
         for ticket, names in zip(ids, (["reef", "twin"], ["alice", ids[0]], ["twin", "kelp"]), strict=True):
             for name in names:
                 office.names[peer := f"peer-{len(office.names)}"] = name
-                book.pages[ticket].seats.append(SimpleNamespace(claim=SimpleNamespace(peer=peer)))
+                book.pages[ticket].badges.append(SimpleNamespace(claim=SimpleNamespace(peer=peer)))
         assert "reef (peer-0), twin (peer-1)" in _table(office.rows())
         for name in ("twin", "alice"):
             with pytest.raises(UsageError, match="fits 2 tickets"):
@@ -91,7 +91,7 @@ def test_a_name_is_listed_and_revokes_its_ticket_unless_it_is_ambiguous_or_share
         with pytest.raises(UsageError, match=f"one of 2 peers of ticket {ids[2]}"):
             await office.revoke("kelp")
         assert "revoked" not in [row["state"] for row in office.rows()]
-        del book.pages[ids[2]].seats[0]
+        del book.pages[ids[2]].badges[0]
         assert [(await office.revoke(name))["id"] for name in ("kelp", ids[0])] == [ids[2], ids[0]]
 
     book = TicketBook(RUN.run_id, RUN.owner)

@@ -67,7 +67,7 @@ def run_box(tmp_path, monkeypatch):
         monkeypatch.setattr(stage_box, "StageNode", first_node)
         monkeypatch.setattr(stage_box, "RESTART_AFTER", (0.001, 1.0))
         monkeypatch.setattr(stage_box, "LOOK_EVERY", 0.001)
-        transport = SimpleNamespace(bound=lambda: ["/ip4/0.0.0.0/tcp/7"], admission=SimpleNamespace(seat=b""))
+        transport = SimpleNamespace(bound=lambda: ["/ip4/0.0.0.0/tcp/7"], admission=SimpleNamespace(badge=b""))
         session = SimpleNamespace(
             folder=tmp_path, signer=Ed25519Signer.from_seed(bytes(32)), manifest=manifest, transport=transport,
             event=lambda event, **fields: events.append({"event": event, **fields}),

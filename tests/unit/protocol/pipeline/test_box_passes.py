@@ -16,9 +16,9 @@ from atoll.protocol.membership.bandwidth import Rates, SharedLink
 from atoll.protocol.rules.commits import within_allowances
 from atoll.protocol.wire.box import box_of_member, make_pass, open_pass, with_pass
 from atoll.protocol.wire.identity import Ed25519Signer
-from atoll.protocol.wire.messages import GENESIS, MAX_SEAT, Member, encode
+from atoll.protocol.wire.messages import GENESIS, MAX_BADGE, Member, encode
 from atoll.protocol.wire.peer_records import Record, RecordGate, bucket_of, dht_id, dht_key, seal_record
-from atoll.protocol.wire.ticket import LATEST, Invitation, make_claim, make_seat
+from atoll.protocol.wire.ticket import LATEST, Invitation, make_badge, make_claim
 from tests.simulated.lanes import staged_manifest
 
 SEEDS = itertools.count()
@@ -34,17 +34,17 @@ def manifest_with(access, owner=None, **rules):
     return manifest.sign(owner or keys(1)[0])
 
 
-def member(manifest, box, node, seat=b"", index=1):
-    shown = with_pass(make_pass(manifest.run_id, box, node.peer_id, index, 4), seat)
+def member(manifest, box, node, badge=b"", index=1):
+    shown = with_pass(make_pass(manifest.run_id, box, node.peer_id, index, 4), badge)
     return Member(node.peer_id, bytes(16) + shown, 1, 1, 0, 0.0, 0.0, True)
 
 
-def seat_of(manifest, owner, box, **ticket):
+def badge_of(manifest, owner, box, **ticket):
     granters = keys(8)
     ids = [one.peer_id for one in granters]
     invitation = Invitation.issue(manifest.run_id, owner, ids, uses=4096, expires=LATEST, **ticket)
     claim = make_claim(manifest.run_id, invitation, box.peer_id)
-    return encode(make_seat(manifest.run_id, granters[0], claim, 1000 * LATEST))
+    return encode(make_badge(manifest.run_id, granters[0], claim, 1000 * LATEST))
 
 
 def test_a_pass_holds_only_for_its_run_peer_and_box():
@@ -60,16 +60,16 @@ def test_a_pass_holds_only_for_its_run_peer_and_box():
         assert open_pass(run, node.peer_id, data) is None
 
 
-def test_the_seat_of_a_box_admits_its_nodes_and_no_others():
+def test_the_badge_of_a_box_admits_its_nodes_and_no_others():
     owner, box, node, stranger = keys(4)
     manifest = manifest_with({"admit": "ticket"}, owner)
-    seat = seat_of(manifest, owner, box, speed=2)
-    own = member(manifest, box, node, seat)
-    assert len(own.seat) <= MAX_SEAT
+    badge = badge_of(manifest, owner, box, speed=2)
+    own = member(manifest, box, node, badge)
+    assert len(own.badge) <= MAX_BADGE
     assert manifest.chains[1].admits_member(own)
     assert box_of_member(own) == box.peer_id
     assert not manifest.admits_member(replace(own, peer=stranger.peer_id))
-    assert not manifest.admits_member(member(manifest, stranger, node, seat))
+    assert not manifest.admits_member(member(manifest, stranger, node, badge))
     assert not manifest.admits_member(member(manifest, box, node))
 
 
@@ -88,7 +88,7 @@ def test_lists_and_bans_go_by_the_box_and_older_runs_have_no_boxes():
 def test_a_roster_holds_no_more_nodes_of_a_box_than_its_allowance(speed, kept):
     owner, box, *nodes = keys(6)
     manifest = manifest_with({"admit": "ticket"}, owner, robust=True, allowance=1)
-    members = [member(manifest, box, node, seat_of(manifest, owner, box, speed=speed)) for node in nodes]
+    members = [member(manifest, box, node, badge_of(manifest, owner, box, speed=speed)) for node in nodes]
     assert within_allowances(members, manifest.chains[0]) == members[:kept]
 
 

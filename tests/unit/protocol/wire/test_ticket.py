@@ -1,4 +1,4 @@
-"""Tickets, seats and invitations, and the entries that peers keep about them."""
+"""Tickets, badges and invitations, and the entries that peers keep about them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from atoll.protocol.membership.ticket_book import TicketBook
 from atoll.protocol.membership.ticket_exchange import FRAME_LIMIT, Hello
 from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.wire.address import RunAddress
-from atoll.protocol.wire.messages import MAX_SEAT, decode, encode
+from atoll.protocol.wire.messages import MAX_BADGE, decode, encode
 from atoll.protocol.wire.ticket import (
     LATEST,
     MAX_USES,
@@ -20,20 +20,20 @@ from atoll.protocol.wire.ticket import (
     Invitation,
     Issue,
     Ticket,
+    is_badge_of,
     is_genuine,
-    is_seat_of,
+    make_badge,
     make_claim,
     make_issue,
     make_revocation,
-    make_seat,
     without_secrets,
 )
 
 from .invitations import ADDRESS, BOOTSTRAP, INVITATION, OWNER, PEER, RUN, SECOND
 
 
-def seat(peer, granted=0, granter=BOOTSTRAP, invitation=INVITATION):
-    return make_seat(RUN, granter, make_claim(RUN, invitation, peer), granted)
+def badge(peer, granted=0, granter=BOOTSTRAP, invitation=INVITATION):
+    return make_badge(RUN, granter, make_claim(RUN, invitation, peer), granted)
 
 
 def test_an_invitation_is_a_run_address_that_does_not_print_its_secret():
@@ -43,7 +43,7 @@ def test_an_invitation_is_a_run_address_that_does_not_print_its_secret():
     assert INVITATION.token()[:12] not in f"{ADDRESS} {ADDRESS!r}"
     assert repr(INVITATION.secret) not in repr(INVITATION)
     assert without_secrets(f"node {text} --json") == f"node {str(ADDRESS).replace('@', '+…@')} --json"
-    assert INVITATION.secret not in encode(seat("a"))
+    assert INVITATION.secret not in encode(badge("a"))
 
 
 def test_a_damaged_invitation_is_refused_without_quoting_the_secret():
@@ -58,25 +58,25 @@ def test_a_damaged_invitation_is_refused_without_quoting_the_secret():
     assert token[-40:-10] not in str(caught.value)
 
 
-def test_only_the_whole_chain_of_signatures_makes_a_seat():
-    good = seat("a")
-    assert is_seat_of(encode(good), "a", RUN, OWNER.peer_id)
-    assert not is_seat_of(encode(good), "b", RUN, OWNER.peer_id)
-    assert not is_seat_of(encode(good), "a", bytes(32), OWNER.peer_id)
-    assert not is_seat_of(encode(good), "a", RUN, PEER.peer_id)
+def test_only_the_whole_chain_of_signatures_makes_a_badge():
+    good = badge("a")
+    assert is_badge_of(encode(good), "a", RUN, OWNER.peer_id)
+    assert not is_badge_of(encode(good), "b", RUN, OWNER.peer_id)
+    assert not is_badge_of(encode(good), "a", bytes(32), OWNER.peer_id)
+    assert not is_badge_of(encode(good), "a", RUN, PEER.peer_id)
     reader = Invitation.issue(RUN, OWNER, [BOOTSTRAP.peer_id], uses=0, expires=1000)
     for forged in (
         replace(good, granted=1),
-        seat("a", invitation=reader),
-        seat("a", invitation=Invitation(INVITATION.ticket, bytes(32))),
-        seat("a", invitation=Invitation(replace(INVITATION.ticket, uses=3), INVITATION.secret)),
+        badge("a", invitation=reader),
+        badge("a", invitation=Invitation(INVITATION.ticket, bytes(32))),
+        badge("a", invitation=Invitation(replace(INVITATION.ticket, uses=3), INVITATION.secret)),
         replace(make_revocation(RUN, OWNER, "0" * 16), ticket=INVITATION.ticket.id),
         make_revocation(RUN, BOOTSTRAP, INVITATION.ticket.id),
     ):
         assert not is_genuine(forged, RUN, OWNER.peer_id)
         with pytest.raises(PeerMisbehaved):
             TicketBook(RUN, OWNER.peer_id).add(forged)
-    unnamed, signed = seat("a", granter=PEER), frozenset([PEER.peer_id])
+    unnamed, signed = badge("a", granter=PEER), frozenset([PEER.peer_id])
     assert [is_genuine(unnamed, RUN, OWNER.peer_id, granters) for granters in (frozenset(), signed)] == [False, True]
     books = TicketBook(RUN, OWNER.peer_id), TicketBook(RUN, OWNER.peer_id, lambda: signed)
     assert [book.add(unnamed) for book in books] == [False, True]
@@ -94,17 +94,17 @@ def test_a_speed_is_signed_and_travels_with_its_ticket():
     assert type(Invitation.parse(INVITATION.token()).ticket) is Ticket, "released versions read five elements"
 
 
-def test_the_largest_seat_fits_a_roster_and_a_hello():
+def test_the_largest_badge_fits_a_roster_and_a_hello():
     invitation = Invitation.issue(RUN, OWNER, [BOOTSTRAP.peer_id] * 16, uses=MAX_USES, expires=LATEST, speed=4)
-    largest = seat(PEER.peer_id, 1000 * LATEST, invitation=invitation)
-    assert is_seat_of(encode(largest), PEER.peer_id, RUN, OWNER.peer_id)
-    assert len(encode(largest)) <= MAX_SEAT
+    largest = badge(PEER.peer_id, 1000 * LATEST, invitation=invitation)
+    assert is_badge_of(encode(largest), PEER.peer_id, RUN, OWNER.peer_id)
+    assert len(encode(largest)) <= MAX_BADGE
     assert len(encode(Hello(largest, largest.claim, True, bytes(8)))) <= FRAME_LIMIT
 
 
 def test_books_agree_whatever_the_order_of_their_entries():
     entries = [
-        seat("a", 9), seat("b", 5), seat("a", 3, SECOND), seat("c", 5), seat("d", 7), seat("b", 6, SECOND),
+        badge("a", 9), badge("b", 5), badge("a", 3, SECOND), badge("c", 5), badge("d", 7), badge("b", 6, SECOND),
         make_issue(RUN, OWNER, INVITATION.ticket, 1, "lab"),
     ]  # fmt: skip
     digests = set()
@@ -124,8 +124,8 @@ def test_books_agree_whatever_the_order_of_their_entries():
 
 
 def test_a_damaged_file_is_reported_and_admits_nobody_else(tmp_path):
-    file, own = TicketFile(tmp_path, RUN), seat("a")
-    file.save(own, [own, seat("b")])
+    file, own = TicketFile(tmp_path, RUN), badge("a")
+    file.save(own, [own, badge("b")])
     (path,) = tmp_path.iterdir()
     data = path.read_bytes()
     for content, expected, warns in [
