@@ -370,6 +370,3 @@ def _slow_uplinks(seal: Seal) -> set[str]:
     uploads = [link.upload for link in links_of(seal.members)]
     usual = median_high(uploads)
     return {member.peer for member, upload in zip(seal.members, uploads, strict=True) if 2 * upload < usual}
-
-
-Applying = CommitApplier  # The released name.

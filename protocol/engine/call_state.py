@@ -149,6 +149,3 @@ class CallState:
             self.sealed.set_result(sealed)
             if self._context.flights.several:
                 self._context.agenda.wake.set()
-
-
-Engagement = CallState  # The released name.

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from atoll.protocol.averaging.in_flight import Flight
 from atoll.protocol.base import waits
-from atoll.protocol.membership.backoff import PutOff
+from atoll.protocol.membership.backoff import Backoff
 from atoll.protocol.rules.commits import new_votes, verify_commit, votes_needed
 from atoll.protocol.rules.round_slots import place
 from atoll.protocol.wire.control_messages import Ballot, Committed
@@ -44,9 +44,9 @@ class CommitInbox:
         """Ids of commits whose chunks could not be fetched from their members."""
         first_pause = waits.FIRST_DISTRUST(core.silence)
         longest_pause = waits.LONGEST_DISTRUST(core.silence)
-        self._signers_of_missed = PutOff(core.transport.now, first_pause, longest_pause)
+        self._signers_of_missed = Backoff(core.transport.now, first_pause, longest_pause)
         """Backoff for the signers of such commits. A commit signed only by them does not abort our round."""
-        self._signers_of_invalid = PutOff(core.transport.now, first_pause, longest_pause)
+        self._signers_of_invalid = Backoff(core.transport.now, first_pause, longest_pause)
         """The same backoff for the signers of invalid commits."""
 
     def offer(self, peer: PeerId, commit: Commit) -> None:
@@ -146,7 +146,7 @@ class CommitInbox:
         self._missed.append(commit_id)
         self._distrust_signers(commit, self._signers_of_missed)
 
-    def _distrust_signers(self, commit: Commit, backoff: PutOff) -> None:
+    def _distrust_signers(self, commit: Commit, backoff: Backoff) -> None:
         """Back off from a commit's signers, and drop the commits that only distrusted peers have signed."""
         for signer in _signers(commit):
             if signer in self._directory.known:
@@ -280,6 +280,3 @@ class CommitInbox:
 def _signers(commit: Commit) -> list[PeerId]:
     members = commit.body.seal.members
     return [PeerId(members[vote.member].peer) for vote in commit.votes]
-
-
-Incoming = CommitInbox  # The released name.

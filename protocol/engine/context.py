@@ -26,7 +26,7 @@ from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.deadline import encoded_size, slowest_link, transfer_seconds
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.store import Store
-from atoll.protocol.sync.anchor_gossip import Guide
+from atoll.protocol.sync.anchor_gossip import AnchorTracker
 from atoll.protocol.sync.fetcher import Fetcher
 from atoll.protocol.wire.control_messages import Heard, Report
 from atoll.protocol.wire.identity import Signer
@@ -60,7 +60,7 @@ class Context:
     """A random value that identifies this incarnation of the peer."""
     messenger: Messenger
     directory: Directory
-    guide: Guide
+    guide: AnchorTracker
     fetcher: Fetcher
     flights: Flights
     """This peer's rounds that have been sealed and have not ended."""
@@ -249,8 +249,3 @@ class Context:
 
     def refuse(self, peer: PeerId, reason: str, fault: Fault = Fault.HOSTILE) -> None:
         self.events.refuse(peer, reason, fault)
-
-
-# The released names.
-Core = Context
-IN_CONTACT = waits.IN_CONTACT.times

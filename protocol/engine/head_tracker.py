@@ -6,7 +6,7 @@ import asyncio
 import math
 
 from atoll.protocol.base import waits
-from atoll.protocol.membership.backoff import PutOff
+from atoll.protocol.membership.backoff import Backoff
 from atoll.protocol.sync.fetcher import Plan
 from atoll.protocol.wire.messages import GENESIS, Head, better
 from atoll.protocol.wire.peer_records import Record
@@ -30,7 +30,7 @@ class HeadTracker:
         """The head that each peer last claimed."""
         self.ahead: dict[PeerId, Head] = {}
         """The claims worth verifying: heads that are better than ours, or that descend from the organiser's anchor."""
-        self.doubts = PutOff(core.transport.now, core.silence, waits.LONGEST_DOUBT(core.silence))
+        self.doubts = Backoff(core.transport.now, core.silence, waits.LONGEST_DOUBT(core.silence))
         """Backoff for peers that claimed a head that could not be fetched."""
         self._unresponsive: dict[PeerId, bool] = {}
         """The backed-off peers that did not answer at all, which does not disprove their claims. The value says whether
@@ -202,6 +202,3 @@ class HeadTracker:
         for table in (self.claimed, self.ahead, self._unresponsive):
             table.pop(peer, None)
         self.doubts.discard(peer)
-
-
-Heads = HeadTracker  # The released name.

@@ -343,6 +343,3 @@ def _moved_along(theta: Floats, before: Floats, now: Floats) -> None:
         part = slice(start, start + STRETCH)
         theta[part] += now[part] - before[part]
         release(theta[part], now[part], before[part])
-
-
-HandingOver = IslandUpdate  # The released name.

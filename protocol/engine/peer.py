@@ -34,7 +34,7 @@ from atoll.protocol.membership.messenger import Messenger, message_limit
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.store import LOST, Store
-from atoll.protocol.sync.anchor_gossip import Guide
+from atoll.protocol.sync.anchor_gossip import AnchorTracker
 from atoll.protocol.sync.fetcher import Fetcher
 from atoll.protocol.sync.initial_state import InitialOffer
 from atoll.protocol.sync.server import Donor
@@ -190,7 +190,7 @@ class Peer:
             refused=self._refuse,
             warn=warn,
         )
-        self.guide = Guide(
+        self.guide = AnchorTracker(
             transport,
             signer,
             manifest,

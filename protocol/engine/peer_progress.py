@@ -97,6 +97,3 @@ class PeerProgress:
 
     def forget(self, peer: PeerId) -> None:
         self.heard.pop(peer, None)
-
-
-Reports = PeerProgress  # The released name.

@@ -196,8 +196,3 @@ class ProgressReporter:
                 live = [report for report in live if report.tokens or report.eta < PAUSED]
             present = min(present, len(live))
         return present
-
-
-# The released names.
-Reporting = ProgressReporter
-PATIENCE = waits.ADVICE.times

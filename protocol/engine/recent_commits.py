@@ -61,6 +61,3 @@ class RecentCommits:
 
 def _is_member(peer: PeerId, commit: Commit) -> bool:
     return any(member.peer == peer for member in commit.body.seal.members)
-
-
-Ends = RecentCommits  # The released name.

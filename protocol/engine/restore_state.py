@@ -202,6 +202,3 @@ class StateRestorer:
         replica.adopt(rebuilt.state, rebuilt.position, rebuilt.rank)
         await self.settle()
         return True
-
-
-Restoring = StateRestorer  # The released name.

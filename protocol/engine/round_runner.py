@@ -606,8 +606,3 @@ def _copied(theta: Floats, part: ChunkLayout, vectors: Vectors) -> Floats | None
         return vectors.copy(theta, part.stretches())
     except REFUSED:
         return None
-
-
-# The released names.
-Rounds = RoundRunner
-EARLY_FOR = waits.EARLY_MESSAGE.times

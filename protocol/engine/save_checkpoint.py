@@ -100,6 +100,3 @@ class CheckpointSaver:
                 await self._transport.offload_writing(self._store.save_residual, commit_id, residual)
         except REFUSED as error:
             self._events("warning", message=f"the residual was not saved: {error}")
-
-
-Saving = CheckpointSaver  # The released name.

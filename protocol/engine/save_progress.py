@@ -147,6 +147,3 @@ class ProgressSaver:
             if member.peer == self._context.me and member.nonce != self._context.nonce
         }
         return any(own_numbers.intersection(members_in(entry.contributors, len(members))) for entry in body.chunks)
-
-
-Keeping = ProgressSaver  # The released name.

@@ -86,6 +86,3 @@ class SplitWatch:
     def _may_train(self, peer: PeerId) -> bool:
         known = self._context.directory.known.get(peer)
         return known is None or known.record is None or known.record.state not in ("serving", "observing")
-
-
-TIMEOUTS = waits.STOPPED_CHAIN.times  # The released name.

@@ -66,7 +66,3 @@ class Backoff:
             return []
         now = self._now()
         return [peer for peer, (_, until) in self._until.items() if until > now]
-
-
-PutOff = Backoff
-"""Alias of :class:`Backoff`, kept for compatibility."""

@@ -412,7 +412,3 @@ class AnchorTracker:
         theirs = anchor is not None and (anchored == anchor.head.id or self.holds(head.id))
         mine = self.holds(own.id)
         return theirs if theirs != mine else better(head, own)
-
-
-Guide = AnchorTracker
-"""Alias of :class:`AnchorTracker`, kept for compatibility."""

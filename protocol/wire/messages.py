@@ -412,6 +412,3 @@ def better(a: Head, b: Head) -> bool:
     if a.height != b.height:
         return a.height > b.height
     return a.id < b.id
-
-
-MAX_SEAT = MAX_BADGE  # The released name.

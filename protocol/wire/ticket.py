@@ -286,9 +286,3 @@ def format_time(seconds: float) -> str:
 def without_secrets(text: str) -> str:
     """Return ``text`` with the ticket removed from each invitation in it, for messages that quote a command line."""
     return _TOKEN.sub("+…", text)
-
-
-# The released names.
-Seat = Badge
-make_seat = make_badge
-is_seat_of = is_badge_of

@@ -1,7 +1,8 @@
 """Keeps the import paths of released versions working after modules and names have moved.
 
 Importing an old module name returns the module object of its new location, so both names share all state. A name that
-has left its module is looked up in its new home when it is first accessed. All paths are relative to ``atoll``.
+has left its module is looked up in its new home when it is first accessed. A module that has kept its path
+gets its old names back when it is imported. All paths are relative to ``atoll``.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ from __future__ import annotations
 import importlib
 import sys
 from collections.abc import Sequence
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from operator import attrgetter
 from types import ModuleType
 
 MODULES = {
@@ -375,6 +377,31 @@ NAMES: dict[str, dict[str, str]] = {
 }
 """For an old module name, the names that have left it: ``"module"``, or ``"module:NewName"`` after a rename."""
 
+RENAMED: dict[str, dict[str, str]] = {
+    "protocol.engine.apply_commit": {"Applying": "CommitApplier"},
+    "protocol.engine.call_state": {"Engagement": "CallState"},
+    "protocol.engine.commit_inbox": {"Incoming": "CommitInbox"},
+    "protocol.engine.context": {"Core": "Context", "IN_CONTACT": "protocol.base.waits:IN_CONTACT.times"},
+    "protocol.engine.head_tracker": {"Heads": "HeadTracker"},
+    "protocol.engine.island_update": {"HandingOver": "IslandUpdate"},
+    "protocol.engine.peer_progress": {"Reports": "PeerProgress"},
+    "protocol.engine.progress_reporter": {
+        "Reporting": "ProgressReporter",
+        "PATIENCE": "protocol.base.waits:ADVICE.times",
+    },
+    "protocol.engine.recent_commits": {"Ends": "RecentCommits"},
+    "protocol.engine.restore_state": {"Restoring": "StateRestorer"},
+    "protocol.engine.round_runner": {"Rounds": "RoundRunner", "EARLY_FOR": "protocol.base.waits:EARLY_MESSAGE.times"},
+    "protocol.engine.save_checkpoint": {"Saving": "CheckpointSaver"},
+    "protocol.engine.save_progress": {"Keeping": "ProgressSaver"},
+    "protocol.engine.split_watch": {"TIMEOUTS": "protocol.base.waits:STOPPED_CHAIN.times"},
+    "protocol.membership.backoff": {"PutOff": "Backoff"},
+    "protocol.sync.anchor_gossip": {"Guide": "AnchorTracker"},
+    "protocol.wire.messages": {"MAX_SEAT": "MAX_BADGE"},
+    "protocol.wire.ticket": {"Seat": "Badge", "make_seat": "make_badge", "is_seat_of": "is_badge_of"},
+}
+"""For a current module, its old names: ``"NewName"``, or ``"module:NewName"`` for a value in another module."""
+
 
 class _AliasImporter:
     """The ``sys.meta_path`` finder and loader for the names in :data:`MODULES`."""
@@ -416,7 +443,34 @@ def _forward(module: ModuleType, homes: dict[str, str]) -> None:
     vars(module)["__getattr__"] = __getattr__
 
 
+class _RenamedFinder:
+    """The ``sys.meta_path`` finder that has the modules in :data:`RENAMED` loaded by :class:`_RenamedLoader`."""
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if not name.startswith("atoll.") or name.removeprefix("atoll.") not in RENAMED:
+            return None
+        spec = PathFinder.find_spec(name, path, target)
+        if spec is None or not isinstance(spec.loader, SourceFileLoader):
+            return None
+        spec.loader = _RenamedLoader(name, spec.loader.path)
+        return spec
+
+
+class _RenamedLoader(SourceFileLoader):
+    """Runs a module, and then adds its old names."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        for old_name, target in RENAMED[self.name.removeprefix("atoll.")].items():
+            path, _, new_name = target.rpartition(":")
+            home = importlib.import_module(f"atoll.{path}") if path else module
+            setattr(module, old_name, attrgetter(new_name)(home))
+
+
 def install() -> None:
-    """Enable the old import paths in this process."""
+    """Enable the old import paths and names in this process."""
     if not any(isinstance(finder, _AliasImporter) for finder in sys.meta_path):
         sys.meta_path.append(_AliasImporter())
+        sys.meta_path.insert(0, _RenamedFinder())  # These modules exist, so Python's own finder would take them.

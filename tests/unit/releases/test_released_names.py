@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll._moved import MODULES
+from atoll._moved import MODULES, RENAMED
 from tests.support.source_tree import PACKAGES, imports, sources
 
 RELEASED = {
@@ -54,17 +54,25 @@ def test_every_form_of_import_works_in_a_new_process():
     script = (
         "from atoll.protocol.fragments import Accounts\n"
         "from atoll.protocol import errors\n"
+        "from atoll.protocol.wire.ticket import Seat\n"
         "import atoll.protocol.digest\n"
-        "print(Accounts.__name__, errors.__name__, atoll.protocol.digest.__name__)"
+        "print(Accounts.__name__, errors.__name__, Seat.__name__, atoll.protocol.digest.__name__)"
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
-    assert done.stdout.split() == ["Accounts", "atoll.protocol.base.errors", "atoll.protocol.base.digest"]
+    assert done.stdout.split() == ["Accounts", "atoll.protocol.base.errors", "Badge", "atoll.protocol.base.digest"]
 
 
 def test_atoll_itself_uses_no_old_path():
     for package in PACKAGES:
         for path in sources(package):
             assert not {name.removeprefix("atoll.") for name in imports(path)} & set(MODULES), path
+
+
+def test_atoll_itself_imports_no_old_name():
+    old_names = {f"atoll.{module}.{name}" for module, names in RENAMED.items() for name in names}
+    for package in PACKAGES:
+        for path in sources(package):
+            assert not set(imports(path)) & old_names, path
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from typing import Any
 
 from atoll.protocol.engine.catch_up import _having
 from atoll.protocol.engine.head_tracker import HeadTracker
-from atoll.protocol.membership.backoff import PutOff
+from atoll.protocol.membership.backoff import Backoff
 from atoll.protocol.sync.fetcher import Plan
 from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.transport import PeerId
@@ -17,7 +17,7 @@ PEER = PeerId("somebody")
 
 def test_who_is_let_off_is_put_off_for_longer_the_next_time_all_the_same() -> None:
     now = [0.0]
-    put = PutOff(lambda: now[0], 2.0, 100.0)
+    put = Backoff(lambda: now[0], 2.0, 100.0)
     put.add(PEER)
     put.lift(PEER)
     assert PEER not in put
@@ -62,7 +62,7 @@ def test_who_answers_and_cannot_show_its_head_stays_in_doubt_whatever_it_says() 
 
 def test_whose_head_was_reached_is_doubted_no_longer_the_next_time_than_the_first() -> None:
     found, now = heads(), [0.0]
-    found.doubts = PutOff(lambda: now[0], 1.0, 60.0)
+    found.doubts = Backoff(lambda: now[0], 1.0, 60.0)
     for _ in range(6):
         found.disbelieve(PEER)
         now[0] += 100
