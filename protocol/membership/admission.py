@@ -3,6 +3,8 @@
 The transport consults a :class:`TicketAdmission` for every stream and DHT call, so a protocol needs no check of its
 own. Admission changes over time and may briefly differ between peers. It therefore never decides whether a commit is
 valid; :meth:`atoll.protocol.rules.manifest.Manifest.admits_member` does. Start with :func:`open_admission`.
+
+This module introduces this peer to others, and :mod:`.ticket_acceptor` answers their introductions.
 """
 
 from __future__ import annotations
@@ -18,7 +20,6 @@ from weakref import WeakValueDictionary
 
 from atoll.protocol.base.aio import Tasks, Wakeup
 from atoll.protocol.base.errors import (
-    Fault,
     NetworkError,
     PeerMisbehaved,
     PeerUnreachable,
@@ -29,7 +30,7 @@ from atoll.protocol.base.errors import (
 from atoll.protocol.base.refusal_log import Events, Refusals
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.stages import without_stage
-from atoll.protocol.wire.box import Pass, open_pass, remember_box
+from atoll.protocol.wire.box import open_pass
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.ticket import (
@@ -37,18 +38,16 @@ from atoll.protocol.wire.ticket import (
     Claim,
     Entry,
     Invitation,
-    Revocation,
     Ticket,
     is_genuine,
-    make_badge,
     make_claim,
 )
 from atoll.protocol.wire.transport import DHT_READ, Admission, PeerId, Standing, Stream, Transport
 
 from .lobby import Lobby
+from .ticket_acceptor import TicketAcceptor
 from .ticket_book import Reason, TicketBook
 from .ticket_exchange import (
-    FRAME_LIMIT,
     PATIENCE,
     PROTOCOL,
     Answer,
@@ -59,7 +58,8 @@ from .ticket_exchange import (
     send_keys,
     send_lacking,
 )
-from .ticket_file import TicketFile
+from .ticket_file import TicketFile, TicketSaver
+from .ticket_guests import Guests
 from .ticket_refusals import REFUSAL_TEXTS
 from .ticket_refusals import refusal_of as refusal_of
 
@@ -78,8 +78,6 @@ PAUSE = 0.2
 """The minimum seconds between two comparisons."""
 INTRODUCED_FOR = 60.0
 """Seconds after which we introduce ourselves to a peer again, in case it has lost its entries."""
-MORE_GUESTS = 8
-"""A peer serves this many guests of one ticket at a time, plus one for each of the ticket's uses."""
 
 Role = Literal["member", "guest", "bootstrap"]
 """A member takes one of its ticket's badges. A guest only reads, and takes none. A bootstrap peer needs no ticket."""
@@ -110,7 +108,6 @@ class TicketAdmission(Admission):
         admits = partial(manifest.admits, passes=transport.passes)
         super().__init__(admits, (peer for peer in bootstrap_peers if peer != transport.peer_id))
         self._transport = transport
-        self._signer = signer
         self._manifest = manifest
         self._file = file
         self._events = Refusals(events, transport.now)
@@ -120,7 +117,8 @@ class TicketAdmission(Admission):
         """Whether this is a bootstrap peer that another one has refused, and nobody has accepted lately."""
         self._pass = open_pass(manifest.first.run_id, signer.peer_id, signer.box_pass)
         """The pass with which this peer uses the badge of its box."""
-        self._badge: Badge | None = None
+        self.own_badge: Badge | None = None
+        """This peer's badge, of which :attr:`badge` is the encoding once it has joined."""
         self._stored_badge: Badge | None = None
         """The badge of the previous start, which stays in the file until another one is granted."""
         self._claim: Claim | None = None
@@ -128,9 +126,6 @@ class TicketAdmission(Admission):
         self._wants_badge = False
         self._refusal: TicketRefused | None = None
         self._is_refused = asyncio.Event()
-        self._guests: dict[str, dict[PeerId, None]] = {}
-        """The guests of each ticket id, with the one that was last introduced at the end."""
-        self._guest_tickets: dict[PeerId, Ticket] = {}
         self._introduced_at: dict[PeerId, float] = {}
         """When each peer last accepted our ticket."""
         self._streams: WeakValueDictionary[int, Stream] = WeakValueDictionary()
@@ -141,11 +136,21 @@ class TicketAdmission(Admission):
         """A bootstrap peer's Unix time minus our monotonic time."""
         self._news = Wakeup()
         self._comparing: set[PeerId] = set()
-        self._is_saved = True
-        self._can_save = True
-        """Whether the last attempt to save succeeded. Only the first of several failures causes a warning."""
-        self._saving = asyncio.Lock()
         self._tasks = Tasks()
+        self._guests = Guests(on_dropped=self._end_streams)
+        self._saver = TicketSaver(
+            transport, file, self.book, own_badge=lambda: self.own_badge or self._stored_badge, warn=self._warn
+        )
+        self._acceptor = TicketAcceptor(
+            self,
+            transport,
+            signer,
+            manifest.first.run_id,
+            lobby=self._lobby,
+            guests=self._guests,
+            saver=self._saver,
+            events=self._events,
+        )
 
     # --- decisions
 
@@ -157,7 +162,7 @@ class TicketAdmission(Admission):
 
     def admits(self, peer: str) -> bool:
         if peer == self._transport.peer_id:
-            return self._claim is None or self._badge is not None  # A bootstrap peer or a member, but no guest.
+            return self._claim is None or self.own_badge is not None  # A bootstrap peer or a member, but no guest.
         is_allowed = peer not in self.servers.removed and self._admits(peer)
         return self.is_bootstrap(peer) or (is_allowed and self._holds_badge(peer))
 
@@ -182,6 +187,10 @@ class TicketAdmission(Admission):
         taken = len(page.badges) if page is not None else 0
         return taken >= ticket.uses or not self._admits(ticket.key)
 
+    def is_genuine(self, item: Claim | Badge) -> bool:
+        """Return whether the item's signatures lead back to the run's owner or to a server that the owner signed."""
+        return is_genuine(item, self._manifest.first.run_id, self._manifest.owner, self.servers.granters)
+
     def restrict(self, admits: Callable[[str], bool]) -> None:
         """Refuse the peers that ``admits`` rejects, whatever their tickets. This enforces the newest phase's bans."""
         self._admits = admits
@@ -204,7 +213,7 @@ class TicketAdmission(Admission):
         return Standing.UNKNOWN if self._is_guest(peer) else Standing.APPLICANT
 
     def _is_guest(self, peer: PeerId) -> bool:
-        ticket = self._guest_tickets.get(peer)
+        ticket = self._guests.ticket_of(peer)
         return ticket is not None and self._admits(peer) and self.book.why_ended(ticket, self.now()) is None
 
     def check(self) -> None:
@@ -267,13 +276,13 @@ class TicketAdmission(Admission):
         if role != "bootstrap":
             ticket = self._choose_claim(role, invitation, stored).ticket
             self._bootstrap_peers = [peer for peer in self._bootstrap_peers if ticket.names(peer)]
-            if self._badge is None or self._own_reason() is not None:
+            if self.own_badge is None or self._own_reason() is not None:
                 await self._apply(timeout)
             self._events("ticket", ticket=ticket.id, expires=ticket.expires, role=role)
-        if self._badge is not None:
-            self.badge = encode(self._badge)
+        if self.own_badge is not None:
+            self.badge = encode(self.own_badge)
         if role != "guest":
-            await self._transport.serve(PROTOCOL, self._serve)
+            await self._transport.serve(PROTOCOL, self._acceptor.serve)
         self._tasks.spawn(self._follow(), name="tickets").add_done_callback(self._stopped)
 
     def _stopped(self, task: asyncio.Task[None]) -> None:
@@ -290,7 +299,7 @@ class TicketAdmission(Admission):
         if stored is not None and stored.claim.peer == holder:
             has_other_ticket = invitation is not None and invitation.ticket != stored.claim.ticket
             if not has_other_ticket:
-                self._badge = stored
+                self.own_badge = stored
                 self._claim = stored.claim
                 return stored.claim
         if invitation is None:
@@ -298,7 +307,7 @@ class TicketAdmission(Admission):
         claim = self._claim = make_claim(self._manifest.first.run_id, invitation, own)
         self._wants_badge = role == "member"
         has_granter = self.servers.granters or any(map(invitation.ticket.names, self._bootstrap_peers))
-        if not (has_granter and self._is_genuine(claim)):
+        if not (has_granter and self.is_genuine(claim)):
             raise refusal_of("foreign", self._manifest, invitation.ticket)
         return claim
 
@@ -332,7 +341,7 @@ class TicketAdmission(Admission):
         if self._claim is None:
             return None
         ticket = self._claim.ticket
-        is_displaced = self._badge is not None and not self.book.has_badge(self._claim.peer, ticket)
+        is_displaced = self.own_badge is not None and not self.book.has_badge(self._claim.peer, ticket)
         if reason := self.book.why_ended(ticket, self.now()):
             return reason
         return "overused" if is_displaced else None
@@ -363,8 +372,8 @@ class TicketAdmission(Admission):
         began = self._transport.now()
         stream = await self._transport.open(peer, PROTOCOL, timeout=timeout)
         try:
-            claim = self._claim if self._badge is None else None
-            shown = self._pass or self._badge
+            claim = self._claim if self.own_badge is None else None
+            shown = self._pass or self.own_badge
             digest = self.book.digest if compare else b""
             await send(stream, Hello(shown, claim, self._wants_badge, digest))
             # The answer gets some time even if opening the stream has used up the timeout.
@@ -383,7 +392,7 @@ class TicketAdmission(Admission):
         finally:
             await stream.close()
             if compare:
-                await self._save()
+                await self._saver.save()
 
     def _take_answer(self, peer: PeerId, answer: Answer) -> None:
         """Act on the answer to our introduction. Raises :class:`PeerUnreachable` unless both peers are admitted."""
@@ -399,7 +408,7 @@ class TicketAdmission(Admission):
         if answer.refusal is not None:
             # Any peer could claim that our ticket has ended. Only our bootstrap peers are believed without evidence.
             # Even they call a badge foreign if they have not heard of its granter yet.
-            may_not_know_granter = answer.refusal == "foreign" and self._badge and self.servers.granters
+            may_not_know_granter = answer.refusal == "foreign" and self.own_badge and self.servers.granters
             if is_trusted and not may_not_know_granter:
                 self._note_own_reason(answer.refusal)
             raise PeerUnreachable(f"{peer} refuses this peer, because {REFUSAL_TEXTS[answer.refusal]}")
@@ -408,125 +417,19 @@ class TicketAdmission(Admission):
         if self._wants_badge and is_trusted:
             if answer.badge is None or answer.badge.claim != self._claim:
                 raise PeerMisbehaved("an answer without the badge that was asked for", peer)
-            self._badge = answer.badge
+            self.own_badge = answer.badge
             self._wants_badge = False
-            self._is_saved = False
+            self._saver.note_change()
         if not self.admits(peer):
             raise PeerUnreachable(f"{peer} has no valid ticket")
         self._introduced_at[peer] = self._transport.now()
-
-    # --- the acceptor's side
-
-    async def _serve(self, stream: Stream) -> None:
-        try:
-            hello = await receive(stream, Hello)
-            reason, badge = self._judge(stream.peer, hello)
-            if reason is not None:
-                await self._send_refusal(stream, hello, reason)
-            else:
-                await self._send_acceptance(stream, hello, badge)
-            async with asyncio.timeout(PATIENCE):
-                await stream.receive(FRAME_LIMIT)  # Wait for the other side to close, or the answer could be lost.
-        except (StreamClosed, TimeoutError):
-            pass
-        except PeerMisbehaved as error:
-            self._events.refuse(stream.peer, str(error), error.fault)
-
-    async def _send_refusal(self, stream: Stream, hello: Hello, reason: Reason) -> None:
-        # A missing ticket is not hostile. A new server has none, and is refused until the owner has signed it.
-        fault = Fault.GONE if reason == "missing" else Fault.HOSTILE
-        self._events.refuse(stream.peer, REFUSAL_TEXTS[reason], fault)
-        # The owner's revocation is evidence that the opener believes from any peer.
-        revocation: Revocation | None = None
-        claim = hello.badge.claim if isinstance(hello.badge, Badge) else hello.claim
-        if reason == "revoked" and claim is not None and claim.ticket.id in self.book.pages:
-            revocation = self.book.pages[claim.ticket.id].revocation
-        await send(stream, Answer(reason, self._wall(), revocation))
-
-    async def _send_acceptance(self, stream: Stream, hello: Hello, badge: Badge | None) -> None:
-        """Answer an admitted peer, and exchange entries with it if it has asked for that and has other ones."""
-        self._lobby.leave(stream)
-        if hello.wants_badge or hello.digest:
-            await self._save()  # The opener takes the answer to mean that its badge and entries are stored here.
-        if hello.digest in (b"", self.book.digest):
-            await send(stream, Answer(None, self._wall(), None, badge, b""))
-            return
-        await send(stream, Answer(None, self._wall(), None, badge, self.book.digest))
-        await send_lacking(stream, self.book)
-        await send_keys(stream, self.book)
-        await receive_lacking(stream, self.add)
-        await self._save()
-        await send(stream, True)
-
-    def _wall(self) -> float:
-        return max(self.now(), 0.0)
-
-    def _judge(self, peer: PeerId, hello: Hello) -> tuple[Reason | None, Badge | None]:
-        """Return why a peer is refused, or None and the badge to answer with (docs/spec/tickets.md)."""
-        shown = hello.badge if hello.badge is not None else hello.claim
-        if isinstance(shown, Pass):
-            remember_box(self._transport.passes, self._manifest.first.run_id, peer, encode(shown), self.admits)
-        if shown is None or isinstance(shown, Pass):
-            # A bootstrap peer or a later node of a box has no ticket of its own.
-            if self.admits(peer):
-                return None, self._badge
-            return "missing", self._badge
-        claim = shown.claim if isinstance(shown, Badge) else shown
-        if claim.peer != peer or not self._is_genuine(shown):
-            return "foreign", None
-        if reason := self.book.why_ended(claim.ticket, self.now()):
-            return reason, None
-        if isinstance(shown, Badge):
-            self.add(shown)
-            if self.book.has_badge(peer, claim.ticket):
-                return None, self._badge
-            return "overused", self._badge  # Earlier badges have taken all uses of the ticket.
-        if hello.wants_badge:
-            return self._grant(claim)
-        self._add_guest(peer, claim.ticket)
-        return None, self._badge
-
-    def _grant(self, claim: Claim) -> tuple[Reason | None, Badge | None]:
-        """Give a newcomer a badge, or the one that it already has. The result is as in :meth:`_judge`."""
-        ticket = claim.ticket
-        if not (ticket.names(self._transport.peer_id) or self._transport.peer_id in self.servers.granters):
-            return "foreign", None
-        page = self.book.pages.get(ticket.id)
-        if page is not None and (held := page.badge_of(claim.peer)) is not None:
-            return None, held
-        if self.is_full(ticket):
-            return "overused", None
-        granted = int(1000 * self._wall())
-        if page is not None and page.badges:
-            # A badge never ranks before a known one, even if this clock is behind that of the other's granter.
-            granted = max(granted, page.badges[-1].granted + 1)
-        badge = make_badge(self._manifest.first.run_id, self._signer, claim, granted)
-        self.add(badge)
-        return None, badge
-
-    def _add_guest(self, peer: PeerId, ticket: Ticket) -> None:
-        """Serve a peer as the newest guest of a ticket. If that makes too many, the oldest is dropped."""
-        earlier_ticket = self._guest_tickets.get(peer)
-        if earlier_ticket is not None:
-            del self._guests[earlier_ticket.id][peer]
-        guests = self._guests.setdefault(ticket.id, {})
-        guests[peer] = None
-        self._guest_tickets[peer] = ticket
-        if len(guests) > ticket.uses + MORE_GUESTS:
-            oldest = next(iter(guests))
-            del guests[oldest]
-            del self._guest_tickets[oldest]
-            self._end_streams()
-
-    def _is_genuine(self, item: Claim | Badge) -> bool:
-        return is_genuine(item, self._manifest.first.run_id, self._manifest.owner, self.servers.granters)
 
     # --- spreading and storing entries
 
     def add(self, entry: Entry) -> None:
         """Add an entry. If it is news, it is stored and passed on. Raises :class:`PeerMisbehaved` if it is forged."""
         if self.book.add(entry):
-            self._is_saved = False
+            self._saver.note_change()
             self._news.set()
 
     async def _follow(self) -> None:
@@ -539,7 +442,7 @@ class TicketAdmission(Admission):
             since = self._transport.now() - INTRODUCED_FOR
             self._introduced_at = {peer: at for peer, at in self._introduced_at.items() if at > since}
             self._start_comparisons(fanout)
-            await self._save()
+            await self._saver.save()
             await asyncio.sleep(PAUSE)
             has_news = await self._news.wait(self._seconds_to_next_look())
             fanout = FANOUT if has_news else 1
@@ -575,23 +478,6 @@ class TicketAdmission(Admission):
                 await self.introduce(peer, PATIENCE, compare=True)
         finally:
             self._comparing.discard(peer)
-
-    async def _save(self) -> None:
-        async with self._saving:
-            if self._is_saved:
-                return
-            self._is_saved = True
-            try:
-                badge = self._badge or self._stored_badge
-                entries = list(self.book.entries.values())
-                await self._transport.offload(self._file.save, badge, entries)
-            except OSError as error:
-                if self._can_save:
-                    self._warn(f"the run's tickets could not be saved, and this is retried: {error.strerror or error}")
-                self._is_saved = False
-                self._can_save = False
-            else:
-                self._can_save = True
 
     def _warn(self, message: str) -> None:
         self._events("warning", message=message)

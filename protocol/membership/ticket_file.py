@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.messages import decode, encode
 from atoll.protocol.wire.ticket import Badge, Entry
+from atoll.protocol.wire.transport import Transport
 
 from .ticket_book import MAX_ENTRIES, TicketBook
 
@@ -70,3 +72,48 @@ class TicketFile:
     def _write(self, data: bytes) -> None:
         if self._path is not None:
             replace_file(self._path, data)
+
+
+class TicketSaver:
+    """Writes the file when its contents have changed. ``own_badge`` returns the badge to store with the entries."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        file: TicketFile,
+        book: TicketBook,
+        *,
+        own_badge: Callable[[], Badge | None],
+        warn: Callable[[str], None],
+    ) -> None:
+        self._transport = transport
+        self._file = file
+        self._book = book
+        self._own_badge = own_badge
+        self._warn = warn
+        self._is_saved = True
+        self._can_save = True
+        """Whether the last attempt to save succeeded. Only the first of several failures causes a warning."""
+        self._saving = asyncio.Lock()
+
+    def note_change(self) -> None:
+        """Make the next :meth:`save` write the file."""
+        self._is_saved = False
+
+    async def save(self) -> None:
+        """Write the file if it is out of date. After a failure, the next call tries again."""
+        async with self._saving:
+            if self._is_saved:
+                return
+            self._is_saved = True
+            try:
+                badge = self._own_badge()
+                entries = list(self._book.entries.values())
+                await self._transport.offload(self._file.save, badge, entries)
+            except OSError as error:
+                if self._can_save:
+                    self._warn(f"the run's tickets could not be saved, and this is retried: {error.strerror or error}")
+                self._is_saved = False
+                self._can_save = False
+            else:
+                self._can_save = True

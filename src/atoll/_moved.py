@@ -395,6 +395,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "protocol.engine.save_checkpoint": {"Saving": "CheckpointSaver"},
     "protocol.engine.save_progress": {"Keeping": "ProgressSaver"},
     "protocol.engine.split_watch": {"TIMEOUTS": "protocol.base.waits:STOPPED_CHAIN.times"},
+    "protocol.membership.admission": {"MORE_GUESTS": "protocol.membership.ticket_guests:MORE_GUESTS"},
     "protocol.membership.backoff": {"PutOff": "Backoff"},
     "protocol.sync.anchor_gossip": {"Guide": "AnchorTracker"},
     "protocol.wire.messages": {"MAX_SEAT": "MAX_BADGE"},

@@ -10,8 +10,9 @@ import pytest
 
 from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TransportError
 from atoll.protocol.membership import lobby
-from atoll.protocol.membership.admission import EVERY, MORE_GUESTS
+from atoll.protocol.membership.admission import EVERY
 from atoll.protocol.membership.ticket_exchange import PROTOCOL, Answer, Hello, receive, send
+from atoll.protocol.membership.ticket_guests import MORE_GUESTS
 from atoll.protocol.rules.commits import check_seal, verify_commit
 from atoll.protocol.sync.client import ask
 from atoll.protocol.sync.messages import GetHeads, Heads

@@ -1,0 +1,159 @@
+"""The acceptor's side of ``admission/1``: it judges what a peer shows, and grants badges (docs/spec/tickets.md)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Protocol
+
+from atoll.protocol.base.errors import Fault, PeerMisbehaved, StreamClosed
+from atoll.protocol.base.refusal_log import Refusals
+from atoll.protocol.wire.box import Pass, remember_box
+from atoll.protocol.wire.identity import Signer
+from atoll.protocol.wire.messages import encode
+from atoll.protocol.wire.ticket import Badge, Claim, Entry, Revocation, Ticket, make_badge
+from atoll.protocol.wire.transport import PeerId, Servers, Stream, Transport
+
+from .lobby import Lobby
+from .ticket_book import Reason, TicketBook
+from .ticket_exchange import (
+    FRAME_LIMIT,
+    PATIENCE,
+    Answer,
+    Hello,
+    receive,
+    receive_lacking,
+    send,
+    send_keys,
+    send_lacking,
+)
+from .ticket_file import TicketSaver
+from .ticket_guests import Guests
+from .ticket_refusals import REFUSAL_TEXTS
+
+
+class _Admission(Protocol):
+    """What the acceptor needs of :class:`.admission.TicketAdmission`."""
+
+    book: TicketBook
+    servers: Servers
+    own_badge: Badge | None
+
+    def now(self) -> float: ...
+    def admits(self, peer: str) -> bool: ...
+    def is_full(self, ticket: Ticket) -> bool: ...
+    def is_genuine(self, item: Claim | Badge) -> bool: ...
+    def add(self, entry: Entry) -> None: ...
+
+
+class TicketAcceptor:
+    """Answers the peers that introduce themselves. Only a bootstrap peer can grant them a badge."""
+
+    def __init__(
+        self,
+        admission: _Admission,
+        transport: Transport,
+        signer: Signer,
+        run_id: bytes,
+        *,
+        lobby: Lobby,
+        guests: Guests,
+        saver: TicketSaver,
+        events: Refusals,
+    ) -> None:
+        self._admission = admission
+        self._book = admission.book
+        self._transport = transport
+        self._signer = signer
+        self._run_id = run_id
+        self._lobby = lobby
+        self._guests = guests
+        self._saver = saver
+        self._events = events
+
+    async def serve(self, stream: Stream) -> None:
+        """Answer one introduction."""
+        try:
+            hello = await receive(stream, Hello)
+            reason, badge = self._judge(stream.peer, hello)
+            if reason is not None:
+                await self._send_refusal(stream, hello, reason)
+            else:
+                await self._send_acceptance(stream, hello, badge)
+            async with asyncio.timeout(PATIENCE):
+                await stream.receive(FRAME_LIMIT)  # Wait for the other side to close, or the answer could be lost.
+        except (StreamClosed, TimeoutError):
+            pass
+        except PeerMisbehaved as error:
+            self._events.refuse(stream.peer, str(error), error.fault)
+
+    async def _send_refusal(self, stream: Stream, hello: Hello, reason: Reason) -> None:
+        # A missing ticket is not hostile. A new server has none, and is refused until the owner has signed it.
+        fault = Fault.GONE if reason == "missing" else Fault.HOSTILE
+        self._events.refuse(stream.peer, REFUSAL_TEXTS[reason], fault)
+        # The owner's revocation is evidence that the opener believes from any peer.
+        revocation: Revocation | None = None
+        claim = hello.badge.claim if isinstance(hello.badge, Badge) else hello.claim
+        if reason == "revoked" and claim is not None and claim.ticket.id in self._book.pages:
+            revocation = self._book.pages[claim.ticket.id].revocation
+        await send(stream, Answer(reason, self._wall(), revocation))
+
+    async def _send_acceptance(self, stream: Stream, hello: Hello, badge: Badge | None) -> None:
+        """Answer an admitted peer, and exchange entries with it if it has asked for that and has other ones."""
+        self._lobby.leave(stream)
+        if hello.wants_badge or hello.digest:
+            await self._saver.save()  # The opener takes the answer to mean that its badge and entries are stored here.
+        if hello.digest in (b"", self._book.digest):
+            await send(stream, Answer(None, self._wall(), None, badge, b""))
+            return
+        await send(stream, Answer(None, self._wall(), None, badge, self._book.digest))
+        await send_lacking(stream, self._book)
+        await send_keys(stream, self._book)
+        await receive_lacking(stream, self._admission.add)
+        await self._saver.save()
+        await send(stream, True)
+
+    def _wall(self) -> float:
+        return max(self._admission.now(), 0.0)
+
+    def _judge(self, peer: PeerId, hello: Hello) -> tuple[Reason | None, Badge | None]:
+        """Return why a peer is refused, or None and the badge to answer with (docs/spec/tickets.md)."""
+        shown = hello.badge if hello.badge is not None else hello.claim
+        if isinstance(shown, Pass):
+            remember_box(self._transport.passes, self._run_id, peer, encode(shown), self._admission.admits)
+        if shown is None or isinstance(shown, Pass):
+            # A bootstrap peer or a later node of a box has no ticket of its own.
+            if self._admission.admits(peer):
+                return None, self._admission.own_badge
+            return "missing", self._admission.own_badge
+        claim = shown.claim if isinstance(shown, Badge) else shown
+        if claim.peer != peer or not self._admission.is_genuine(shown):
+            return "foreign", None
+        if reason := self._book.why_ended(claim.ticket, self._admission.now()):
+            return reason, None
+        if isinstance(shown, Badge):
+            self._admission.add(shown)
+            if self._book.has_badge(peer, claim.ticket):
+                return None, self._admission.own_badge
+            return "overused", self._admission.own_badge  # Earlier badges have taken all uses of the ticket.
+        if hello.wants_badge:
+            return self._grant(claim)
+        self._guests.add(peer, claim.ticket)
+        return None, self._admission.own_badge
+
+    def _grant(self, claim: Claim) -> tuple[Reason | None, Badge | None]:
+        """Give a newcomer a badge, or the one that it already has. The result is as in :meth:`_judge`."""
+        ticket = claim.ticket
+        if not (ticket.names(self._transport.peer_id) or self._transport.peer_id in self._admission.servers.granters):
+            return "foreign", None
+        page = self._book.pages.get(ticket.id)
+        if page is not None and (held := page.badge_of(claim.peer)) is not None:
+            return None, held
+        if self._admission.is_full(ticket):
+            return "overused", None
+        granted = int(1000 * self._wall())
+        if page is not None and page.badges:
+            # A badge never ranks before a known one, even if this clock is behind that of the other's granter.
+            granted = max(granted, page.badges[-1].granted + 1)
+        badge = make_badge(self._run_id, self._signer, claim, granted)
+        self._admission.add(badge)
+        return None, badge
