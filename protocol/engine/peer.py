@@ -39,26 +39,6 @@ from atoll.protocol.sync.fetcher import Fetcher
 from atoll.protocol.sync.initial_state import InitialOffer
 from atoll.protocol.sync.server import Donor
 from atoll.protocol.wire.box import with_pass
-from atoll.protocol.wire.control_messages import (
-    Assist,
-    Ballot,
-    Busy,
-    Call,
-    Committed,
-    Control,
-    Doubt,
-    Enter,
-    Heard,
-    Ping,
-    Reassign,
-    Receipt,
-    Refuse,
-    Relayed,
-    Release,
-    Report,
-    Sealed,
-    Voided,
-)
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.peer_records import HelperRecord, Record, State
@@ -75,6 +55,8 @@ from .island_control import IslandControl
 from .island_update import IslandUpdate
 from .leader_election import LeaderElection
 from .member import RoundMember
+from .peer_parts.message_router import MessageRouter
+from .peer_parts.run_end import RunEnd
 from .peer_progress import PeerProgress
 from .progress_reporter import FIRST, ProgressReporter
 from .recent_commits import RecentCommits
@@ -146,9 +128,6 @@ class Peer:
         self._on_head = on_head
         self._silence = manifest.round.silence
         self._transfer_logged_at = float("-inf")
-        self._resumed_at = float("-inf")
-        """The time at which this process resumed from a stored state."""
-        self._finished_at: float | None = None
         nonce = transport.nonce() + with_pass(signer.box_pass, transport.admission.badge)
         agenda = Agenda(transport.now)
         self._wake = agenda.wake
@@ -163,7 +142,7 @@ class Peer:
         # The services of the lower packages
         self.messenger = Messenger(
             transport,
-            self._receive,
+            lambda peer, message: self._router.receive(peer, message),
             silence=self._silence,
             admits=self._admits,
             refused=self._refuse,
@@ -339,6 +318,18 @@ class Peer:
             self._runner,
             self._catch_up,
         )
+        self._router = MessageRouter(
+            context,
+            self._head_tracker,
+            self._peer_progress,
+            self._trigger,
+            self._call_state,
+            self._inbox,
+            self._runner,
+            self._member,
+            self._coordinator,
+        )
+        self._run_end = RunEnd(context, self._head_tracker)
 
     # --- public state
 
@@ -417,7 +408,7 @@ class Peer:
         try:
             await self._restorer.load(residual=self._island_control.lossy and self._context.encoder is None)
             if self.head != self._context.genesis:
-                self._resumed_at = self.transport.now()
+                self._run_end.note_resumed()
                 if not self._context.finished:
                     await self._applier.recall()
             self._flights.leave(self.head)
@@ -544,7 +535,7 @@ class Peer:
             if heads.looking is None and heads.must_catch_up():
                 self._catch_up.look()
             if context.finished:
-                if self._finish_run():
+                if self._run_end.announce(self._linger):
                     return
             elif self._can_take_part() and await self._take_part_or_save():
                 continue
@@ -592,36 +583,6 @@ class Peer:
             return True
         return False
 
-    def _finish_run(self) -> bool:
-        """Announce that the run has finished, and return whether this peer has waited long enough for the others."""
-        now = self.transport.now()
-        self._finished_at = self._finished_at or now
-        self._agenda.look_at = now + waits.CLOSE_POLL(self._silence)
-        self._context.set_state("finished")
-        if self._linger == float("inf"):
-            return False
-        return self._everyone_knows() or now - self._finished_at > self._linger
-
-    def _everyone_knows(self) -> bool:
-        """Return whether every recently heard peer has reached our head.
-
-        A peer that was cut off from the last round is awaited too, because once everyone has left, nobody can tell it
-        that the run is over.
-        """
-        since = self.transport.now() - self._linger
-        if self._resumed_at > since:
-            return False  # We do not know which peers the previous process heard, and they may be restarting too.
-        awaited: list[PeerId] = []
-        for peer, known in self.directory.known.items():
-            was_heard = self.messenger.heard(peer) >= since
-            is_present = was_heard or self.messenger.silent_for(peer, float("-inf")) <= self._silence
-            is_leaving = known.record is not None and known.record.state == "leaving"
-            if is_present and not is_leaving:
-                awaited.append(peer)
-        if self.transport.now() - self._context.base_since <= waits.REPEAT(self._silence):
-            return False
-        return all(self._head_tracker.claimed.get(peer) == self.head for peer in awaited)
-
     def _on_stall(self, seconds: float) -> None:
         """Recover from a process stall: reset the failure timers, and report to other peers to learn their heads."""
         self._events("warning", message=f"this process was held up for {seconds:.1f} s; asking for the current head")
@@ -632,7 +593,7 @@ class Peer:
             peers = self._election.contacts(FIRST + 1) if self._context.is_crowded else self.directory.known
             self.messenger.post_all(peers, self._peer_progress.own())
 
-    # --- incoming records and messages
+    # --- news of peers, heads and transfers
 
     def _on_record(self, peer: PeerId, record: Record) -> None:
         """Handle a new record of a peer."""
@@ -642,44 +603,6 @@ class Peer:
             # The peer is alive but cannot connect to us. Contact it, because after its restart we may be the only one
             # with the run's state.
             self.messenger.post(peer, self._peer_progress.own())
-
-    def _receive(self, peer: PeerId, message: Control) -> None:
-        """Pass a control message to the components that it concerns."""
-        self.directory.heard(peer)
-        if peer not in self.directory.known and not self._flights.has(peer):
-            return  # The directory is full, so nothing is stored about this peer.
-        self._head_tracker.spoke(peer)
-        match message:
-            case Report():
-                self._peer_progress.hear(peer, message)
-                self._head_tracker.learn(peer, message.head)
-                self._context.hear_round(message)
-                self.messenger.post(peer, Heard(self._context.head, self._context.last_round))
-                self._trigger.note_readiness(message)
-            case Heard():
-                self._head_tracker.learn(peer, message.head)
-                self._context.hear_round(message)
-            case Call() if self._runner.helping.is_offered:
-                self._runner.helping.called(peer, message)
-            case Assist():
-                self._coordinator.assisted(peer, message)
-            case Relayed() if peer in self.directory.known:
-                self.directory.known[peer].relayed_share = message.share
-            case Call():
-                self._member.called(peer, message)
-            case Enter() | Busy() | Refuse():
-                if isinstance(message, Refuse):
-                    self._call_state.taken_back(peer, message.call)
-                self._coordinator.answered(peer, message)
-            case Release():
-                self._call_state.release(peer, message.call)
-            case Sealed():
-                self._runner.offer_seal(peer, message)
-            case Ping() | Receipt() | Reassign() | Doubt() | Ballot() | Voided():
-                self._runner.receive(peer, message)
-            case Committed():
-                self._runner.helping.committed(message.commit)
-                self._inbox.offer(peer, message.commit)
 
     async def _new_head(self, *, restored: bool = False) -> None:
         """Reset everything that belonged to the previous head. ``restored`` marks this process's first head."""

@@ -648,8 +648,8 @@ def test_pings_for_an_old_roster_get_rate_limited_answers_for_members_only() -> 
         peer.messenger.post = count  # type: ignore[method-assign]
         roster = list(peer._recent_commits)[-1]
         for _ in range(20):
-            peer._receive(outsider.peer_id, Ping(roster))
-            peer._receive(swarm.hosts["p1"].peer_id, Ping(roster))
+            peer._router.receive(outsider.peer_id, Ping(roster))
+            peer._router.receive(swarm.hosts["p1"].peer_id, Ping(roster))
             await asyncio.sleep(SILENCE / 40)
         assert peer.head == head, "the next round was to come later"
 

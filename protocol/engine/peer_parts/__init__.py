@@ -1,0 +1,1 @@
+"""Two parts of ``Peer``: the routing of control messages, and the wait at the end of the run."""
