@@ -541,6 +541,3 @@ def _having(plan: Plan, head: Head) -> list[PeerId]:
     """Return the serving peers that claim ``head`` or a later head of the plan."""
     heads = {head.id, plan.head.id, *(other.id for other in plan.path if other.height >= head.height)}
     return [peer for peer, best in plan.offered.items() if best.id in heads]
-
-
-CatchingUp = CatchUp  # The released name.

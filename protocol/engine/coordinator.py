@@ -246,7 +246,7 @@ class Coordinator:
         if entry.peer != peer or entry.weight > max_weight:
             self._refuse(peer, f"it joins with weight {entry.weight}, but the limit is {max_weight}")
         elif not self._manifest.admits_member(entry):
-            self._refuse(peer, "it joins without a valid seat")
+            self._refuse(peer, "it joins without a valid badge")
         else:
             calling.enter(peer, message)
             return
@@ -477,6 +477,3 @@ class Coordinator:
         if peer == self._me:
             return has_relay(self._transport.addresses())
         return self._directory.relayed(peer)
-
-
-Coordinating = Coordinator  # The released name.

@@ -502,6 +502,3 @@ class IslandControl:
             return None
         self._flights.lower(moved, spent, of)
         return moved
-
-
-Training = IslandControl  # The released name.

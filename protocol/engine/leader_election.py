@@ -425,6 +425,3 @@ def _slow_by_own_word(seal: Seal) -> set[PeerId]:
         for number in seal.slow
         if links[number].upload < min_upload or links[number].download < min_download
     }
-
-
-Succession = LeaderElection  # The released name.

@@ -338,8 +338,3 @@ class RoundMember:
 
     def forget(self, peer: PeerId) -> None:
         self._parked.pop(peer, None)
-
-
-# The released names.
-EnteringCalls = RoundMember
-GIVES_UP = waits.GIVES_UP.times

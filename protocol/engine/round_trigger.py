@@ -443,9 +443,3 @@ class RoundTrigger:
 
     def forget(self, peer: PeerId) -> None:
         self._lease_rounds.reset(peer)
-
-
-# The released names.
-Timing = RoundTrigger
-ALONE = waits.ALONE.times
-LOOKING = waits.LOOKING.times

@@ -1,7 +1,8 @@
-"""The file in a state folder that holds a peer's own seat and what it knows about the run's tickets."""
+"""The file in a state folder that holds a peer's own badge and what it knows about the run's tickets."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
@@ -10,13 +11,14 @@ import msgspec
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.messages import decode, encode
-from atoll.protocol.wire.ticket import Entry, Seat
+from atoll.protocol.wire.ticket import Badge, Entry
+from atoll.protocol.wire.transport import Transport
 
 from .ticket_book import MAX_ENTRIES, TicketBook
 
 
 class _Stored(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="tickets 1"):
-    seat: Seat | None
+    badge: Badge | None
     entries: list[Entry]
 
 
@@ -35,8 +37,8 @@ class TicketFile:
         """Return whether a peer has stored tickets of this run in the folder."""
         return self._path is not None and self._path.exists()
 
-    def load(self, book: TicketBook, warn: Callable[[str], None]) -> Seat | None:
-        """Add the stored entries to ``book``, and return the peer's own seat. Damage is reported to ``warn``."""
+    def load(self, book: TicketBook, warn: Callable[[str], None]) -> Badge | None:
+        """Add the stored entries to ``book``, and return the peer's own badge. Damage is reported to ``warn``."""
         fix = "they are fetched from other peers again, and a node may need its invitation"
         try:
             data = self._read()
@@ -47,18 +49,18 @@ class TicketFile:
             warn(f"the tickets in {self._path} cannot be read ({getattr(error, 'strerror', 'damaged')}); {fix}")
             return None
         damaged: list[Entry] = []
-        own_seat = [] if stored.seat is None else [stored.seat]
-        for entry in [*stored.entries, *own_seat]:
+        own_badge = [] if stored.badge is None else [stored.badge]
+        for entry in [*stored.entries, *own_badge]:
             try:
                 book.add(entry)
             except PeerMisbehaved:
                 damaged.append(entry)
         if damaged:
             warn(f"some of the tickets in {self._path} are damaged; {fix}")
-        return None if stored.seat in damaged else stored.seat
+        return None if stored.badge in damaged else stored.badge
 
-    def save(self, seat: Seat | None, entries: list[Entry]) -> None:
-        """Replace the file atomically. Raises :class:`OSError`."""
+    def save(self, seat: Badge | None, entries: list[Entry]) -> None:
+        """Replace the file atomically. ``seat`` is the peer's own badge. Raises :class:`OSError`."""
         self._write(encode(_Stored(seat, entries)))
 
     def _read(self) -> bytes | None:
@@ -70,3 +72,48 @@ class TicketFile:
     def _write(self, data: bytes) -> None:
         if self._path is not None:
             replace_file(self._path, data)
+
+
+class TicketSaver:
+    """Writes the file when its contents have changed. ``own_badge`` returns the badge to store with the entries."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        file: TicketFile,
+        book: TicketBook,
+        *,
+        own_badge: Callable[[], Badge | None],
+        warn: Callable[[str], None],
+    ) -> None:
+        self._transport = transport
+        self._file = file
+        self._book = book
+        self._own_badge = own_badge
+        self._warn = warn
+        self._is_saved = True
+        self._can_save = True
+        """Whether the last attempt to save succeeded. Only the first of several failures causes a warning."""
+        self._saving = asyncio.Lock()
+
+    def note_change(self) -> None:
+        """Make the next :meth:`save` write the file."""
+        self._is_saved = False
+
+    async def save(self) -> None:
+        """Write the file if it is out of date. After a failure, the next call tries again."""
+        async with self._saving:
+            if self._is_saved:
+                return
+            self._is_saved = True
+            try:
+                badge = self._own_badge()
+                entries = list(self._book.entries.values())
+                await self._transport.offload(self._file.save, badge, entries)
+            except OSError as error:
+                if self._can_save:
+                    self._warn(f"the run's tickets could not be saved, and this is retried: {error.strerror or error}")
+                self._is_saved = False
+                self._can_save = False
+            else:
+                self._can_save = True
