@@ -77,7 +77,9 @@ def new(
         str | None, option("--every", "Tokens or time between rounds, such as 1M or 90s.", "AMOUNT", group=ROUNDS)
     ] = None,
     quorum: Annotated[int | None, setting("--quorum", group=ROUNDS, default="a third of --peers, from 2 to 9")] = None,
-    max_group: Annotated[int | None, setting("--max-group", group=ROUNDS)] = None,
+    max_group: Annotated[
+        int | None, setting("--max-group", group=ROUNDS, default="up to 1.5 times --peers, or 4 more")
+    ] = None,
     average: Annotated[str | None, setting("--average", group=ROUNDS)] = None,
     weights: Annotated[str | None, setting("--weights", group=ROUNDS)] = None,
     codec: Annotated[str | None, setting("--codec", "How pseudo-gradients are compressed.", ROUNDS)] = None,

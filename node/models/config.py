@@ -287,7 +287,7 @@ class InnerConfig(Table):
     beta1: float = Field(default=0.9, ge=0, lt=1)
     """The decay of AdamW's moving average of gradients."""
     beta2: float = Field(default=0.95, ge=0, lt=1)
-    """The decay of AdamW's moving average of squared gradients."""
+    """The decay of AdamW's moving average of squared gradients. New pre-training runs with Muon have up to 0.99."""
     weight_decay: float = Field(default=INNER["weight_decay"], ge=0, le=10)
     """The decoupled weight decay, which applies only to weight matrices."""
     batch: int = Field(default=INNER["batch"], ge=1, le=1 << 16)

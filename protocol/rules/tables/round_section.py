@@ -60,7 +60,12 @@ class RoundSection(Section):
         description="planned nodes or lanes; those present divide a batch of nodes * inner.batch by their speed. With "
         "0, each has inner.batch",
     )
-    quorum: int = Field(ge=1, le=MAX_MEMBERS, description="number of peers that must be ready before a round starts")
+    quorum: int = Field(
+        ge=1,
+        le=MAX_MEMBERS,
+        description="number of peers that must be ready before a round starts; with an allowance, a quorum of 3 or "
+        "more is also the fewest votes and full contributions",
+    )
     max_group: int = Field(
         ge=1,
         le=MAX_MEMBERS,
@@ -74,7 +79,10 @@ class RoundSection(Section):
         ge=0, le=1, description="how long to wait for late peers, as a fraction of the inner steps' duration"
     )
     overlap: int = Field(
-        ge=0, le=10**6, description="inner steps that a peer may train while its round is in flight; 0 disables it"
+        ge=0,
+        le=10**6,
+        description="inner steps that a peer may train while its round is in flight; 0 disables it, and with a token "
+        "budget and no stages, inner_steps / fragments means no limit",
     )
     merge: Literal["carry", "mix", "overwrite", "eager", "delay"] = Field(
         description='how to merge overlapped steps: "carry" keeps them; "mix", "overwrite", "eager" and "delay" are '
