@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from statistics import median_high
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,6 +26,7 @@ from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.vectors import copy_into
 from atoll.protocol.diloco.overlap import Merge, Overlap
 from atoll.protocol.diloco.staleness import HALF, shorten
+from atoll.protocol.rules.counting.work import contributors_of
 from atoll.protocol.rules.round_slots import place
 from atoll.protocol.wire.control_messages import Call
 from atoll.protocol.wire.messages import GENESIS, Body, Member
@@ -220,8 +222,8 @@ class IslandControl:
         """Return the sample units to ask for, besides those that we hold and that rounds in flight will grant."""
         work = self.accounts.snapshot(snapshot, call.fragment)
         target = self._lease_target(work)
-        if call.leases and work.leased:
-            target = 0  # A peer that still has samples asks for more in the next regular round.
+        if call.leases and work.leased and not self._manifest.trains_through:
+            target = 0  # It asks for more in the next regular round, during which it needs few samples or none.
         return max(target - work.leased - self._flights.wanted(), 0)
 
     def _lease_target(self, work: Snapshot) -> int:
@@ -261,7 +263,10 @@ class IslandControl:
         if self._island is None or not body.chunks or body.outer_step >= self._manifest.outer_steps:
             return 0
         tokens = self.accounts.progress(self._island.progress(), body.fragment).tokens
-        age = self.accounts.grow_old(body.fragment, missed=tokens > 0 and share < HALF)
+        usual_steps = 0
+        if self._manifest.trains_through and self._manifest.batch:
+            usual_steps = median_high([member.steps for member in contributors_of(body)] or [0])
+        age = self.accounts.grow_old(body.fragment, missed=tokens > 0 and share < HALF, usual_steps=usual_steps)
         if not self._manifest.stale.drops(age):
             return 0
         self.accounts.grow_old(body.fragment, missed=False)  # The work that follows starts at age 0.

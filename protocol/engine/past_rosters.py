@@ -131,9 +131,11 @@ class PastRosters:
                 self.contributors.append(training)
 
     def _fewest_steps_after(self, seal: Seal) -> float:
-        """Return a quarter of the others' steps if this peer had none in a roster, and they can do without it."""
+        """Return a part of the others' steps if this peer had none in a roster, and they can do without it."""
         rules = self._rules
         has_just_begun = any(member.peer == self._context.me and not member.steps for member in seal.members)
+        if seal.leases and self._context.me in self._late_starters:
+            has_just_begun = True  # It got its samples in an earlier round for leases.
         if not has_just_begun or not self._manifest.is_elastic:
             return 0.0
         others_steps = [member.steps for member in seal.members if member.steps > rules.inner_steps]
@@ -141,7 +143,7 @@ class PastRosters:
             return 0.0
         if seal.leases:
             # After a round for leases, the others still have the steps that they stated in it.
-            return median_low(others_steps) / 4
+            return median_low(others_steps) / 2
         return rules.inner_steps / 4
 
     def had_turn(self, peer: PeerId, fragment: int) -> None:
