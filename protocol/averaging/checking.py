@@ -11,9 +11,7 @@ import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
-import numpy as np
 from blake3 import blake3
-from numpy.typing import NDArray
 
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import Fault, PeerMisbehaved, PeerSlow, PeerUnreachable, TransportError, fault_of
@@ -23,16 +21,15 @@ from atoll.protocol.rules.averaged_chunk import index_of
 from atoll.protocol.rules.deadline import chunk_seconds, slowest_link
 from atoll.protocol.rules.pace import Course
 from atoll.protocol.wire.control_messages import Doubt
-from atoll.protocol.wire.messages import Body, Seal, encode
+from atoll.protocol.wire.messages import Body, encode
 
 from .checks import Checks
-from .device_encoder import Encoded
 from .evidence import fetch
 from .inspection.free_riding import EXAMINE_EVERY
 from .inspection.magnitudes import EXCESSIVE, Screen
 from .notary import Attester, Notary
 from .proofs import Lie, Proof, find_lie, signed_limit
-from .round_state import RoundState, Surroundings, chunks_of
+from .round_state import RoundState, chunks_of
 
 SAMPLED = 0.1
 """The share of the averages that all members together check at random."""
@@ -45,16 +42,10 @@ MAX_DOUBTS = 2
 class Checking(RoundState):
     """The part of :class:`.round.Round` that checks the reducers. It does nothing without ``round.check``."""
 
-    def __init__(
-        self,
-        around: Surroundings,
-        seal: Seal,
-        signature: bytes,
-        roster_id: bytes,
-        theta: NDArray[np.float32] | Encoded | None,
-    ) -> None:
-        super().__init__(around, seal, signature, roster_id, theta)
-        is_checked = around.manifest.round.is_checked and bool(seal.parts)
+    def _set_up(self) -> None:
+        super()._set_up()
+        around = self.around
+        is_checked = around.manifest.round.is_checked and bool(self.seal.parts)
         self._notary = Notary(around.manifest, self.seal, around.signer) if is_checked else None
         self._key = around.transport.nonce() if is_checked else b""
         """The secret from which this member's sample follows."""

@@ -8,31 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import numpy as np
-from numpy.typing import NDArray
-
 from atoll.protocol.base.errors import Fault, RoundVoid
 from atoll.protocol.rules.attestation import expected_members
-from atoll.protocol.wire.messages import Seal
 from atoll.protocol.wire.transport import PeerId
 
 from .checking import Checking
-from .device_encoder import Encoded
-from .round_state import Surroundings
 
 
 class EmptyAverages(Checking):
     """The part of :class:`.round.Round` that deals with empty averages."""
 
-    def __init__(
-        self,
-        around: Surroundings,
-        seal: Seal,
-        signature: bytes,
-        roster_id: bytes,
-        theta: NDArray[np.float32] | Encoded | None,
-    ) -> None:
-        super().__init__(around, seal, signature, roster_id, theta)
+    def _set_up(self) -> None:
+        super()._set_up()
         self.spoilers: list[PeerId] = []
         """The reducers that left chunks empty although enough contributors were there."""
         self.is_fruitless = False

@@ -6,22 +6,18 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Sequence
 
-import numpy as np
-from numpy.typing import NDArray
-
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import Fault, PeerMisbehaved
 from atoll.protocol.rules.cost import Routes, cut, divide
 from atoll.protocol.rules.deadline import chunk_seconds, transfer_seconds
 from atoll.protocol.rules.versions import MERGING_PROTOCOL
 from atoll.protocol.wire.control_messages import Reassign
-from atoll.protocol.wire.messages import Part, Seal
+from atoll.protocol.wire.messages import Part
 from atoll.protocol.wire.transport import PeerId
 
-from .device_encoder import Encoded
 from .reducer import Reducer
 from .roster_builder import rates_of
-from .round_state import RoundState, Surroundings, chunks_of
+from .round_state import RoundState, chunks_of
 
 MAX_WORK = 8
 """The most partitions, per roster member, that this peer tracks at once. An honest leader causes only a few."""
@@ -60,15 +56,8 @@ def _consecutive(indices: Sequence[int]) -> list[range]:
 class Reassignment(RoundState, ABC):
     """The part of :class:`.round.Round` that detects failed reducers, and sends and applies reassignments."""
 
-    def __init__(
-        self,
-        around: Surroundings,
-        seal: Seal,
-        signature: bytes,
-        roster_id: bytes,
-        theta: NDArray[np.float32] | Encoded | None,
-    ) -> None:
-        super().__init__(around, seal, signature, roster_id, theta)
+    def _set_up(self) -> None:
+        super()._set_up()
         self._issued: list[Reassign] = []
         """The reassignments that this peer issued as leader. It repeats them in case a message was lost."""
         self._serving: dict[tuple[int, int], Reducer] = {}

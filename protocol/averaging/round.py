@@ -19,9 +19,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
-import numpy as np
-from numpy.typing import NDArray
-
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import PeerMisbehaved, PeerSlow, RoundVoid, TransportError
 from atoll.protocol.codecs import averages_codec
@@ -29,17 +26,15 @@ from atoll.protocol.membership.bandwidth import Account
 from atoll.protocol.rules.averaged_chunk import hash_chunk, is_empty
 from atoll.protocol.rules.pace import Course, course_of
 from atoll.protocol.wire.control_messages import Ballot, Control, Doubt, Ping, Reassign, Receipt, Voided
-from atoll.protocol.wire.messages import Commit, Part, Seal
+from atoll.protocol.wire.messages import Commit, Part
 from atoll.protocol.wire.transport import PeerId, Stream
 
 from .all_reduce import PROTOCOL as REDUCE
 from .all_reduce import Hello, Progress, exchange
 from .contribution import Contribution, watched
-from .device_encoder import Encoded
 from .reassignment import Reassignment
 from .reducer import Reducer
 from .round_state import CHUNK_RETRY as CHUNK_RETRY
-from .round_state import Surroundings
 from .voting import Voting
 
 UNEVEN_RATIO = 1.5
@@ -58,15 +53,8 @@ class Round(Reassignment, Voting):
             encoding of them. None if this peer's weight is 0.
     """
 
-    def __init__(
-        self,
-        around: Surroundings,
-        seal: Seal,
-        signature: bytes,
-        roster_id: bytes,
-        theta: NDArray[np.float32] | Encoded | None,
-    ) -> None:
-        super().__init__(around, seal, signature, roster_id, theta)
+    def _set_up(self) -> None:
+        super()._set_up()
         self._exchanges: dict[asyncio.Task[None], Progress] = {}
         """The task and the progress of each partition that another peer reduces."""
         self._streams: dict[int, Stream] = {}
@@ -74,7 +62,7 @@ class Round(Reassignment, Voting):
         self._sent = 0
         self._received = 0
         """The bytes sent and received on the reduce streams that have been closed."""
-        self._carried_before = around.carried() if around.carried is not None else None
+        self._carried_before = self.around.carried() if self.around.carried is not None else None
         """The bytes sent and received by all of this peer's rounds when this one began."""
         self._final_account: Account | None = None
         """The :meth:`account` at the moment when the last average arrived."""

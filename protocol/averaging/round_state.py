@@ -148,6 +148,10 @@ class RoundState:
         self._gone: set[int] = set()
         """The members and helpers that have said that they leave the round."""
         self._changed = Wakeup()
+        self._set_up()
+
+    def _set_up(self) -> None:
+        """Create the attributes of one part of the round. Each part extends this in place of the constructor."""
 
     def _find_maybe_slow(self) -> set[int]:
         maybe_slow = set(self._slow)

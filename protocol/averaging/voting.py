@@ -9,21 +9,17 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
-import numpy as np
-from numpy.typing import NDArray
-
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid
 from atoll.protocol.rules.averaged_chunk import Averaged, clipping_of, idleness_of, unpack
 from atoll.protocol.rules.commits import check_body, check_child, make_body, new_votes, votes_needed
 from atoll.protocol.wire.control_messages import Ballot, Committed
-from atoll.protocol.wire.messages import Body, ChunkEntry, Commit, Seal, Vote, hash_of, vote_bytes
+from atoll.protocol.wire.messages import Body, ChunkEntry, Commit, Vote, hash_of, vote_bytes
 from atoll.protocol.wire.transport import PeerId
 
-from .device_encoder import Encoded
 from .empty_averages import EmptyAverages
 from .gathering import Gathering
-from .round_state import Surroundings, chunks_of
+from .round_state import chunks_of
 
 MAX_PROPOSALS = 2
 """The most bodies accepted from one member for one roster: one as leader, and one more after a reassignment."""
@@ -50,18 +46,11 @@ class Proposal:
 class Voting(EmptyAverages, Gathering):
     """The part of :class:`.round.Round` that turns the averaged chunks into a commit."""
 
-    def __init__(
-        self,
-        around: Surroundings,
-        seal: Seal,
-        signature: bytes,
-        roster_id: bytes,
-        theta: NDArray[np.float32] | Encoded | None,
-    ) -> None:
-        super().__init__(around, seal, signature, roster_id, theta)
-        self._is_only_round = around.manifest.round.in_flight == 1
+    def _set_up(self) -> None:
+        super()._set_up()
+        self._is_only_round = self.around.manifest.round.in_flight == 1
         """Whether the run has one round in flight at a time, so that no other can change the head meanwhile."""
-        self._votes_needed = votes_needed(seal, around.manifest)
+        self._votes_needed = votes_needed(self.seal, self.around.manifest)
         self.proposals: dict[bytes, Proposal] = {}
         """The proposals by commit id."""
         self.signed: bytes | None = None
