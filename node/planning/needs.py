@@ -1,0 +1,214 @@
+"""Predicts the memory that one node needs and the time of its inner step, before any averaging."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from dataclasses import dataclass, replace
+from functools import lru_cache
+
+from atoll.node.organiser.drafts.stage_drafts import IN_FLIGHT_PER_STAGE
+from atoll.node.sizing import host
+from atoll.node.sizing.choice import Hardware, Workload, choose_fit
+from atoll.node.sizing.device import DEVICE_CODECS, Fit
+from atoll.node.sizing.shape import ModelShape
+from atoll.protocol.rules.manifest import rounds_in_flight
+
+from .job import Job, Settings
+from .lanes import Pipeline, as_nodes, stage_of, stages_of
+from .machines import Gpu, Machine
+
+BLOCK_TRAFFIC = 400
+"""The bytes that a token moves in device memory outside the matrix products, for each unit of width in each layer.
+
+Counted for the uncompiled forward and backward pass by ``python -m bench.plan traffic``.
+"""
+LOGIT_TRAFFIC = 48
+"""The same for each logit."""
+REACHED = 0.8
+"""The assumed share of a GPU's peak speed, or of its memory bandwidth, that a single large operation reaches."""
+MUON_OPERATIONS = 25
+"""The operations of Muon's orthogonalisation, per parameter and unit of the model's width."""
+ACTIVATION_BYTES = 1.03
+"""The bytes of an int8 activation with its share of the block's scale."""
+MACHINE_GPUS = 8
+"""A node with more GPUs is taken to span several machines."""
+FLOAT32_SLOWDOWN = 8
+"""How much slower a card without bfloat16 is in float32 than in float16."""
+
+
+@dataclass(frozen=True)
+class Needs:
+    """What one node of a kind of machine needs, and how fast it is. With stages, it has one on each of its GPUs."""
+
+    machine: Machine
+    device: Fit
+    ram: int
+    offloads: bool
+    disk: int
+    step_seconds: float
+    """The time of an inner step, including any waits within a pipeline."""
+    compute_seconds: float
+    """The part of that time in which the device computes, averaged over the stages."""
+    repeated: float = 0.0
+    """The share of the computation that repeats forward passes to save memory."""
+    link_seconds: float = 0.0
+    """The part of a step in which activations occupy the node's link."""
+    peers: int = 1
+    """The number of peers that share the node's link in rounds: one for each stage that it holds."""
+    counted: float = 1.0
+    """The share of its tokens that counts within the run's allowance."""
+    update_seconds: float = 0.0
+    """The part of a step that does not grow with the batch."""
+    size: float = 1.0
+    """Its batch as a multiple of the planned one."""
+    arrived: float = 1.0
+    """The share of its work that arrives, in a run whose batch and rounds count only that."""
+
+    @property
+    def fits(self) -> bool:
+        return self.device.fits and (self.machine.ram is None or self.ram <= self.machine.ram)
+
+
+@lru_cache(maxsize=4096)
+def _fits(run: Workload, shape: ModelShape, stages: int, card: Hardware, gpus: int) -> dict[ModelShape, Fit]:
+    return {stage: choose_fit(run, stage, card, shards=gpus) for stage in dict.fromkeys(stages_of(shape, stages))}
+
+
+def _host_settings(job: Job, settings: Settings, peer: Machine) -> host.HostSettings:
+    return host.HostSettings(
+        codec=settings.format,
+        group=min(settings.max_group, job.nodes if settings.stages == 1 else job.gpus // settings.stages),
+        fragments=settings.fragments,
+        in_flight=rounds_in_flight(settings.overlap, settings.fragments, settings.inner_steps),
+        overlap=settings.overlap > 0,
+        on_gpu=peer.gpu.name != "cpu",
+        processes=min(peer.gpus, MACHINE_GPUS),
+    )
+
+
+def _device_fits(job: Job, settings: Settings, peer: Machine) -> dict[ModelShape, Fit]:
+    """Return how each distinct stage, or else the whole model, fits the devices of a peer with default options."""
+    on_host = _host_settings(job, settings, peer)
+    has_stages = settings.stages > 1
+    has_one_round = settings.fragments == 1 or settings.overlap * settings.fragments <= settings.inner_steps
+    encoding_vectors = 0
+    if on_host.on_gpu and settings.codec in DEVICE_CODECS and has_one_round:
+        encoding_vectors = 2 if on_host.has_residual else 1
+    run = Workload(
+        settings.batch,
+        job.optimizer,
+        micro_batch=1 if has_stages else None,
+        in_flight=IN_FLIGHT_PER_STAGE * settings.stages if has_stages else 0,
+        encoding_vectors=encoding_vectors,
+        snapshot_share=1 / settings.fragments if on_host.overlap else 0.0,
+        is_batch_variable=settings.nodes > 0,
+    )
+    kind = "cuda" if on_host.on_gpu else "cpu"
+    card = Hardware(kind, int(peer.gpu.gigabytes * 2**30), peer.gpu.precision, has_bitsandbytes=True)
+    return _fits(run, job.shape, settings.stages, card, peer.gpus)
+
+
+def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
+    """Return the memory and the speed of a node with default options. Each of its stages counts as the hardest one."""
+    peer = as_nodes(machine, settings.stages)
+    peers = machine.gpus // peer.gpus
+    shape = stage_of(job.shape, settings.stages)
+    stages = stages_of(job.shape, settings.stages)
+
+    fits = _device_fits(job, settings, peer)
+    device = max(fits.values(), key=lambda fit: fit.hardship)
+    on_host = replace(_host_settings(job, settings, peer), encodes_on_device=device.settings.encoding_vectors > 0)
+    on_host = host.choose_offload(
+        shape, on_host, peer.ram or math.inf, device.settings, is_pretrained=job.is_pretrained
+    )
+    ram = peers * host.host_memory(shape, on_host, device.settings, is_pretrained=job.is_pretrained).total
+    disk = peers * host.disk_space(shape, on_host, is_pretrained=job.is_pretrained).total
+
+    # The seconds of each stage: for one sequence, for the repeated part of that, and for the optimizer's update.
+    passes = stage_seconds(job, settings, machine)
+    repeats = [
+        seconds * _repeats(fits[stage]) / _passes(stage, fits[stage])
+        for seconds, stage in zip(passes, stages, strict=True)
+    ]
+    updates = [0.0]
+    if job.optimizer == "muon" and not shape.frozen and not job.step_time:
+        updates = [MUON_OPERATIONS * shape.width * stage.trained / _speed(job, peer, device) for stage in stages]
+    compute = settings.batch * statistics.fmean(passes) + statistics.fmean(updates)
+    needs = Needs(
+        machine,
+        device,
+        ram,
+        on_host.is_offloaded,
+        disk,
+        step_seconds=compute,
+        compute_seconds=compute,
+        repeated=settings.batch * statistics.fmean(repeats) / compute,
+        update_seconds=max(updates),
+    )
+    if settings.stages == 1:
+        return needs
+
+    relay = math.inf
+    if job.is_behind_nat:
+        lanes = job.gpus // settings.stages
+        relay = job.relay / lanes
+    lane = Pipeline(machine, passes, job.shape.context * job.shape.width * ACTIVATION_BYTES, job.rtt, relay)
+    step = lane.seconds(settings.batch) + max(updates)
+    return replace(needs, step_seconds=step, link_seconds=settings.batch * lane.link_seconds, peers=peers)
+
+
+def stage_seconds(job: Job, settings: Settings, machine: Machine) -> list[float]:
+    """Return the seconds that each stage, or else the whole model, computes for one sequence on a kind of machine."""
+    if job.step_time:
+        return [job.step_time / machine.speed / settings.batch] * settings.stages
+    peer = as_nodes(machine, settings.stages)
+    seconds = {
+        stage: _passes(stage, fit) * _forward_operations(job.shape, stage) / _pass_speed(job, stage, peer, fit)
+        for stage, fit in _device_fits(job, settings, peer).items()
+    }
+    return [seconds[stage] for stage in stages_of(job.shape, settings.stages)]
+
+
+def reachable_mfu(job: Job, gpu: Gpu, stage: ModelShape | None = None) -> float:
+    """Return the share of a card's peak speed that the passes through a stage, or else the whole model, reach.
+
+    Norms, activations and the loss wait for the memory between the matrix products. Their bytes grow with the width
+    and the products with its square, so a narrow model cannot keep a card with much arithmetic busy.
+    """
+    if job.is_mfu_fixed:
+        return job.mfu
+    stage = stage or job.shape
+    traffic = BLOCK_TRAFFIC * stage.layers * stage.width + LOGIT_TRAFFIC * stage.vocab
+    waiting = traffic * stage.context / gpu.bandwidth
+    computing = 3 * _forward_operations(job.shape, stage) / (gpu.tflops * 1e12)
+    return min(job.mfu, REACHED * computing / (computing + waiting))
+
+
+def _pass_speed(job: Job, stage: ModelShape, peer: Machine, device: Fit) -> float:
+    """Like :func:`_speed`, within what the memory allows the passes through ``stage``."""
+    within_memory = peer.gpus * peer.gpu.tflops * 1e12 * reachable_mfu(job, peer.gpu, stage)
+    return min(_speed(job, peer, device), within_memory)
+
+
+def _speed(job: Job, peer: Machine, device: Fit) -> float:
+    """Return the floating-point operations per second of a peer."""
+    slowdown = 1 if device.settings.precision == peer.gpu.precision else FLOAT32_SLOWDOWN
+    return peer.gpus * peer.gpu.tflops * 1e12 * job.mfu / slowdown
+
+
+def _repeats(device: Fit) -> int:
+    return device.settings.checkpointing + device.settings.recompute
+
+
+def _passes(shape: ModelShape, device: Fit) -> int:
+    """Return the cost of training on a sequence, in forward passes. Frozen weights need no gradients."""
+    return (2 if shape.frozen else 3) + _repeats(device)
+
+
+def _forward_operations(whole: ModelShape, stage: ModelShape) -> float:
+    """Return the floating-point operations of one sequence's forward pass through a stage or the whole model."""
+    weights = stage.total - stage.embeddings + stage.vocab * stage.width  # The input embedding is only looked up.
+    if whole.experts:  # A token meets only its own experts, whose widths add up to ``ffn``.
+        weights -= stage.layers * max(whole.experts // whole.layers - 3 * whole.width * whole.ffn, 0)
+    return (2 * weights + 2 * stage.layers * stage.width * stage.context) * stage.context
