@@ -7,6 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -137,13 +138,13 @@ def show(
             survey = survey_of(config, None)
             folder = None
             context = 1
-    epoch = checks.epoch_tokens(config, folder, context, survey.index) or 0
+    epoch = checks.measure_epoch(config, folder, context, survey.index) or Epoch(0)
     if seen:
-        seen["epoch_tokens"] = int(epoch)
-    elif isinstance(epoch, Epoch):
-        epoch.trained_shares = None  # Only a tokenizer shows what is trained.
+        seen["epoch_tokens"] = epoch.tokens
+    else:
+        epoch = replace(epoch, trained_shares=None)  # Only a tokenizer shows what is trained.
     if json:
-        rest = {"warnings": checks.survey_warnings(survey), "sources": checks.source_uses(epoch, epoch)}
+        rest = {"warnings": checks.survey_warnings(survey), "sources": checks.source_uses(epoch.tokens, epoch)}
         print_json(_as_json(survey) | seen | rest)
         return 0
     files, skipped = survey.selection.files, survey.selection.skipped
@@ -158,7 +159,8 @@ def show(
         typer.echo(f"… and {several(more, 'more file')}, which --json lists")
     typer.echo("\n".join(totals(survey)))
     if config.weights:
-        typer.echo("\n".join(["shares, and epochs until a source is used up:", *checks.source_lines(epoch, epoch)]))
+        sources = checks.source_lines(epoch.tokens, epoch)
+        typer.echo("\n".join(["shares, and epochs until a source is used up:", *sources]))
     if seen:
         print_view(seen, is_mixture=bool(config.weights))
     elif survey.first is not None:

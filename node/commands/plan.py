@@ -191,9 +191,10 @@ def plan(
         print_draft(draft, output, partial(typer.echo, err=as_json))
     if as_json:
         job = planned.found.job
+        epoch_tokens = None if planned.epoch is None else planned.epoch.tokens
         further: dict[str, Any] = {
             "manifest": None if draft is None else str(output),
-            "epochs": planned.epoch and job.tokens / planned.epoch,
+            "epochs": epoch_tokens and job.tokens / epoch_tokens,
             "sources": source_uses(job.tokens, planned.epoch),
             "optimizer": job.optimizer,
             "learning_rates": planned.learning_rates,

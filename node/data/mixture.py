@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
@@ -137,11 +138,15 @@ def _key(path: str) -> str:
     return hashlib.sha256(path.rstrip("/").encode()).hexdigest()[:12]
 
 
-class Epoch(int):
-    """The tokens of a mixture until its first source is used up. ``sources`` has each one's name, share and tokens."""
+@dataclass(frozen=True)
+class Epoch:
+    """One pass over a run's data. That of a mixture ends when its first source is used up."""
 
-    sources: list[tuple[str, float, int]]
-    trained_shares: list[float] | None = None
+    tokens: int
+    """Its tokens, including padding as budgets do."""
+    sources: Sequence[tuple[str, float, int]] = ()
+    """The name, share and tokens of each source of a mixture. Other data has none."""
+    trained_shares: Sequence[float] | None = None
     """Each source's share of the tokens that count towards the loss, if that is known."""
 
 
@@ -183,12 +188,12 @@ class Mixture:
         # The last source has no weight if it is that of --val-data.
         for name, weight, schedule in zip(self.names, self.weights, self.sources, strict=False):
             sources.append((name, weight / sum(self.weights), schedule.units * self.context))
-        epoch = Epoch(round(min(tokens / share for _, share, tokens in sources if share)))
-        epoch.sources = sources
+        until_first_end = round(min(tokens / share for _, share, tokens in sources if share))
         trained = [weight * self._trained_part(number) for number, weight in enumerate(self.weights)]
+        trained_shares = None
         if self._has_trained_counts and any(trained):
-            epoch.trained_shares = [part / sum(trained) for part in trained]
-        return epoch
+            trained_shares = [part / sum(trained) for part in trained]
+        return Epoch(until_first_end, sources, trained_shares)
 
     def _trained_part(self, source: int) -> float:
         """Return how much of a source's sequences is trained: all of plain text, but no prompt and no padding."""

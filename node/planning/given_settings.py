@@ -6,9 +6,10 @@ from collections.abc import Iterator
 from dataclasses import fields, replace
 from typing import Any
 
+from atoll.node.data.mixture import Epoch
 from atoll.node.models.presets import DEFAULT_PRESET, INNER, PRESETS
 from atoll.node.organiser.drafts import scaling
-from atoll.node.organiser.drafts.data_checks import broken_rows, epoch_tokens, survey_for, survey_warnings
+from atoll.node.organiser.drafts.data_checks import broken_rows, measure_epoch, survey_for, survey_warnings
 from atoll.node.organiser.drafts.flags import FLAG_OF, FLAGS
 from atoll.node.organiser.drafts.model_pins import inner_defaults
 from atoll.node.organiser.drafts.model_turns import with_markers
@@ -72,8 +73,8 @@ def shape(
     return ModelShape.from_preset(given.model.preset, **sizes) if given.model.preset and sizes else found
 
 
-def with_data(given: RunSettings, model: ModelShape) -> tuple[ModelShape, int | None, list[str]]:
-    """Return the shape for the given data, the tokens of an epoch, and warnings about what is lost of the data."""
+def with_data(given: RunSettings, model: ModelShape) -> tuple[ModelShape, Epoch | None, list[str]]:
+    """Return the shape for the given data, the size of an epoch, and warnings about what is lost of the data."""
     choice = given.model
     table = given.data_table(is_bytes=not (choice.model or choice.tokenizer))
     tokenizer = choice.tokenizer
@@ -83,7 +84,7 @@ def with_data(given: RunSettings, model: ModelShape) -> tuple[ModelShape, int | 
     lost = [] if survey is None else [*broken_rows(survey), *survey_warnings(survey)]
     has_examples = survey is None or survey.tally is None or survey.tally.has_examples
     model = replace(model, is_packed=has_examples and data.packing == "best-fit")
-    epoch = epoch_tokens(data, folder, context, survey.index if survey else None)
+    epoch = measure_epoch(data, folder, context, survey.index if survey else None)
     return model, epoch, lost
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
+from atoll.node.data.mixture import Epoch
 from atoll.node.organiser.drafts.data_checks import check_length, describe_epochs, tokens_for
 from atoll.node.organiser.drafts.flags import EXAMPLE_FLAGS
 from atoll.node.organiser.drafts.new_draft import Draft, DraftOptions, check_output, write_draft
@@ -103,11 +104,11 @@ class PlanOptions:
 
 @dataclass(frozen=True)
 class Plan:
-    """The chosen settings with their prediction. ``epoch`` is the tokens in one pass over the data, if known."""
+    """The chosen settings with their prediction. ``epoch`` is the size of one pass over the data, if known."""
 
     options: PlanOptions
     found: Prediction
-    epoch: int | None
+    epoch: Epoch | None
     warnings: list[str]
 
     @property
@@ -163,7 +164,7 @@ def make_plan(options: PlanOptions) -> Plan:
 
     sizes = {"parameters": options.parameters, "layers": options.layers, "width": options.width}
     shape = planned_shape(given, **sizes) if model else given_settings.shape(given, **sizes)
-    epoch: int | None = None
+    epoch: Epoch | None = None
     data_warnings: list[str] = []
     if options.has_data:
         shape, epoch, data_warnings = given_settings.with_data(given, shape)

@@ -37,8 +37,8 @@ SAMPLE_BYTES, SAMPLES = 4096, 64
 """How much of a text in memory is tokenised to estimate its tokens."""
 
 
-def epoch_tokens(data: DataConfig, tokenizer: Path | None, context: int, index: Index | None) -> int | None:
-    """Return the tokens of one epoch, including padding as budgets do, or None if this machine cannot tell.
+def measure_epoch(data: DataConfig, tokenizer: Path | None, context: int, index: Index | None) -> Epoch | None:
+    """Return the size of one epoch, or None if this machine cannot tell.
 
     Args:
         data: The run's data.
@@ -52,7 +52,7 @@ def epoch_tokens(data: DataConfig, tokenizer: Path | None, context: int, index: 
         schedule = schedule_for(data, index, context, is_bytes=tokenizer is None)
         if isinstance(schedule, Mixture):
             return schedule.epoch()
-        return schedule.units * context
+        return Epoch(schedule.units * context)
     try:
         text = load(data, context).train
     except DataError:
@@ -62,7 +62,7 @@ def epoch_tokens(data: DataConfig, tokenizer: Path | None, context: int, index: 
         starts = range(0, length, max(length // SAMPLES, SAMPLE_BYTES))
         sample = b"".join(text[start : start + SAMPLE_BYTES].tobytes() for start in starts)
         length = length * len(load_tokenizer(tokenizer).encode(sample.decode("utf-8", "ignore"))) // len(sample)
-    return Units(length, context, 0).windows * context
+    return Epoch(Units(length, context, 0).windows * context)
 
 
 def check_length(**lengths: object) -> None:
@@ -72,21 +72,21 @@ def check_length(**lengths: object) -> None:
         raise UsageError(f"--{used[0]} and --{used[1]} both set the length of the run; give only one of them")
 
 
-def tokens_for(epochs: float, epoch: int | None) -> int:
-    """Return the token budget of ``epochs`` epochs of ``epoch`` tokens. Raises :class:`UsageError`."""
+def tokens_for(epochs: float, epoch: Epoch | None) -> int:
+    """Return the token budget of ``epochs`` epochs. Raises :class:`UsageError`."""
     if not 0 < epochs <= 1e6:
         raise UsageError(f"--epochs: expected a number above 0, such as 3 or 0.5, found {epochs:g}")
     if epoch is None:
         raise UsageError("--epochs needs the size of the data, which is private or not here; give --tokens instead")
-    return math.ceil(epochs * epoch)
+    return math.ceil(epochs * epoch.tokens)
 
 
-def epoch_of(manifest: Manifest, folder: Path | None = None) -> int | None:
-    """Return :func:`epoch_tokens` for a manifest. ``folder`` holds its pinned files."""
+def epoch_of(manifest: Manifest, folder: Path | None = None) -> Epoch | None:
+    """Return :func:`measure_epoch` for a manifest. ``folder`` holds its pinned files."""
     if is_module(manifest.model):
         return None
     model, data = read_model_table(manifest.model), DataConfig.from_table(manifest.data)
-    return epoch_tokens(data, spec_of(model).tokenizer_folder(), model.context, _index(data, folder))
+    return measure_epoch(data, spec_of(model).tokenizer_folder(), model.context, _index(data, folder))
 
 
 def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None = None) -> tuple[list[str], list[str]]:
@@ -95,8 +95,8 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
     if epoch is None:
         return [], []
     if rules.by == "time":
-        line = f"epochs: one for every {epoch:,} tokens that the nodes train in the run's time"
-        return [line, *source_lines(epoch, epoch)], []
+        line = f"epochs: one for every {epoch.tokens:,} tokens that the nodes train in the run's time"
+        return [line, *source_lines(epoch.tokens, epoch)], []
     if manifest.round_tokens:
         return describe_epochs(manifest.round_tokens * manifest.budget.rounds, epoch)
     peers = peers or rules.quorum
@@ -105,9 +105,9 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
     return describe_epochs(step * rules.inner_steps * manifest.budget.rounds, epoch, condition)
 
 
-def source_uses(tokens: float, epoch: int | None) -> list[dict[str, Any]]:
+def source_uses(tokens: float, epoch: Epoch | None) -> list[dict[str, Any]]:
     """Return the JSON fields of each weighted source in a run of ``tokens``. Its own ``tokens`` are one epoch of it."""
-    if not isinstance(epoch, Epoch):
+    if epoch is None:
         return []
     return [
         {"name": name, "share": share, "tokens": size, "epochs": tokens * share / size, "trained_share": trained}
@@ -115,7 +115,7 @@ def source_uses(tokens: float, epoch: int | None) -> list[dict[str, Any]]:
     ]
 
 
-def source_lines(tokens: float, epoch: int | None) -> list[str]:
+def source_lines(tokens: float, epoch: Epoch | None) -> list[str]:
     """Return :func:`source_uses` as text."""
     lines = []
     for use in source_uses(tokens, epoch):
@@ -126,16 +126,16 @@ def source_lines(tokens: float, epoch: int | None) -> list[str]:
     return lines
 
 
-def describe_epochs(tokens: float, epoch: int, condition: str = "") -> tuple[list[str], list[str]]:
+def describe_epochs(tokens: float, epoch: Epoch, condition: str = "") -> tuple[list[str], list[str]]:
     """Return the line that states how often a budget of ``tokens`` passes over the data, and a warning if too often."""
-    epochs = tokens / epoch
+    epochs = tokens / epoch.tokens
     count = f"{epochs:,.0f}" if epochs >= 100 else f"{epochs:.2g}" if epochs < 1 else f"{epochs:.3g}"
-    what = "a source" if isinstance(epoch, Epoch) else "its data"
+    what = "a source" if epoch.sources else "its data"
     warning = (
         f"the run passes over {what} {count} times{condition}, and beyond {MANY_EPOCHS} epochs a model mostly "
         f"memorises; give more data, or make a shorter run, as --epochs {MANY_EPOCHS} does"
     )
-    lines = [f"epochs: about {count}{condition}, of {epoch:,} tokens each", *source_lines(tokens, epoch)]
+    lines = [f"epochs: about {count}{condition}, of {epoch.tokens:,} tokens each", *source_lines(tokens, epoch)]
     return lines, [warning] if round(epochs, 1) > MANY_EPOCHS else []
 
 

@@ -155,7 +155,9 @@ async def _epoch_reader(client: RunClient, survey: Survey, folder: Path) -> Call
 
     def epoch_tokens() -> int | None:
         with contextlib.suppress(AtollError):
-            return epoch_of(manifest, folder)
+            epoch = epoch_of(manifest, folder)
+            if epoch is not None:
+                return epoch.tokens
         return None
 
     return epoch_tokens
