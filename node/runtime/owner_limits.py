@@ -108,11 +108,11 @@ class OwnerLimits:
 
     def _reserve(self) -> float:
         """Return the bytes of the round in flight, and of those that take the node's last work."""
-        from atoll.protocol.watch.service import _round_bytes
+        from atoll.protocol.watch.service import round_bytes
 
         manifest = self._session.manifest
         self._read_newest_round()
-        per_round = max(2 * _round_bytes(manifest), self._busiest_round)
+        per_round = max(2 * round_bytes(manifest), self._busiest_round)
         return OVERHEAD * per_round * (manifest.round.fragments + 1)
 
     def look(self) -> None:

@@ -135,7 +135,7 @@ class Watch:
         texts = PageTexts(folder, manifest, options.recruiting)
         if feed is None:
             await texts.serve(transport)
-            await serve_disk(transport, folder, _round_bytes(manifest))
+            await serve_disk(transport, folder, round_bytes(manifest))
         if not options.is_enabled:
             yield
             return
@@ -163,7 +163,7 @@ class Watch:
 
                 disk_warnings = await full_disks(transport, current_address().peer_ids)
                 if is_server:
-                    free_bytes = space_if_full(folder, _round_bytes(poller.manifest))
+                    free_bytes = space_if_full(folder, round_bytes(poller.manifest))
                     if free_bytes is not None:
                         disk_warnings.append(describe_full_disk(signer.peer_id, free_bytes))
                 self._full_disks = disk_warnings
@@ -327,7 +327,7 @@ def describe_run(
         own_loop=has_own_loop(manifest),
         install=install_command(recruiting.install, is_library=has_own_loop(manifest)),
         install_tested=install_command(recruiting.install, is_library=has_own_loop(manifest), is_tested=True),
-        round_bytes=_round_bytes(manifest),
+        round_bytes=round_bytes(manifest),
         invitation=invitation,
         **recruiting.texts(),
     )
@@ -356,7 +356,7 @@ def describe_run(
 
 
 @lru_cache(maxsize=1)
-def _round_bytes(manifest: Manifest) -> int:
+def round_bytes(manifest: Manifest) -> int:
     """Return the most that a member of a balanced round sends: its contribution, and its part of the averages."""
     members = [Member("?", bytes(16), 1, 0, 0, 0.0, 0.0, True)] * manifest.round.max_group
     layouts = [chain.layout.wire(fragment) for chain in manifest.chains for fragment in range(chain.round.fragments)]

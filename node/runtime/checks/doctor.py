@@ -57,7 +57,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import check_not_banned
 from atoll.protocol.watch.phase_rows import announcement_row, phase_row
 from atoll.protocol.watch.recruiting import describe_traffic
-from atoll.protocol.watch.service import _round_bytes
+from atoll.protocol.watch.service import round_bytes
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import load_identity
 
@@ -450,7 +450,7 @@ async def _check_traffic(client: RunClient, manifest: Manifest, timeout: float) 
     if not seconds and step_times:
         median_step_time = step_times[len(step_times) // 2]
         seconds = median_step_time * rules.inner_steps / rules.fragments
-    traffic = describe_traffic(_round_bytes(manifest), use, seconds)
+    traffic = describe_traffic(round_bytes(manifest), use, seconds)
     return Finding("traffic", "ok", f"both directions together carry {traffic}; --max-traffic caps a month")
 
 
