@@ -15,6 +15,7 @@ from atoll.node.sizing.device import RUNTIME, Fit, Precision
 from atoll.node.sizing.shape import ModelShape
 
 from .device import dtype_name, free_memory, half_precision, is_unified, time_device, training_precision
+from .options import DeviceOptions
 
 CONTEXT = RUNTIME // 2
 """The bytes that a process is assumed to take on a card by asking how many are free."""
@@ -75,3 +76,24 @@ def fit_device(
     if found.is_refused:
         raise found.error(str(device))
     return found
+
+
+def fit_with_options(
+    spec: ModelSpec,
+    inner: InnerConfig,
+    device: torch.device,
+    options: DeviceOptions,
+    micro_batch: int | None,
+    in_flight: int = 0,
+) -> Fit:
+    """Return :func:`fit_device` within the memory limit and the precision that the node's owner has chosen."""
+    return fit_device(
+        spec,
+        inner,
+        device,
+        micro_batch=micro_batch,
+        limit=options.memory,
+        in_flight=in_flight,
+        precision=options.precision,
+        is_batch_variable=options.is_batch_variable,
+    )

@@ -32,7 +32,7 @@ from .device_model import MOVED_AT_ONCE as MOVED_AT_ONCE
 from .device_model import DeviceModel, to_device
 from .device_model import is_retryable as is_retryable
 from .device_model import move_weights as move_weights
-from .fitting import fit_device
+from .fitting import fit_with_options
 from .microbatch import FIRST_TRY, MicroBatch, PassCost, out_of_memory
 from .optim import progress_of_run
 from .options import DeviceOptions
@@ -98,15 +98,7 @@ class Learner(DeviceModel):
     ) -> None:
         options, spec = options or DeviceOptions(), spec_of(model)
         device = choose_device(device, had_gpu=options.had_gpu) if isinstance(device, str) else device
-        fit = fit or fit_device(
-            spec,
-            inner,
-            device,
-            micro_batch=micro_batch,
-            limit=options.memory,
-            precision=options.precision,
-            is_batch_variable=options.is_batch_variable,
-        )
+        fit = fit or fit_with_options(spec, inner, device, options, micro_batch)
         self.inner_steps, self.rounds, self.fragments = inner_steps, rounds, fragments
         self.samples = ArraySamples(text, text[:0], model.context, model.seed) if isinstance(text, np.ndarray) else text
         self._at_once = MicroBatch(fit.settings.micro_batch, inner.batch, patience)

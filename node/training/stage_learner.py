@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Protocol, TypeVar, cast
 
+import msgspec
 import numpy as np
 import torch
 from numpy.typing import NDArray
@@ -32,7 +33,7 @@ from atoll.protocol.pipeline.compute import StepShape
 from atoll.protocol.pipeline.frames import IGNORED, are_norms
 
 from .device_model import DeviceModel
-from .fitting import fit_device
+from .fitting import fit_with_options
 from .optim import progress_of_run
 from .options import DeviceOptions
 
@@ -75,16 +76,9 @@ class StageLearner(DeviceModel):
         recompute: bool = False, options: DeviceOptions | None = None, fit: Fit | None = None,
         on_notice: Callable[[str], None] = lambda _: None,
     ) -> None:  # fmt: skip
-        options, size = options or DeviceOptions(), shape.micro_batch
-        fit = fit or fit_device(
-            spec,
-            inner,
-            device,
-            micro_batch=size,
-            limit=options.memory,
-            in_flight=shape.count,
-            precision=options.precision,
-        )
+        options = options or DeviceOptions()
+        with_fixed_batch = msgspec.structs.replace(options, is_batch_variable=False)
+        fit = fit or fit_with_options(spec, inner, device, with_fixed_batch, shape.micro_batch, in_flight=shape.count)
         self._shape, self._wire, self._progress, self._samples = shape, wire, progress, samples
         self._is_first, self.recompute = spec.config.stage == 0, recompute or fit.settings.recompute
         self._inputs: Sequence[Tensor] = ()
