@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 import statistics
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
@@ -218,9 +219,15 @@ def cut(shares: Mapping[int, float], first: int, count: int) -> list[Part]:
 
 
 def shares_of(parts: Sequence[Part]) -> dict[int, float]:
-    """Return the share of each reducer of a roster."""
-    chunks = sum(part.count for part in parts)
-    return {part.reducer: part.count / chunks for part in parts}
+    """Return the share of each reducer of a roster.
+
+    Honest members take part only if each reducer has one partition, but a sound commit may give it several.
+    """
+    reduced: Counter[int] = Counter()
+    for part in parts:
+        reduced[part.reducer] += part.count
+    chunks = reduced.total()
+    return {reducer: count / chunks for reducer, count in reduced.items()}
 
 
 def link_seconds(link: Link, load: Load, share: float = 0.0, others: int = 0) -> float:

@@ -180,6 +180,10 @@ def test_the_shares_of_sealed_partitions():
     assert shares_of([Part(2, 0, 6), Part(0, 6, 2)]) == {2: 0.75, 0: 0.25}
 
 
+def test_the_share_of_a_reducer_includes_all_its_partitions():
+    assert shares_of([Part(2, 0, 5), Part(0, 5, 2), Part(2, 7, 1)]) == {2: 0.75, 0: 0.25}
+
+
 @pytest.mark.parametrize(
     ("uploads", "assumed"),
     [
