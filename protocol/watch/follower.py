@@ -10,7 +10,8 @@ from functools import partial
 from typing import Any
 
 from atoll.protocol.base.errors import PeerMisbehaved, TransportError
-from atoll.protocol.rules.commits import averaged_of, verify_commit
+from atoll.protocol.rules.commits import verify_commit
+from atoll.protocol.rules.counting.work import credited
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import COMMITS, Riding, free_riders, idle_of, judged_of, offenders, standings
 from atoll.protocol.rules.shares import counted_of
@@ -23,7 +24,7 @@ from atoll.protocol.wire.transport import PeerId, Transport
 
 from .compute.work import work_in
 from .messages import Commits
-from .updates import CommitRow
+from .updates import CommitRow, contributors_in
 
 ASKED = 3
 """The maximum number of peers that are asked in turn for their commit log."""
@@ -124,7 +125,7 @@ class Follower:
 
     def free_riders(self) -> dict[str, Riding]:
         """Return the free riders in the recent commits, by peer id."""
-        return free_riders(([peer for peer, n in row.credits.items() if n], row.idle) for row in self.commits)
+        return free_riders((contributors_in(row.credits, row.idle), row.idle) for row in self.commits)
 
     async def _reach(self, best: Head, records: Sequence[Record], patience: float) -> bool:
         """Move to ``best``, even if the tip is better, and return whether that succeeded."""
@@ -181,7 +182,7 @@ class Follower:
         return rows
 
     def _row(self, body: Body, commit_id: bytes, time: float, seconds: float | None) -> CommitRow:
-        tokens = averaged_of(body.seal, body.chunks, self._manifest.layout)
+        tokens = credited(body, self._manifest)
         boxes = {one.peer: box for one in body.seal.members if (box := box_of_member(one)) != one.peer}
         idle = {boxes.get(peer, peer): kind for peer, kind in idle_of(body).items()}
         return CommitRow(

@@ -13,7 +13,7 @@ from atoll.protocol.rules.offenders import COMMITS, Riding, Standing, free_rider
 
 from .curves import CURVE_POINTS as CURVE_POINTS
 from .curves import LOSSES, SCHEMA, Curves
-from .updates import CommitRow, FailureRow, PhaseRow
+from .updates import CommitRow, FailureRow, PhaseRow, contributors_in
 
 HISTORY_FILE = "history.sqlite"
 KEPT_ROSTERS = 1024
@@ -255,10 +255,11 @@ class History:
         for suffix in self._suffixes:
             if idle := dict(self._db.execute(f"SELECT height, kinds FROM idling{suffix}")):
                 query = f"SELECT height, credits FROM rosters{suffix} ORDER BY height DESC LIMIT {COMMITS}"
-                found |= free_riders(
-                    ([peer for peer, n in decode(members).items() if n], decode(idle[at]) if at in idle else {})
-                    for at, members in self._db.execute(query).fetchall()[::-1]
-                )
+                commits = []
+                for height, credits in self._db.execute(query).fetchall()[::-1]:
+                    kinds = decode(idle[height]) if height in idle else {}
+                    commits.append((contributors_in(decode(credits), kinds), kinds))
+                found |= free_riders(commits)
         return found
 
     def _all(self, query: str) -> str:

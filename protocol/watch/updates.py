@@ -130,12 +130,12 @@ class CommitRow(msgspec.Struct, frozen=True):
     round: int
     outer_step: int
     tokens: int
-    """The total of averaged tokens along the chain."""
+    """The total of credited tokens along the chain."""
     weight: int
     time: float
     seconds: float | None
     members: dict[str, int]
-    """The tokens that the commit averaged from each member."""
+    """The tokens that the commit credits to each member (:func:`atoll.protocol.rules.counting.work.credited`)."""
     clipped: dict[str, float] = {}
     """With robust merging, the share of each contribution that was clipped away."""
     idle: dict[str, str] = {}
@@ -154,6 +154,11 @@ class CommitRow(msgspec.Struct, frozen=True):
             box = self.boxes.get(peer, peer)
             found[box] = found.get(box, 0) + tokens
         return found
+
+
+def contributors_in(credits: dict[str, int], idle: dict[str, str]) -> list[str]:
+    """Return the contributors among a :class:`CommitRow`'s credits. A free rider is one, although it may get none."""
+    return [peer for peer, tokens in credits.items() if tokens or peer in idle]
 
 
 class LossRow(msgspec.Struct, frozen=True):
