@@ -25,13 +25,6 @@ class EmptyAverages(Checking):
         self.is_fruitless = False
         """Whether the round was aborted because most of its averages were empty."""
 
-    def _is_mostly_empty(self, are_empty: Sequence[bool]) -> bool:
-        """Return whether a commit with these chunks would use up an outer step for too little."""
-        members = enumerate(self.seal.members)
-        if not any(member.weight and number not in self._slow for number, member in members):
-            return False  # Only slow members have work, and their portions leave the other chunks empty.
-        return 2 * sum(are_empty) > len(are_empty)
-
     def _give_up_if_fruitless(self) -> None:
         """Abort a round whose averages are mostly empty. The members keep their work, and the run its outer step."""
         if not self._empty or None in self.chunks or self.outcome.done():

@@ -147,8 +147,7 @@ class Reassignment(RoundState, ABC):
 
     def _blame_stalled(self, stalled: Sequence[Part], orphaned: Sequence[int]) -> None:
         """Record a failure for each reducer of a ``stalled`` partition that has left chunks ``orphaned``."""
-        empty_count = sum(digest in self._empty for digest in self.chunks)
-        is_fruitless = 2 * empty_count > len(self.chunks)
+        is_fruitless = self._is_mostly_empty([digest in self._empty for digest in self.chunks])
         for part in stalled:
             if not any(index in chunks_of(part) for index in orphaned):
                 continue

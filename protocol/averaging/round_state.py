@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -186,6 +186,13 @@ class RoundState:
         """Whether a commit of this roster is known, even if its chunks have not all arrived."""
         outcome = self.outcome
         return outcome.done() and not outcome.cancelled() and outcome.exception() is None
+
+    def _is_mostly_empty(self, are_empty: Sequence[bool]) -> bool:
+        """Return whether a commit with these chunks would use up an outer step for too little."""
+        members = enumerate(self.seal.members)
+        if not any(member.weight and number not in self._slow for number, member in members):
+            return False  # Only slow members have work, and their portions leave the other chunks empty.
+        return 2 * sum(are_empty) > len(are_empty)
 
     def _sender(self) -> Contribution | None:
         """Return this member's contribution, or None if it has none."""

@@ -1,0 +1,52 @@
+"""Whether a leader blames a reducer that has stalled, in a round that has empty averages."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from atoll.protocol.averaging.round import Round
+from atoll.protocol.rules.cost import Relay
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.messages import GENESIS, Limit, Member, Pace, Part, Portion, Seal, hash_of
+
+RUN = Manifest.make("stall", parameters=8 * 256, theta0="0" * 64, state={"chunk": 256}, round={"pace": "majority"})
+STALLED = Part(1, 6, 2)
+
+
+async def blamed(weights, empty_count):
+    """Return the peers that member 0 blames if it has averaged six of eight chunks, and member 1 none of the rest.
+
+    Member 2 is slow, with a portion of two chunks.
+    """
+    members = [Member(str(number), bytes(16), weight, 1, 0, 1e6, 1e6, True) for number, weight in enumerate(weights)]
+    limit = Limit(Pace(60.0, 2.0, [Portion(2, 2)]), 0)
+    seal = Seal(RUN.run_id, 1, 0, GENESIS, "0", bytes(16), members, [Part(0, 0, 6), STALLED], False, limit)
+    around = SimpleNamespace(
+        transport=SimpleNamespace(peer_id="0", now=lambda: 0.0),
+        messenger=SimpleNamespace(silent_for=lambda peer, since: 0.0),
+        manifest=RUN,
+        layout=RUN.layout,
+        relay=Relay(),
+        usual=60.0,
+        carried=None,
+        events=lambda event, **fields: None,
+    )
+    current = Round(around, seal, bytes(64), hash_of(seal), None)
+    digests = [bytes([index] * 32) for index in range(6)]
+    current.chunks[:6] = digests
+    current._empty.update(digests[:empty_count])
+    current._blame_stalled([STALLED], orphaned=[6, 7])
+    return list(current.faulty)
+
+
+@pytest.mark.parametrize(
+    ("weights", "empty_count", "peers"),
+    [
+        pytest.param([1, 1, 1], 4, ["1"], id="half are empty, so the round goes on"),
+        pytest.param([1, 1, 1], 5, [], id="most are empty, so the reducer may have aborted the round"),
+        pytest.param([0, 0, 1], 5, ["1"], id="only a slow member has work, so empty chunks abort nothing"),
+    ],
+)
+def test_a_stalled_reducer_is_excused_only_if_empty_averages_abort_the_round(weights, empty_count, peers):
+    assert asyncio.run(blamed(weights, empty_count)) == peers
