@@ -35,6 +35,7 @@ from .contribution import Contribution, watched
 from .reassignment import Reassignment
 from .reducer import Reducer
 from .round_state import CHUNK_RETRY as CHUNK_RETRY
+from .round_state import Surroundings as Surroundings
 from .voting import Voting
 
 UNEVEN_RATIO = 1.5
