@@ -8,42 +8,22 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import numpy as np
-from numpy.typing import NDArray
-
 from atoll.protocol.base.errors import Fault, RoundVoid
 from atoll.protocol.rules.attestation import expected_members
-from atoll.protocol.wire.messages import Seal
 from atoll.protocol.wire.transport import PeerId
 
 from .checking import Checking
-from .device_encoder import Encoded
-from .round_state import Surroundings
 
 
 class EmptyAverages(Checking):
     """The part of :class:`.round.Round` that deals with empty averages."""
 
-    def __init__(
-        self,
-        around: Surroundings,
-        seal: Seal,
-        signature: bytes,
-        roster_id: bytes,
-        theta: NDArray[np.float32] | Encoded | None,
-    ) -> None:
-        super().__init__(around, seal, signature, roster_id, theta)
+    def _set_up(self) -> None:
+        super()._set_up()
         self.spoilers: list[PeerId] = []
         """The reducers that left chunks empty although enough contributors were there."""
         self.is_fruitless = False
         """Whether the round was aborted because most of its averages were empty."""
-
-    def _is_mostly_empty(self, are_empty: Sequence[bool]) -> bool:
-        """Return whether a commit with these chunks would use up an outer step for too little."""
-        members = enumerate(self.seal.members)
-        if not any(member.weight and number not in self._slow for number, member in members):
-            return False  # Only slow members have work, and their portions leave the other chunks empty.
-        return 2 * sum(are_empty) > len(are_empty)
 
     def _give_up_if_fruitless(self) -> None:
         """Abort a round whose averages are mostly empty. The members keep their work, and the run its outer step."""

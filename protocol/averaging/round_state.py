@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -148,6 +148,10 @@ class RoundState:
         self._gone: set[int] = set()
         """The members and helpers that have said that they leave the round."""
         self._changed = Wakeup()
+        self._set_up()
+
+    def _set_up(self) -> None:
+        """Create the attributes of one part of the round. Each part extends this in place of the constructor."""
 
     def _find_maybe_slow(self) -> set[int]:
         maybe_slow = set(self._slow)
@@ -182,6 +186,13 @@ class RoundState:
         """Whether a commit of this roster is known, even if its chunks have not all arrived."""
         outcome = self.outcome
         return outcome.done() and not outcome.cancelled() and outcome.exception() is None
+
+    def _is_mostly_empty(self, are_empty: Sequence[bool]) -> bool:
+        """Return whether a commit with these chunks would use up an outer step for too little."""
+        members = enumerate(self.seal.members)
+        if not any(member.weight and number not in self._slow for number, member in members):
+            return False  # Only slow members have work, and their portions leave the other chunks empty.
+        return 2 * sum(are_empty) > len(are_empty)
 
     def _sender(self) -> Contribution | None:
         """Return this member's contribution, or None if it has none."""
