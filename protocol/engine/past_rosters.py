@@ -266,7 +266,7 @@ class PastRosters:
         delivered = {peer: self._work[peer].arrived for peer in self._slow}
         self.share = share_of(me, speeds, delivered)
         # A round by steps has a fixed number of them, so only its batch can bring the run back to its budget.
-        stretch = self._stretch() if self._rules.by == "steps" else 1.0
+        stretch = self.stretch() if self._rules.by == "steps" else 1.0
         wanted = max(self.share * stretch * self._manifest.batch, 1)
         self.batch = min(wanted, GROWTH * self.batch)
         island.set_batch(self.batch)
@@ -315,9 +315,9 @@ class PastRosters:
         schedule = self._manifest.schedule
         if self._rules.by != "tokens":
             return schedule
-        return replace(schedule, every=schedule.every * self._stretch())
+        return replace(schedule, every=schedule.every * self.stretch())
 
-    def _stretch(self) -> float:
+    def stretch(self) -> float:
         """Return the next round's size as a multiple of the planned one: below 1 if the run is over its budget."""
         if self._manifest.protocol < 5 or self._context.replica is None:
             return 1.0  # Older runs keep the size of their rounds.
@@ -330,7 +330,7 @@ class PastRosters:
         if self._manifest.is_elastic:
             return True  # Its commit can skip outer steps.
         shortest_round = STRETCH[0]
-        return self._rules.nodes > 0 and self._stretch() > shortest_round
+        return self._rules.nodes > 0 and self.stretch() > shortest_round
 
     def tokens_left(self) -> float:
         """Return this peer's share of the tokens that the chain has yet to count, or infinity if that is unknown."""

@@ -352,10 +352,11 @@ class RoundTrigger:
         overlap = min(rules.overlap, steps) * step_time
         window = 0.0
         if self._manifest.trains_through:
-            # A round that comes late holds more of the slow members' work, so it gives them more time. It takes only
-            # half of that, or each long round would make the next one as long.
-            trained_seconds = median_low(report.steps * report.step_time for report in live.values())
-            window = window_of(max(interval, trained_seconds / rules.fragments / 2), rules.fragments)
+            # A round that holds more of the slow members' work gives them more time. If that was not planned, only
+            # half of it counts, or each long round would make the next one as long.
+            planned_seconds = interval * max(self._rosters.stretch(), 1.0)
+            trained_seconds = median_low(report.steps * report.step_time for report in live.values()) / rules.fragments
+            window = window_of(max(planned_seconds, trained_seconds / 2), rules.fragments)
             window += waits.LATENCY(self._silence)  # A slow member's first chunk leaves only when its stream is open.
         return Slack(interval, overlap, window)
 

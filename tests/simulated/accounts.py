@@ -11,7 +11,8 @@ from itertools import pairwise
 from statistics import median
 from typing import TYPE_CHECKING
 
-from atoll.protocol.engine.round_trigger import LOOKING, MEETING
+from atoll.protocol.base import waits
+from atoll.protocol.engine.round_trigger import MEETING
 from atoll.protocol.rules.commits import contributed
 from atoll.protocol.wire.messages import NO_DIGEST, Commit, hash_of
 
@@ -285,7 +286,7 @@ class Accounts:
 
         # Who goes over to another head soon after a partition, or as it begins, has looked for a way across it first.
         apart = [strike for strike in (self.chaos.log if self.chaos is not None else []) if strike.kind in APART]
-        looked, vain = LOOKING * rules.silence, list[Fault]()
+        looked, vain = waits.LOOKING(rules.silence), list[Fault]()
         for join in self.joins:
             ends = [
                 min(join.until, strike.at + looked) for strike in apart
@@ -311,7 +312,7 @@ class Accounts:
             faults + self.fetches + vain,
             [name for name, lives in swarm.lives.items() if lives and lives[-1].island and name not in swarm.ignored],
             end=end, quorum=rules.quorum, recovers=RECOVERS * rules.silence, allowed=allowed,
-            founding=LOOKING * rules.silence + MEETING, needs=needs,
+            founding=waits.LOOKING(rules.silence) + MEETING, needs=needs,
             able=lambda group: len(group) == 1 or has_relay or any(swarm.hosts[name].reachable for name in group),
         )  # fmt: skip
 

@@ -14,9 +14,9 @@ import pytest
 
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.replica import Replica
+from atoll.protocol.base import waits
 from atoll.protocol.engine.island_control import IslandControl
 from atoll.protocol.engine.island_update import IslandUpdate, Stake, Way
-from atoll.protocol.engine.round_trigger import LOOKING
 from atoll.protocol.sim.network import Cut
 from atoll.protocol.wire.control_messages import Call
 from atoll.protocol.wire.messages import NO_DIGEST, Body, Commit, Member, hash_of
@@ -264,7 +264,7 @@ def test_the_stall_bound_allows_for_losing_the_serving_peers() -> None:
     accounts.joins.append(Fault(last + 5, last + 20, everybody))
     assert not stalled(last + 6)
     assert not stalled(last + 4)
-    assert stalled(last + 4 - LOOKING * swarm.manifest.round.silence), "it knew whom it could not reach"
+    assert stalled(last + 4 - waits.LOOKING(swarm.manifest.round.silence)), "it knew whom it could not reach"
     assert stalled(last + 6, "crash")
     assert stalled(last + 6, "cut"), "of others"
     accounts.joins[:] = [Fault(last + 5, float("inf"), everybody)]
