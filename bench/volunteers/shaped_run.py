@@ -22,7 +22,7 @@ from tests.recomputed_averages import read_commit
 from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.rules.commits import contributed
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.shares import counted_of
+from atoll.protocol.rules.shares import merged_shares_of
 from atoll.protocol.wire.messages import Body, hash_of
 
 from ..support.common import Failed, Row
@@ -182,7 +182,7 @@ class ShapedRun:
 
     def _commit(self, body: Body) -> Row:
         layout = self.manifest.layout
-        counted = counted_of(body, self.manifest)
+        counted = merged_shares_of(body, self.manifest)
         members = {}
         for member, share in zip(body.seal.members, contributed(body.seal, body.chunks, layout), strict=True):
             members[member.peer] = {

@@ -38,6 +38,11 @@ class Accounts:
     this peer's contribution that it averaged. With one fragment those counters are enough. With several, they only
     cover the work since the last commit of any fragment, so this class stores the older work that each fragment has not
     contributed yet.
+
+    The *length* of a contribution is the number of steps that its pseudo-gradient holds. It differs from the counted
+    steps in two cases. Stale work that has been scaled down is shorter. And a slow member sends only a portion of its
+    chunks, while the commit spends all its steps. The other chunks are *waiting*: their work stays in the local weights
+    for a later round, which makes that contribution longer.
     """
 
     def __init__(self, layout: ChunkLayout, inner_steps: int) -> None:
@@ -53,8 +58,8 @@ class Accounts:
         """Per fragment, what must be added to the island's counters to get its uncommitted work."""
         self._ages = [0] * count
         self._shortened_by = [0] * count
-        """Per fragment, the steps by which its stale contribution has been shortened. It is negative while chunks that
-        waited hold work whose steps are no longer counted."""
+        """Per fragment, the steps by which its stale contribution has been shortened. It is negative while it
+        has waiting chunks."""
         self._steps_before_commit = [0] * count
         """Per fragment, the uncommitted steps that were taken before its last commit."""
         self._missed_steps = [0] * count

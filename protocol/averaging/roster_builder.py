@@ -89,7 +89,7 @@ class Calling:
     """Whether the round only grants leases, in which case every member has weight 0."""
     entered: dict[PeerId, Member] = field(default_factory=dict)
     answered: set[PeerId] = field(default_factory=set)
-    """The peers that joined or refused. Busy peers are not included, because they are invited again."""
+    """The peers that are no longer awaited: they joined, refused or were given up. Busy peers are invited again."""
     busy: dict[PeerId, PeerId] = field(default_factory=dict)
     """Maps each peer that joined another coordinator's round to that coordinator."""
     invited: list[PeerId] = field(default_factory=list, kw_only=True)
@@ -156,7 +156,7 @@ def make_seal(
 ) -> Seal:
     """Build the roster from the coordinator's entry ``own`` and the peers that joined.
 
-    If too many joined, those with the most uncommitted tokens are kept. The cost model chooses the partitions.
+    The cost model chooses the partitions. Should more peers join than were invited, those with the most tokens stay.
 
     Args:
         calling: The finished matchmaking.

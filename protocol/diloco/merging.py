@@ -39,10 +39,11 @@ class Merging:
         radial: The tensors that are merged radially, or None to use the weighted mean for all.
         fragment: The fragment that chunk indices refer to.
         robust: Whether weights are capped by the roster's median and contributions are clipped (:mod:`.robust`).
-        speed_of: Returns a member's allowance, as a multiple of the median member's work. It is None in a run without
-            allowances.
+        speed_of: Returns a member's allowance, as a multiple of the median member's work. It is granted, as by
+            ``ticket issue --speed``, and not measured. It is None in a run without allowances.
         checked: Whether reducers attest their averages (:mod:`atoll.protocol.rules.attestation`).
-        is_divided: Whether the nodes divide one batch. An allowance then raises a weight beyond twice the median.
+        is_divided: Whether the nodes divide one batch. A weight is always at most the allowance times the median.
+            Without a divided batch, it is also at most twice the median.
         has_leeway: Whether clipping allows for the noise of a contribution that weighs less than the median one.
     """
 
@@ -110,8 +111,8 @@ class Merging:
         if self.speed_of is None:
             weights = self.roster_weights(members)
             return [weights[i] for i in inside]
-        speeds = [self.speed_of(members[i]) for i in inside]
-        limits = speeds if self.is_divided else [min(speed, WEIGHT_LIMIT) for speed in speeds]
+        allowances = [self.speed_of(members[i]) for i in inside]
+        limits = allowances if self.is_divided else [min(allowance, WEIGHT_LIMIT) for allowance in allowances]
         return counted_within([self.weight(members[i]) for i in inside], limits)
 
     def total(self, members: Sequence[Stated], inside: Sequence[int]) -> int:

@@ -2,9 +2,9 @@
 
 Centered clipping (arXiv 2106.11257) looks for the point a at which Σ wᵢ·clip(xᵢ − a, τ) = 0, where ``clip`` shortens a
 vector to the length τ, and a very long one even more. That point is a linear combination of the contributions xᵢ, so
-the iteration runs on their Gram matrix and never touches a chunk's values. Only a chunk's reducer computes any of this,
-and all peers decode its result, so the bits may differ between machines. docs/spec/dishonest-members.md explains the
-choices.
+the iteration runs on their Gram matrix and never touches a chunk's values. A chunk's reducer computes the average, and
+all peers apply its result, so the bits may differ between machines. Members that check it repeat the merge, and compare
+within a tolerance. docs/spec/dishonest-members.md explains the choices.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Doubles = NDArray[np.float64]
 FEWEST = 3
 """The fewest contributions that are clipped. Of two, nobody can tell which one is wrong."""
 WEIGHT_LIMIT = 2
-"""The largest weight, as a multiple of the roster's median."""
+"""The largest weight, as a multiple of the roster's median, in a run that does not divide its batch."""
 NORM_LIMIT = 1.5
 """The largest norm that norm clipping keeps, as a multiple of the median norm."""
 LENGTH_LIMIT = 4
@@ -79,13 +79,17 @@ class Sizes:
     lengths: Doubles
     """How long each contribution may be: its inner steps relative to the median, within a limit."""
     shortfall: float
-    """By how much the cap on the weights lowers the mean length, which happens if the fast members are a minority."""
+    """By how much the cap on the weights shortens the average. Clipping adds that back along the centre.
+
+    Three members with the lengths 1, 1 and 4 would weigh 1, 1 and 4, for a mean length of 3. Capped to 1, 1 and 2, the
+    mean is 2.5, so the shortfall is 0.5. It is always 0 with an allowance of 1, where no length exceeds 1.
+    """
     surplus: Doubles | float = 1.0
     """The factor, at least 1, by which each member's steps exceed its allowance."""
     is_guarded: bool = False
     """Whether the run has allowances, in which case contributions that oppose the centre are removed."""
     is_divided: bool = False
-    """Whether the run divides a batch. A contribution's own part of the centre then hardly hides that it opposes."""
+    """Whether the run divides a batch. If so, each contribution is tested for opposing the others, not the centre."""
     leeway: Doubles | float = 1.0
     """The factor, at least 1, by which each contribution may exceed the common limit (:func:`leeway_of`)."""
 
@@ -99,7 +103,7 @@ class Sizes:
     def allowed(
         cls, weights: Sequence[int], uncapped: Sequence[int], steps: Sequence[int], speeds: Sequence[int]
     ) -> Sizes:
-        """Return the sizes if each member's steps count up to its allowance in ``speeds``, times the upper median."""
+        """Return the sizes if each member's steps count up to its allowance (``speeds``) times the upper median."""
         stated = np.maximum(np.array(steps, np.float64), 1) / max(median_high(steps), 1)
         lengths = np.clip(stated, 1 / LENGTH_LIMIT, speeds)
         return replace(cls._with(weights, uncapped, lengths), surplus=np.maximum(stated / lengths, 1), is_guarded=True)
@@ -107,8 +111,13 @@ class Sizes:
     @classmethod
     def _with(cls, weights: Sequence[int], uncapped: Sequence[int], lengths: Doubles) -> Sizes:
         shares = np.array(weights, np.float64) / sum(weights)
-        fair = np.minimum(np.array(uncapped, np.float64), np.maximum(lengths / WEIGHT_LIMIT, 1) * weights)
-        return cls(shares, lengths, max(float(fair @ lengths / fair.sum() - shares @ lengths), 0.0))
+        # A member with 4 times the median steps has 4 times the median weight, which is twice the capped one. A higher
+        # claim is not backed by its steps, and must not lengthen the average.
+        backed_by_steps = np.maximum(lengths / WEIGHT_LIMIT, 1) * weights
+        without_cap = np.minimum(np.array(uncapped, np.float64), backed_by_steps)
+        length_without_cap = without_cap @ lengths / without_cap.sum()
+        shortfall = max(float(length_without_cap - shares @ lengths), 0.0)
+        return cls(shares, lengths, shortfall)
 
     def trim(self, norms: Doubles) -> Doubles:
         """Return the factors that bring members with surplus steps back to the median norm per unit of length.
@@ -130,10 +139,10 @@ def cap_weights(weights: Sequence[int]) -> list[int]:
     return [min(weight, limit) for weight in weights]
 
 
-def counted_within(values: Sequence[int], speeds: Sequence[int]) -> list[int]:
-    """Limit each value to its multiple in ``speeds`` of the upper median of the nonzero values."""
+def counted_within(values: Sequence[int], multiples: Sequence[int]) -> list[int]:
+    """Limit each value to its multiple of the upper median of the nonzero values."""
     usual = median_high([value for value in values if value] or [0])
-    return [min(value, speed * usual) for value, speed in zip(values, speeds, strict=True)]
+    return [min(value, multiple * usual) for value, multiple in zip(values, multiples, strict=True)]
 
 
 def leeway_of(weights: Sequence[int]) -> Doubles:
@@ -202,8 +211,9 @@ def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
         distances = np.sqrt(np.maximum(squares - 2 * products + centre @ products, 0))
         radius = max(RADIUS * median(distances.tolist()), LEAST_RADIUS * median_norm)
         if sizes.is_divided:
-            # A contribution's own part of the centre would hide that it opposes the others, so most of that part is
-            # taken out. What remains is a margin for noise, which few members cannot estimate from each other.
+            # The centre contains each contribution, whose product with itself is positive even if it opposes all
+            # others. Subtract that term, except for a small part: a quarter of it for one of four equal members. That
+            # part keeps noise from making an honest product negative in a small group.
             products -= centre * (1 - centre) * squares
         if radius < DELICATE_RADIUS * median_norm:
             is_delicate = True

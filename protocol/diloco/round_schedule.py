@@ -1,8 +1,8 @@
 """Decides when a round is due: by the inner steps of a quorum, by the swarm's tokens or by time.
 
-The default is to wait for the steps of a quorum, as in Decoupled DiLoCo (arXiv 2604.21428). With allowances, a
-round waits for most of the running peers, so that a minority cannot start it. The rules are pure functions of the
-reports that a coordinator has received.
+A hosted run goes by tokens. A manifest that does not say goes by the steps of a quorum, as in Decoupled DiLoCo (arXiv
+2604.21428). With allowances, a round waits for most of the running peers, so that a minority cannot start it. The rules
+are pure functions of the reports that a coordinator has received.
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ class Schedule:
         fragments: The number of fragments.
         cap: The most tokens that one peer counts for.
         regular: The number of outer steps after which the run's closing rounds begin.
-        majority: The most peers that a round waits for in order to have more than half of the running ones. With 0, a
-            quorum is enough.
+        majority: A cap on the majority that a round waits for. It is ``round.max_group`` in a run with allowances,
+            and otherwise 0, so that a quorum is enough.
         contributors: The fewest peers with tokens that a round needs.
     """
 
@@ -85,8 +85,12 @@ class Schedule:
         return self.every / self.fragments
 
     def needed(self, running: int) -> int:
-        """Return for how many of the ``running`` peers a round waits."""
-        return min(max(self.quorum, min(running // 2 + 1, self.majority)), running)
+        """Return for how many of the ``running`` peers a round waits.
+
+        With a quorum of 2 and 7 running peers, that is 4 in a run with allowances, and otherwise 2.
+        """
+        more_than_half = min(running // 2 + 1, self.majority)
+        return min(max(self.quorum, more_than_half), running)
 
     def own(self, done: Done, wanting: int, *, outer_step: int, elapsed: float, peers: float) -> tuple[bool, float]:
         """Return whether this peer is ready for a round and, if it is not, the estimated seconds until it is.

@@ -31,9 +31,10 @@ class Stale:
     The *age* of a contribution is the number of its fragment's rounds that it has missed.
 
     Args:
-        rule: ``keep`` counts a stale contribution in full. ``shorten`` keeps its weight, but scales its pseudo-gradient
-            down to the length of one round at the snapshot. ``discount`` divides its tokens and steps by 1 + age.
-            ``drop`` discards it once it is older than ``max_age``.
+        rule: ``keep`` counts a stale contribution in full. ``shorten`` scales its pseudo-gradient down to the length
+            of one round at the snapshot, and with a budget in tokens also the tokens and steps that it states.
+            ``discount`` divides its tokens and steps by 1 + age. ``drop`` discards it once it is older than
+            ``max_age``.
         max_age: The greatest age that ``drop`` accepts.
         inner_steps: The inner steps per round. If they vary with the rank, the caller of :meth:`share` must set the
             current value.

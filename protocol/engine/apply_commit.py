@@ -25,7 +25,7 @@ from atoll.protocol.rules.deadline import ASSUMED, encoded_size, transfer_second
 from atoll.protocol.rules.group_share import group_share
 from atoll.protocol.rules.leader_order import rank
 from atoll.protocol.rules.offenders import clipped_of
-from atoll.protocol.rules.shares import counted_of
+from atoll.protocol.rules.shares import merged_shares_of
 from atoll.protocol.sync.download import RETRIES
 from atoll.protocol.sync.forks import averages, place_in
 from atoll.protocol.sync.server import Declined
@@ -175,7 +175,7 @@ class CommitApplier:
             commit = await self._transport.offload(store.commit, entry.id)
             if commit is not None and commit.body.seal.run == self._manifest.run_id:
                 self._election.note_roster(commit.body.seal)
-                self._context.rosters.divide(commit.body)
+                self._context.rosters.note_commit(commit.body)
                 own = next((member for member in commit.body.seal.members if member.peer == self._me), own)
         if own is not None and self._manifest.round.pace == "majority":
             self._context.rates.recall(own.upload, own.download)
@@ -185,7 +185,7 @@ class CommitApplier:
         self._election.committed(PeerId(body.seal.coordinator))
         self._election.outvoted(body.seal)
         self._election.note_roster(body.seal)
-        self._context.rosters.divide(body)
+        self._context.rosters.note_commit(body)
         for member in body.seal.members:
             if member.weight:
                 self._trigger.contributed(PeerId(member.peer))
@@ -252,7 +252,7 @@ class CommitApplier:
         if self._manifest.round.robust:
             fields["clipped"] = clipped_of(body)
         if self._manifest.protocol >= 5:
-            counted = counted_of(body, self._manifest).get(self._me)
+            counted = merged_shares_of(body, self._manifest).get(self._me)
             if counted is not None:
                 fields["counted"] = counted.share
                 fields["limit"] = counted.limit

@@ -372,8 +372,8 @@ class Coordinator:
         if self._me in self._election.voids:
             return False
         missing = set(calling.refused)
-        # Our messages may not reach the peers that we hear and that do not answer. If another call has failed on this
-        # base, the fault is more likely theirs.
+        # If we hear peers that do not answer, our own link may work in one direction only, and another peer should
+        # call. If another peer's call has already failed on this base, the fault is more likely theirs.
         if not self._election.voids:
             missing |= calling.unanswered
         peers_with_us = len(calling.expected) + 1
@@ -413,7 +413,7 @@ class Coordinator:
         """Move this peer back in the leader order, and those that brought nothing to the end of the line for seats."""
         for peer in chosen:
             entry = calling.entered.get(peer)
-            # Peers that report tokens and then bring none must not keep their seats in the next call.
+            # Peers that report tokens and then bring none must not be first in line for the next call's free seats.
             if entry is None or (not entry.weight and not call.leases):
                 self._rosters.had_turn(peer, call.fragment)
         self._election.pass_turn()
@@ -426,7 +426,7 @@ class Coordinator:
         is_anyone_working = any(not report.ready and report.eta < PAUSED for report in reports)
         is_too_early = is_anyone_working and is_early(self._context, members, CAUTION * EARLY)
         is_objectionable = is_too_early or is_narrow(self._context, members)
-        return is_objectionable and not self._trigger.is_overdue()
+        return is_objectionable and not self._trigger.have_objections_expired()
 
     async def _is_left_behind(self, roster_size: int) -> bool:
         """Return whether the run has moved on without the peers that joined, so that their round would only fork it.

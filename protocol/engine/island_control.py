@@ -295,7 +295,8 @@ class IslandControl:
         rule = replace(self._manifest.stale, inner_steps=self.accounts.inner_steps)
         length, steps_since_commit = self.accounts.length(steps, fragment)
         share = rule.share(self.accounts.age(fragment), length, steps_since_commit)
-        # Under every rule, chunks that waited must not make a contribution longer than the steps that it states.
+        # A slow member's waiting chunks hold the work of several rounds (:class:`Accounts`), but it states the steps
+        # of one. Its update is scaled down to those under every rule, or it would be clipped as too long.
         limit = steps / length if length else 1.0
         return min(share, limit)
 

@@ -83,7 +83,7 @@ class LeaderElection:
         self._waited_in_vain: dict[PeerId, float] = {}
         """Per coordinator, the seconds that we waited for seals that never came, since its last commit."""
         self.liars: Collection[PeerId] = ()
-        """The peers that are passed over for good."""
+        """The proven liars. They are always last in the order, and are followed only after a long wait."""
 
         # Caches
         self._ranks: dict[PeerId, bytes] = {}

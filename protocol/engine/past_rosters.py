@@ -4,7 +4,7 @@ Reports are unverified, so the trigger and the coordinator correct them by what 
 
 - Who gets a seat when more peers are live than fit in a group: :meth:`PastRosters.in_turn`.
 - How many of a peer's reported tokens make a round due: :meth:`PastRosters.counted` and :meth:`PastRosters.arriving`.
-- How many samples this peer takes in a step: :meth:`PastRosters.divide`.
+- How many samples this peer takes in a step: :meth:`PastRosters.note_commit`.
 - How many tokens the next round needs, so that the run keeps to its budget: :attr:`PastRosters.schedule`.
 
 Each peer does this for itself, and nothing depends on the peers agreeing. See docs/spec/protocol.md, The batch.
@@ -29,7 +29,7 @@ from atoll.protocol.diloco.round_schedule import Schedule
 from atoll.protocol.membership.seats import ROTATION
 from atoll.protocol.rules.counting.budget import STRETCH, has_passed, stretch_of, tokens_left
 from atoll.protocol.rules.counting.contributions import averaged_of
-from atoll.protocol.rules.counting.work import OPEN_SPEED, Work, token_speed, work_of
+from atoll.protocol.rules.counting.work import OPEN_SPEED, Work, token_multiple, work_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import ROUNDS
 from atoll.protocol.rules.shares import doubted_in, share_of, suspects_of
@@ -60,7 +60,7 @@ class _Context(Protocol):
 
 
 class PastRosters:
-    """Knows each peer's allowance and last turn, so that reported tokens neither start rounds nor win seats."""
+    """Limits what a peer gains by overstating its tokens, and sizes this peer's batch and the next round."""
 
     def __init__(self, context: _Context) -> None:
         self._context = context
@@ -81,8 +81,8 @@ class PastRosters:
         """The steps below which this peer contributes nothing to the next round, because it has only just begun."""
 
         # How much each member counts
-        self._allowances: dict[PeerId, int] = {}
-        """Per peer, the multiple of the median member's tokens that counts for it."""
+        self._token_multiples: dict[PeerId, int] = {}
+        """Per peer, :func:`token_multiple`. It is 8 in an open run, although the allowance is 1."""
         self._work: dict[str, Work] = {}
         """Each member's work in the last commit that averaged."""
         self._slow: list[str] = []
@@ -107,7 +107,7 @@ class PastRosters:
     # --- who takes part
 
     def note(self, seal: Seal) -> None:
-        """Remember the members of a committed roster, and in a run with allowances also their allowances and turns."""
+        """Remember the members of a committed roster, and in a run with allowances also their limits and turns."""
         self.members = seal.members
         allowance_of = self._manifest.merging.speed_of
         if allowance_of is None:
@@ -115,7 +115,7 @@ class PastRosters:
         self.fewest_steps = self._fewest_steps_after(seal)
         self._note_contributors(seal)
         for member in seal.members:
-            self._allowances[PeerId(member.peer)] = token_speed(member, self._manifest)
+            self._token_multiples[PeerId(member.peer)] = token_multiple(member, self._manifest)
             if member.weight:
                 self.had_turn(PeerId(member.peer), seal.fragment)
                 if member.peer == self._context.me:
@@ -131,7 +131,11 @@ class PastRosters:
                 self.contributors.append(training)
 
     def _fewest_steps_after(self, seal: Seal) -> float:
-        """Return a part of the others' steps if this peer had none in a roster, and they can do without it."""
+        """Return :attr:`fewest_steps` for the round after a roster. It is 0 unless this peer has only just begun.
+
+        Every member's update is scaled down to the median steps, which a few first steps would lower. This peer
+        therefore keeps them for the round after, if the others have a quorum without it.
+        """
         rules = self._rules
         has_just_begun = any(member.peer == self._context.me and not member.steps for member in seal.members)
         if seal.leases and self._context.me in self._late_starters:
@@ -142,8 +146,9 @@ class PastRosters:
         if len(others_steps) < rules.quorum:
             return 0.0
         if seal.leases:
-            # After a round for leases, the others still have the steps that they stated in it.
+            # The others still have the steps that they have stated, and half of those does little harm.
             return median_low(others_steps) / 2
+        # This peer has been training since the commit, as have the others. It holds back only if it hardly got to.
         return rules.inner_steps / 4
 
     def had_turn(self, peer: PeerId, fragment: int) -> None:
@@ -152,35 +157,33 @@ class PastRosters:
 
     def in_turn(self, live: Mapping[PeerId, Report], fragment: int) -> list[PeerId]:
         """Return the live peers in the order in which they get the seats of the next round."""
+
+        def last_turn(peer: PeerId) -> float:
+            return self._turns.get(peer, {}).get(fragment, float("-inf"))
+
+        # Anybody can report many tokens, so they only break ties between peers that have waited equally long.
         if self._manifest.has_seats:
             # The peers that do not fit stand by, so the members of the last roster keep their seats.
             seated = {member.peer for member in self.members}
-            return sorted(live, key=lambda peer: (peer not in seated, -live[peer].tokens))
-        if not self._rules.is_guarded:
-            return sorted(live, key=lambda peer: -live[peer].tokens)
-
-        # Anybody can report many tokens. With allowances, the longest waiting of the peers with tokens goes first.
-        def sort_key(peer: PeerId) -> tuple[bool, float, int]:
-            tokens = live[peer].tokens
-            last_turn = self._turns.get(peer, {}).get(fragment, float("-inf"))
-            return tokens == 0, last_turn, -tokens
-
-        return sorted(live, key=sort_key)
+            return sorted(live, key=lambda peer: (peer not in seated, last_turn(peer), -live[peer].tokens))
+        if self._rules.is_guarded:
+            return sorted(live, key=lambda peer: (live[peer].tokens == 0, last_turn(peer), -live[peer].tokens))
+        return sorted(live, key=lambda peer: -live[peer].tokens)
 
     # --- how much of a report makes a round due
 
     def counted(self, reports: Mapping[PeerId, Report]) -> list[Report]:
-        """Return the reports, in order, with each peer's tokens limited to its allowance times the median tokens.
+        """Return the reports, in order, with each peer's tokens limited to its multiple of the median tokens.
 
-        With allowances of 2, reports of 100, 100 and 900 tokens count as 100, 100 and 200.
+        With multiples of 2, reports of 100, 100 and 900 tokens count as 100, 100 and 200.
         """
         if not self._rules.is_guarded or self._rules.by != "tokens":
             return list(reports.values())
-        default_allowance = max(self._rules.allowance, OPEN_SPEED if self._rules.nodes else 1)
-        allowances = [self._allowances.get(peer, default_allowance) for peer in reports]
+        default_multiple = max(self._rules.allowance, OPEN_SPEED if self._rules.nodes else 1)
+        multiples = [self._token_multiples.get(peer, default_multiple) for peer in reports]
         believed = [self._believed_tokens(peer, report) for peer, report in reports.items()]
         counted: list[Report] = []
-        for report, tokens in zip(reports.values(), counted_within(believed, allowances), strict=True):
+        for report, tokens in zip(reports.values(), counted_within(believed, multiples), strict=True):
             if tokens == report.tokens:
                 counted.append(report)
             else:
@@ -204,8 +207,8 @@ class PastRosters:
 
     # --- this peer's share of the batch
 
-    def divide(self, body: Body) -> None:
-        """Size this peer's part of the next round by the commit that it has just applied."""
+    def note_commit(self, body: Body) -> None:
+        """Record the work, the suspects and who yields a seat after a commit, and size this peer's batch by them."""
         manifest = self._manifest
         is_by_tokens = self._rules.by == "tokens"
         if manifest.protocol < 5 or not (manifest.batch or is_by_tokens):
@@ -353,6 +356,6 @@ class PastRosters:
         return self._work[member.peer].allowed / member.weight
 
     def forget(self, peer: PeerId) -> None:
-        self._allowances.pop(peer, None)
+        self._token_multiples.pop(peer, None)
         self._turns.pop(peer, None)
         self._speeds.pop(peer, None)

@@ -41,7 +41,6 @@ from atoll.protocol.wire.transport import PeerId, Stream
 from .apply_commit import CommitApplier
 from .call_state import CallState
 from .commit_inbox import CommitInbox
-from .conduct.penalties import MAX_BAN as MAX_BAN
 from .conduct.penalties import Role
 from .context import Context
 from .head_tracker import HeadTracker

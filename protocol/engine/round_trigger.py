@@ -5,7 +5,7 @@ The main loop asks :meth:`RoundTrigger.due` in every pass. This peer calls a reg
 1. A quorum of peers is *live*, which means that they have recently reported at our head.
 2. They have done the steps, tokens or time that the run's schedule asks for.
 3. The round would not omit most peers, and no peer is about to catch up (:mod:`.trigger.late_peers`).
-4. The grace period for peers that are almost ready is over.
+4. The grace period for peers that are almost ready is over. Rounds by tokens have none.
 5. No candidate ahead of this peer in the leader order is going to call it.
 
 Peers without samples can also make a round due that only grants leases (:mod:`.trigger.lease_rounds`).
@@ -93,7 +93,7 @@ class RoundTrigger:
         self._late_peers = LatePeers(core, heads, planned_interval=lambda: self.slack().interval)
         self._lease_rounds = LeaseRounds(core)
         self.quorum_since: float | None = None
-        """The time since which a quorum has been ready on this base."""
+        """The time since which a regular round has been due on this base, and not held back for missing peers."""
         self._starved_since: float | None = None
         """The time since which a lease-only round has been due while too few peers have samples for a regular one."""
         self.alone_since = core.transport.now()
@@ -220,7 +220,7 @@ class RoundTrigger:
         return self._reached(self.alone_since + patience)
 
     def _trainers_of(self, group: dict[PeerId, Report]) -> dict[PeerId, Report]:
-        """Return the reports of the peers that have samples or tokens, with only the tokens within their allowances."""
+        """Return the reports of the peers that have samples or tokens, with only the tokens that can count."""
         working = {peer: report for peer, report in group.items() if report.leased or report.tokens}
         return dict(zip(working, self._rosters.counted(working), strict=True))
 
@@ -242,9 +242,9 @@ class RoundTrigger:
         if not omits_most(self._context, contributors, live.keys() - contributors):
             return False
         self._reached(self._transport.now() + waits.QUICK_POLL(self._silence))
-        return not self.is_overdue()
+        return not self.have_objections_expired()
 
-    def is_overdue(self) -> bool:
+    def have_objections_expired(self) -> bool:
         """Return whether every ready peer has waited so long on this base that it accepts any roster.
 
         The wait starts with the first call of this method on a base, and again when a further peer has become ready.
@@ -352,8 +352,8 @@ class RoundTrigger:
         overlap = min(rules.overlap, steps) * step_time
         window = 0.0
         if self._manifest.trains_through:
-            # A round that holds more of the slow members' work gives them more time. If that was not planned, only
-            # half of it counts, or each long round would make the next one as long.
+            # Slow members get the planned interval to upload, or half of the time that was really trained if that is
+            # longer. With all of that time, each long round would make the next one as long.
             planned_seconds = interval * max(self._rosters.stretch(), 1.0)
             trained_seconds = median_low(report.steps * report.step_time for report in live.values()) / rules.fragments
             window = window_of(max(planned_seconds, trained_seconds / 2), rules.fragments)

@@ -21,13 +21,13 @@ def rank(run: bytes, base: bytes, peer: PeerId) -> bytes:
 def put_back(ranked: list[PeerId], voids: Mapping[PeerId, int], unreachable: Iterable[PeerId]) -> list[PeerId]:
     """Reorder the candidates for one base commit so that those who have failed lead later.
 
-    Candidates that led the fewest aborted rounds come first, and unreachable ones last. No candidate is removed, so the
-    last one leads if all others are gone.
+    Candidates with the fewest failures come first. No candidate is removed, so the last one leads if all others are
+    gone.
 
     Args:
         ranked: The candidates, dialable ones first, each group sorted by :func:`rank`.
-        voids: Number of aborted rounds that each peer has led on this base.
-        unreachable: Peers that could not be reached.
+        voids: For each peer, its calls and rounds on this base that have failed.
+        unreachable: The peers that go last: those that did not answer, penalised coordinators and proven liars.
 
     Returns:
         The new order, or ``ranked`` itself if no peer has failed.

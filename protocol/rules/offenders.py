@@ -1,7 +1,7 @@
 """Finds the peers that are clipped heavily or ride free round after round, so that the organiser can remove them.
 
-This is local policy, not consensus. The exceptions are :data:`HEAVY` and :func:`idle_of`, on which the counted tokens
-of :mod:`.counting.work` depend.
+This is local policy, not consensus. The exceptions are :data:`HEAVY` and :func:`free_riders_in`, on which the
+counted tokens of :mod:`.counting.work` depend.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ def offenders(found: Mapping[str, Standing], names: Mapping[str, str]) -> list[d
     return [{"peer": peer, "name": names.get(peer, ""), **row._asdict()} for peer, row in ordered if row.is_offender]
 
 
-def idle_of(body: Body) -> dict[str, str]:
+def free_riders_in(body: Body) -> dict[str, str]:
     """Return the members that a commit records as free riders, each with its :attr:`Riding.kind`."""
     kinds = {mark.value: mark.name.lower() for mark in (Mark.ZERO, Mark.AVERAGE, Mark.COPY)}
     marks = zip(body.seal.members, body.idle, strict=False)  # The record is empty if nobody is idle.
@@ -120,7 +120,7 @@ def free_riders(commits: Iterable[tuple[Collection[str], Mapping[str, str]]]) ->
     """Return the peers that were idle as often as an offender is clipped.
 
     Args:
-        commits: For each recent commit, oldest first, its contributors and the result of :func:`idle_of`.
+        commits: For each recent commit, oldest first, its contributors and the result of :func:`free_riders_in`.
     """
     rounds: dict[str, list[str]] = {}
     for contributors, idle in commits:

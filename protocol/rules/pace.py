@@ -154,8 +154,8 @@ def choose_pace(
     }
     streams = len(reducers(awaited)) + len(routes.helpers)
 
-    # A rate that is stated too low can rise only if a chunk arrives. If a link does not carry even one chunk in time,
-    # one round in a few therefore gets the spare time of them all: every third, if it needs three times the spare time.
+    # A rate that is stated too low can rise only if a chunk arrives. If one chunk needs k times the spare time, every
+    # k-th round therefore waits for it. On average, that costs no more than the spare time.
     chunk_bytes = load.contribution / load.chunks
     waits = [(chunk_bytes + roster) / (MARGIN * upload) - seconds for upload in slow_uploads.values()]
     wait = min(max(waits, default=0.0), silence)

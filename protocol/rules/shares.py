@@ -14,7 +14,7 @@ from atoll.protocol.wire.messages import Body, Member
 
 from .counting.work import Work, work_of
 from .manifest import Manifest
-from .offenders import ROUNDS, clipped_of, idle_of, judged_of
+from .offenders import ROUNDS, clipped_of, free_riders_in, judged_of
 
 SUSPECT_LOSS = 0.3
 """The share of its work, averaged over the last :data:`ROUNDS` commits, whose loss makes a member a suspect.
@@ -31,7 +31,7 @@ NEARLY_ALL = 0.9
 """No limit is named for a member of whose work at least this share counts."""
 
 
-class Counted(NamedTuple):
+class MergedShare(NamedTuple):
     """How much of a member's work a commit has put into the model."""
 
     share: float
@@ -43,7 +43,7 @@ class Counted(NamedTuple):
 def doubted_in(body: Body, manifest: Manifest) -> dict[str, float]:
     """Return the share of each contribution to a commit that was clipped away, which is 1 for a free rider."""
     clipped = judged_of(body, manifest.round.inner_steps)
-    return clipped | dict.fromkeys(idle_of(body), 1.0)
+    return clipped | dict.fromkeys(free_riders_in(body), 1.0)
 
 
 def suspects_of(doubted: Collection[Mapping[str, float]]) -> set[str]:
@@ -76,7 +76,7 @@ def share_of(peer: str, work: Mapping[str, float], delivered: Mapping[str, float
     return speeds[peer] / max(arriving, speeds[peer])
 
 
-def counted_of(body: Body, manifest: Manifest) -> dict[str, Counted]:
+def merged_shares_of(body: Body, manifest: Manifest) -> dict[str, MergedShare]:
     """Return how much of each contributor's work counts in a sound commit, by peer id.
 
     The limits multiply: if half of a member's chunks arrive and a fifth of them is clipped away, 0.5 × 0.8 counts.
@@ -96,7 +96,7 @@ def counted_of(body: Body, manifest: Manifest) -> dict[str, Counted]:
         }
         share = kept["link"] * kept["speed"] * kept["clipping"]
         limit = min(kept, key=kept.__getitem__) if share < NEARLY_ALL else ""
-        counted[member.peer] = Counted(round(share, 3), limit)
+        counted[member.peer] = MergedShare(round(share, 3), limit)
     return counted
 
 

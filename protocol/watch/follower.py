@@ -13,8 +13,8 @@ from atoll.protocol.base.errors import PeerMisbehaved, TransportError
 from atoll.protocol.rules.commits import verify_commit
 from atoll.protocol.rules.counting.work import credited
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.offenders import COMMITS, Riding, free_riders, idle_of, judged_of, offenders, standings
-from atoll.protocol.rules.shares import counted_of
+from atoll.protocol.rules.offenders import COMMITS, Riding, free_riders, free_riders_in, judged_of, offenders, standings
+from atoll.protocol.rules.shares import merged_shares_of
 from atoll.protocol.wire.box import box_of_member
 from atoll.protocol.wire.connection import can_connect
 from atoll.protocol.wire.identity import Signer
@@ -184,7 +184,7 @@ class Follower:
     def _row(self, body: Body, commit_id: bytes, time: float, seconds: float | None) -> CommitRow:
         tokens = credited(body, self._manifest)
         boxes = {one.peer: box for one in body.seal.members if (box := box_of_member(one)) != one.peer}
-        idle = {boxes.get(peer, peer): kind for peer, kind in idle_of(body).items()}
+        idle = {boxes.get(peer, peer): kind for peer, kind in free_riders_in(body).items()}
         return CommitRow(
             body.height,
             commit_id.hex(),
@@ -199,7 +199,7 @@ class Follower:
             judged_of(body, self._manifest.round.inner_steps),
             idle,
             boxes,
-            {**counted_of(body, self._manifest)},
+            {**merged_shares_of(body, self._manifest)},
             work_in(body, self._manifest),
         )
 

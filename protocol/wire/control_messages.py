@@ -38,7 +38,7 @@ class Report(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     leased: Natural
     """The number of leased sample units that the peer has not used yet."""
     ready: bool
-    """Whether the peer has done the round's inner steps or has run out of samples."""
+    """Whether the peer has done its part of the round, in steps, tokens or time, or has run out of samples."""
     eta: Ratio
     """The peer's estimate of the seconds until it is ready; 0 if it is ready or cannot tell."""
     step_time: Annotated[float, msgspec.Meta(ge=0, le=3600)]

@@ -396,7 +396,11 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "protocol.engine.recent_commits": {"Ends": "RecentCommits"},
     "protocol.engine.restore_state": {"Restoring": "StateRestorer"},
-    "protocol.engine.round_runner": {"Rounds": "RoundRunner", "EARLY_FOR": "protocol.base.waits:EARLY_MESSAGE.times"},
+    "protocol.engine.round_runner": {
+        "Rounds": "RoundRunner",
+        "MAX_BAN": "protocol.engine.conduct.penalties:MAX_BAN",
+        "EARLY_FOR": "protocol.base.waits:EARLY_MESSAGE.times",
+    },
     "protocol.engine.round_trigger": {
         "Timing": "RoundTrigger",
         "ALONE": "protocol.base.waits:ALONE.times",

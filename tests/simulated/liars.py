@@ -29,7 +29,7 @@ from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.attestation import inputs_digest
 from atoll.protocol.rules.averaged_chunk import pack
 from atoll.protocol.rules.commits import averaged_of, bitmap
-from atoll.protocol.rules.offenders import free_riders, idle_of, judged_of, standings
+from atoll.protocol.rules.offenders import free_riders, free_riders_in, judged_of, standings
 from atoll.protocol.watch.proof_keeper import ProofKeeper
 from atoll.protocol.wire.control_messages import Doubt
 from atoll.protocol.wire.identity import FastSigner
@@ -242,7 +242,7 @@ class Dishonest(Swarm):
         rows = []
         for body in self.bodies():
             tokens = zip(body.seal.members, averaged_of(body.seal, body.chunks, self.layout), strict=True)
-            rows.append(([member.peer for member, count in tokens if count], idle_of(body)))
+            rows.append(([member.peer for member, count in tokens if count], free_riders_in(body)))
         found = (free_riders(rows[: end + 1]) for end in range(len(rows)))
         return {self.name_of(peer): riding.kind for each in found for peer, riding in each.items()}
 

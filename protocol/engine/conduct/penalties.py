@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 from atoll.protocol.wire.transport import PeerId
 
-MIN_BAN = 2
-"""A first penalty lasts ``2 ** MIN_BAN`` rounds, and each further one twice as long: 4, 8, 16 … rounds."""
+FIRST_PENALTY = 4
+"""The rounds for which a first penalty lasts. Each further one lasts twice as long as the one before."""
 MAX_BAN = 6
 """No penalty lasts longer than ``2 ** MAX_BAN`` rounds."""
 
@@ -63,7 +63,7 @@ class Penalties:
         """Penalise a peer for a fault. If that has ``wasted`` many seconds, each round counts as twice as many."""
         last = self.imposed.get((peer, role))
         repeats = 0 if last is None else last.repeats + 1
-        rounds = 2 ** min(MIN_BAN + repeats, MAX_BAN)
+        rounds = min(FIRST_PENALTY * 2**repeats, 2**MAX_BAN)
         round_seconds = max(self._round_seconds(), 2 * wasted)
         self.imposed[peer, role] = Penalty(repeats, self._now() + rounds * round_seconds, reason)
 

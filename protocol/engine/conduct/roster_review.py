@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 
 from atoll.protocol.diloco.robust import counted_within
 from atoll.protocol.engine.context import Context
-from atoll.protocol.rules.counting.work import token_speed
+from atoll.protocol.rules.counting.work import token_multiple
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Member
 
@@ -54,8 +54,8 @@ def _has_too_few_tokens(context: Context, contributors: list[Member], share: flo
     done = [member for member in contributors if _has_run_out(member, manifest) or member.weight >= weight_cap]
     if 2 * len(done) > len(contributors):
         return False  # Most of them could not bring more by waiting.
-    allowances = [token_speed(member, manifest) for member in contributors]
-    tokens = sum(counted_within([member.weight for member in contributors], allowances))
+    multiples = [token_multiple(member, manifest) for member in contributors]
+    tokens = sum(counted_within([member.weight for member in contributors], multiples))
     peers = max(len(context.directory.candidates()) + 1, len(contributors))
     # The round may be due at the planned tokens, or at those that bring the run back to its budget. Take the fewer.
     outer_step = context.head.outer_step
@@ -64,7 +64,10 @@ def _has_too_few_tokens(context: Context, contributors: list[Member], share: flo
 
 
 def _has_run_out(member: Member, manifest: Manifest) -> bool:
-    """Return whether a member has almost no samples left, and so has done its part. It then asks for many."""
+    """Return whether a member has almost no samples left, and so has done its part.
+
+    An entry does not state the samples that are left, but such a member asks for many.
+    """
     return member.want >= max(manifest.round.first_lease // 2, 1)
 
 
@@ -92,7 +95,8 @@ def omits_most(context: Context, contributors: Collection[str], idle: Collection
     if is_full or not contributors:
         return False
     present = {context.me, *context.directory.recent(context.messenger.unreachable())}
-    # Peers that have restarted bring nothing until a commit leases them samples. Their own records prove it.
+    # Peers that have restarted bring nothing until a commit leases them samples. A record counts the tokens that
+    # its peer has contributed since its process started, so 0 there shows a restart.
     restarted = {peer for peer, known in context.directory.known.items() if known.record and not known.record.tokens}
     excused = set(idle) & {context.me, *restarted}
     recent_contributors = set[str]().union(*context.rosters.contributors)

@@ -41,11 +41,11 @@ class LeaseRounds:
             wait: The seconds until the regular round is due.
             now: The current time.
         """
-        beyond_allowance: set[PeerId] = set()
+        beyond_limit: set[PeerId] = set()
         if self._rules.nodes:
             # More samples would not help these peers, because their further tokens do not count.
-            beyond_allowance = {peer for peer, counted in trainers.items() if counted.tokens < live[peer].tokens}
-        needy = {peer for peer, report in live.items() if self._needs_lease(peer, report, now)} - beyond_allowance
+            beyond_limit = {peer for peer, counted in trainers.items() if counted.tokens < live[peer].tokens}
+        needy = {peer for peer, report in live.items() if self._needs_lease(peer, report, now)} - beyond_limit
         if wait <= waits.IMMINENT(self._silence):
             return False
         # Lease rounds are cheap, but a peer that claims to have no samples must not trigger them back to back.

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from atoll.protocol.diloco.robust import FULL
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.offenders import HEAVY, idle_of
+from atoll.protocol.rules.offenders import HEAVY, free_riders_in
 from atoll.protocol.wire.messages import Body, Member
 
 from .contributions import averaged_of, elements_of, included_in
@@ -31,18 +31,21 @@ class Work(NamedTuple):
     """One member's work in a commit."""
 
     allowed: int
-    """The tokens that it has stated, as far as its allowance reaches."""
+    """The tokens that it has stated, up to :func:`token_multiple` times the median member's."""
     arrived: float
     """The share of the fragment that includes its contribution."""
     counted: int
     """The tokens that count. A token counts once in all, so each fragment's commit counts its share of it."""
 
 
-def token_speed(member: Member, manifest: Manifest) -> int:
-    """Return the multiple of the median member's tokens that counts for a member, in a run with allowances."""
+def token_multiple(member: Member, manifest: Manifest) -> int:
+    """Return the multiple of the median member's tokens that counts for a member, in a run with allowances.
+
+    It is the member's *allowance*, which limits its weight in the average, but at least 8 with a divided batch.
+    """
     assert manifest.merging.speed_of is not None
-    speed = manifest.merging.speed_of(member)
-    return max(speed, OPEN_SPEED if manifest.batch else 1)
+    allowance = manifest.merging.speed_of(member)
+    return max(allowance, OPEN_SPEED if manifest.batch else 1)
 
 
 def work_of(body: Body, manifest: Manifest) -> list[Work]:
@@ -54,13 +57,13 @@ def work_of(body: Body, manifest: Manifest) -> list[Work]:
     elements = elements_of(body.seal, body.chunks, layout)
     median_tokens = median_high([member.weight for member in contributors_of(body)] or [0])
     fragment_size = layout.fragment(body.fragment).parameters
-    free_riders = idle_of(body)
+    free_riders = free_riders_in(body)
 
     work = []
     for number, member in enumerate(body.seal.members):
         allowed = member.weight
         if manifest.round.is_guarded:
-            allowed = min(allowed, token_speed(member, manifest) * median_tokens)
+            allowed = min(allowed, token_multiple(member, manifest) * median_tokens)
 
         clipped = body.clipped[number] / FULL if body.clipped else 0.0
         is_rejected = clipped >= REJECTED and 2 * elements[number] >= fragment_size
@@ -70,8 +73,8 @@ def work_of(body: Body, manifest: Manifest) -> list[Work]:
             # Nobody can check a claim, so a member that sends noise or nothing must not use up the budget.
             token_elements = 0
         elif clipped >= HEAVY:
-            # Honest members are clipped too, after an uneven round or if their chunks have waited. They keep as much as
-            # a whole contribution of the median member.
+            # Honest members are clipped too: after an uneven round, or if a slow link sends old work. They keep as much
+            # as a whole contribution of the median member.
             token_elements = min(token_elements, median_tokens * fragment_size)
 
         arrived = elements[number] / fragment_size

@@ -63,8 +63,8 @@ class RoundSection(Section):
     quorum: int = Field(
         ge=1,
         le=MAX_MEMBERS,
-        description="number of peers that must be ready before a round starts; with an allowance, a quorum of 3 or "
-        "more is also the fewest votes and full contributions",
+        description="number of peers that must be ready before a round starts; with an allowance, and a quorum of 3 or "
+        "more or at least 4 planned nodes, it is also the fewest votes and full contributions",
     )
     max_group: int = Field(
         ge=1,
@@ -135,8 +135,8 @@ class RoundSection(Section):
     stale: Rule = Field(
         default="keep",
         description='how to treat a contribution that missed rounds: "keep" it, "shorten" it to the length of one '
-        'round with its tokens kept, "discount" its tokens by 1 + the rounds missed, or "drop" it and let its peer '
-        "start afresh",
+        'round (a budget in tokens then counts only what is left), "discount" its tokens by 1 + the rounds missed, or '
+        '"drop" it and let its peer start afresh',
     )
     max_age: Annotated[int, BelongsTo("round.stale")] = Field(
         default=0, ge=0, le=1024, description='rounds that a contribution may miss with stale = "drop"'
@@ -163,7 +163,9 @@ class RoundSection(Section):
     def contributors(self) -> int:
         """The fewest full contributions in a round that averages.
 
-        A quorum below three cannot outvote anybody, unless the run expects more nodes, whom a roster must not omit.
+        It is the quorum in a run with allowances whose honest members can outvote a liar. That takes a quorum of 3, or
+        a quorum of 2 with at least 4 planned nodes, because members then leave a roster that omits half of them.
+        In any other run it is 1, and code that tests for ``contributors > 1`` turns its defences off.
         """
         if self.is_guarded and (self.quorum > 2 or self.nodes > 3):
             return self.quorum

@@ -7,7 +7,7 @@ import msgspec
 from atoll.protocol.rules.commits import contributed
 from atoll.protocol.rules.cost import Load, shares_of
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.shares import counted_of
+from atoll.protocol.rules.shares import merged_shares_of
 from atoll.protocol.wire.messages import Body, Seal
 
 
@@ -47,7 +47,7 @@ def work_in(body: Body, manifest: Manifest) -> dict[str, Work]:
     layout = manifest.layout
     fragment_share = layout.fragment(seal.fragment).parameters / layout.parameters
     arrived = contributed(seal, body.chunks, layout)
-    counted = counted_of(body, manifest)
+    counted = merged_shares_of(body, manifest)
     traffic = traffic_in(seal, manifest)
     work: dict[str, Work] = {}
     for number, member in enumerate(seal.members):

@@ -9,7 +9,7 @@ import pytest
 
 from atoll.protocol.membership import seats
 from atoll.protocol.rules.counting.work import OPEN_SPEED, work_of
-from atoll.protocol.rules.shares import counted_of
+from atoll.protocol.rules.shares import merged_shares_of
 
 from ..lanes import SHAPE, FakeStage, StagedRun, staged_manifest
 from ..swarm import Swarm, manifest
@@ -72,7 +72,7 @@ def test_all_take_the_same_steps_and_follow_a_card_that_slows_down(rules):
     assert list(batches(swarm, bodies[8]).values()) == pytest.approx([7] * 4, rel=0.25)
     for body in bodies[3], bodies[8]:
         assert [member.steps for member in body.seal.members] == pytest.approx([STEPS] * 4, rel=0.3)
-        assert min(one.share for one in counted_of(body, swarm.manifest).values()) > 0.7
+        assert min(one.share for one in merged_shares_of(body, swarm.manifest).values()) > 0.7
 
 
 @pytest.mark.long_after(1)
@@ -119,7 +119,7 @@ def test_a_node_beyond_the_open_limit_keeps_training_and_is_told_what_counts(fra
     for body in play(swarm)[4 * fragments : 8 * fragments]:
         *others, fast = sorted(work.allowed for work in work_of(body, swarm.manifest))
         assert fast == OPEN_SPEED * max(others) < max(member.weight for member in body.seal.members)
-    assert counted_of(body, swarm.manifest)[swarm.hosts["p0"].peer_id].limit == "speed"
+    assert merged_shares_of(body, swarm.manifest)[swarm.hosts["p0"].peer_id].limit == "speed"
 
 
 def test_a_node_is_told_the_remedy_if_most_members_are_too_slow_for_a_batch_of_one():

@@ -123,7 +123,7 @@ def test_every_twenty_rounds_the_member_that_helps_least_yields(outer_steps, fra
     manifest = manifest_of(fragments)
     rosters = PastRosters(SimpleNamespace(manifest=manifest, me="a", island=None, replica=None))
     for outer_step in outer_steps:
-        rosters.divide(body_of(manifest, outer_step, [400, 300, 100, 200], late))
+        rosters.note_commit(body_of(manifest, outer_step, [400, 300, 100, 200], late))
     assert rosters.yielding == expected
 
 

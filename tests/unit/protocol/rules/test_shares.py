@@ -7,7 +7,7 @@ import pytest
 
 from atoll.protocol.engine.past_rosters import PastRosters
 from atoll.protocol.rules.attestation import Mark
-from atoll.protocol.rules.shares import counted_of, doubted_in, share_of, suspects_of
+from atoll.protocol.rules.shares import doubted_in, merged_shares_of, share_of, suspects_of
 
 from .counted_runs import commit, run_of
 
@@ -68,14 +68,14 @@ def test_the_noise_of_a_small_batch_is_not_doubted():
 )
 def test_the_share_of_a_members_work_that_counts(claimed, record, counted):
     run = run_of()
-    found = counted_of(commit(run, [100, 100, 100, claimed], **record), run)
+    found = merged_shares_of(commit(run, [100, 100, 100, claimed], **record), run)
     assert found == {"0": (1.0, ""), "1": (1.0, ""), "2": (1.0, ""), "3": counted}
 
 
 @pytest.mark.parametrize(("allowance", "share"), [(1, 1 / 4), (2, 2 / 4), (5, 1), (0, 1)])
 def test_four_times_the_median_steps_count_as_far_as_the_allowance_reaches(allowance, share):
     run = run_of(rules={"allowance": allowance})
-    assert counted_of(commit(run, [100, 100, 100, 400]), run)["3"].share == share
+    assert merged_shares_of(commit(run, [100, 100, 100, 400]), run)["3"].share == share
 
 
 def batches_after(rounds, **record):
@@ -86,7 +86,7 @@ def batches_after(rounds, **record):
     context = SimpleNamespace(manifest=run, me="0", island=island, replica=None, events=Mock())
     rosters = PastRosters(context)
     for weights in rounds:
-        rosters.divide(commit(run, weights, **record))
+        rosters.note_commit(commit(run, weights, **record))
     return batches
 
 
