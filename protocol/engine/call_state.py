@@ -9,7 +9,7 @@ from atoll.protocol.averaging.roster_builder import Calling
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.rules.commits import check_seal
 from atoll.protocol.wire.control_messages import Call, Sealed
-from atoll.protocol.wire.messages import Head, Seal, hash_of, seal_bytes
+from atoll.protocol.wire.messages import Seal, hash_of, seal_bytes
 from atoll.protocol.wire.transport import PeerId
 
 from .conduct.penalties import Role
@@ -91,12 +91,6 @@ class CallState:
         invitation = self.invitation
         if invitation is not None and invitation.coordinator == peer and invitation.call.call == call:
             self.invitation = None
-
-    def passed(self, peer: PeerId, head: Head) -> None:
-        """Handle a candidate that passes its turn on ``head``. It moves back in the leader order."""
-        if head == self._context.head:
-            self._election.void(peer)
-            self._context.agenda.wake.set()
 
     def taken_back(self, peer: PeerId, call: bytes) -> None:
         """Handle a coordinator that cannot run the round that it has called. It moves back in the leader order."""

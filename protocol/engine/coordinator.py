@@ -87,7 +87,7 @@ class Coordinator:
         began = self._transport.now()
         idle_candidates = self._trigger.idle_before(self._me)
         live = self._peer_progress.live()
-        live.pop(self._me, None)
+        own_report = live.pop(self._me)
         chosen = self._choose(due, live, began)
         calling, call = self._invite(chosen, live, leases=due is Due.LEASES)
         self._trigger.rest(began)
@@ -108,6 +108,8 @@ class Coordinator:
             self._election.pass_over(idle_candidates)
             if await self._may_seal(calling, call, own_entry, chosen):
                 sealed = self._seal(calling, own_entry)
+                if due is Due.LEASES:
+                    self._note_lease_round({peer: live[peer] for peer in chosen} | {self._me: own_report}, began)
                 keep_alives.cancel()
                 must_withdraw = False  # From here on, the round resumes the island.
                 await self._runner.run(sealed, snapshot)
@@ -136,14 +138,13 @@ class Coordinator:
                 in_turn = self._needy_first(in_turn, live, now)
             elif len(in_turn) > seats:
                 in_turn = self._with_newcomers(in_turn, live, now)
-        chosen = in_turn[:seats]
-        if due is Due.LEASES:
-            reports = {peer: live[peer] for peer in chosen}
-            reports[self._me] = self._peer_progress.own()
-            for peer, report in reports.items():
-                if not report.leased:
-                    self._trigger.called_for(peer, now)
-        return chosen
+        return in_turn[:seats]
+
+    def _note_lease_round(self, invited: dict[PeerId, Report], now: float) -> None:
+        """Start the pause of each peer for which a lease-only round was sealed, even of one that has not joined."""
+        for peer, report in invited.items():
+            if not report.leased:
+                self._trigger.called_for(peer, now)
 
     def _needy_first(self, in_turn: list[PeerId], live: dict[PeerId, Report], now: float) -> list[PeerId]:
         """Move the peers without samples to the front, and among them those that have not just been given a lease."""
@@ -382,7 +383,7 @@ class Coordinator:
     def _take_back(self, calling: Calling) -> None:
         """Withdraw our invitation, and let the next candidate call."""
         self._messenger.post_all(calling.entered, Refuse(calling.nonce, self._context.head))
-        self._election.pass_turn(told=calling.entered)
+        self._election.pass_turn()
 
     async def _may_seal(self, calling: Calling, call: Call, own_entry: Member, chosen: list[PeerId]) -> bool:
         """Act on what the answers have shown, and return whether the peers that joined should have their round."""

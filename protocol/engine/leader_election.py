@@ -8,7 +8,8 @@ nobody: a peer that has waited for long accepts any invitation. See docs/spec/pr
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Iterable
 from itertools import takewhile
 from statistics import median_high
 from typing import NamedTuple
@@ -17,7 +18,7 @@ from atoll.protocol.averaging.roster_builder import Calling
 from atoll.protocol.base import waits
 from atoll.protocol.rules.cost import links_of
 from atoll.protocol.rules.leader_order import put_back, rank
-from atoll.protocol.wire.control_messages import NO_CALL, Refuse
+from atoll.protocol.wire.control_messages import Refuse
 from atoll.protocol.wire.messages import Seal
 from atoll.protocol.wire.transport import PeerId
 
@@ -62,6 +63,8 @@ class LeaderElection:
         # What has happened on this base
         self.voids: dict[PeerId, int] = {}
         """Per peer, its calls and rounds on this base that led to no commit."""
+        self._seen_failures: Counter[PeerId] = Counter()
+        """Those of them that this peer has seen itself."""
         self.callers: dict[PeerId, None] = {}
         """The peers that have sent invitations on this base and have not given up."""
         self._busy_claims: dict[PeerId, _BusyClaim] = {}
@@ -317,16 +320,23 @@ class LeaderElection:
 
     def void(self, coordinator: PeerId) -> None:
         """Move a coordinator back in the order for this base, because its call or its round led to no commit."""
-        self.voids[coordinator] = self.voids.get(coordinator, 0) + 1
+        self._seen_failures[coordinator] += 1
+        self.voids[coordinator] = max(self.voids.get(coordinator, 0), self._seen_failures[coordinator])
 
-    def pass_turn(self, told: Collection[PeerId] = ()) -> None:
-        """Move ourselves back in the order for this base, and say so to the candidates that were not ``told`` yet.
+    def passed(self, candidate: PeerId, failures: int) -> None:
+        """Move a candidate back as far as it says that it has moved itself. We may have seen the same failures."""
+        self.voids[candidate] = max(self.voids.get(candidate, 0), failures)
 
-        They would otherwise keep waiting for a peer that is alive and first.
-        """
-        recipients = [peer for peer in self.contacts(TOLD_OF_PASS) if peer not in told]
-        self._messenger.post_all(recipients, Refuse(NO_CALL, self._context.head))
+    def pass_turn(self) -> None:
+        """Move ourselves back in the order for this base, and tell the next candidates."""
+        next_candidates = self.contacts(TOLD_OF_PASS)
         self.void(self._me)
+        self.tell_of_failures(next_candidates)
+
+    def tell_of_failures(self, peers: Iterable[PeerId]) -> None:
+        """Tell peers if we have moved back on this base. They would otherwise wait for us while we wait for them."""
+        if self._me in self.voids:
+            self._messenger.post_all(peers, Refuse.passing(self._context.head, self.voids[self._me]))
 
     def held(self, coordinator: PeerId, seconds: float) -> None:
         """Record time spent waiting for a live coordinator that did not seal.
@@ -399,6 +409,7 @@ class LeaderElection:
     def new_head(self) -> None:
         """Reset the per-base state after the head has changed."""
         self.voids.clear()
+        self._seen_failures.clear()
         self.callers.clear()
         self._busy_claims.clear()
         self.next_place()

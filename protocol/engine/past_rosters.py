@@ -145,11 +145,8 @@ class PastRosters:
         others_steps = [member.steps for member in seal.members if member.steps > rules.inner_steps]
         if len(others_steps) < rules.quorum:
             return 0.0
-        if seal.leases:
-            # The others still have the steps that they have stated, and half of those does little harm.
-            return median_low(others_steps) / 2
-        # This peer has been training since the commit, as have the others. It holds back only if it hardly got to.
-        return rules.inner_steps / 4
+        # After a round for leases, the others still have these steps. After any other, they train about as many again.
+        return median_low(others_steps) / 2
 
     def had_turn(self, peer: PeerId, fragment: int) -> None:
         """Send a peer to the end of the line for the seats in a fragment's rounds."""

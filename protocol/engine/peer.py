@@ -321,6 +321,7 @@ class Peer:
         self._router = MessageRouter(
             context,
             self._head_tracker,
+            self._election,
             self._peer_progress,
             self._trigger,
             self._call_state,

@@ -355,7 +355,7 @@ class RoundTrigger:
             # Slow members get the planned interval to upload, or half of the time that was really trained if that is
             # longer. With all of that time, each long round would make the next one as long.
             planned_seconds = interval * max(self._rosters.stretch(), 1.0)
-            trained_seconds = median_low(report.steps * report.step_time for report in live.values()) / rules.fragments
+            trained_seconds = median_low(report.steps for report in live.values()) * step_time / rules.fragments
             window = window_of(max(planned_seconds, trained_seconds / 2), rules.fragments)
             window += waits.LATENCY(self._silence)  # A slow member's first chunk leaves only when its stream is open.
         return Slack(interval, overlap, window)

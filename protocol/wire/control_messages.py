@@ -25,8 +25,8 @@ from .messages import (
 )
 
 Nonce = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
-NO_CALL = bytes(16)
-"""The nonce of a :class:`Refuse` that answers no invitation."""
+MAX_FAILURES = 255
+"""The largest count that :meth:`Refuse.passing` can state. No random nonce is as small."""
 
 
 class Report(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="report"):
@@ -110,12 +110,25 @@ class Busy(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
 class Refuse(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="refuse"):
     """Declines a :class:`Call` because the sender is at another head or its island cannot take part.
 
-    A coordinator sends it to the peers that have joined when it withdraws its call. With the nonce :data:`NO_CALL`, it
-    says that the sender passes its turn to coordinate on that head.
+    A coordinator sends it to the peers that have joined when it withdraws its call.
     """
 
     call: Nonce
     head: Head
+
+    @classmethod
+    def passing(cls, head: Head, failures: int) -> Refuse:
+        """Return the notice that the sender has failed so often to coordinate on ``head``, and passes its turn.
+
+        The count takes the place of the nonce, so earlier releases ignore it as the answer to an unknown call.
+        """
+        return cls(min(failures, MAX_FAILURES).to_bytes(16, "big"), head)
+
+    @property
+    def failures(self) -> int:
+        """The count in a notice from :meth:`passing`, or 0 if this answers a call."""
+        count = int.from_bytes(self.call, "big")
+        return count if count <= MAX_FAILURES else 0
 
 
 class Release(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="release"):

@@ -7,12 +7,12 @@ from atoll.protocol.engine.commit_inbox import CommitInbox
 from atoll.protocol.engine.context import Context
 from atoll.protocol.engine.coordinator import Coordinator
 from atoll.protocol.engine.head_tracker import HeadTracker
+from atoll.protocol.engine.leader_election import LeaderElection
 from atoll.protocol.engine.member import RoundMember
 from atoll.protocol.engine.peer_progress import PeerProgress
 from atoll.protocol.engine.round_runner import RoundRunner
 from atoll.protocol.engine.round_trigger import RoundTrigger
 from atoll.protocol.wire.control_messages import (
-    NO_CALL,
     Assist,
     Ballot,
     Busy,
@@ -42,6 +42,7 @@ class MessageRouter:
         self,
         context: Context,
         head_tracker: HeadTracker,
+        election: LeaderElection,
         peer_progress: PeerProgress,
         trigger: RoundTrigger,
         call_state: CallState,
@@ -53,6 +54,7 @@ class MessageRouter:
         self._context = context
         self._directory = context.directory
         self._head_tracker = head_tracker
+        self._election = election
         self._peer_progress = peer_progress
         self._trigger = trigger
         self._call_state = call_state
@@ -73,6 +75,7 @@ class MessageRouter:
                 self._head_tracker.learn(peer, message.head)
                 self._context.hear_round(message)
                 self._context.messenger.post(peer, Heard(self._context.head, self._context.last_round))
+                self._election.tell_of_failures([peer])
                 self._trigger.note_readiness(message)
             case Heard():
                 self._head_tracker.learn(peer, message.head)
@@ -85,8 +88,10 @@ class MessageRouter:
                 self._directory.known[peer].relayed_share = message.share
             case Call():
                 self._member.called(peer, message)
-            case Refuse() if message.call == NO_CALL:
-                self._call_state.passed(peer, message.head)
+            case Refuse() if message.failures:
+                if message.head == self._context.head:
+                    self._election.passed(peer, message.failures)
+                    self._context.agenda.wake.set()
             case Enter() | Busy() | Refuse():
                 if isinstance(message, Refuse):
                     self._call_state.taken_back(peer, message.call)
