@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from ...straggler import Straggler
+from ..support.slow_links import LINK, shaped
 from ..swarm import Swarm, manifest
 
 NAMES = ["p0", "p1", "p2"]
@@ -58,3 +59,23 @@ def test_a_straggler_gets_its_averages_after_the_commit(streams: bool, monkeypat
     assert swarm.named("void") == swarm.named("resync") == []
     assert swarm.named("refused") == []
     assert swarm.best_head().outer_step == 3
+
+
+def test_a_straggler_does_not_fetch_its_averages_through_a_slow_uplink(monkeypatch: pytest.MonkeyPatch) -> None:
+    swarm = shaped((LINK / 8, LINK), is_declared=True)
+
+    def bytes_given(name: str) -> int:
+        return swarm.life(name).peer.donor.bytes_given
+
+    async def main() -> None:
+        straggler = Straggler({swarm.hosts[name].peer_id for name in "abc"}, monkeypatch)
+        while not straggler.peer:
+            await asyncio.sleep(0.05)
+        assert swarm.seals[straggler.roster.hex()].slow.keys() == {3}
+        while not swarm.life(swarm.name_of(straggler.peer)).peer.head.outer_step:
+            await asyncio.sleep(0.05)
+        assert sum(map(bytes_given, "abc")) > 0
+        assert bytes_given("d") == 0
+
+    swarm.network.run(main(), limit=120.0)
+    assert swarm.violations == []

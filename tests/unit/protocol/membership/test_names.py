@@ -61,3 +61,25 @@ def test_only_admitted_peers_get_the_names_and_they_arrive_printable(tmp_path):
         return [await host.run(lambda transport: fetch_names(transport, asked)) for host in (friend, stranger)]
 
     assert network.run(main()) == [{"a": "re\ufffdef"}, {}]
+
+
+def test_a_server_spends_at_most_twenty_seconds_of_its_budget_in_advance(tmp_path, monkeypatch):
+    """Each answer costs about 8 s. The fourth request finds 24 s spent in advance, and 19 s after a pause of 5 s."""
+    (tmp_path / NAMES_FILE).write_text('{"a": "reef"}')
+    monkeypatch.setattr(names, "BYTES_PER_SECOND", 1.0)
+    network = SimNetwork(seed=1)
+    server, client = map(network.host, ("server", "client"))
+
+    async def serve(transport):
+        await serve_names(transport, tmp_path, lambda peer: True)
+        await asyncio.Event().wait()
+
+    async def is_answered_after(pause):
+        await asyncio.sleep(pause)
+        return bool(await client.run(lambda transport: fetch_names(transport, [server.peer_id])))
+
+    async def main():
+        server.run(serve)
+        return [await is_answered_after(pause) for pause in (1, 0, 0, 0, 5, 0)]
+
+    assert network.run(main()) == [True, True, True, False, True, False]

@@ -82,6 +82,13 @@ def test_the_share_follows_the_tokens():
     assert shares[2:] == [Fraction(1, 4), Fraction(3, 4)]
 
 
+@pytest.mark.parametrize(("others", "share"), [(99, Fraction(1, 100)), (999, Fraction(1, 128))])
+def test_a_group_with_very_few_tokens_keeps_a_share_of_1_in_128(others, share):
+    chain = Chain()
+    chain.add(turn(0), [others] * 4)
+    assert chain.add(turn(1), [1] * 4) == share
+
+
 def test_peers_that_fit_into_one_group_always_take_the_full_step():
     chain = Chain()
     assert {chain.add(peers) for peers in ([0, 1], [2, 3], [0], [1, 2, 3], [0, 1, 2, 3], [7, 8], [9, 7, 8, 6])} == {1}
