@@ -62,8 +62,6 @@ class Accounts:
         has waiting chunks."""
         self._steps_before_commit = [0] * count
         """Per fragment, the uncommitted steps that were taken before its last commit."""
-        self._missed_steps = [0] * count
-        """Per fragment, the steps that the usual member brought to the rounds that have missed this peer's work."""
         self._early = [early(fragment, due, count, self.inner_steps) for fragment in range(count)]
 
     def progress(self, of: Progress, fragment: int) -> Progress:
@@ -119,30 +117,18 @@ class Accounts:
         """Measure a contribution of ``steps`` steps for :meth:`atoll.protocol.diloco.staleness.Stale.share`.
 
         Returns:
-            The length of its pseudo-gradient in steps, and the steps taken since the fragment's last round.
+            The length of its pseudo-gradient in steps, and the steps taken since the fragment's last commit.
         """
-        outdated = self._steps_before_commit[fragment]
-        if self._missed_steps[fragment]:
-            # Peers that trained through that round bring their steps since its seal, long before we saw its commit.
-            outdated = min(outdated, self._missed_steps[fragment])
-        return max(steps - self._shortened_by[fragment], 0), max(steps - outdated, 0)
+        return max(steps - self._shortened_by[fragment], 0), max(steps - self._steps_before_commit[fragment], 0)
 
     def shorten(self, steps: int, fragment: int, share: float) -> None:
         """Record that the pseudo-gradient of a contribution of ``steps`` steps was scaled down to ``share``."""
         length, _ = self.length(steps, fragment)
         self._shortened_by[fragment] = steps - round(length * share)
 
-    def grow_old(self, fragment: int, missed: bool, usual_steps: int = 0) -> int:
-        """Record whether a finished round of ``fragment`` missed this peer's work, and return the new age.
-
-        ``usual_steps`` is what its median member brought, in a run in which all nodes take a step in the same time.
-        """
-        if missed:
-            self._ages[fragment] += 1
-            self._missed_steps[fragment] += usual_steps
-        else:
-            self._ages[fragment] = 0
-            self._missed_steps[fragment] = 0
+    def grow_old(self, fragment: int, missed: bool) -> int:
+        """Record whether a finished round of ``fragment`` missed this peer's work, and return the new age."""
+        self._ages[fragment] = self._ages[fragment] + 1 if missed else 0
         return self._ages[fragment]
 
     def unmerged(self, of: Progress) -> int:

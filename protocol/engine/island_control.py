@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from statistics import median_high
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,7 +25,6 @@ from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.vectors import copy_into
 from atoll.protocol.diloco.overlap import Merge, Overlap
 from atoll.protocol.diloco.staleness import HALF, shorten
-from atoll.protocol.rules.counting.work import contributors_of
 from atoll.protocol.rules.round_slots import place
 from atoll.protocol.wire.control_messages import Call
 from atoll.protocol.wire.messages import GENESIS, Body, Member
@@ -263,10 +261,7 @@ class IslandControl:
         if self._island is None or not body.chunks or body.outer_step >= self._manifest.outer_steps:
             return 0
         tokens = self.accounts.progress(self._island.progress(), body.fragment).tokens
-        usual_steps = 0
-        if self._manifest.trains_through and self._manifest.batch:
-            usual_steps = median_high([member.steps for member in contributors_of(body)] or [0])
-        age = self.accounts.grow_old(body.fragment, missed=tokens > 0 and share < HALF, usual_steps=usual_steps)
+        age = self.accounts.grow_old(body.fragment, missed=tokens > 0 and share < HALF)
         if not self._manifest.stale.drops(age):
             return 0
         self.accounts.grow_old(body.fragment, missed=False)  # The work that follows starts at age 0.

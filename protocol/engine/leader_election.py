@@ -174,6 +174,11 @@ class LeaderElection:
             return False
         if peer in self.slow:
             return True
+        claimed = self._head_tracker.claimed.get(peer)
+        # A candidate answers our reports with its head. Only the last commit could still be on its way to it.
+        has_answered = self._messenger.heard(peer) > self._context.base_since
+        if has_answered and claimed is not None and claimed.height < self._context.head.height - self._flights.width:
+            return True
         known = self._directory.known.get(peer)
         return known is not None and known.record is not None and known.record.state == "joining"
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from atoll.protocol.diloco.robust import FULL
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.offenders import HEAVY, free_riders_in
+from atoll.protocol.rules.offenders import free_riders_in
 from atoll.protocol.wire.messages import Body, Member
 
 from .contributions import averaged_of, elements_of, included_in
@@ -24,7 +24,10 @@ A fast card must shorten the run, so its tokens have to count. A liar can waste 
 model, because its weight in the average is limited separately.
 """
 REJECTED = 0.9
-"""A contribution to at least half of the fragment counts for nothing if this share of it is clipped away."""
+"""A contribution is rejected if this share of it is clipped away.
+
+Less clipping costs no tokens. It happens to honest members too, and a liar could avoid it by lying a little less.
+"""
 
 
 class Work(NamedTuple):
@@ -65,16 +68,15 @@ def work_of(body: Body, manifest: Manifest) -> list[Work]:
         if manifest.round.is_guarded:
             allowed = min(allowed, token_multiple(member, manifest) * median_tokens)
 
-        clipped = body.clipped[number] / FULL if body.clipped else 0.0
-        is_rejected = clipped >= REJECTED and 2 * elements[number] >= fragment_size
+        is_rejected = bool(body.clipped) and body.clipped[number] / FULL >= REJECTED
         # Tokens are multiplied by elements, and divided by the model's size last, so that only integers are needed.
         token_elements = allowed * elements[number]
-        if member.peer in free_riders or is_rejected:
+        if member.peer in free_riders or (is_rejected and 2 * elements[number] >= fragment_size):
             # Nobody can check a claim, so a member that sends noise or nothing must not use up the budget.
             token_elements = 0
-        elif clipped >= HEAVY:
-            # Honest members are clipped too: after an uneven round, or if a slow link sends old work. They keep as much
-            # as a whole contribution of the median member.
+        elif is_rejected:
+            # A slow link's few chunks hold old work, which can be rejected although it is honest. It keeps at most as
+            # much as a whole contribution of the median member.
             token_elements = min(token_elements, median_tokens * fragment_size)
 
         arrived = elements[number] / fragment_size

@@ -18,10 +18,8 @@ from .counted_runs import EVERY, ROUNDS, commit, run_of
         (300, {}, 300),
         (5000, {}, 800),  # Eight times the median.
         (300, {"last_sends": 1}, 75),  # One of four chunks.
-        (300, {"clipped": (0, 0, 0, 127)}, 300),
-        (300, {"clipped": (0, 0, 0, 128)}, 100),  # Half of 255 is clipped, which leaves the median's tokens.
-        (50, {"clipped": (0, 0, 0, 128)}, 50),
-        (300, {"clipped": (0, 0, 0, 229)}, 100),
+        (300, {"clipped": (0, 0, 0, 229)}, 300),
+        (800, {"clipped": (0, 0, 0, 229), "last_sends": 1}, 200),
         (300, {"clipped": (0, 0, 0, 230)}, 0),  # Nine tenths of 255 are clipped.
         (300, {"clipped": (0, 0, 0, 230), "last_sends": 2}, 0),  # Half of the chunks are enough to be rejected.
         (300, {"clipped": (0, 0, 0, 255), "last_sends": 1}, 75),  # A quarter is not.
