@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -240,7 +241,13 @@ class Archive:
         self._transport.random.shuffle(peers)
         peers.sort(key=lambda peer: (self.peer.messenger.failing(peer), -records[peer].head.height))
         del peers[ASKED:]
-        for peer in peers:
+
+        def slowness(peer: PeerId) -> tuple[bool, float]:
+            # A peer that states no rate has no cap, and has not been found slow.
+            return self.peer.messenger.failing(peer), -(records[peer].upload or math.inf)
+
+        # One peer sends the whole state, which would take a slow uplink many rounds.
+        for peer in sorted(peers, key=slowness):
             with contextlib.suppress(TransportError):
                 state = await fetch_initial(self._transport, self._manifest, peer)
                 await self._transport.offload(self.history.save_initial, state.params)

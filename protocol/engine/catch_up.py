@@ -329,8 +329,16 @@ class CatchUp:
 
     async def _fetch(self, plan: Plan, step: Step) -> list[bytes]:
         """Get the chunks of one commit, from the disk or from other peers."""
-        donors = _having(plan, step.position.head)
-        return await self._download(donors, self._fetcher.chunks(step.commit.body, plan.donors, self._store.chunk))
+        head = step.position.head
+        # Peers that were out of reach when the plan was made may have faster links. Chunks are verified by their hash.
+        latecomers = [
+            peer
+            for peer, claimed in self._head_tracker.claimed.items()
+            if peer not in plan.donors and not better(head, claimed) and not self._messenger.failing(peer)
+        ]
+        donors = [*plan.donors, *latecomers][: max(len(plan.donors), MAX_DONORS)]
+        work = self._fetcher.chunks(step.commit.body, donors, self._store.chunk)
+        return await self._download(_having(plan, head), work)
 
     async def _fetched(self, plan: Plan, steps: Sequence[Step]) -> AsyncGenerator[tuple[Step, list[bytes]]]:
         """Yield each commit with its chunks, prefetching the next while one is applied.
