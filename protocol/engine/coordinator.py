@@ -278,8 +278,8 @@ class Coordinator:
             for peer in calling.expected - calling.answered:
                 step_time = live[peer].step_time if peer in live else slowest_step
                 is_late = self._transport.now() - frozen_at > self._patience + step_time
-                # A peer that sends us no reports has had no reason to be heard before our invitation.
-                is_silence_telling = peer in live or is_late
+                # Earlier candidates answer our reports. Others that send us none had no reason to be heard so far.
+                is_silence_telling = peer in live or self._election.earlier(peer, self._me) or is_late
                 if self._messenger.failing(peer) or (is_silence_telling and self._is_silent(peer)):
                     calling.answer(peer)
                 may_never_answer = self._may_never_answer(peer, live)
