@@ -58,6 +58,8 @@ class Checking(RoundState):
         """The hashes of the averages that are too large to be signed, whatever a check says."""
         self._accusers: dict[bytes, set[int]] = {}
         """The members that doubt each average, by hash."""
+        self._failed_check: dict[int, bytes] = {}
+        """For each reducer that this member doubts, the hash of the average that it has named to the others."""
         self._doubts: Counter[int] = Counter()
         """Per member, the number of averages that it was the first to doubt."""
         self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -360,6 +362,7 @@ class Checking(RoundState):
         reducer = self._attested_by[digest]
         self._refused(reducer, reason, fault)
         self._doubted.add(reducer)
+        self._failed_check[reducer] = digest
         self._distrusted.add(reducer)
         self.failed_reducers[self.peers[reducer]] = None
         if self.outcome.done():
@@ -370,6 +373,19 @@ class Checking(RoundState):
             if held is not None and self._attested_by[held] == reducer:
                 self.chunks[index] = self._take_other_version(index)
         self._changed.pulse()
+
+    def _repeat_doubts(self, body: Body) -> None:
+        """Name an average of each doubted reducer in a proposal that lacks the average whose check has failed.
+
+        That chunk may have been reassigned before it reached the leader, who then cannot repeat the check. It would
+        keep proposing the reducer's other averages, which this member never signs.
+        """
+        proposed = [entry.hash for entry in body.chunks]
+        for reducer, failed in self._failed_check.items():
+            suspects = [digest for digest in proposed if self._attested_by.get(digest) == reducer]
+            if suspects and failed not in suspects:
+                self._failed_check[reducer] = suspects[0]
+                self.around.messenger.post_all(self.members, Doubt(self.roster_id, suspects[0]))
 
     def _take_other_version(self, index: int) -> bytes | None:
         """Return the hash of a chunk's other version, if this peer holds one whose reducer it does not doubt."""

@@ -286,6 +286,7 @@ class Voting(EmptyAverages, Gathering):
         await self._verify(body)
         while not self._is_acceptable(body):  # A reassignment may be on its way.
             proposal.refused = True
+            self._repeat_doubts(body)
             await self._changed.wait(self.silence)
         proposal.refused = False  # It counts as open while the checks run.
         has_passed = await self._passes(body)

@@ -457,7 +457,7 @@ class Coordinator:
             coordinator=self._me,
             manifest=self._manifest,
             layout=self._layout,
-            unfit=self._runner.unfit(),
+            unfit=self._runner.unfit(members),
             leases=calling.leases,
             rank=self._context.replica.rank,
             is_relayed=self._is_relayed,

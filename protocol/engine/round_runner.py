@@ -35,7 +35,7 @@ from atoll.protocol.rules.commits import check_seal
 from atoll.protocol.rules.round_slots import place_of
 from atoll.protocol.rules.round_times import times_of
 from atoll.protocol.wire.control_messages import Ballot, Doubt, Ping, Reassign, Receipt, Sealed, Voided
-from atoll.protocol.wire.messages import Commit, Head, Seal, decode, hash_of, seal_bytes
+from atoll.protocol.wire.messages import Commit, Head, Member, Seal, decode, hash_of, seal_bytes
 from atoll.protocol.wire.transport import PeerId, Stream
 
 from .apply_commit import CommitApplier
@@ -584,9 +584,14 @@ class RoundRunner:
             flight.void = flight.void or RoundVoid(reason)
             await self.land(flight)
 
-    def unfit(self) -> list[PeerId]:
-        """Return the peers that get no partition to reduce in the next roster."""
-        return [*self._unfit, *self._context.penalties.of(Role.REDUCER), *self.checks.liars]
+    def unfit(self, members: Sequence[Member] = ()) -> list[PeerId]:
+        """Return the peers that get no partition to reduce in the next roster, which has these ``members``."""
+        penalised = self._context.penalties.of(Role.REDUCER)
+        peers = {member.peer for member in members}
+        if 2 * len(peers.intersection(penalised)) > len(peers):
+            # If most members have failed in our eyes, our own link was the cause. We would otherwise reduce alone.
+            penalised = [peer for peer in penalised if peer not in peers]
+        return [*self._unfit, *penalised, *self.checks.liars]
 
     def new_head(self) -> None:
         """Forget the reducer failures of the previous base."""

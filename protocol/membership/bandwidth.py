@@ -265,7 +265,8 @@ class Rates:
         if readings is not None:
             upload_reading, download_reading = readings
             self._up.read(upload_reading)
-            self._down.read(download_reading)
+            if not self._is_paced_by_others(download_reading):
+                self._down.read(download_reading)
         began = ended - account.seconds
         training_seconds = max(began - self._round_ended_at, 0.0)
         self._round_ended_at = ended
@@ -294,6 +295,16 @@ class Rates:
         elif account.whole:
             self._is_surprised = False
             self._surprises = 0
+
+    def _is_paced_by_others(self, download: Reading) -> bool:
+        """Return whether a reading of the download shows only how long this peer has waited for a slower member.
+
+        Hardly any downlink is half as fast as its uplink. Stating such a rate would stretch every wait of the next
+        round, so it is believed only if this peer did not keep up, or if it raises a rate that was found that way.
+        """
+        is_implausible = 2 * download.rate < self._up.stated
+        raises_stated = 0 < self._down.stated < download.rate
+        return is_implausible and not download.is_limit and not raises_stated
 
     def _justifies_probe(self, members: int, round_seconds: float, training_seconds: float) -> bool:
         """Return whether better rates could save enough time in rounds like this one."""

@@ -18,7 +18,7 @@ from atoll.protocol.wire.transport import PeerId
 
 LATE_COMMITS = 2
 """The most commits by which a peer that is waited for may seem to be behind. Its record can be a commit old."""
-CATCHING_UP = 8
+CATCHING_UP = 32
 """Replaces :data:`LATE_COMMITS` for a peer that does not gain on a run whose nodes train through rounds. If rounds
 follow each other at once, a slow downlink gains only while they wait for it."""
 LATE_MARGIN = 1.5
@@ -88,7 +88,10 @@ class LatePeers:
             self._messenger.post_all(late, live[context.me])
         # Look again soon, because a late peer's arrival does not always wake the main loop.
         self._reached(now + waits.QUICK_POLL(self._silence))
-        return not self._reached(context.base_since + self._longest_wait())
+        # A commit that only grants leases takes no time to fetch, so it does not start the wait again.
+        last_outer_step_at = now - context.elapsed()
+        ends = max(last_outer_step_at + self._longest_wait(), context.base_since + waits.BRIEF(self._silence))
+        return not self._reached(ends)
 
     def _is_late(self, peer: PeerId) -> bool:
         """Return whether a peer is alive, and only a few commits behind our head."""
@@ -105,7 +108,7 @@ class LatePeers:
         return claimed.height >= head.height - max_commits and better(head, claimed)
 
     def _longest_wait(self) -> float:
-        """Return the seconds after the last commit at which the round stops waiting."""
+        """Return the seconds after the last outer step at which the round stops waiting."""
         context = self._context
         seconds = self._planned_interval()
         if context.manifest.trains_through:
