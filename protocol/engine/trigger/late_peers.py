@@ -47,6 +47,10 @@ class LatePeers:
         """The duration of the last round that averaged with this peer."""
         self._asked_at = float("-inf")
         """When this peer last asked the late peers for a sign of life."""
+        self._awaited: list[PeerId] = []
+        """The peers that were late when the round first became due, and still are."""
+        self._due_at: float | None = None
+        """When that was, or None if no round has been due since the last outer step."""
         self._noted_head = context.genesis
         self._noted_heights: dict[PeerId, int] = {}
         """The height that each peer claimed when this peer reached that head."""
@@ -67,6 +71,7 @@ class LatePeers:
         self._not_gaining = {
             peer for peer, before in self._noted_heights.items() if 0 < heights.get(peer, 0) - before <= new_commits
         }
+        self._due_at = None
         self._noted_head = head
         self._noted_heights = heights
 
@@ -77,15 +82,22 @@ class LatePeers:
             return False
         if len(live) >= self._rules.max_group:
             return False  # The roster has no room for them.
-        recent = context.directory.recent(self._messenger.unreachable())
-        late = [peer for peer in recent if peer not in live and self._is_late(peer)]
-        if not late:
-            return False
         now = context.transport.now()
+        if self._due_at is None:
+            # A peer that turns up later does not prolong the wait. If it misses this round, the next one waits for it.
+            self._awaited = list(context.directory.recent(self._messenger.unreachable()))
+            self._due_at = now
+            self._asked_at = float("-inf")
+        had_time_to_answer = now > self._due_at + waits.SLOW_ANSWER(self._silence)
+        self._awaited = [peer for peer in self._awaited if peer not in live and self._is_behind(peer)]
+        if had_time_to_answer:
+            self._awaited = [peer for peer in self._awaited if not self._is_silent(peer)]
+        if not self._awaited:
+            return False
         if now > self._asked_at + waits.KEEP_ALIVE(self._silence):
             # At its own head, a late peer reports to other candidates. It still answers our report if it is alive.
             self._asked_at = now
-            self._messenger.post_all(late, live[context.me])
+            self._messenger.post_all(self._awaited, live[context.me])
         # Look again soon, because a late peer's arrival does not always wake the main loop.
         self._reached(now + waits.QUICK_POLL(self._silence))
         # A commit that only grants leases takes no time to fetch, so it does not start the wait again.
@@ -93,12 +105,13 @@ class LatePeers:
         ends = max(last_outer_step_at + self._longest_wait(), context.base_since + waits.BRIEF(self._silence))
         return not self._reached(ends)
 
-    def _is_late(self, peer: PeerId) -> bool:
-        """Return whether a peer is alive, and only a few commits behind our head."""
+    def _is_silent(self, peer: PeerId) -> bool:
+        return self._messenger.silent_for(peer, float("-inf")) > self._silence
+
+    def _is_behind(self, peer: PeerId) -> bool:
+        """Return whether a peer can be reached, and is only a few commits behind our head."""
         claimed = self._head_tracker.claimed.get(peer)
         if claimed is None or self._messenger.failing(peer):
-            return False
-        if self._messenger.silent_for(peer, self._context.base_since) > self._silence:
             return False
         head = self._context.head
         # A peer that is further behind and gains would arrive after the wait anyway, and needs none.
