@@ -284,6 +284,8 @@ class Coordinator:
                     calling.answer(peer)
                 may_never_answer = self._may_never_answer(peer, live)
                 if is_late and may_never_answer and self._is_quorum(calling, own_entry):
+                    if peer in self._election.slow and peer not in calling.busy and not self._is_silent(peer):
+                        calling.unanswered.add(peer)  # That is no fault, but our invitation may not have reached it.
                     calling.answer(peer)
                 # A penalised coordinator that is honest releases its members as soon as the others refuse it.
                 if is_late and peer in calling.busy and self._penalties.has(calling.busy[peer], Role.COORDINATOR):

@@ -230,6 +230,15 @@ class LeaderElection:
 
     # --- when a coordinator yields to another
 
+    def prevails(self, rival: PeerId, calling: Calling) -> bool:
+        """Return whether a rival that invites us during our own call is earlier in order, or has most of our peers.
+
+        The two of us may disagree about the order. The rival would then seal without us, and our work would be late.
+        """
+        in_its_call = {peer for peer, coordinator in calling.busy.items() if coordinator == rival} | {rival}
+        peers_with_us = len(calling.expected | {rival}) + 1
+        return self.earlier(rival, self._me) or 2 * len(in_its_call) > peers_with_us
+
     def gives_way(self, calling: Calling, *, over: bool = False) -> bool:
         """Return whether we should yield, because invited peers report having joined a coordinator earlier in order.
 

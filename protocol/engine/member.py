@@ -120,8 +120,8 @@ class RoundMember:
         if current_coordinator is None:
             self._queue(Invitation(peer, call))
             self._wake.set()
-        elif current_coordinator == self._me and own_call is not None and self._election.earlier(peer, self._me):
-            # The other coordinator is earlier in order, so abandon our matchmaking and join theirs.
+        elif current_coordinator == self._me and own_call is not None and self._election.prevails(peer, own_call):
+            # Abandon our matchmaking and join theirs.
             self._queue(Invitation(peer, call))
             own_call.busy[peer] = peer
             own_call.changed.set()
