@@ -253,3 +253,35 @@ def test_a_round_waits_only_briefly_for_a_late_peer_that_is_dead():
 
     play(swarm, main())
     assert times[1] - times[0] < 2 * SILENCE
+
+
+def test_a_peer_that_leaves_a_fork_may_call_for_leases_at_once():
+    swarm = elastic_swarm([0.1] * 5)
+    is_paused = []
+
+    def note_pause():
+        trigger = swarm.life("p4").peer._trigger
+        is_paused.append(not trigger.may_call_for("sim-p3", swarm.life("p4").peer.transport.now()))
+
+    def on_event(name, event, fields):
+        if (name, event) == ("p4", "resync"):
+            note_pause()
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        cut = swarm.network.cut(["p0", "p1", "p2"], ["p3", "p4"])
+        await asyncio.sleep(SILENCE)
+        forked_at = swarm.life("p4").peer.head.outer_step
+        await until(lambda: swarm.life("p4").peer.head.outer_step > forked_at)
+        swarm.crash("p3")  # A contribution would end its pause too.
+        await asyncio.sleep(2 * SILENCE)
+        peer = swarm.life("p4").peer
+        for _ in range(8):
+            peer._trigger.called_for("sim-p3", peer.transport.now())
+        note_pause()
+        swarm.hooks.append(on_event)
+        cut.heal()
+        await until(lambda: len(is_paused) == 2)
+
+    play(swarm, main())
+    assert is_paused == [True, False]

@@ -68,6 +68,18 @@ def test_which_members_reduce(hidden, relayed, unfit, unmeasured, chunks):
     assert chunks_by_reducer(seal) == chunks
 
 
+@pytest.mark.parametrize(
+    ("idle", "reducers"),
+    [
+        pytest.param("d", "abc", id="this round would not measure it either"),
+        pytest.param("bcd", "abcd", id="unless too few others are left"),
+    ],
+)
+def test_an_unmeasured_member_without_work_gets_no_partition(idle, reducers):
+    members = [member(peer, weight=0 if peer in idle else 1, upload=0.0) for peer in "abcd"]
+    assert chunks_by_reducer(seal_of(members, manifest_of())).keys() == set(reducers)
+
+
 def test_a_round_without_work_has_no_partitions():
     assert seal_of([member(peer, weight=0) for peer in "abc"], manifest_of()).parts == []
 

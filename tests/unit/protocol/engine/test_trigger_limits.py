@@ -3,38 +3,16 @@
 The failure timeout is 4 s and a round has 50 inner steps. Times are seconds since the last commit.
 """
 
-from unittest.mock import MagicMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
-from atoll.protocol.base.aio import Agenda
 from atoll.protocol.engine.round_trigger import RoundTrigger
 from atoll.protocol.engine.trigger.late_peers import LatePeers
 from atoll.protocol.engine.trigger.lease_rounds import LeaseRounds
-from atoll.protocol.wire.control_messages import Report
-from atoll.protocol.wire.messages import Head
+from atoll.protocol.rules.pace import DELAY
 
-from ..rules.counted_runs import run_of
-
-
-def head_at(height):
-    return Head(bytes([height] * 32), height, height, height, height)
-
-
-def context_at(now, overlap=0):
-    """Return the context of the peer ``me``, which has no round in flight."""
-    run = run_of(rules={"silence": 4.0, "inner_steps": 50, "overlap": overlap})
-    flights = MagicMock(several=False)
-    flights.__bool__.return_value = False
-    context = Mock(manifest=run, layout=run.layout, me="me", head=head_at(10), silence=4.0, flights=flights)
-    context.base_since = 0.0
-    context.transport.now.return_value = now
-    context.agenda = Agenda(context.transport.now)
-    return context
-
-
-def report(*, leased=100, step_time=1.0):
-    return Report(head_at(10), 10, 20, leased, False, 0.0, step_time, 10)
+from .contexts import context_at, head_at, report
 
 
 @pytest.mark.parametrize(
@@ -49,8 +27,6 @@ def test_how_long_a_due_round_waits_for_a_peer_that_lacks_the_last_commit(last_r
     def should_wait(now):
         context = context_at(now, overlap=50)  # The nodes train through rounds.
         context.directory.recent.return_value = ["late"]
-        context.messenger.failing.return_value = False
-        context.messenger.silent_for.return_value = 0.0
         late_peers = LatePeers(context, Mock(claimed={"late": head_at(9)}), planned_interval=lambda: 60.0)
         late_peers.note_round(last_round, ideal)
         return late_peers.should_wait({"me": report()})
@@ -89,3 +65,22 @@ def test_the_step_time_from_which_the_waits_of_a_round_follow(own, others, step_
     island_control = Mock(accounts=Mock(inner_steps=50))
     trigger = RoundTrigger(context_at(0.0), Mock(), Mock(), peer_progress, island_control)
     assert trigger.slack().interval == 50 * step_time
+
+
+@pytest.mark.parametrize(
+    ("steps", "stretch", "seconds"),
+    [
+        pytest.param([50, 50, 50], 1.0, 50, id="the planned interval"),
+        pytest.param([300, 300, 300], 1.0, 150, id="half of the time that a late round has trained"),
+        pytest.param([50, 50, 300], 1.0, 50, id="one peer cannot make it late"),
+        pytest.param([100, 100, 100], 2.0, 100, id="all of a round that is planned to be longer"),
+        pytest.param([25, 25, 25], 0.5, 50, id="no less in one that is planned to be shorter"),
+    ],
+)
+def test_the_time_in_which_slow_members_may_upload(steps, stretch, seconds):
+    context = context_at(0.0, overlap=50)
+    context.rosters.stretch.return_value = stretch
+    live = {peer: report(steps=count) for peer, count in zip(["me", "a", "b"], steps, strict=True)}
+    trigger = RoundTrigger(context, Mock(), Mock(), Mock(live=lambda: live), Mock(accounts=Mock(inner_steps=50)))
+    latency = 0.4
+    assert trigger.slack().window == pytest.approx(DELAY * seconds + latency)

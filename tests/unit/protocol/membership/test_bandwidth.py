@@ -17,6 +17,7 @@ from atoll.protocol.membership.bandwidth import (
     RETRY,
     Account,
     Rates,
+    Reading,
     ideal_seconds,
 )
 from atoll.protocol.rules.deadline import ASSUMED
@@ -228,3 +229,21 @@ def test_a_statement_is_never_far_from_what_was_measured(events: list[tuple[obje
         assert 0 <= rates.download <= largest * 1.001
         if counted:
             assert rates.upload <= ABOVE_ROUNDS * max(reached) * 1.001
+
+
+@pytest.mark.parametrize(
+    ("before", "reached", "is_limit", "after"),
+    [
+        pytest.param(0, 1 * MB, False, 0, id="far below the upload, so it has waited for another member"),
+        pytest.param(0, 5 * MB, False, 5 * MB, id="half of the upload"),
+        pytest.param(0, 1 * MB, True, 1 * MB, id="the link did not keep up"),
+        pytest.param(1 * MB, 2 * MB, False, 2 * MB, id="it raises a low rate"),
+    ],
+)
+def test_which_download_is_stated_beside_an_upload_of_10_mb(before, reached, is_limit, after) -> None:
+    rates = Rates(0.0)
+    rates.recall(10 * MB, before)
+    upload = Reading(10 * MB, is_sure=True, is_limit=False)
+    download = Reading(reached, is_sure=True, is_limit=is_limit)
+    rates.round(account([0, 0, 0], 10.0, reached), 100.0, (upload, download))
+    assert rates.download == after

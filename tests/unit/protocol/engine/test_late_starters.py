@@ -1,0 +1,55 @@
+"""A peer that gets its first samples in the middle of a round. It is member "3" of four, which all have one speed."""
+
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from atoll.protocol.engine.past_rosters import PastRosters
+
+from ..rules.counted_runs import commit, run_of
+
+RUN = run_of(batch=16, rules={"inner_steps": 50, "overlap": 50})
+
+
+def apply(rosters, body):
+    rosters.note_commit(body)
+    rosters.note(body.seal)
+
+
+def lease_commit(steps):
+    """Return a commit that only grants leases, to members that have taken these steps."""
+    body = commit(RUN, [100] * 4)
+    members = [replace(member, weight=0, steps=count) for member, count in zip(body.seal.members, steps, strict=True)]
+    return replace(body, chunks=[], seal=replace(body.seal, members=members, parts=[], leases=True))
+
+
+@pytest.fixture
+def rosters():
+    rosters = PastRosters(Mock(manifest=RUN, me="3"))
+    apply(rosters, lease_commit([60, 60, 60, 0]))
+    return rosters
+
+
+@pytest.mark.parametrize("is_committed", [False, True], ids=["at the seal", "at the commit"])
+def test_its_few_tokens_do_not_make_its_batch_smaller(rosters, is_committed):
+    body = commit(RUN, [140, 140, 140, 20])
+    if is_committed:
+        apply(rosters, body)
+    else:
+        rosters.anticipate(body.seal)
+    assert rosters.share == 0.25
+
+
+def test_its_next_round_shows_its_speed(rosters):
+    apply(rosters, commit(RUN, [140, 140, 140, 20]))
+    apply(rosters, commit(RUN, [120, 120, 120, 40], step=1))
+    assert rosters.share == pytest.approx(0.1)
+
+
+def test_it_holds_back_its_first_steps_until_a_round_has_averaged(rosters):
+    assert rosters.fewest_steps == 30
+    apply(rosters, lease_commit([64, 64, 64, 4]))
+    assert rosters.fewest_steps == 32
+    apply(rosters, commit(RUN, [140, 140, 140, 20]))
+    assert rosters.fewest_steps == 0

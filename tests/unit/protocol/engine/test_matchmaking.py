@@ -1,0 +1,266 @@
+"""One call of a coordinator, whose invited peers answer as a script says. The failure timeout is 4 s."""
+
+import asyncio
+import random
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.rates import UNCAPPED
+from atoll.protocol.engine.call_state import CallState
+from atoll.protocol.engine.conduct.penalties import Penalties, Role
+from atoll.protocol.engine.coordinator import Coordinator
+from atoll.protocol.engine.leader_election import LeaderElection
+from atoll.protocol.engine.past_rosters import PastRosters
+from atoll.protocol.engine.peer_parts.message_router import MessageRouter
+from atoll.protocol.engine.round_runner import RoundRunner
+from atoll.protocol.engine.round_trigger import Due, RoundTrigger
+from atoll.protocol.rules.cost import Relay
+from atoll.protocol.sim.loop import run
+from atoll.protocol.wire.control_messages import MAX_FAILURES, Call, Enter, Refuse
+from atoll.protocol.wire.identity import FastSigner
+from atoll.protocol.wire.messages import Member
+
+from .contexts import context_at, head_at, report
+
+PEERS = ["a", "b", "c", "d"]
+"""In leader order."""
+LEADER, SECOND, _, LAST = PEERS
+
+
+def entry_of(peer, call):
+    return Member(peer, bytes(16), 0 if call.leases else 100, 50, 0, 1e6, 1e6, True)
+
+
+class Candidate:
+    """The matchmaking of one of ``PEERS``. At first all the others report at its head, and join after 0.1 s."""
+
+    def __init__(self, me="a", **rules):
+        self.others = [peer for peer in PEERS if peer != me]
+        self.live = dict.fromkeys(PEERS, report())
+        self.claimed = dict.fromkeys(self.others, head_at(10))
+        self.heard_at = dict.fromkeys(self.others, 0.0)
+        self.joins_after = dict.fromkeys(self.others, 0.1)
+        self.sent = []
+        """Each posted message, with its recipient."""
+        self.loop = None
+
+        self.context = context = self._make_context(me, rules)
+        heads = Mock(claimed=self.claimed, plan=None, ahead={}, is_here=lambda peer: self.claimed[peer] == context.head)
+        progress = Mock(live=lambda: dict(self.live))
+        self.island = AsyncMock(accounts=Mock(inner_steps=50))
+        self.island.enter.side_effect = lambda call: (entry_of(me, call), None)
+        inbox = Mock(overtakes=lambda base, fragment: False)
+
+        self.election = election = LeaderElection(context, heads)
+        election._rank = str.encode
+        self.trigger = trigger = RoundTrigger(context, heads, election, progress, self.island)
+        state = CallState(context, election)
+        self.runner = runner = RoundRunner(
+            context,
+            self.island,
+            heads,
+            election,
+            progress,
+            trigger,
+            Mock(),
+            state,
+            inbox,
+            Mock(),
+            Mock(),
+            landed=Mock(),
+        )
+        runner.run = AsyncMock()
+        self.coordinator = Coordinator(
+            context, heads, election, progress, trigger, self.island, state, inbox, runner, Mock()
+        )
+        self.router = MessageRouter(
+            context, heads, election, progress, trigger, state, inbox, runner, Mock(), self.coordinator
+        )
+
+    def _make_context(self, me, rules):
+        context = context_at(0.0, pace="majority", **rules)
+        context.configure_mock(me=me, signer=FastSigner(me), stopping=False, is_crowded=False, reachable=True)
+        context.configure_mock(fragment=0, next_round=11, told_at=0.0, elsewhere_until=0.0)
+        context.transport.configure_mock(random=random.Random(0), nonce=lambda: b"n" * 16, caps=UNCAPPED)
+        context.transport.now.side_effect = self._now
+        context.replica.rank = 0
+        context.replica.position.configure_mock(head=context.head, tokens=4000)
+        context.relay_of.return_value = Relay()
+        context.rosters = PastRosters(context)
+        context.penalties = Penalties(self._now, lambda: 60.0)
+        context.directory.known = {peer: Mock(record=None) for peer in self.others}
+        context.directory.candidates.return_value = self.others
+        context.directory.recent.return_value = self.others
+        context.messenger.configure_mock(
+            heard=self.heard_at.get,
+            silent_for=lambda peer, since: self._now() - max(self.heard_at[peer], since),
+            unreachable=list,
+            post=lambda peer, message: self._post([peer], message),
+            post_all=self._post,
+        )
+        return context
+
+    def _now(self):
+        return 0.0 if self.loop is None else self.loop.time()
+
+    def _post(self, peers, message):
+        for peer in peers:
+            self.sent.append((peer, message))
+            if isinstance(message, Call) and peer in self.joins_after:
+                answer = Enter(message.call, entry_of(peer, message), [])
+                self.loop.call_later(self.joins_after[peer], self.router.receive, peer, answer)
+
+    def call(self, due=Due.ROUND):
+        """Call a round at the time 0, and return its seal, or None if the call has failed."""
+
+        async def main():
+            self.loop = asyncio.get_running_loop()
+            await self.coordinator.call(due)
+
+        run(main())
+        if not self.runner.run.called:
+            return None
+        sealed, _ = self.runner.run.call_args.args
+        return sealed.seal
+
+    def deliver_to(self, other):
+        for peer, message in self.sent:
+            if peer == other.context.me and not isinstance(message, Call):
+                other.router.receive(self.context.me, message)
+        self.sent.clear()
+
+
+@pytest.mark.parametrize(
+    ("overlap", "height", "heard_at", "joins_after", "is_member"),
+    [
+        pytest.param(0, 10, -60, 1.0, True, id="at our head, it had no reason to be heard"),
+        pytest.param(0, 10, -60, 2.5, False, id="the others stand still, so they wait only briefly"),
+        pytest.param(50, 10, -60, 2.5, True, id="they train meanwhile, so they wait longer"),
+        pytest.param(50, 10, -60, 3.9, False, id="but not until the deadline"),
+        pytest.param(50, 9, 0, 0.7, True, id="it may just have reached our head"),
+        pytest.param(50, 9, 0, 1.0, False, id="which is worth a fifth of a failure timeout"),
+        pytest.param(0, 9, 0, 0.7, False, id="unless the others stand still"),
+        pytest.param(50, 9, -60, 0.7, False, id="or it is silent"),
+    ],
+)
+def test_how_long_a_peer_that_sends_no_reports_has_to_answer(overlap, height, heard_at, joins_after, is_member):
+    leader = Candidate(LEADER, overlap=overlap)
+    del leader.live[LAST]
+    leader.claimed[LAST] = head_at(height)
+    leader.heard_at[LAST] = heard_at
+    leader.joins_after[LAST] = joins_after
+    assert (LAST in leader.call().peers) == is_member
+
+
+def test_an_earlier_candidate_that_has_not_answered_our_reports_is_not_awaited():
+    second = Candidate(SECOND, overlap=50)
+    del second.live[LEADER]
+    del second.joins_after[LEADER]
+    second.heard_at[LEADER] = -60
+    assert second.call() is not None
+    assert second.loop.time() < 1
+
+
+def lose_trainer_in_call(candidate):
+    candidate.island.enter.side_effect = ResourceError("the trainer died")
+    candidate.call()
+
+
+def lose_trainer_between_rounds(candidate):
+    run(candidate.trigger.stand_back(ResourceError("the trainer died")))
+
+
+def call_unanswered(candidate):
+    candidate.joins_after.clear()
+    candidate.call()
+
+
+@pytest.mark.parametrize("fail", [lose_trainer_in_call, lose_trainer_between_rounds, call_unanswered])
+def test_a_candidate_that_passes_its_turn_tells_the_next_one(fail):
+    leader = Candidate(LEADER)
+    second = Candidate(SECOND)
+    fail(leader)
+    leader.deliver_to(second)
+    assert second.election.ordered()[0] == SECOND
+    assert second.election.voids == leader.election.voids == {LEADER: 1}
+
+
+def test_a_peer_that_reports_later_is_told_too_and_counts_each_failure_once():
+    leader = Candidate(LEADER)
+    second = Candidate(SECOND)
+    leader.election.pass_turn()
+    leader.election.pass_turn()
+    leader.sent.clear()  # The other peer was still at the previous head.
+    for _ in range(3):
+        leader.router.receive(SECOND, report())
+        leader.deliver_to(second)
+    second.election.void(LEADER)  # It has seen one of the two failures itself.
+    assert second.election.voids == {LEADER: 2}
+
+
+def test_a_turn_that_was_passed_on_another_head_is_ignored():
+    second = Candidate(SECOND)
+    second.router.receive(LEADER, Refuse.passing(head_at(9), 1))
+    assert second.election.ordered()[0] == LEADER
+
+
+def test_a_notice_of_failures_differs_from_the_refusal_of_a_call():
+    assert Refuse.passing(head_at(10), 3).failures == 3
+    assert Refuse.passing(head_at(10), 1000).failures == MAX_FAILURES
+    assert Refuse(b"n" * 16, head_at(10)).failures == 0
+
+
+@pytest.mark.parametrize(
+    ("height", "heard_at", "lags"),
+    [
+        pytest.param(8, 1.0, True, id="it answers from two commits behind"),
+        pytest.param(9, 1.0, False, id="the last commit may be on its way"),
+        pytest.param(8, -1.0, False, id="its claim is older than our head"),
+    ],
+)
+def test_when_an_earlier_candidate_is_too_far_behind_to_wait_for(height, heard_at, lags):
+    second = Candidate(SECOND)
+    second.claimed[LEADER] = head_at(height)
+    second.heard_at[LEADER] = heard_at
+    assert second.election.lags(LEADER) == lags
+
+
+@pytest.mark.parametrize(
+    ("joining", "is_paused"),
+    [
+        pytest.param("bcd", True, id="sealed"),
+        pytest.param("bc", True, id="sealed without the peer that has no samples"),
+        pytest.param("", False, id="never sealed"),
+    ],
+)
+def test_only_a_sealed_round_for_leases_delays_the_next_one(joining, is_paused):
+    candidate = Candidate()
+    candidate.live["d"] = report(steps=0, tokens=0, leased=0)
+    candidate.joins_after = dict.fromkeys(joining, 0.1)
+    candidate.call(Due.LEASES)
+    assert candidate.trigger.may_call_for("d", candidate.loop.time()) != is_paused
+
+
+@pytest.mark.parametrize(
+    ("penalised", "reducers"),
+    [
+        pytest.param("cd", "ab", id="half of the members"),
+        pytest.param("bcd", "abcd", id="most of them, so our own link was the cause"),
+    ],
+)
+def test_which_members_reduce_after_the_coordinator_has_penalised_some(penalised, reducers):
+    candidate = Candidate()
+    for peer in penalised:
+        candidate.context.penalties.impose(peer, Role.REDUCER, "a test")
+    seal = candidate.call()
+    assert {seal.peers[part.reducer] for part in seal.parts} == set(reducers)
+
+
+def test_a_peer_that_reports_tokens_and_brings_none_goes_to_the_end_of_the_line_for_free_seats():
+    candidate = Candidate(max_group=3, nodes=3)
+    candidate.live.update(b=report(tokens=900), c=report(tokens=800))
+    candidate.joins_after.clear()
+    assert candidate.call() is None
+    assert candidate.context.rosters.in_turn({peer: candidate.live[peer] for peer in "bcd"}, 0) == ["d", "b", "c"]
