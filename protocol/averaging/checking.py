@@ -375,7 +375,7 @@ class Checking(RoundState):
         self._changed.pulse()
 
     def _repeat_doubts(self, body: Body) -> None:
-        """Name an average of each doubted reducer in a proposal that lacks the average whose check has failed.
+        """Name an average of each doubted reducer that has left, if a proposal lacks the one whose check has failed.
 
         That chunk may have been reassigned before it reached the leader, who then cannot repeat the check. It would
         keep proposing the reducer's other averages, which this member never signs.
@@ -383,7 +383,8 @@ class Checking(RoundState):
         proposed = [entry.hash for entry in body.chunks]
         for reducer, failed in self._failed_check.items():
             suspects = [digest for digest in proposed if self._attested_by.get(digest) == reducer]
-            if suspects and failed not in suspects:
+            # A reducer that is still there could pass the check of another average, which would discredit us.
+            if suspects and failed not in suspects and reducer in self._gone:
                 self._failed_check[reducer] = suspects[0]
                 self.around.messenger.post_all(self.members, Doubt(self.roster_id, suspects[0]))
 

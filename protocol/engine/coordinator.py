@@ -367,10 +367,10 @@ class Coordinator:
         return self._call_state.invitation is not None or self._election.gives_way(calling, over=over)
 
     def _is_unwanted(self, calling: Calling) -> bool:
-        """Return whether over a quarter of the peers at our head have refused our first invitation on this base.
+        """Return whether over a third of the peers at our head have refused our first invitation on this base.
 
         They have penalised us, or expect an earlier candidate, and would lose the round. Penalties are private, so
-        only their refusals tell us.
+        only their refusals tell us. A dishonest quarter stays below the limit, even if some honest peers are away.
         """
         if self._me in self._election.voids:
             return False
@@ -380,7 +380,7 @@ class Coordinator:
         if not self._election.voids:
             missing |= calling.unanswered
         peers_with_us = len(calling.expected) + 1
-        return 4 * len(missing) > peers_with_us
+        return 3 * len(missing) > peers_with_us
 
     def _take_back(self, calling: Calling) -> None:
         """Withdraw our invitation, and let the next candidate call."""

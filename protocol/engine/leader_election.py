@@ -1,7 +1,7 @@
 """Leader election: the order in which candidates coordinate the next round, as one peer sees it.
 
 There is no vote. Each peer sorts the candidates by a hash of the head and their ids, so peers at the same head mostly
-agree, and the order changes with every commit. The first candidate calls the round. Slow peers and those behind NAT
+agree, and the order changes with every round. The first candidate calls the round. Slow peers and those behind NAT
 come later, and so do those that have failed as coordinators. Peers may disagree about that, so the order excludes
 nobody: a peer that has waited for long accepts any invitation. See docs/spec/protocol.md, Who leads.
 """
@@ -32,6 +32,9 @@ SLOWER = 0.8
 LED_RECENTLY = 64
 """The commits after one of its own during which a peer may coordinate only in its turn. Otherwise a peer that always
 calls first could choose the members of every round."""
+LEASE_ROUNDS = 4
+"""The lease-only rounds that a peer may lead between two outer steps before it moves back. Each of their commits
+restarts the others' wait for a due round, so the first candidate could otherwise hold up the run for ever."""
 TOLD_OF_PASS = 4
 """In a crowd, the number of candidates that are told when this peer passes its turn. One of them calls next."""
 
@@ -83,6 +86,8 @@ class LeaderElection:
         # The conduct of coordinators
         self._led_at_height: dict[PeerId, int] = {}
         """Per coordinator, the height of its last commit."""
+        self._lease_rounds_led: Counter[PeerId] = Counter()
+        """Per coordinator, its lease-only commits since the last outer step."""
         self._waited_in_vain: dict[PeerId, float] = {}
         """Per coordinator, the seconds that we waited for seals that never came, since its last commit."""
         self.liars: Collection[PeerId] = ()
@@ -124,13 +129,14 @@ class LeaderElection:
             peers = [*peers[:count], *self._sorted[:count]]
         return [peer for peer in dict.fromkeys(peers) if peer != self._me]
 
-    def _sort_key(self, peer: PeerId) -> tuple[bool, bool, bytes]:
+    def _sort_key(self, peer: PeerId) -> tuple[int, bool, bool, bytes]:
         """Return a peer's place in the order, apart from its failures.
 
         A slow link would need long to send the roster to everybody, so it comes last if the others can do without it.
         Otherwise unreachable peers come last, because they need a relay to connect to each other.
         """
-        return peer in self._demoted, not self._can_be_dialled(peer), self._rank(peer)
+        turns_used = self._lease_rounds_led[peer] // LEASE_ROUNDS
+        return turns_used, peer in self._demoted, not self._can_be_dialled(peer), self._rank(peer)
 
     def _can_be_dialled(self, peer: PeerId) -> bool:
         # The last roster decides if it can, because all peers read the same one. Their records differ in age.
@@ -160,9 +166,10 @@ class LeaderElection:
 
     def _rank_seed(self) -> bytes:
         head = self._context.head
-        if not self._flights.several:
+        if not (self._flights.several or self._context.manifest.is_elastic):
             return head.id
-        # Heads differ briefly while rounds overlap, so rank by slot to keep the order the same everywhere.
+        # A lease-only commit must not draw the order again, or a peer could ask for leases until it comes first.
+        # Heads also differ briefly while rounds overlap. The slot gives the same order everywhere in both cases.
         slot = self._flights.next(head)
         if slot is None:
             slot = head.outer_step
@@ -386,10 +393,12 @@ class LeaderElection:
 
     def outvoted(self, seal: Seal) -> None:
         """Forgive a coordinator whose round most peers have joined without us. Refusing it costs only our own work."""
-        if any(member.peer == self._me for member in seal.members):
+        members = {member.peer for member in seal.members}
+        if self._me in members or not seal.parts:
             return
-        candidates_with_us = len(self._directory.candidates()) + 1
-        if 2 * len(seal.members) > candidates_with_us:
+        candidates = self._directory.candidates()
+        followers = members.intersection(candidates)  # A coordinator can invent further members.
+        if 2 * len(followers) > len(candidates) + 1:
             self._penalties.excuse(PeerId(seal.coordinator), Role.COORDINATOR)
 
     def note_roster(self, seal: Seal) -> None:
@@ -397,7 +406,9 @@ class LeaderElection:
         self.rosters.note(seal)
         self._last_roster = {member.peer: member.reachable for member in seal.members}
         if not seal.parts:
+            self._lease_rounds_led[PeerId(seal.coordinator)] += 1
             return  # A round that only grants leases shows nothing about links.
+        self._lease_rounds_led.clear()
         self._last_deadline = seal.deadline
         # The roster replaces what we knew about its members. Other peers stay as they were.
         peers = [PeerId(member.peer) for member in seal.members]
@@ -433,6 +444,7 @@ class LeaderElection:
         self.slow.discard(peer)
         self.rosters.forget(peer)
         self._led_at_height.pop(peer, None)
+        self._lease_rounds_led.pop(peer, None)
         self._penalties.forget(peer)
         self._waited_in_vain.pop(peer, None)
 

@@ -110,7 +110,8 @@ class RoundMember:
         if (peer, call.call) in self._entered:
             return
         self._context.penalties.settle(peer, Role.CANDIDATE)
-        is_training = not call.leases and self._island.progress().leased > 0
+        # This holds for lease-only calls too. Each of their commits ends the matchmaking of the rightful coordinator.
+        is_training = self._island.progress().leased > 0
         if self._trigger.looks_for_the_run() or not self._election.may_call(peer, training=is_training):
             self._send_refusal(peer, call)
             return

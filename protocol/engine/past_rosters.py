@@ -77,6 +77,10 @@ class PastRosters:
         """Per peer and fragment, when it last contributed, or brought nothing to a failed call of ours."""
         self.yielding = ""
         """The member that should give its seat to a node that stands by, if the last commit has ended a rotation."""
+        self.own_entry: Member | None = None
+        """The entry with which this peer has last joined a call."""
+        self._has_just_begun = False
+        """Whether it had no steps in a roster, and no round has averaged since."""
         self.fewest_steps = 0.0
         """The steps below which this peer contributes nothing to the next round, because it has only just begun."""
 
@@ -137,16 +141,25 @@ class PastRosters:
         therefore keeps them for the round after, if the others have a quorum without it.
         """
         rules = self._rules
-        has_just_begun = any(member.peer == self._context.me and not member.steps for member in seal.members)
-        if seal.leases and self._context.me in self._late_starters:
-            has_just_begun = True  # It got its samples in an earlier round for leases.
-        if not has_just_begun or not self._manifest.is_elastic:
+        me = self._context.me
+        # Only our own entry counts, because a coordinator can list us with no steps in a roster that we never joined.
+        if self.own_entry is not None and self.own_entry in seal.members and not self.own_entry.steps:
+            self._has_just_begun = True
+        elif not seal.leases:
+            self._has_just_begun = False
+        if not (self._has_just_begun and self._manifest.is_elastic):
             return 0.0
-        others_steps = [member.steps for member in seal.members if member.steps > rules.inner_steps]
-        if len(others_steps) < rules.quorum:
+
+        # A dishonest minority must not make honest peers hold back, or it would be the majority of the average. Only
+        # members whose work has been averaged are believed. Before there are any, nobody holds back for long.
+        others = [member for member in seal.members if member.peer != me and member.steps]
+        if self._work:
+            others = [member for member in others if member.peer in self._work and self._work[member.peer].arrived]
+        usual_steps = median_low([member.steps for member in others] or [0])
+        if len(others) < rules.quorum or usual_steps <= rules.inner_steps:
             return 0.0
         # After a round for leases, the others still have these steps. After any other, they train about as many again.
-        return median_low(others_steps) / 2
+        return usual_steps / 2 if self._work else rules.inner_steps / 2
 
     def had_turn(self, peer: PeerId, fragment: int) -> None:
         """Send a peer to the end of the line for the seats in a fragment's rounds."""

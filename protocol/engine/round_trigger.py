@@ -439,7 +439,8 @@ class RoundTrigger:
         self._lease_rounds.reset(peer)
 
     def left_chain(self) -> None:
-        """Reset every lease backoff, because the leases of the chain that this peer has left are void."""
+        """Forget who was late on the chain that this peer has left, and who got its leases, which are void."""
+        self._late_peers.forget_lateness()
         self._lease_rounds = LeaseRounds(self._context)
 
     def forget(self, peer: PeerId) -> None:

@@ -206,7 +206,9 @@ class Judge:
                     period = ideal.period(names)
                     possible[side] += sum(self._speeds[name] * ideal.share(name, period) for name in names)
         losers, winners = sorted(sides, key=lambda side: (merged[side], possible[side]))
-        return split._replace(victims=winners if possible[losers] > 2 * possible[winners] else losers)
+        # A peer under a fault is not expected to deliver, but may have done so: a full disk does not stop it.
+        is_wrong_side = possible[losers] > 2 * max(possible[winners], merged[winners])
+        return split._replace(victims=winners if is_wrong_side else losers)
 
     def _due(self, ideal, period, looks):
         """Return the looks at one moment that the ideal run merges, each with the share that it does."""

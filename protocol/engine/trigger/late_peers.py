@@ -71,9 +71,13 @@ class LatePeers:
         self._not_gaining = {
             peer for peer, before in self._noted_heights.items() if 0 < heights.get(peer, 0) - before <= new_commits
         }
-        self._due_at = None
+        self.forget_lateness()
         self._noted_head = head
         self._noted_heights = heights
+
+    def forget_lateness(self) -> None:
+        """Let the next due round find out anew who is late."""
+        self._due_at = None
 
     def should_wait(self, live: dict[PeerId, Report]) -> bool:
         """Return whether a round that is due for the ``live`` peers should wait for others."""

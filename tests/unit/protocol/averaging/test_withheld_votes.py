@@ -62,7 +62,8 @@ def test_a_doubt_names_an_average_that_the_leader_can_check(first_proposed, doub
     async def main():
         current = round_with_all_averages()
         current._attested_by[b"r" * 32] = 2
-        current._doubt(AVERAGES[0], "no evidence", Fault.SLOW)
+        current._gone.add(current._attested_by[AVERAGES[0]])
+        current._doubt(AVERAGES[0], "its reducer has left the round", Fault.GONE)
 
         current._gather = AsyncMock()  # Every proposed average has arrived.
         body = Mock(chunks=[ChunkEntry(digest, b"\x07") for digest in [first_proposed, *AVERAGES[1:]]])

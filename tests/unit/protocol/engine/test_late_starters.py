@@ -17,6 +17,11 @@ def apply(rosters, body):
     rosters.note(body.seal)
 
 
+def join(rosters, body):
+    rosters.own_entry = body.seal.members[3]
+    apply(rosters, body)
+
+
 def lease_commit(steps):
     """Return a commit that only grants leases, to members that have taken these steps."""
     body = commit(RUN, [100] * 4)
@@ -27,7 +32,7 @@ def lease_commit(steps):
 @pytest.fixture
 def rosters():
     rosters = PastRosters(Mock(manifest=RUN, me="3"))
-    apply(rosters, lease_commit([60, 60, 60, 0]))
+    join(rosters, lease_commit([60, 60, 60, 0]))
     return rosters
 
 
@@ -47,9 +52,25 @@ def test_its_next_round_shows_its_speed(rosters):
     assert rosters.share == pytest.approx(0.1)
 
 
-def test_it_holds_back_its_first_steps_until_a_round_has_averaged(rosters):
-    assert rosters.fewest_steps == 30
-    apply(rosters, lease_commit([64, 64, 64, 4]))
-    assert rosters.fewest_steps == 32
+def test_before_the_first_average_it_holds_back_half_a_round_whatever_the_others_claim(rosters):
+    assert rosters.fewest_steps == 25
+    join(rosters, lease_commit([10**6, 10**6, 10**6, 4]))
+    assert rosters.fewest_steps == 25
     apply(rosters, commit(RUN, [140, 140, 140, 20]))
     assert rosters.fewest_steps == 0
+
+
+@pytest.mark.parametrize(
+    ("steps", "is_joined", "fewest"),
+    [
+        pytest.param([80, 90, 100, 0], True, 45, id="half of the median"),
+        pytest.param([80, 90, 10**6, 0], True, 45, id="one false claim"),
+        pytest.param([40, 40, 10**6, 0], True, 0, id="a round of the usual length"),
+        pytest.param([80, 90, 100, 0], False, 0, id="listed by a coordinator that it never joined"),
+    ],
+)
+def test_later_it_holds_back_by_the_steps_of_those_that_have_contributed(rosters, steps, is_joined, fewest):
+    apply(rosters, commit(RUN, [100] * 4))
+    rosters.own_entry = None
+    (join if is_joined else apply)(rosters, lease_commit(steps))
+    assert rosters.fewest_steps == fewest
