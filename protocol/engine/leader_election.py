@@ -129,6 +129,11 @@ class LeaderElection:
             peers = [*peers[:count], *self._sorted[:count]]
         return [peer for peer in dict.fromkeys(peers) if peer != self._me]
 
+    def first_for_others(self) -> PeerId | None:
+        """Return the first candidate of the peers that do not share our penalties, if we have penalised it."""
+        first = put_back(self._sorted, self.voids, [*self._messenger.unreachable(), *self.liars])[0]
+        return first if self._penalties.has(first, Role.COORDINATOR) else None
+
     def _sort_key(self, peer: PeerId) -> tuple[int, bool, bool, bytes]:
         """Return a peer's place in the order, apart from its failures.
 

@@ -128,6 +128,11 @@ class ProgressReporter:
             # The next two candidates get every second report. They only need to know who is alive if the first dies.
             count = 1 if self._repeats % 2 else FIRST
             recipients = [peer for peer in ordered[: count + 1] if peer != self._me][:count]
+            # The others wait for that one to call. It does so only if it knows of our work, and then learns from the
+            # refusals that it should pass its turn.
+            penalised = self._election.first_for_others()
+            if penalised is not None and penalised not in recipients:
+                recipients.append(penalised)
         if self._context.finished and self._context.is_crowded:  # Those in contact wait for this peer's head.
             recipients = list(dict.fromkeys([*recipients, *self._context.audience()]))
         self._messenger.post_all(recipients, report)
