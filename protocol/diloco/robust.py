@@ -139,10 +139,10 @@ def cap_weights(weights: Sequence[int]) -> list[int]:
     return [min(weight, limit) for weight in weights]
 
 
-def counted_within(values: Sequence[int], multiples: Sequence[int]) -> list[int]:
-    """Limit each value to its multiple of the upper median of the nonzero values."""
+def counted_within(values: Sequence[int], speeds: Sequence[int]) -> list[int]:
+    """Limit each value to its multiple in ``speeds`` of the upper median of the nonzero values."""
     usual = median_high([value for value in values if value] or [0])
-    return [min(value, multiple * usual) for value, multiple in zip(values, multiples, strict=True)]
+    return [min(value, multiple * usual) for value, multiple in zip(values, speeds, strict=True)]
 
 
 def leeway_of(weights: Sequence[int]) -> Doubles:

@@ -139,7 +139,7 @@ class Schedule:
         ready = sorted([0.0 if told.ready else told.eta or math.inf for told in trainers])[needed - 1]
         if self.by == "steps" or outer_step >= self.regular:
             return ready
-        # The time until a quorum has something to contribute.
+        # The time until ``needed`` peers have something to contribute.
         bringing = sorted([0.0 if told.tokens else told.eta or math.inf for told in trainers])[needed - 1]
         if self.by == "time":
             # A coordinator that has just joined relies on the other peers' timers.

@@ -32,6 +32,7 @@ from .leader_election import LeaderElection
 from .peer_progress import PeerProgress
 from .round_runner import RoundRunner
 from .round_trigger import Due, RoundTrigger
+from .trigger.lease_rounds import seats_for_newcomers
 
 CAUTION = 1.1
 """The coordinator's margin on :data:`.conduct.roster_review.EARLY`. Members hold a roster with less than 50 % of a
@@ -167,7 +168,7 @@ class Coordinator:
         random = self._transport.random
         left_out = in_turn[seats:]
         newcomers = [peer for peer in left_out if not live[peer].leased and self._trigger.may_call_for(peer, now)]
-        reserved = max(seats // 8, 1)
+        reserved = seats_for_newcomers(self._manifest.round.max_group)
         if seats <= 1 and random.random() >= 0.5:
             reserved = 0
         drawn = random.sample(newcomers, min(reserved, len(newcomers)))
@@ -278,7 +279,8 @@ class Coordinator:
             for peer in calling.expected - calling.answered:
                 step_time = live[peer].step_time if peer in live else slowest_step
                 is_late = self._transport.now() - frozen_at > self._patience + step_time
-                # Earlier candidates answer our reports. Others that send us none had no reason to be heard so far.
+                # Silence shows a failure only if we expected messages: the peer reports to us, it is an earlier
+                # candidate and so answers our reports, or its answer to this call is overdue.
                 is_silence_telling = peer in live or self._election.earlier(peer, self._me) or is_late
                 if self._messenger.failing(peer) or (is_silence_telling and self._is_silent(peer)):
                     calling.answer(peer)
@@ -367,10 +369,10 @@ class Coordinator:
         return self._call_state.invitation is not None or self._election.gives_way(calling, over=over)
 
     def _is_unwanted(self, calling: Calling) -> bool:
-        """Return whether over a third of the peers at our head have refused our first invitation on this base.
+        """Return whether a third of the peers at our head have refused our first invitation on this base.
 
         They have penalised us, or expect an earlier candidate, and would lose the round. Penalties are private, so
-        only their refusals tell us. A dishonest quarter stays below the limit, even if some honest peers are away.
+        only their refusals tell us. A dishonest quarter stays below the limit, even if an honest peer is away.
         """
         if self._me in self._election.voids:
             return False
@@ -380,7 +382,7 @@ class Coordinator:
         if not self._election.voids:
             missing |= calling.unanswered
         peers_with_us = len(calling.expected) + 1
-        return 3 * len(missing) > peers_with_us
+        return 3 * len(missing) >= peers_with_us
 
     def _take_back(self, calling: Calling) -> None:
         """Withdraw our invitation, and let the next candidate call."""

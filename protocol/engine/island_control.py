@@ -1,8 +1,8 @@
 """Controls a peer's island: freezing it, resuming it, and counting its uncommitted work.
 
-:meth:`IslandControl.enter` makes this peer's entry in a roster. Its *weight* is the tokens that it has trained since
-its last contribution, up to ``round.weight_cap``, and decides how much it counts in the average. The entry also asks
-for the samples of its next lease.
+:meth:`IslandControl.enter` makes this peer's entry in a roster. The field ``weight`` states the tokens that it has
+trained since its last contribution, up to ``round.weight_cap``. ``Merging.chunk_weights`` derives its weight in the
+average from them, and ``work_of`` its counted tokens. The entry also asks for the samples of its next lease.
 
 Without overlap, the island is *frozen* from then until the round ends. With overlap, its weights are copied, and it
 trains *ahead* of the round. See docs/spec/protocol.md, Call and seal.
@@ -292,7 +292,7 @@ class IslandControl:
         length, steps_since_commit = self.accounts.length(steps, fragment)
         share = rule.share(self.accounts.age(fragment), length, steps_since_commit)
         # A slow member's waiting chunks hold the work of several rounds (:class:`Accounts`), but it states the steps
-        # of one. Its update is scaled down to those under every rule, or it would be clipped as too long.
+        # of one. Whatever ``round.stale`` says, scale the update down to those steps, or it would be clipped.
         limit = steps / length if length else 1.0
         return min(share, limit)
 

@@ -80,7 +80,7 @@ class PastRosters:
         self.own_entry: Member | None = None
         """The entry with which this peer has last joined a call."""
         self._has_just_begun = False
-        """Whether it had no steps in a roster, and no round has averaged since."""
+        """Whether this peer has joined a roster with 0 steps, and only lease rounds have been committed since."""
         self.fewest_steps = 0.0
         """The steps below which this peer contributes nothing to the next round, because it has only just begun."""
 
@@ -137,8 +137,8 @@ class PastRosters:
     def _fewest_steps_after(self, seal: Seal) -> float:
         """Return :attr:`fewest_steps` for the round after a roster. It is 0 unless this peer has only just begun.
 
-        Every member's update is scaled down to the median steps, which a few first steps would lower. This peer
-        therefore keeps them for the round after, if the others have a quorum without it.
+        An update with more steps than its allowance times the median is scaled down, and a few first steps would lower
+        that median. This peer therefore keeps them for the round after, if the others have a quorum without it.
         """
         rules = self._rules
         me = self._context.me
@@ -151,15 +151,16 @@ class PastRosters:
             return 0.0
 
         # A dishonest minority must not make honest peers hold back, or it would be the majority of the average. Only
-        # members whose work has been averaged are believed. Before there are any, nobody holds back for long.
+        # the members of the last average are therefore believed, if there was one.
         others = [member for member in seal.members if member.peer != me and member.steps]
         if self._work:
             others = [member for member in others if member.peer in self._work and self._work[member.peer].arrived]
         usual_steps = median_low([member.steps for member in others] or [0])
         if len(others) < rules.quorum or usual_steps <= rules.inner_steps:
             return 0.0
-        # After a round for leases, the others still have these steps. After any other, they train about as many again.
-        return usual_steps / 2 if self._work else rules.inner_steps / 2
+        if not self._work:
+            return rules.inner_steps / 2  # No commit has averaged yet, so their steps are only claims.
+        return usual_steps / 2  # They will bring about as many steps to the next round.
 
     def had_turn(self, peer: PeerId, fragment: int) -> None:
         """Send a peer to the end of the line for the seats in a fragment's rounds."""
@@ -237,6 +238,8 @@ class PastRosters:
             # true of every member that has samples, so there it shows nothing.
             trainers = [member for member in trainers if member.weight or member.want]
         self._resize_batch(trainers)
+
+    divide = note_commit  # The released name.
 
     def anticipate(self, seal: Seal) -> None:
         """Size this peer's part by the first roster with work, without waiting for its commit.

@@ -1,7 +1,7 @@
 """A peer of a run: it finds other peers, trains, joins or coordinates rounds, and applies commits.
 
 It implements docs/spec/protocol.md, A round, on any transport, store and island. A single task, :meth:`Peer._main`,
-makes all decisions about the peer's state, one at a time. Message handlers only record information and wake that task.
+starts rounds and changes the head, one at a time. Message handlers only record information, answer and wake that task.
 Each concern has its own component, and all share a :class:`.context.Context`. A component receives the lower components
 that it needs, and reaches higher ones only through callbacks. This module only connects the components and drives them.
 """

@@ -27,7 +27,8 @@ FULL = "{} nodes train, and more would make the model worse or the run no faster
 YIELDED = "more nodes are present than can help, so they take turns; this one takes over again when a seat is free"
 """Why a node stands by that has given up its seat."""
 ROTATION = 20
-"""Every so many rounds, the member that helps least gives its seat to a node that stands by."""
+"""When a commit passes a multiple of so many planned rounds, its member with the fewest counted tokens gives its seat
+to a node that stands by."""
 LAST_ROUNDS = 5
 """Nobody gives up a seat in so many last rounds, because the newcomer would hardly train after loading the model."""
 STARTS_IN = 90.0

@@ -14,7 +14,7 @@ from atoll.protocol.wire.transport import PeerId
 
 
 def rank(run: bytes, base: bytes, peer: PeerId) -> bytes:
-    """Return a peer's sort key for one base commit. It is a hash, so the coordinator changes from commit to commit."""
+    """Return a peer's sort key. ``base`` is the outer step or the head's id, so the coordinator keeps changing."""
     return blake3(b"atoll candidate 1\0" + run + base + peer.encode()).digest()
 
 

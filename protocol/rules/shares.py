@@ -77,9 +77,10 @@ def share_of(peer: str, work: Mapping[str, float], delivered: Mapping[str, float
 
 
 def merged_shares_of(body: Body, manifest: Manifest) -> dict[str, MergedShare]:
-    """Return how much of each contributor's work counts in a sound commit, by peer id.
+    """Return how much of each contributor's work reaches the model in a sound commit, by peer id.
 
-    The limits multiply: if half of a member's chunks arrive and a fifth of them is clipped away, 0.5 × 0.8 counts.
+    The limits multiply: if half of a member's chunks arrive and a fifth of them is clipped away, that is 0.5 × 0.8.
+    It is shown to users, and differs from the counted tokens of :func:`work_of`, which ordinary clipping leaves whole.
     """
     if not body.chunks:
         return {}

@@ -411,6 +411,12 @@ RENAMED: dict[str, dict[str, str]] = {
     "protocol.engine.split_watch": {"TIMEOUTS": "protocol.base.waits:STOPPED_CHAIN.times"},
     "protocol.membership.admission": {"MORE_GUESTS": "protocol.membership.ticket_guests:MORE_GUESTS"},
     "protocol.membership.backoff": {"PutOff": "Backoff"},
+    "protocol.rules.offenders": {"idle_of": "free_riders_in"},
+    "protocol.rules.shares": {
+        "Counted": "MergedShare",
+        "counted_of": "merged_shares_of",
+        "token_speed": "protocol.rules.counting.work:token_multiple",
+    },
     "protocol.sync.anchor_gossip": {"Guide": "AnchorTracker"},
     "protocol.wire.messages": {"MAX_SEAT": "MAX_BADGE"},
     "protocol.wire.ticket": {"Seat": "Badge", "make_seat": "make_badge", "is_seat_of": "is_badge_of"},

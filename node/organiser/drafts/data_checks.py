@@ -37,6 +37,12 @@ SAMPLE_BYTES, SAMPLES = 4096, 64
 """How much of a text in memory is tokenised to estimate its tokens."""
 
 
+def epoch_tokens(data: DataConfig, tokenizer: Path | None, context: int, index: Index | None) -> int | None:
+    """Return only the tokens of :func:`measure_epoch`. This is the released form of that function."""
+    epoch = measure_epoch(data, tokenizer, context, index)
+    return None if epoch is None else epoch.tokens
+
+
 def measure_epoch(data: DataConfig, tokenizer: Path | None, context: int, index: Index | None) -> Epoch | None:
     """Return the size of one epoch, or None if this machine cannot tell.
 

@@ -93,7 +93,7 @@ def omits_most(context: Context, contributors: Collection[str], idle: Collection
         return False  # The objection applies only to runs with a divided batch whose members can outvote a liar.
     is_full = len(contributors) + len(idle) >= rules.max_group
     if is_full or not contributors:
-        return False
+        return False  # A full roster has no room for the others, and one without work averages nothing.
     present = {context.me, *context.directory.recent(context.messenger.unreachable())}
     # Peers that have restarted bring nothing until a commit leases them samples. A record counts the tokens that
     # its peer has contributed since its process started, so 0 there shows a restart.

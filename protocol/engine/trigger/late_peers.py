@@ -19,8 +19,8 @@ from atoll.protocol.wire.transport import PeerId
 LATE_COMMITS = 2
 """The most commits by which a peer that is waited for may seem to be behind. Its record can be a commit old."""
 CATCHING_UP = 32
-"""Replaces :data:`LATE_COMMITS` for a peer that does not gain on a run whose nodes train through rounds. If rounds
-follow each other at once, a slow downlink gains only while they wait for it."""
+"""The same for a peer that fetches commits no faster than the run makes them, in a run whose nodes train through
+rounds. It would never catch up unless the rounds paused for it."""
 LATE_MARGIN = 1.5
 """The wait for a late peer, as a multiple of the time in which its downlink must carry a commit. Its requests and its
 report take time too."""
@@ -118,7 +118,7 @@ class LatePeers:
         if claimed is None or self._messenger.failing(peer):
             return False
         head = self._context.head
-        # A peer that is further behind and gains would arrive after the wait anyway, and needs none.
+        # A peer that is closing the gap by itself needs no help until it has nearly arrived.
         needs_waiting = self._context.manifest.trains_through and peer in self._not_gaining
         max_commits = CATCHING_UP if needs_waiting else LATE_COMMITS
         # A peer on a lighter fork is about to follow too, however long that fork is.

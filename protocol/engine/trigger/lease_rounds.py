@@ -16,6 +16,11 @@ MAX_DOUBLINGS = 10
 """How often the pause between two lease-only rounds for one peer can double."""
 
 
+def seats_for_newcomers(max_group: int) -> int:
+    """Return the seats that a full round keeps for peers without samples: an eighth of the invited, and at least 1."""
+    return max((max_group - 1) // 8, 1)
+
+
 class LeaseRounds:
     """The three occasions for a lease-only round, and the backoff that keeps a peer from causing one after another."""
 
@@ -67,14 +72,11 @@ class LeaseRounds:
         return any(self._needs_lease(peer, report, now) for peer, report in live.items())
 
     def is_needed_for_newcomers(self, live: dict[PeerId, Report], now: float) -> bool:
-        """Return whether more peers wait for their first samples than a regular round has room for.
-
-        A full round keeps an eighth of its seats for them, and at least one.
-        """
+        """Return whether more peers wait for their first samples than a regular round has room for."""
         newcomers = [
             peer for peer, report in live.items() if not report.tokens and self._needs_lease(peer, report, now)
         ]
-        return len(newcomers) > max(self._rules.max_group // 8, 1)
+        return len(newcomers) > seats_for_newcomers(self._rules.max_group)
 
     def _needs_lease(self, peer: PeerId, report: Report, now: float) -> bool:
         return not report.leased and self.may_call_for(peer, now)

@@ -2,8 +2,10 @@
 
 The learning rate, the checkpoints and the end of a run all follow the outer step. A round that takes longer than
 planned holds more tokens, because the nodes train through it. Its commit may then skip outer steps, so that the run
-has fewer rounds instead of more tokens. The size of the next rounds makes up for the rest. That is at most half a
-round, unless the median member took too few steps for the skip.
+has fewer rounds instead of more tokens.
+
+Only whole rounds are skipped, so the counted tokens can differ from the plan by half a round, or by more if the median
+member's steps have limited the skip. :func:`stretch_of` resizes the next rounds to cancel that difference.
 
 Only :func:`outer_step_after` is consensus. The size of the next round and the other functions are local policy.
 """

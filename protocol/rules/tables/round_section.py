@@ -63,7 +63,7 @@ class RoundSection(Section):
     quorum: int = Field(
         ge=1,
         le=MAX_MEMBERS,
-        description="number of peers that must be ready before a round starts; with an allowance, and a quorum of 3 or "
+        description="fewest members of a round; with an allowance, and a quorum of 3 or "
         "more or at least 4 planned nodes, it is also the fewest votes and full contributions",
     )
     max_group: int = Field(
