@@ -92,7 +92,7 @@ class Gathering(RoundState):
 
     @cached_property
     def _download_seconds(self) -> float:
-        """The ideal time in which this member receives all averages."""
+        """The ideal time in which this member receives all averages. The reducers' uplinks may be the limit."""
         size = encoded_size(self._chunks, self.around.manifest.codec.format, self.seal.members)
         rate = self.seal.members[self.me].download or ASSUMED
-        return size / max(rate, SLOWEST)
+        return max(size / max(rate, SLOWEST), self.times.ideal)

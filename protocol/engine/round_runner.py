@@ -590,7 +590,9 @@ class RoundRunner:
         peers = {member.peer for member in members}
         if 2 * len(peers.intersection(penalised)) > len(peers):
             # If most members have failed in our eyes, our own link was the cause. We would otherwise reduce alone.
-            penalised = [peer for peer in penalised if peer not in peers]
+            # A failed relay explains it too, if they are behind NAT and we are not. Then we do have to reduce.
+            forgiven = {member.peer for member in members if member.reachable or not self._context.reachable}
+            penalised = [peer for peer in penalised if peer not in forgiven]
         return [*self._unfit, *penalised, *self.checks.liars]
 
     def new_head(self) -> None:
