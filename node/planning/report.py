@@ -46,7 +46,7 @@ def _behind(prediction: Prediction) -> int:
 
 
 def _useful(prediction: Prediction) -> int:
-    """Return the number of nodes beyond which more do not help."""
+    """Return the number of nodes beyond which more do not help. With stages, each GPU is a node."""
     return max(prediction.settings.max_group, prediction.replicas) * prediction.settings.stages
 
 
@@ -294,7 +294,8 @@ def _rows(prediction: Prediction, rates: Mapping[str, float] | None) -> dict[str
     rows["goodput"] = f"{prediction.goodput:.1%} ({failures})"
     rows["compute used"] = f"{prediction.compute_share:.1%} of all the nodes' compute reaches the model"
     further = "stand by" if settings.nodes and settings.stages == 1 else "take turns, which raises the loss"
-    rows["more nodes"] = f"help up to {_useful(prediction)}; further ones {further}"
+    unit = " GPUs" if settings.stages > 1 else ""
+    rows["more nodes"] = f"help up to {_useful(prediction)}{unit}; further ones {further}"
 
     if math.isfinite(prediction.finish):
         rows["rewind"] = _rewind(prediction)
