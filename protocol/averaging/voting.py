@@ -273,14 +273,25 @@ class Voting(EmptyAverages, Gathering):
         # Without round.check, a member only compares the body with what the reducers have sent it. More of that can
         # arrive while it fetches the missing chunks.
         await self._wait_while_conflicting(proposal)
-        await self._gather(body, proposal.votes)
+        await self._gather_proposed(proposal)
         await self._wait_while_conflicting(proposal)
         return True
+
+    async def _gather_proposed(self, proposal: Proposal) -> None:
+        """Obtain the chunks of a proposal, which counts as refused while they seem to be lost with its voters.
+
+        The leader would otherwise repeat it until the deadline, instead of proposing the averages that it holds.
+        """
+
+        def refuse_if_orphaned() -> None:
+            proposal.refused = bool(proposal.votes) and not any(self._alive(voter) for voter in proposal.votes)
+
+        await self._gather(proposal.body, proposal.votes, on_failure=refuse_if_orphaned)
 
     async def _check_averages(self, proposal: Proposal) -> bool:
         """Return whether the averages of a body pass the checks. It may name any version that a reducer has signed."""
         body = proposal.body
-        await self._gather(body, proposal.votes)
+        await self._gather_proposed(proposal)
         if self.outcome.done():
             return False
         await self._verify(body)
