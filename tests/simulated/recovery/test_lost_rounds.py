@@ -10,6 +10,7 @@ import pytest
 from atoll.protocol.engine.conduct.penalties import Role
 from atoll.protocol.engine.coordinator import Coordinator
 from atoll.protocol.engine.round_runner import RoundRunner
+from atoll.protocol.engine.round_trigger import Due
 from atoll.protocol.wire.messages import hash_of
 
 from ..support.small_swarms import SILENCE
@@ -285,3 +286,19 @@ def test_a_peer_that_leaves_a_fork_may_call_for_leases_at_once():
 
     play(swarm, main())
     assert is_paused == [True, False]
+
+
+@pytest.mark.parametrize("liar", ["p0", "p1"])
+def test_a_member_that_keeps_calling_rounds_for_leases_does_not_stall_the_run(liar):
+    swarm = elastic_swarm([0.5] * 4, nodes=4)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        trigger = swarm.life(liar).peer._trigger
+        trigger.rest = lambda now: None
+        trigger.due = lambda: Due.LEASES
+        await asyncio.sleep(12 * STEPS * 0.5)
+
+    seals = play(swarm, main())
+    assert sum(bool(seal.parts) for seal in seals) >= 11
+    assert sum(seal.leases for seal in seals) < 60

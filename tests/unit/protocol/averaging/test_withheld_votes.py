@@ -82,9 +82,8 @@ def test_a_leader_drops_a_proposal_whose_chunks_were_lost_with_its_voter(gone, i
         current.around.fetch = AsyncMock(side_effect=TransportError("no peer has them"))
         current._gone.update(gone)
         lost = Proposal(Mock(chunks=[ChunkEntry(b"l" * 32, b"\x07")]), "1", votes={1: bytes(64)})
-        current.proposals[b"id"] = lost
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(current._gather_proposed(lost), current.silence)
-        return current._best_voted_proposal() is lost
+        return current._is_open(lost)
 
     assert run(main()) == is_proposed_again

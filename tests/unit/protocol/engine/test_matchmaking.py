@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from atoll.protocol.averaging.roster_builder import Calling
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.rates import UNCAPPED
 from atoll.protocol.engine.call_state import CallState
@@ -264,3 +265,35 @@ def test_a_peer_that_reports_tokens_and_brings_none_goes_to_the_end_of_the_line_
     candidate.joins_after.clear()
     assert candidate.call() is None
     assert candidate.context.rosters.in_turn({peer: candidate.live[peer] for peer in "bcd"}, 0) == ["d", "b", "c"]
+
+
+@pytest.mark.parametrize(("busy", "joins"), [("cd", True), ("c", False)], ids=["three of four", "two of four"])
+def test_a_coordinator_joins_a_later_rival_only_if_that_has_most_peers(busy, joins):
+    leader = Candidate(LEADER)
+    calling = Calling(b"n" * 16, 11, head_at(10), set("bcd"), busy=dict.fromkeys(busy, SECOND), seen=Mock())
+    assert leader.election.prevails(SECOND, calling) == joins
+
+
+def test_a_penalised_first_candidate_gets_reports_until_it_has_passed_its_turn():
+    last = Candidate(LAST)
+    last.context.penalties.impose(LEADER, Role.COORDINATOR, "a test")
+    assert last.election.ordered()[-1] == LEADER
+    assert last.election.first_for_others() == LEADER
+    last.election.passed(LEADER, 1)
+    assert last.election.first_for_others() is None
+
+
+@pytest.mark.parametrize(
+    ("members", "has_parts", "is_forgiven"),
+    [
+        pytest.param("abc", True, True, id="three of four candidates"),
+        pytest.param("abxy", True, False, id="two are invented"),
+        pytest.param("abc", False, False, id="it only grants leases"),
+    ],
+)
+def test_when_a_coordinator_that_has_committed_without_us_is_forgiven(members, has_parts, is_forgiven):
+    last = Candidate(LAST)
+    last.context.penalties.impose(LEADER, Role.COORDINATOR, "a test")
+    roster = [Mock(peer=peer) for peer in members]
+    last.election.outvoted(Mock(coordinator=LEADER, members=roster, parts=[Mock()] if has_parts else []))
+    assert last.context.penalties.has(LEADER, Role.COORDINATOR) != is_forgiven
