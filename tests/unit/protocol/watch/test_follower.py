@@ -31,7 +31,7 @@ def follow(run, body, history, count=1):
     ("by", "record", "tokens"),
     [
         pytest.param("tokens", {}, 800, id="eight times the median"),
-        pytest.param("tokens", {"clipped": (0, 0, 0, 128)}, 100, id="half clipped"),
+        pytest.param("tokens", {"clipped": (0, 0, 0, 255), "last_sends": 1}, 100, id="a rejected portion"),
         pytest.param("steps", {}, 5000, id="an older run credits all that was averaged"),
     ],
 )
