@@ -1,7 +1,8 @@
 """The manifest's rules for averaging: the weight of each contribution, and whether merging is radial or robust.
 
 A roster lists each member's tokens and inner steps, on which totals, leases and fork choice are based. The averaging
-weights are derived from the same numbers, so every peer that has the roster knows them and no message carries them.
+weights follow from the same numbers and, with allowances, from each chunk's list of contributors. Every peer can thus
+compute them, and no message carries them.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Merging:
             member cannot dominate the average by reporting too few steps.
         radial: The tensors that are merged radially, or None to use the weighted mean for all.
         fragment: The fragment that chunk indices refer to.
-        robust: Whether weights are capped by the roster's median and contributions are clipped (:mod:`.robust`).
+        robust: Whether weights are capped by a median and contributions are clipped (:mod:`.robust`).
         speed_of: Returns a member's allowance, as a multiple of the median member's work. It is granted, as by
             ``ticket issue --speed``, and not measured. It is None in a run without allowances.
         checked: Whether reducers attest their averages (:mod:`atoll.protocol.rules.attestation`).

@@ -111,8 +111,9 @@ class Sizes:
     @classmethod
     def _with(cls, weights: Sequence[int], uncapped: Sequence[int], lengths: Doubles) -> Sizes:
         shares = np.array(weights, np.float64) / sum(weights)
-        # A member with 4 times the median steps has 4 times the median weight, which is twice the capped one. A higher
-        # claim is not backed by its steps, and must not lengthen the average.
+        # Estimate the weights without the cap, but believe a claim only as far as the member's steps support it. With a
+        # cap of twice the median, 4 times the median steps support twice the capped weight. With an allowance of 1, no
+        # length exceeds 1, so the weights stay as they are.
         backed_by_steps = np.maximum(lengths / WEIGHT_LIMIT, 1) * weights
         without_cap = np.minimum(np.array(uncapped, np.float64), backed_by_steps)
         length_without_cap = without_cap @ lengths / without_cap.sum()
@@ -197,7 +198,7 @@ def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
         return start
     scale = trim / lengths
     if isinstance(gram, np.ndarray):
-        # The matrix is scaled in place of each product, because in this order it rounds as in every release.
+        # Scale the matrix once instead of scaling each product, so that it rounds as in earlier releases.
         gram = gram * np.outer(trim, trim) / np.outer(lengths, lengths)
         scale = np.ones(len(scale))
     squares = scale * scale * gram.diagonal()

@@ -117,7 +117,10 @@ class LeaderElection:
         return put_back(self._sorted, self.voids, last)
 
     def earlier(self, a: PeerId, b: PeerId) -> bool:
-        """Return whether candidate ``a`` comes before ``b`` on this base."""
+        """Return whether candidate ``a`` comes before ``b``, in the part of the order on which peers mostly agree.
+
+        Unlike :meth:`ordered`, this ignores whom we cannot reach, have penalised or know as a liar.
+        """
         return (self.voids.get(a, 0), *self._sort_key(a)) < (self.voids.get(b, 0), *self._sort_key(b))
 
     def contacts(self, count: int) -> list[PeerId]:

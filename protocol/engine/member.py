@@ -110,8 +110,8 @@ class RoundMember:
         if (peer, call.call) in self._entered:
             return
         self._context.penalties.settle(peer, Role.CANDIDATE)
-        # This holds for lease-only calls too. Each of their commits ends the matchmaking of the rightful coordinator.
         is_training = self._island.progress().leased > 0
+        # Refuse a call out of turn even if it only grants leases, because its commit would cancel the rightful call.
         if self._trigger.looks_for_the_run() or not self._election.may_call(peer, training=is_training):
             self._send_refusal(peer, call)
             return
@@ -310,7 +310,8 @@ class RoundMember:
     def _is_premature(self, seal: Seal, share: float) -> bool:
         """Return whether a roster has less than ``share`` of a round's work, while this peer is still doing its part.
 
-        Paused members bring little too, so a roster that waits for nobody else is no evidence of a fault.
+        Only a peer that is still training can tell. If we are ready or paused, the roster may be small just because
+        the other members are paused, which is not the coordinator's fault.
         """
         assert self._island is not None
         is_working = self._election.ready_since is None and not self._island.is_paused

@@ -135,10 +135,10 @@ class PastRosters:
                 self.contributors.append(training)
 
     def _fewest_steps_after(self, seal: Seal) -> float:
-        """Return :attr:`fewest_steps` for the round after a roster. It is 0 unless this peer has only just begun.
+        """Return the fewest steps with which this peer contributes to the next round, given the last ``seal``.
 
-        An update with more steps than its allowance times the median is scaled down, and a few first steps would lower
-        that median. This peer therefore keeps them for the round after, if the others have a quorum without it.
+        This is 0 unless the peer has only just begun. Its few steps would lower the median, to which the longer updates
+        are scaled down. It therefore joins with weight 0, and keeps its work for the following round.
         """
         rules = self._rules
         me = self._context.me
@@ -156,8 +156,10 @@ class PastRosters:
         if self._work:
             others = [member for member in others if member.peer in self._work and self._work[member.peer].arrived]
         usual_steps = median_low([member.steps for member in others] or [0])
-        if len(others) < rules.quorum or usual_steps <= rules.inner_steps:
-            return 0.0
+        if len(others) < rules.quorum:
+            return 0.0  # The round needs our contribution.
+        if usual_steps <= rules.inner_steps:
+            return 0.0  # The others lose little, because their rounds are no longer than planned.
         if not self._work:
             return rules.inner_steps / 2  # No commit has averaged yet, so their steps are only claims.
         return usual_steps / 2  # They will bring about as many steps to the next round.

@@ -128,8 +128,8 @@ class ProgressReporter:
             # The next two candidates get every second report. They only need to know who is alive if the first dies.
             count = 1 if self._repeats % 2 else FIRST
             recipients = [peer for peer in ordered[: count + 1] if peer != self._me][:count]
-            # The others wait for that one to call. It does so only if it knows of our work, and then learns from the
-            # refusals that it should pass its turn.
+            # Also report to a first candidate that we have penalised. Peers without that penalty wait for it, and it
+            # calls only if it sees enough tokens. Our refusal then tells it to pass its turn.
             penalised = self._election.first_for_others()
             if penalised is not None and penalised not in recipients:
                 recipients.append(penalised)

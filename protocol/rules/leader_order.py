@@ -25,7 +25,7 @@ def put_back(ranked: list[PeerId], voids: Mapping[PeerId, int], unreachable: Ite
     gone.
 
     Args:
-        ranked: The candidates, dialable ones first, each group sorted by :func:`rank`.
+        ranked: The candidates in their order before failures are considered.
         voids: For each peer, its calls and rounds on this base that have failed.
         unreachable: The peers that go last: those that did not answer, penalised coordinators and proven liars.
 

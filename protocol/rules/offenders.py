@@ -68,8 +68,10 @@ def judged_of(body: Body, inner_steps: int) -> dict[str, float]:
     """Return :func:`clipped_of` without what clipping takes from honest members too.
 
     A member with fewer tokens than the median member sends a noisier update, so only the clipping that this noise does
-    not explain counts. A member with far more of a round's steps than the median member is left out. This happens to
-    the few peers that did not fit into a round, because the others have hardly trained when the next round begins.
+    not explain counts.
+
+    A member with over 4 times the median steps, each capped at ``inner_steps``, is not judged at all. An honest peer
+    gets there by missing a full round: it brings a whole round's work to the next, when the others have only restarted.
     """
     clipped = clipped_of(body)
     if not clipped:

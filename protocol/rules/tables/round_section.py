@@ -156,7 +156,7 @@ class RoundSection(Section):
 
     @property
     def is_guarded(self) -> bool:
-        """Whether speeds count only within an allowance, and the quorum counts contributions and votes."""
+        """Whether a member's work counts only within its allowance. See also :attr:`contributors`."""
         return self.robust and self.allowance > 0
 
     @property
