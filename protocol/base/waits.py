@@ -52,7 +52,7 @@ CERTAINLY_GONE = Wait(2)
 COMPANY = Wait(3)
 """A peer that was heard in this time is shown as present."""
 LONG_GONE = Wait(30)
-"""A peer that has been silent for so long is the first to be forgotten."""
+"""A peer that has been silent for so long is tried last as a partner for a bandwidth probe."""
 IN_CONTACT = Wait(6)
 """In a crowd, a peer that was heard in this time is told of commits. The first candidates hear all that train."""
 STALL = Wait(part=2)

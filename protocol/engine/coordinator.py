@@ -372,7 +372,7 @@ class Coordinator:
         """Return whether a third of the peers at our head have refused our first invitation on this base.
 
         They have penalised us, or expect an earlier candidate, and would lose the round. Penalties are private, so
-        only their refusals tell us. A dishonest quarter stays below the limit unless a quarter of all peers is away.
+        only their refusals tell us. It takes a third so that a dishonest quarter cannot force us to withdraw.
         """
         if self._me in self._election.voids:
             return False

@@ -236,8 +236,8 @@ class PastRosters:
             self._advice.note_end(body.tokens, self._disbelieved)
         trainers = body.seal.members
         if body.chunks:
-            # A member that brought nothing and asks for no samples is not training. In a round for leases, this is
-            # true of every member that has samples, so there it shows nothing.
+            # A member that brought nothing and asks for no samples is not training. A round for leases cannot show
+            # that, because all its weights are 0, and a member that trains may need no samples.
             trainers = [member for member in trainers if member.weight or member.want]
         self._resize_batch(trainers)
 

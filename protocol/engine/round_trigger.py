@@ -187,7 +187,7 @@ class RoundTrigger:
         elif self._flights or not self._reached(self.quorum_since + waits.BRIEF(self._silence)):
             return None  # Nobody has samples yet. Wait briefly for peers that are just starting.
 
-        # If calls on this base have failed, the regular round must not wait for more of them.
+        # A round for leases comes first, unless one of our calls has failed: it must not keep delaying the regular one.
         if not self._failed_calls and self._lease_rounds.is_needed_before_round(live):
             return Due.LEASES
         return Due.ROUND

@@ -102,7 +102,10 @@ def merged_shares_of(body: Body, manifest: Manifest) -> dict[str, MergedShare]:
 
 
 def _share_within_allowance(member: Member, work: Work, median_steps: int, manifest: Manifest) -> float:
-    """Return the share of a member's work that its allowance covers. The allowance limits both tokens and steps."""
+    """Return the share of a member's work within its limits, of which the stricter one applies.
+
+    Its tokens are limited to ``token_multiple`` times the median, and its steps to its allowance times the median.
+    """
     speed_of = manifest.merging.speed_of
     if speed_of is None:
         return 1.0

@@ -60,7 +60,10 @@ class Penalties:
         """What peers have not done on this base, and may still do."""
 
     def impose(self, peer: PeerId, role: Role, reason: str, *, wasted: float = 0.0) -> None:
-        """Penalise a peer for a fault. If that has ``wasted`` many seconds, each round counts as twice as many."""
+        """Penalise a peer for a fault that has ``wasted`` so many seconds.
+
+        A penalty lasts a number of rounds. Each is taken to last the usual time, or twice ``wasted`` if that is longer.
+        """
         last = self.imposed.get((peer, role))
         repeats = 0 if last is None else last.repeats + 1
         rounds = min(FIRST_PENALTY * 2**repeats, 2**MAX_BAN)

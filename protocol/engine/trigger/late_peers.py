@@ -1,8 +1,8 @@
 """Makes a due round wait for peers that are still downloading the last commit.
 
 A peer that misses a round can fetch its averages only after the commit. If the next round follows at once, it misses
-that one too, and so on for ever. The round therefore waits for as long as a downlink that can follow the run needs for
-one commit, and nobody can delay it for longer. The others train meanwhile.
+that one too, and so on for ever. The round therefore waits for it, until about one interval between rounds has passed
+since the last outer step. A peer that needs longer for one commit could not keep up anyway. The others train meanwhile.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ CATCHING_UP = 32
 """The same for a peer that fetches commits no faster than the run makes them, in a run whose nodes train through
 rounds. It would never catch up unless the rounds paused for it."""
 LATE_MARGIN = 1.5
-"""The wait for a late peer, as a multiple of the time in which its downlink must carry a commit. Its requests and its
-report take time too."""
+"""The wait for a late peer, as a multiple of the interval between rounds. Besides its download, its requests and its
+report take time."""
 LONGEST_TRANSFER = 3
 """A round's duration counts for at most this many times its ideal transfer time. The rest was a fault."""
 
