@@ -297,3 +297,12 @@ def test_when_a_coordinator_that_has_committed_without_us_is_forgiven(members, h
     roster = [Mock(peer=peer) for peer in members]
     last.election.outvoted(Mock(coordinator=LEADER, members=roster, parts=[Mock()] if has_parts else []))
     assert last.context.penalties.has(LEADER, Role.COORDINATOR) != is_forgiven
+
+
+@pytest.mark.parametrize(("last_roster", "counted"), [("ab", "ab"), ("abc", "abc")])
+def test_the_reports_of_a_penalised_member_count_once_it_has_been_in_a_roster(last_roster, counted):
+    leader = Candidate(LEADER)
+    for peer in "cd":
+        leader.context.penalties.impose(peer, Role.MEMBER, "a test")
+    leader.context.rosters.members = [Mock(peer=peer) for peer in last_roster]
+    assert set(leader.trigger._without_penalised(leader.live)) == set(counted)
