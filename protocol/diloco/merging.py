@@ -1,6 +1,6 @@
 """The manifest's rules for averaging: the weight of each contribution, and whether merging is radial or robust.
 
-A roster lists each member's tokens and inner steps, on which totals, leases and fork choice are based. The averaging
+A roster lists each member's tokens and inner steps, on which the totals and the fork choice are based. The averaging
 weights follow from the same numbers and, with allowances, from each chunk's list of contributors. Every peer can thus
 compute them, and no message carries them.
 """

@@ -1,4 +1,4 @@
-"""The services and state that a peer's components share. This module makes no protocol decisions."""
+"""The services and state that a peer's components share. It also derives whether this peer stands by."""
 
 from __future__ import annotations
 

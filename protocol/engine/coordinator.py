@@ -289,7 +289,7 @@ class Coordinator:
                     if peer in self._election.slow and peer not in calling.busy and not self._is_silent(peer):
                         calling.unanswered.add(peer)  # That is no fault, but our invitation may not have reached it.
                     calling.answer(peer)
-                # A penalised coordinator that is honest releases its members as soon as the others refuse it.
+                # Give up a peer that is busy with a penalised coordinator. An honest one would have released it.
                 if is_late and peer in calling.busy and self._penalties.has(calling.busy[peer], Role.COORDINATOR):
                     calling.answer(peer)
             try:

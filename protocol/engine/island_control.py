@@ -228,7 +228,8 @@ class IslandControl:
     def _lease_target(self, work: Snapshot) -> int:
         """Return how many sample units this peer wants to hold, given its ``work`` since the fragment's last round.
 
-        That is normally twice what it has used. After using 100 units it wants 200, so with 30 left it asks for 170.
+        After using 100 units it wants 200, so with 30 left it asks for 170. Where nodes train through rounds, as in a
+        hosted run, it wants at least 400.
         """
         assert self._island is not None
         rules = self._manifest.round

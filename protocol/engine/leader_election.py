@@ -141,8 +141,11 @@ class LeaderElection:
     def _sort_key(self, peer: PeerId) -> tuple[int, bool, bool, bytes]:
         """Return a peer's place in the order, apart from its failures.
 
-        A slow link would need long to send the roster to everybody, so it comes last if the others can do without it.
-        Otherwise unreachable peers come last, because they need a relay to connect to each other.
+        Three things put a peer later, in this order of importance, and the hash breaks ties:
+
+        1. It has led too many lease-only rounds (:data:`LEASE_ROUNDS`).
+        2. Its link is slow, so it would need long to send the roster to everybody.
+        3. It is behind NAT, so it needs a relay to reach others behind NAT.
         """
         turns_used = self._lease_rounds_led[peer] // LEASE_ROUNDS
         return turns_used, peer in self._demoted, not self._can_be_dialled(peer), self._rank(peer)

@@ -64,9 +64,9 @@ def _has_too_few_tokens(context: Context, contributors: list[Member], share: flo
 
 
 def _has_run_out(member: Member, manifest: Manifest) -> bool:
-    """Return whether a member has almost no samples left, and so has done its part.
+    """Return whether a member asks for a planned round's samples or more, and so has done its part.
 
-    An entry does not state the samples that are left, but such a member asks for many.
+    It has either run out of samples, or has trained a whole round.
     """
     return member.want >= max(manifest.round.first_lease // 2, 1)
 

@@ -1,8 +1,8 @@
 """Makes a due round wait for peers that are still downloading the last commit.
 
 A peer that misses a round can fetch its averages only after the commit. If the next round follows at once, it misses
-that one too, and so on for ever. The round therefore waits for it, until about one interval between rounds has passed
-since the last outer step. A peer that needs longer for one commit could not keep up anyway. The others train meanwhile.
+that one too, and so on for ever. The round therefore waits for it while the others train. ``_longest_wait`` limits
+that, because a peer that needs much more than one interval between rounds for a commit could not keep up anyway.
 """
 
 from __future__ import annotations

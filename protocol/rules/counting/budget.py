@@ -102,7 +102,8 @@ def tokens_left(outer_step: int, tokens: int, manifest: Manifest) -> float:
     rules = manifest.round
     last_step = manifest.regular_steps
     steps_in_budget = float(last_step - _planned_step(tokens, manifest))
-    # False claims can use up the budget early. The remaining outer steps then still get their shortest rounds.
+    # False claims can use up the budget early. The remaining outer steps then still get their shortest rounds. The
+    # last two rounds are left out of that floor, because an honest run may need less in them.
     fewest_steps = STRETCH[0] * (last_step - outer_step - 2 * rules.fragments)
     return max(steps_in_budget, fewest_steps) * rules.every / rules.fragments
 

@@ -163,9 +163,8 @@ class RoundSection(Section):
     def contributors(self) -> int:
         """The fewest full contributions in a round that averages.
 
-        It is the quorum in a run with allowances whose honest members can outvote a liar. That takes a quorum of 3, or
-        a quorum of 2 with at least 4 planned nodes, because members then leave a roster that omits half of them.
-        In any other run it is 1, and code that tests for ``contributors > 1`` turns its defences off.
+        It is ``quorum`` if the run has allowances and either ``quorum >= 3`` or ``nodes >= 4``, and otherwise 1. The
+        members of a smaller run cannot outvote a liar, so ``contributors > 1`` also turns on the objections to rosters.
         """
         if self.is_guarded and (self.quorum > 2 or self.nodes > 3):
             return self.quorum
