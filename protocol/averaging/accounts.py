@@ -35,9 +35,9 @@ class Accounts:
     """Counts the steps, tokens and sample units that a peer has trained since it last contributed to each fragment.
 
     The island keeps its own counters (:class:`.island.Progress`), and every commit subtracts from them the share of
-    this peer's contribution that it averaged. With one fragment those counters are enough. With several, they only
-    cover the work since the last commit of any fragment, so this class stores the older work that each fragment has not
-    contributed yet.
+    this peer's contribution that it *spends*, which is usually the share that it averaged. With one fragment those
+    counters are enough. With several, they only cover the work since the last commit of any fragment, so this class
+    stores the older work that each fragment has not contributed yet.
 
     The *length* of a contribution is the number of steps that its pseudo-gradient holds. It differs from the counted
     steps in two cases. Stale work that has been scaled down is shorter. And a slow member sends only a portion of its
@@ -158,7 +158,7 @@ class Accounts:
 
         Args:
             fragment: The fragment that was committed.
-            share: The share of the contribution that was averaged, from 0 to 1.
+            share: The share of the contribution that is spent, from 0 to 1. It is 1 if some chunks are ``waiting``.
             now: The island's counters when the commit reaches it.
             of: The counters that ``share`` refers to, if training went on after the freeze (see
                 :func:`atoll.protocol.diloco.overlap.left`).

@@ -237,7 +237,8 @@ def _reducer_selector(
             return candidates
         if 2 * len(measured) > len(candidates):
             return measured
-        # Only a contribution measures an uplink, so a slow member without one would hold up every round.
+        # A member that contributes nothing never gets its uplink measured. If that link is slow, it would be chosen as
+        # a reducer and delay every round.
         measurable = [number for number in candidates if members[number].upload or members[number].weight]
         return measurable if 2 * len(measurable) >= len(candidates) else candidates
 

@@ -111,9 +111,8 @@ class Sizes:
     @classmethod
     def _with(cls, weights: Sequence[int], uncapped: Sequence[int], lengths: Doubles) -> Sizes:
         shares = np.array(weights, np.float64) / sum(weights)
-        # Estimate the weights without the cap, but believe a claim only as far as the member's steps support it. With a
-        # cap of twice the median, 4 times the median steps support twice the capped weight. With an allowance of 1, no
-        # length exceeds 1, so the weights stay as they are.
+        # Undo the cap as far as the steps justify. A member of length 4, whose weight was capped at 2 medians, is
+        # believed up to 4 medians. With an allowance of 1, as in a hosted run, no length exceeds 1 and nothing changes.
         backed_by_steps = np.maximum(lengths / WEIGHT_LIMIT, 1) * weights
         without_cap = np.minimum(np.array(uncapped, np.float64), backed_by_steps)
         length_without_cap = without_cap @ lengths / without_cap.sum()

@@ -178,8 +178,8 @@ class IslandControl:
         weight, _ = self._stated_work(snapshot, fragment)
         if not weight:
             if self.accounts.snapshot(snapshot, fragment).steps:
-                # Steps without tokens changed nothing. Drop them so that they do not trigger another round, and reset
-                # the local weights, which may be the cause.
+                # Steps that were skipped for non-finite gradients count no tokens. Drop them so that they trigger no
+                # round, and reset the local weights, which may have caused those gradients.
                 await self.reload(residual=True)
                 snapshot = await self._take_snapshot(call)
             return snapshot, 0

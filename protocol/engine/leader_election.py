@@ -31,8 +31,8 @@ BUSY = "it has claimed to be busy with a round that never came"
 SLOWER = 0.8
 """A slow member goes last in the order only if it states less than this share of the median rate."""
 LED_RECENTLY = 64
-"""The commits after one of its own during which a peer may coordinate only in its turn. Otherwise a peer that always
-calls first could choose the members of every round."""
+"""After a peer has coordinated a commit, members refuse its invitations out of turn for so many commits. Otherwise a
+peer that always calls first could choose the members of every round."""
 LEASE_ROUNDS = 4
 """The lease-only rounds that a peer may lead between two outer steps before it moves back. Each of their commits
 restarts the others' wait for a due round, so the first candidate could otherwise hold up the run for ever."""

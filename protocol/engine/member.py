@@ -106,7 +106,7 @@ class RoundMember:
         """Queue an invitation that fits our head, if we accept its sender as coordinator and are free."""
         assert self._island is not None
         if self._head_tracker.owes():
-            return  # Send no refusal, because a peer that answers at this head would count towards the quorum.
+            return  # Stay silent. A refusal names our head, so the coordinator would take us for present there.
         if (peer, call.call) in self._entered:
             return
         self._context.penalties.settle(peer, Role.CANDIDATE)

@@ -206,7 +206,8 @@ class RoundTrigger:
 
     def _without_penalised(self, everyone: dict[PeerId, Report]) -> dict[PeerId, Report]:
         """Leave out the peers that ignore invitations, whatever they report, unless there is no quorum without them."""
-        # A member of the last roster does answer. It can end its penalty only if its reports make us call.
+        # Keep the members of the last roster, since they evidently answer. Answering our invitation lifts the penalty,
+        # and we might never send one if we ignored their reports.
         answering = {member.peer for member in self._rosters.members}
         penalised = [peer for peer in self._context.penalties.of(Role.MEMBER) if peer not in answering]
         reliable = {peer: report for peer, report in everyone.items() if peer not in penalised}

@@ -70,8 +70,8 @@ def judged_of(body: Body, inner_steps: int) -> dict[str, float]:
     A member with fewer tokens than the median member sends a noisier update, so only the clipping that this noise does
     not explain counts.
 
-    A member with over 4 times the median steps, each capped at ``inner_steps``, is not judged at all. An honest peer
-    gets there by missing a full round: it brings a whole round's work to the next, when the others have only restarted.
+    Steps are capped at ``inner_steps``. A member that still has over 4 times the median is not judged. An honest peer
+    that was left out of a round brings all that work to the next, for which the others may have taken only a few steps.
     """
     clipped = clipped_of(body)
     if not clipped:
