@@ -35,8 +35,8 @@ class CallState:
         self.calling: Calling | None = None
         """The matchmaking that this peer is coordinating, if any."""
         self.whose: PeerId | None = None
-        """The coordinator that this peer is committed to, possibly itself. If only one round runs at a time, it stays
-        set until that round ends."""
+        """The coordinator whose call this peer has joined, or this peer if it is calling. If only one round runs at a
+        time, the field stays set until that round ends."""
         self.invitation: Invitation | None = None
         """The invitation to accept next."""
         self.awaited: Call | None = None
@@ -132,7 +132,7 @@ class CallState:
         if (seal.round, seal.leases, seal.fragment) != (call.round, call.leases, call.fragment):
             raise PeerMisbehaved("a seal that does not match the invitation")
         if len({part.reducer for part in seal.parts}) < len(seal.parts):
-            # Each partition needs a stream from every member, so honest members could exceed the reducer's quota.
+            # Each partition needs a stream from every member, so several could exceed the reducer's quota of streams.
             raise PeerMisbehaved("a seal that gives one reducer several parts")
         if seal.rank != self._context.replica.rank:
             raise PeerMisbehaved(f"a seal with rank {seal.rank}, expected {self._context.replica.rank}")

@@ -35,8 +35,8 @@ from .round_trigger import Due, RoundTrigger
 from .trigger.lease_rounds import seats_for_newcomers
 
 CAUTION = 1.1
-"""The coordinator's margin on :data:`.conduct.roster_review.EARLY`. Members hold a roster with less than 50 % of a
-round's work against it, so it wants 55 %."""
+"""The coordinator's margin on :data:`.conduct.roster_review.EARLY`. Members penalise the coordinator of a roster with
+less than 50 % of a round's work, so a coordinator requires 55 % before it seals."""
 
 
 class Coordinator:
@@ -105,7 +105,7 @@ class Coordinator:
             if self._is_unwanted(calling):
                 self._take_back(calling)
                 return
-            # Blame them only now. If we had yielded, that would show that another peer did send invitations.
+            # Blame the candidates ahead of us only now: had we yielded, another peer would have called after all.
             self._election.pass_over(idle_candidates)
             if await self._may_seal(calling, call, own_entry, chosen):
                 sealed = self._seal(calling, own_entry)
@@ -132,8 +132,8 @@ class Coordinator:
         """Return the live peers whose turn it is, as many as fit in a group with us."""
         seats = self._manifest.round.max_group - 1
         in_turn = self._rosters.in_turn(live, self._context.fragment)
-        # Peers without samples are last in turn, but get samples only in a round. They therefore move up, unless the
-        # run makes the peers that do not fit stand by.
+        # In a run with seats, such as a hosted one, the order stays as it is. In other runs, peers without samples are
+        # last in turn but get samples only in a round, so they are moved forward.
         if not self._manifest.has_seats:
             if due is Due.LEASES:
                 in_turn = self._needy_first(in_turn, live, now)
@@ -142,7 +142,7 @@ class Coordinator:
         return in_turn[:seats]
 
     def _note_lease_round(self, invited: dict[PeerId, Report], now: float) -> None:
-        """Start the pause of each peer for which a lease-only round was sealed, even of one that has not joined."""
+        """Make each invited peer without samples wait for its next lease-only round, even if it did not join."""
         for peer, report in invited.items():
             if not report.leased:
                 self._trigger.called_for(peer, now)
@@ -279,17 +279,18 @@ class Coordinator:
             for peer in calling.expected - calling.answered:
                 step_time = live[peer].step_time if peer in live else slowest_step
                 is_late = self._transport.now() - frozen_at > self._patience + step_time
-                # Silence shows a failure only if we expected messages: the peer reports to us, it is an earlier
-                # candidate and so answers our reports, or its answer to this call is overdue.
+                # Silence shows a failure only if we expected messages from the peer. We do if it reports to us, if it
+                # is an earlier candidate (those answer our reports), or if its answer to this call is overdue.
                 is_silence_telling = peer in live or self._election.earlier(peer, self._me) or is_late
                 if self._messenger.failing(peer) or (is_silence_telling and self._is_silent(peer)):
                     calling.answer(peer)
                 may_never_answer = self._may_never_answer(peer, live)
                 if is_late and may_never_answer and self._is_quorum(calling, own_entry):
                     if peer in self._election.slow and peer not in calling.busy and not self._is_silent(peer):
-                        calling.unanswered.add(peer)  # That is no fault, but our invitation may not have reached it.
+                        calling.unanswered.add(peer)  # It gets no penalty, but counts in ``_is_unwanted``.
                     calling.answer(peer)
-                # Give up a peer that is busy with a penalised coordinator. An honest one would have released it.
+                # Stop waiting for a peer that is busy with a penalised coordinator. An honest coordinator would have
+                # released the peer by now.
                 if is_late and peer in calling.busy and self._penalties.has(calling.busy[peer], Role.COORDINATOR):
                     calling.answer(peer)
             try:
@@ -305,9 +306,9 @@ class Coordinator:
         """Return the time until which answers are awaited. Our own island was frozen at ``frozen_at``."""
         if call.leases:
             return began + waits.LEASE_CALL(self._silence)
-        # On a large island one sequence can take longer than the failure timeout, and a peer answers only after it.
+        # A peer answers only after its current sequence, which can outlast the failure timeout. Allow two inner steps.
         deadline = began + min(self._silence + 2 * slowest_step, waits.LONGEST_CALL(self._silence))
-        # Freezing a large model takes longer, both here and at the invited peers.
+        # Freezing a large model can use up that time, here and at the invited peers, so allow some after our freeze.
         return max(deadline, frozen_at + waits.REPEAT(self._silence))
 
     def _is_silent(self, peer: PeerId) -> bool:
@@ -318,15 +319,15 @@ class Coordinator:
         """Return whether a peer is awaited only briefly once the round has a quorum.
 
         A slow peer's answer may be stuck behind the traffic of the last round, and a penalised peer has ignored
-        invitations before. A peer that sends us no reports may have passed us over.
+        invitations before. A peer that sends us no reports may not accept us as coordinator.
         """
         return peer in self._election.slow or self._penalties.has(peer, Role.MEMBER) or peer not in live
 
     def _blame_unanswered(self, calling: Calling, heard_after: float) -> None:
         """Stop relying on the peers that were heard late in the call, but have not answered it.
 
-        They are still invited, but are not awaited for a while. A peer that fell silent may be suspended or cut off,
-        which is no fault.
+        Such peers are still invited, but for a while are awaited only briefly. Slow members are not blamed. Nor is a
+        peer that fell silent, because it may be suspended or cut off.
         """
         for peer in calling.expected - calling.answered - calling.busy.keys():
             if self._messenger.heard(peer) > heard_after and peer not in self._election.slow:
@@ -334,7 +335,7 @@ class Coordinator:
                 calling.unanswered.add(peer)
 
     async def _await_others(self, calling: Calling, began: float) -> None:
-        """Wait briefly for the helpers, and for the peers that may have just reached our head. No round needs them."""
+        """Wait briefly for helpers, and for peers that may have just reached our head. The round can do without."""
         seconds_left = max(began + waits.BRIEF(self._silence) - self._transport.now(), 0)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds_left):
@@ -345,7 +346,7 @@ class Coordinator:
     def _may_still_answer(self, calling: Calling) -> list[PeerId]:
         helpers = [peer for peer, rate in calling.helpers.items() if rate is None]
         if not self._manifest.trains_through:
-            return helpers  # The members would stand still meanwhile.
+            return helpers  # Wait for no further members, because those that have joined would stand still meanwhile.
         awaited = [peer for peer in calling.invited if peer not in calling.answered and peer not in calling.busy]
         return helpers + [peer for peer in awaited if not self._is_silent(peer)]
 
@@ -364,21 +365,21 @@ class Coordinator:
     def _gives_way(self, calling: Calling, *, over: bool = False) -> bool:
         """Return whether we should yield to an earlier candidate, which has invited us or the peers that we invited.
 
-        ``over`` says that all answers are in.
+        ``over`` says that the wait for answers has ended.
         """
         return self._call_state.invitation is not None or self._election.gives_way(calling, over=over)
 
     def _is_unwanted(self, calling: Calling) -> bool:
         """Return whether a third of the peers at our head have refused our first invitation on this base.
 
-        They have penalised us, or expect an earlier candidate, and would lose the round. Penalties are private, so
-        only their refusals tell us. It takes a third so that a dishonest quarter cannot force us to withdraw.
+        Those peers have penalised us or expect an earlier candidate, and would miss our round. Penalties are private,
+        so only the refusals tell us. It takes a third so that a dishonest quarter cannot force us to withdraw.
         """
         if self._me in self._election.voids:
             return False
         missing = set(calling.refused)
-        # If we hear peers that do not answer, our own link may work in one direction only, and another peer should
-        # call. If another peer's call has already failed on this base, the fault is more likely theirs.
+        # Peers that we hear but that do not answer count as refusals: our link may work in one direction only. They do
+        # not count once another peer's call has failed on this base, because the fault is then more likely theirs.
         if not self._election.voids:
             missing |= calling.unanswered
         peers_with_us = len(calling.expected) + 1
@@ -392,7 +393,7 @@ class Coordinator:
     async def _may_seal(self, calling: Calling, call: Call, own_entry: Member, chosen: list[PeerId]) -> bool:
         """Act on what the answers have shown, and return whether the peers that joined should have their round."""
         self._election.note_busy(calling)
-        # The votes that the peers have kept from an aborted round may add up to a commit on this base.
+        # Votes kept from an aborted round may add up to a commit on this base. That commit then replaces our round.
         calling.seen.add(self._context.flights.seen())
         if any(self._inbox.merge(ballot) for ballot in calling.seen.ballots()):
             return False
@@ -415,7 +416,7 @@ class Coordinator:
         return self._inbox.overtakes(call.base, call.fragment) or self._context.stopping
 
     def _note_failed_call(self, calling: Calling, call: Call, chosen: list[PeerId]) -> None:
-        """Move this peer back in the leader order, and those that brought nothing to the end of the line for seats."""
+        """Move us back in the leader order, and chosen peers that brought nothing to the end of the line for seats."""
         for peer in chosen:
             entry = calling.entered.get(peer)
             # Peers that report tokens and then bring none must not be first in line for the next call's free seats.
@@ -424,7 +425,7 @@ class Coordinator:
         self._election.pass_turn()
 
     def _would_be_rejected(self, members: list[Member]) -> bool:
-        """Return whether members would object to a roster. They see it a little differently, so this is stricter."""
+        """Return whether members would object to a roster. Their view may differ, so we ask for a little more work."""
         live = self._peer_progress.live()
         reports = [live[PeerId(member.peer)] for member in members if member.peer in live]
         # Only a member that is still working on its part objects to an early roster.
@@ -436,9 +437,9 @@ class Coordinator:
     async def _is_left_behind(self, roster_size: int) -> bool:
         """Return whether the run has moved on without the peers that joined, so that their round would only fork it.
 
-        Some peers first learn of a better head from the answers to their invitation. We wait for its proof if at least
-        as many peers claim one as the roster has. A claim counts only if a sync plan for it is found within half the
-        failure timeout.
+        Some peers first learn of a better head from the answers to their invitation. If at least ``roster_size`` peers
+        claim a better head, we wait up to half a failure timeout for a sync plan that proves it. Without such a plan,
+        the claims are ignored.
         """
         if self._head_tracker.plan is None and len(self._head_tracker.ahead) >= roster_size:
             if self._head_tracker.looking is None:

@@ -29,13 +29,13 @@ from .head_tracker import HeadTracker
 
 BUSY = "it has claimed to be busy with a round that never came"
 SLOWER = 0.8
-"""A slow member goes last in the order only if it states less than this share of the median rate."""
+"""A slow member moves back in the order only if it states an upload or download rate below this share of the median."""
 LED_RECENTLY = 64
-"""After a peer has coordinated a commit, members refuse its invitations out of turn for so many commits. Otherwise a
-peer that always calls first could choose the members of every round."""
+"""For this many commits after a peer has coordinated one, members refuse the invitations that it sends out of turn.
+Otherwise a peer that always calls first could choose the members of every round."""
 LEASE_ROUNDS = 4
-"""The lease-only rounds that a peer may lead between two outer steps before it moves back. Each of their commits
-restarts the others' wait for a due round, so the first candidate could otherwise hold up the run for ever."""
+"""The lease-only rounds that a peer may lead between two outer steps before it moves back. Each such commit resets the
+timer after which others take over a due round, so the first candidate could otherwise hold up the run for ever."""
 TOLD_OF_PASS = 4
 """In a crowd, the number of candidates that are told when this peer passes its turn. One of them calls next."""
 
@@ -68,7 +68,7 @@ class LeaderElection:
         self.voids: dict[PeerId, int] = {}
         """Per peer, its calls and rounds on this base that led to no commit."""
         self._seen_failures: Counter[PeerId] = Counter()
-        """Those of them that this peer has seen itself."""
+        """Per peer, the failures in ``voids`` that we have seen ourselves, rather than been told of."""
         self.callers: dict[PeerId, None] = {}
         """The peers that have sent invitations on this base and have not given up."""
         self._busy_claims: dict[PeerId, _BusyClaim] = {}
@@ -78,7 +78,7 @@ class LeaderElection:
         self.slow: set[PeerId] = set()
         """The peers that were slow members in the last round that averaged with them."""
         self._demoted: set[PeerId] = set()
-        """The slow peers that go last in the order."""
+        """The slow peers that come after the other candidates in the order (:data:`SLOWER`)."""
         self._last_roster: dict[str, bool] = {}
         """The members of the last committed roster, and whether each is reachable."""
         self._last_deadline = 0.0
@@ -119,14 +119,14 @@ class LeaderElection:
     def earlier(self, a: PeerId, b: PeerId) -> bool:
         """Return whether candidate ``a`` comes before ``b``, in the part of the order on which peers mostly agree.
 
-        Unlike :meth:`ordered`, this ignores whom we cannot reach, have penalised or know as a liar.
+        Unlike :meth:`ordered`, it ignores our private knowledge: failed connections, penalties and proven liars.
         """
         return (self.voids.get(a, 0), *self._sort_key(a)) < (self.voids.get(b, 0), *self._sort_key(b))
 
     def contacts(self, count: int) -> list[PeerId]:
         """Return all other candidates, or in a crowd only the first ``count``.
 
-        Other peers do not share our penalties, so the first ``count`` of the order without them are included too.
+        Others do not share our penalties, so the first ``count`` of the order that ignores failures are included too.
         """
         peers = self.ordered()
         if self._context.is_crowded:
@@ -134,7 +134,7 @@ class LeaderElection:
         return [peer for peer in dict.fromkeys(peers) if peer != self._me]
 
     def first_for_others(self) -> PeerId | None:
-        """Return the first candidate of the peers that do not share our penalties, if we have penalised it."""
+        """Return the candidate that would be first without our penalties, if we have penalised it, or else None."""
         first = put_back(self._sorted, self.voids, [*self._messenger.unreachable(), *self.liars])[0]
         return first if self._penalties.has(first, Role.COORDINATOR) else None
 
@@ -151,13 +151,13 @@ class LeaderElection:
         return turns_used, peer in self._demoted, not self._can_be_dialled(peer), self._rank(peer)
 
     def _can_be_dialled(self, peer: PeerId) -> bool:
-        # The last roster decides if it can, because all peers read the same one. Their records differ in age.
+        # Prefer the last roster, which is the same for all peers. Their copies of a peer's record differ in age.
         if peer in self._last_roster:
             return self._last_roster[peer]
         known = self._directory.known.get(peer)
         if known is not None and known.record is not None:
             return known.record.reachable
-        # This is our own id, or a peer without a record. That one is put in our class, so the hash decides between us.
+        # For this peer, use what others know of it. A peer without a record gets the same value, so the hash decides.
         return self._is_known_as_reachable()
 
     def _is_known_as_reachable(self) -> bool:
@@ -181,21 +181,21 @@ class LeaderElection:
         head = self._context.head
         if not (self._flights.several or self._context.manifest.is_elastic):
             return head.id
-        # A lease-only commit must not draw the order again, or a peer could ask for leases until it comes first.
-        # Heads also differ briefly while rounds overlap. The slot gives the same order everywhere in both cases.
+        # Seed with the outer-step slot instead of the head. A lease-only commit changes the head, so a peer could ask
+        # for leases until it comes first. Peers' heads also differ briefly while several rounds are in flight.
         slot = self._flights.next(head)
         if slot is None:
             slot = head.outer_step
         return slot.to_bytes(32, "big")
 
     def lags(self, peer: PeerId) -> bool:
-        """Return whether a peer is probably still downloading what led to our head, and is not to be waited for."""
+        """Return whether a candidate is probably still catching up with our head, so that we do not await its call."""
         if self._context.manifest.round.pace != "majority" or self._head_tracker.is_here(peer):
             return False
         if peer in self.slow:
             return True
         claimed = self._head_tracker.claimed.get(peer)
-        # A candidate answers our reports with its head. Only the last commit could still be on its way to it.
+        # A candidate answers our reports with its head. It lags if it lacks more commits than rounds can be in flight.
         has_answered = self._messenger.heard(peer) > self._context.base_since
         if has_answered and claimed is not None and claimed.height < self._context.head.height - self._flights.width:
             return True
@@ -211,7 +211,7 @@ class LeaderElection:
         """
         if self._is_passed_over(peer):
             return self.waited_long()
-        # Whoever gets samples from a round has nothing to lose by joining it out of turn.
+        # A peer without samples accepts a call out of turn, because it has nothing to lose and gets samples from it.
         if training and self._jumps_queue(peer):
             return self.waited_long()
         return True
@@ -222,7 +222,7 @@ class LeaderElection:
     def _jumps_queue(self, caller: PeerId) -> bool:
         """Return whether a recent coordinator invites us although a candidate ahead of it is alive and at our head."""
         if self._context.manifest.round.contributors == 1:
-            return False  # The members of such a run cannot outvote anybody, so it matters little who is left out.
+            return False  # Turns protect the honest majority, but members of such a run cannot outvote a liar anyway.
         led_at = self._led_at_height.get(caller)
         if led_at is None or self._context.head.height - led_at >= LED_RECENTLY:
             return False
@@ -253,7 +253,7 @@ class LeaderElection:
     def prevails(self, rival: PeerId, calling: Calling) -> bool:
         """Return whether a rival that invites us during our own call is earlier in order, or has most of our peers.
 
-        The two of us may disagree about the order. The rival would then seal without us, and our work would be late.
+        We yield in the second case too, because a rival that sees itself as earlier would seal without us.
         """
         in_its_call = {peer for peer, coordinator in calling.busy.items() if coordinator == rival} | {rival}
         peers_with_us = len(calling.expected | {rival}) + 1
@@ -264,12 +264,12 @@ class LeaderElection:
 
         Args:
             calling: Our matchmaking.
-            over: Whether all answers are in.
+            over: Whether the wait for answers has ended.
         """
         now = self._transport.now()
         if over and self._is_other_round_under_way(calling):
             return True
-        # Yielding to a coordinator whose invitation we refuse would leave the round to the few who accept it.
+        # Never yield to a coordinator whose invitation we would refuse: only the few who accept it would have a round.
         busy_with_earlier = {
             peer: coordinator
             for peer, coordinator in calling.busy.items()
@@ -306,7 +306,8 @@ class LeaderElection:
     def _is_other_round_under_way(self, calling: Calling) -> bool:
         """Return whether most members of the last roster are busy with one other round, which may still commit.
 
-        On slow links that round can take many failure timeouts, and a rival on the same base would only fork the run.
+        We then yield, because a second round on the same base would only fork the run. On slow links the other round
+        can take many failure timeouts, so we allow it as long as the deadline of the last committed round.
         """
         if self._transport.now() >= self._context.base_since + self._last_deadline:
             return False
@@ -315,13 +316,13 @@ class LeaderElection:
             if coordinator in not_coordinating or self._is_passed_over(coordinator):
                 continue
             in_its_round = {peer for peer, named in calling.busy.items() if named == coordinator}
-            in_its_round.add(coordinator)  # Its own answer may be stuck behind its uploads.
+            in_its_round.add(coordinator)  # Count the coordinator too, whose answer may be stuck behind its uploads.
             if 2 * len(in_its_round & self._last_roster.keys()) > len(self._last_roster):
                 return True
         return False
 
     def note_busy(self, calling: Calling) -> None:
-        """Stop waiting for the peers that were busy with another round until our matchmaking ended."""
+        """Stop relying on the expected peers that still claimed to be busy when our matchmaking ended."""
         for peer, coordinator in calling.busy.items():
             if peer in calling.expected and peer not in calling.answered:
                 self._busy_claims.setdefault(peer, _BusyClaim(self._transport.now(), coordinator))
@@ -332,7 +333,7 @@ class LeaderElection:
     def idle_before(self, coordinator: PeerId) -> list[PeerId]:
         """Return the live candidates ahead of ``coordinator`` that are to blame for a long wait on this base.
 
-        That is the first one that was expected to call, and those ahead of it. The others were waiting for it too.
+        The list ends with the first candidate that was expected to call. Later candidates were only waiting for it.
         """
         if not self.waited_long():
             return []
@@ -358,7 +359,7 @@ class LeaderElection:
         self.voids[coordinator] = max(self.voids.get(coordinator, 0), self._seen_failures[coordinator])
 
     def passed(self, candidate: PeerId, failures: int) -> None:
-        """Move a candidate back as far as it says that it has moved itself. We may have seen the same failures."""
+        """Raise our count of a candidate's failures to the number that it reports, which includes those we saw."""
         self.voids[candidate] = max(self.voids.get(candidate, 0), failures)
 
     def pass_turn(self) -> None:
@@ -375,8 +376,8 @@ class LeaderElection:
     def held(self, coordinator: PeerId, seconds: float) -> None:
         """Record time spent waiting for a live coordinator that did not seal.
 
-        An honest coordinator gives up occasionally, within two failure timeouts. One that does so repeatedly would keep
-        this peer out of all rounds, so it is penalised.
+        An honest coordinator gives up occasionally, but one that keeps doing so would keep this peer out of all rounds.
+        It is therefore penalised once these waits add up to four failure timeouts since its last commit.
         """
         self.callers.pop(coordinator, None)
         total = self._waited_in_vain.get(coordinator, 0.0) + seconds
@@ -391,13 +392,13 @@ class LeaderElection:
             self._penalties.impose(coordinator, Role.COORDINATOR, "it has sealed a round before it was due")
 
     def neglected(self, coordinator: PeerId, seconds: float) -> None:
-        """Penalise a coordinator that did nothing for its round for ``seconds``, which a slow link can make many."""
+        """Penalise a coordinator that did nothing for its round for ``seconds``. More seconds mean a longer penalty."""
         self._penalties.impose(coordinator, Role.COORDINATOR, "it has neglected its round", wasted=seconds)
 
     # --- what a commit shows
 
     def committed(self, coordinator: PeerId) -> None:
-        """Record that a coordinator's round was committed. Those who said that they were busy with it were right."""
+        """Record a coordinator's commit, and excuse the peers that had claimed to be busy with its round."""
         self._led_at_height[coordinator] = self._context.head.height
         self._waited_in_vain.pop(coordinator, None)
         for peer, claim in self._busy_claims.items():
@@ -405,12 +406,12 @@ class LeaderElection:
                 self._penalties.excuse(peer, Role.MEMBER)
 
     def outvoted(self, seal: Seal) -> None:
-        """Forgive a coordinator whose round most peers have joined without us. Refusing it costs only our own work."""
+        """Forgive a coordinator whose round most peers have joined without us. Further refusals would only harm us."""
         members = {member.peer for member in seal.members}
         if self._me in members or not seal.parts:
             return
         candidates = self._directory.candidates()
-        followers = members.intersection(candidates)  # A coordinator can invent further members.
+        followers = members.intersection(candidates)  # Count only known peers, since a coordinator can invent members.
         if 2 * len(followers) > len(candidates) + 1:
             self._penalties.excuse(PeerId(seal.coordinator), Role.COORDINATOR)
 
@@ -432,7 +433,7 @@ class LeaderElection:
             self._demoted = set()
 
     def _can_spare_slow_members(self, seal: Seal) -> bool:
-        """Return whether a member that is not slow can be called, perhaps through a relay, and so can coordinate."""
+        """Return whether a member that is not slow can be dialled, perhaps through a relay, and so can coordinate."""
         relayed = self._context.relay_of(seal.members).reserved
         fast = [member for member in seal.members if member.peer not in self.slow]
         return any(member.reachable or member.peer in relayed for member in fast)

@@ -27,7 +27,7 @@ from .round_runner import RoundRunner
 from .round_trigger import RoundTrigger
 
 GIVEN_UP = 2
-"""How many invitations a coordinator may abandon on one base, however quickly, before each counts against it."""
+"""How many invitations a coordinator may abandon quickly on one base. Each further one moves it back in the order."""
 
 
 class RoundMember:
@@ -64,8 +64,8 @@ class RoundMember:
         self._parked: dict[PeerId, Call] = {}
         """Invitations that build on a commit that this peer is about to apply."""
         self._entered: dict[tuple[PeerId, bytes], bytes] = {}
-        """Maps the coordinator and nonce of recently accepted invitations to their bases. None is accepted twice, or we
-        could sign one roster twice. The key includes the coordinator because any invited peer can reuse the nonce."""
+        """Maps the coordinator and nonce of recently accepted invitations to their bases. No invitation is accepted
+        twice, because we could then sign one roster twice. Nonces can be copied, so the key names the sender."""
 
     # --- answering an invitation
 
@@ -106,7 +106,7 @@ class RoundMember:
         """Queue an invitation that fits our head, if we accept its sender as coordinator and are free."""
         assert self._island is not None
         if self._head_tracker.owes():
-            return  # Stay silent. A refusal names our head, so the coordinator would take us for present there.
+            return  # We must first regain a lost state. Stay silent, or the coordinator would count us as present.
         if (peer, call.call) in self._entered:
             return
         self._context.penalties.settle(peer, Role.CANDIDATE)
@@ -231,7 +231,7 @@ class RoundMember:
         self._messenger.post(coordinator, entry)
         while not future_seal.done():
             if self._transport.now() - sent_at > self._silence:
-                # A coordinator that has restarted is not silent. It releases us once it hears of its forgotten call.
+                # Repeat the entry. A restarted coordinator has forgotten its call, and answers by releasing us.
                 sent_at = self._transport.now()
                 self._messenger.post(coordinator, entry)
             waited = self._transport.now() - entered_at
@@ -292,7 +292,7 @@ class RoundMember:
         if objection:
             self._leave(seal, objection)
             return False
-        # We stay in a roster that is only somewhat early, because honest rounds can look premature.
+        # If the roster is only somewhat early, we penalise its coordinator but stay. Honest rounds can look early too.
         self._election.sealed(coordinator, due=not self._is_premature(seal, EARLY))
         return True
 
@@ -301,7 +301,7 @@ class RoundMember:
         if self._manifest.round.contributors > 1 and self._is_premature(seal, WASTEFUL):
             return "it was called far too early"
         has_work = any(member.weight for member in seal.members if member.peer == self._me)
-        # The missing nodes may have left, which is noticed late. This objection therefore ends after a while.
+        # The objection to a narrow roster expires, because the omitted nodes may have left without our noticing yet.
         still_objects = self._election.ready_for() < waits.OBJECTION(self._silence)
         if has_work and still_objects and is_narrow(self._context, seal.members):
             return "it leaves out most of the nodes that train"
@@ -329,7 +329,7 @@ class RoundMember:
     # --- forgetting
 
     def new_head(self) -> None:
-        """Forget the invitations of the previous base. With several rounds in flight, they are still valid."""
+        """Forget the invitations of the previous base, except in a run with several rounds in flight."""
         if self._flights.several:
             return
         self._entered.clear()

@@ -49,11 +49,11 @@ class PeerProgress:
             peers=self._peers_like_us(),
         )
         if slot is None:
-            # No more rounds may be in flight.
+            # The most rounds that may be in flight are running, so this peer cannot be ready for another.
             ready = False
             eta = max(eta, self._silence)
         if context.moving:
-            # The counters still hold the work that the new head has averaged.
+            # Report no work, because the island's counters still hold the work that the new head has averaged.
             steps = 0
             tokens = 0
             ready = False

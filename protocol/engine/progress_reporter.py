@@ -22,7 +22,7 @@ from .peer_progress import PeerProgress
 from .round_trigger import RoundTrigger
 
 REPORT_EVERY = 2.0
-"""The seconds between two reports to the first candidate."""
+"""The seconds between two regular reports to the first candidate. A short failure timeout lowers them."""
 TRAINS: tuple[State, ...] = ("training", "waiting", "starting")
 """The states of a peer that is in no round. Which one applies depends on its island."""
 FIRST = 3
@@ -61,7 +61,7 @@ class ProgressReporter:
     async def run(self) -> None:
         """Report progress to the first candidates periodically and after every important change.
 
-        An observer sends no reports. It only warns if it is the last peer with a state that it cannot serve.
+        An observer sends no reports. It only warns its user if it holds the last copy of a state and cannot serve it.
         """
         while self._context.island is None:
             await asyncio.sleep(self._silence)
@@ -129,11 +129,11 @@ class ProgressReporter:
             count = 1 if self._repeats % 2 else FIRST
             recipients = [peer for peer in ordered[: count + 1] if peer != self._me][:count]
             # Also report to a first candidate that we have penalised. Peers without that penalty wait for it, and it
-            # calls only if it sees enough tokens. Our refusal then tells it to pass its turn.
+            # calls only if it sees enough tokens. We then refuse its call, which tells it to pass its turn.
             penalised = self._election.first_for_others()
             if penalised is not None and penalised not in recipients:
                 recipients.append(penalised)
-        if self._context.finished and self._context.is_crowded:  # Those in contact wait for this peer's head.
+        if self._context.finished and self._context.is_crowded:  # Also tell recent contacts, who await our last head.
             recipients = list(dict.fromkeys([*recipients, *self._context.audience()]))
         self._messenger.post_all(recipients, report)
         self._reported_at = now
@@ -151,8 +151,8 @@ class ProgressReporter:
         patience = waits.OVERLOOKED(self._silence)
         if ready_since is None and now - self._context.base_since > patience:
             return True  # It has no samples, and no commit has come for long.
-        # With several groups most peers are waiting for their turn, and each one's traffic must not grow with the
-        # swarm.
+        # If the peers fill several groups, most of them are waiting for their turn. The waits therefore grow with the
+        # number of groups, so that a peer's traffic does not grow with the swarm.
         groups = math.ceil(len(self._election.ordered()) / self._manifest.round.max_group)
         has_missed_its_turn = now - waiting_since > groups * patience
         return has_missed_its_turn and now - self._reported_widely_at >= (groups - 1) * patience
@@ -193,8 +193,8 @@ class ProgressReporter:
         quorum = self._manifest.round.quorum
         present = 1 + self._context.directory.present(quorum - 1, self._messenger.unreachable())
         if present >= quorum and self._me in self._election.ordered()[:FIRST]:
-            # Everyone reports to the first candidates, so for them a silent peer is gone. Other peers get few reports
-            # even when they are not alone.
+            # We are among the first candidates, to which everyone reports, so count only the peers that have reported.
+            # A later candidate cannot do that, because it gets few reports even when others are present.
             live = list(self._peer_progress.live().values())
             if self._manifest.round.contributors > 1:
                 # The quorum counts contributions, which a paused peer without tokens cannot make.

@@ -8,10 +8,12 @@ The main loop asks :meth:`RoundTrigger.due` in every pass. This peer calls a reg
 4. The grace period for peers that are almost ready is over. Rounds by tokens have none.
 5. No candidate ahead of this peer in the leader order is going to call it.
 
-Peers without samples can also make a round due that only grants leases (:mod:`.trigger.lease_rounds`).
+A peer is *ready* when it has done its own part of a round. By tokens, as in a hosted run, condition 2 adds up the
+tokens of the live peers, so a round can be due before all of them are ready. Peers without samples can also make a
+round due that only grants leases (:mod:`.trigger.lease_rounds`).
 
-``self._reached(time)`` returns whether that time has come, and otherwise schedules a pass of the main loop for it. Some
-calls ignore the result, and only set that timer. See docs/spec/protocol.md, Who leads and When it calls.
+``self._reached(time)`` returns whether that time has come, and otherwise schedules a pass of the main loop for it.
+Where the result is ignored, only that timer is wanted. See docs/spec/protocol.md, Who leads and When it calls.
 """
 
 from __future__ import annotations
@@ -41,8 +43,8 @@ from .trigger.late_peers import LatePeers
 from .trigger.lease_rounds import LeaseRounds
 
 MEETING = PUBLISH_EVERY + 2 * READ_EVERY[1]
-"""Extra seconds that a peer without state waits before it restarts a run that others say exists. This gives peers
-behind NAT time to read its record and connect to it."""
+"""Extra seconds that a peer without a head waits, while others claim one, before it begins the chain anew. Peers
+behind NAT need that time to read the waiting peer's record and connect to it."""
 
 
 class Due(Enum):
@@ -53,7 +55,7 @@ class Due(Enum):
 
 
 class _ObjectionTimer(NamedTuple):
-    """Times the wait of a due round to which members would object."""
+    """Times how long a due round has been held back because members would object to its roster."""
 
     base: Head
     ready: set[PeerId]
@@ -101,8 +103,7 @@ class RoundTrigger:
         self._looking_since: float | None = None
         """The time since which others have been known to have a head while this peer has none."""
         self.rests_until = float("-inf")
-        """The earliest time of our next invitation. The pause after a failed one protects the other peers and the
-        log."""
+        """The earliest time of our next call. A pause keeps failed calls from flooding the other peers and the log."""
         self._failed_calls = 0
         """The number of our invitations on this base that led to no commit."""
         self._objection_timer: _ObjectionTimer | None = None
@@ -187,7 +188,7 @@ class RoundTrigger:
         elif self._flights or not self._reached(self.quorum_since + waits.BRIEF(self._silence)):
             return None  # Nobody has samples yet. Wait briefly for peers that are just starting.
 
-        # A round for leases comes first, unless one of our calls has failed: it must not keep delaying the regular one.
+        # A round for leases comes first. After a failed call of ours it is skipped, so that the regular one can start.
         if not self._failed_calls and self._lease_rounds.is_needed_before_round(live):
             return Due.LEASES
         return Due.ROUND
@@ -195,7 +196,7 @@ class RoundTrigger:
     def looks_for_the_run(self) -> bool:
         """Return whether this peer has no head and recently learned that others have one.
 
-        It must then neither start nor join a round, which would fork the run at its beginning.
+        Such a peer must neither start nor join a round, because the commit would fork the run at its beginning.
         """
         if self._context.head != self._context.genesis or not self._directory.runs():
             self._looking_since = None
@@ -205,9 +206,9 @@ class RoundTrigger:
         return not self._reached(self._looking_since + waits.LOOKING(self._silence) + MEETING)
 
     def _without_penalised(self, everyone: dict[PeerId, Report]) -> dict[PeerId, Report]:
-        """Leave out the peers that ignore invitations, whatever they report, unless there is no quorum without them."""
-        # Keep the members of the last roster, since they evidently answer. Answering our invitation lifts the penalty,
-        # and we might never send one if we ignored their reports.
+        """Return the reports without those of peers penalised as members, or all if the rest would be no quorum."""
+        # A penalised peer in the last roster is kept, because it evidently answers invitations. Only an answer to ours
+        # lifts its penalty early, and without its reports we might never call a round.
         answering = {member.peer for member in self._rosters.members}
         penalised = [peer for peer in self._context.penalties.of(Role.MEMBER) if peer not in answering]
         reliable = {peer: report for peer, report in everyone.items() if peer not in penalised}
@@ -236,11 +237,11 @@ class RoundTrigger:
         return self._rosters.schedule.wait(arriving, outer_step=self._context.head.outer_step, elapsed=elapsed)
 
     def _needs_quorum_of_trainers(self) -> bool:
-        """Return whether the quorum counts only peers with tokens, so that a regular round may never become due."""
+        """Return whether a round needs a quorum of peers with tokens. With too few trainers, none then becomes due."""
         return isinstance(self._schedule, StageSchedule) or self._rules.contributors > 1
 
     def _awaits_majority(self, live: dict[PeerId, Report]) -> bool:
-        """Return whether a due round would omit so many peers that its members would still object to it."""
+        """Return whether to hold a due round back, because it would omit most peers and its members would object."""
         contributors = {peer for peer, report in live.items() if report.tokens}
         if not omits_most(self._context, contributors, live.keys() - contributors):
             return False
@@ -250,7 +251,7 @@ class RoundTrigger:
     def have_objections_expired(self) -> bool:
         """Return whether every ready peer has waited so long on this base that it accepts any roster.
 
-        The wait starts with the first call of this method on a base, and again when a further peer has become ready.
+        The wait starts when this method first runs on a base, and starts anew whenever a further peer becomes ready.
         """
         ready = {peer for peer, report in self._peer_progress.live().items() if report.ready}
         head = self._context.head
@@ -292,13 +293,13 @@ class RoundTrigger:
             due_since = self._due_since(now)
             if not self._context.penalties.has(peer, Role.CANDIDATE):
                 return self._reached(due_since + waits.TAKE_OVER(self._silence) + self._grace_period(live))
-            # This one has missed its turn before, so it gets only a moment.
+            # This candidate has missed its turn before, so we wait only a moment for its call.
             if not self._reached(due_since + waits.LATENCY(self._silence)):
                 return False
         return True
 
     def _may_still_call(self, peer: PeerId) -> bool:
-        """Return whether another candidate is alive at our head, or has had less than a failure timeout to show it."""
+        """Return whether a candidate is alive at our head, or is still within its failure timeout for showing that."""
         if peer in self._head_tracker.doubts:
             return False  # The peer claims another head that could not be verified.
         if self._election.lags(peer):
@@ -316,17 +317,18 @@ class RoundTrigger:
         if self.quorum_since is not None:
             since = self.quorum_since
         elif self._starved_since is not None:
-            # Without this, peers whose leader orders disagree would wait for each other for ever.
+            # We also take over a lease-only round, or peers with different leader orders could wait for each other.
             since = max(self._starved_since, self._context.base_since)
         else:
             since = now
-        # Until then, the candidate may be busy with a round that had no room for this peer.
+        # Do not count the time in which the candidate may be busy with a round that had no room for this peer.
         return max(since, self._context.elsewhere_until)
 
     def idle_before(self, coordinator: PeerId) -> list[PeerId]:
         """Return the candidates ahead of ``coordinator`` that have let a due round wait.
 
-        A ready peer knows that a round is due only if steps or time decide. By tokens, it needs the others' reports.
+        By steps or time, a peer that has long been ready knows that a round is due. By tokens, it blames nobody unless
+        the reports that it has received show a round that has long been due.
         """
         is_known_due = False
         if self.quorum_since is not None:
@@ -346,7 +348,7 @@ class RoundTrigger:
         return self._rules.grace * steps * self._usual_step_time(live)
 
     def slack(self) -> Slack:
-        """Return the seconds of training between two rounds and during one, at the usual speed of the live peers."""
+        """Return the seconds of training between rounds and during one, and the seconds that slow members may take."""
         rules = self._rules
         live = self._peer_progress.live()
         step_time = self._usual_step_time(live)
@@ -355,8 +357,8 @@ class RoundTrigger:
         overlap = min(rules.overlap, steps) * step_time
         window = 0.0
         if self._manifest.trains_through:
-            # Slow members get the planned interval to upload, or half of the time that was really trained if that is
-            # longer. With all of that time, each long round would make the next one as long.
+            # The window for slow members' uploads follows the planned interval, or half of the time really trained if
+            # that is longer. Without the halving, each long round would make the next one equally long.
             planned_seconds = interval * max(self._rosters.stretch(), 1.0)
             trained_seconds = median_low(report.steps for report in live.values()) * step_time / rules.fragments
             window = window_of(max(planned_seconds, trained_seconds / 2), rules.fragments)
@@ -377,7 +379,8 @@ class RoundTrigger:
 
     def note_readiness(self, report: Report) -> None:
         """Wake the main loop if a report, ours or another peer's, may make a round due."""
-        # Once a quorum is ready, the others' remaining time decides when the grace period ends.
+        # By tokens, every report at our head may complete the round's total. In the grace period, any report's ETA
+        # may end the wait.
         is_in_grace_period = self.quorum_since is not None
         is_idle = not (report.leased or report.tokens)
         may_matter = is_in_grace_period or report.ready or is_idle or self._is_by_tokens
@@ -394,7 +397,7 @@ class RoundTrigger:
         self.rests_until = self._transport.now() + self._silence
         if self._me not in self._election.voids:
             self._election.pass_turn()
-        # The island remembers this request for its next incarnation.
+        # If the island is down now, it carries out this request once it has restarted.
         await self._island_control.thaw(self._context.fragment)
 
     def rest(self, now: float) -> None:
@@ -442,7 +445,7 @@ class RoundTrigger:
         self._lease_rounds.reset(peer)
 
     def left_chain(self) -> None:
-        """Forget who was late on the chain that this peer has left, and who got its leases, which are void."""
+        """Forget who was late on the chain that this peer has left, and the pauses between lease-only rounds."""
         self._late_peers.forget_lateness()
         self._lease_rounds = LeaseRounds(self._context)
 

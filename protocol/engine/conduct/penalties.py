@@ -1,11 +1,11 @@
 """The one penalty of a round: a peer that has failed in a role is not relied on in that role for a while.
 
-A penalty needs evidence of a fault, and being late is none. It changes only this peer's own choices and excludes
-nobody: a penalised peer still trains, is invited and votes.
+A penalty needs evidence of a fault, and mere lateness is not a fault. A penalty changes only this peer's own choices
+and excludes nobody: a penalised peer still trains, is invited and votes.
 
 A certain fault is penalised at once, with :meth:`Penalties.impose`. What may be mere lateness is recorded with
-:meth:`Penalties.miss`. That has the same effect for now, but becomes a penalty only if it is still open at the next
-commit. See docs/spec/protocol.md, Penalties.
+:meth:`Penalties.miss`. A miss has the effect of a penalty until the next commit, and then becomes a penalty unless the
+peer has done its part meanwhile. See docs/spec/protocol.md, Penalties.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Role(Enum):
     CANDIDATE = "candidate"
     """When it is its turn to call a round, the next candidate waits only briefly."""
     COORDINATOR = "coordinator"
-    """It goes last in the leader order, and its invitations are refused while another peer may still invite."""
+    """It goes last in the leader order, and we refuse its invitations until we have been ready for a long time."""
     MEMBER = "member"
     """Its reports make no round due, its claims to be busy are ignored, and its answer is hardly waited for."""
     REDUCER = "reducer"
@@ -79,7 +79,7 @@ class Penalties:
         self._owed.pop((peer, role), None)
 
     def excuse(self, peer: PeerId, role: Role) -> None:
-        """Rely on a peer again, because it has done its part. A later penalty is still twice as long as its last."""
+        """End a peer's miss or penalty, because it has done its part. The next penalty still doubles in length."""
         self.settle(peer, role)
         last = self.imposed.get((peer, role))
         if last is not None:

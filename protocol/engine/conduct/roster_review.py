@@ -1,4 +1,4 @@
-"""The objections that members raise to a valid roster. A coordinator raises them to its own before it seals it.
+"""The objections that members raise to a valid roster. A coordinator tests its own roster for them before sealing.
 
 A roster can be *early*, so that it wastes a round on little work, or *narrow*, so that a few peers could outvote the
 rest. See docs/spec/protocol.md, Objections.
@@ -15,13 +15,13 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Member
 
 EARLY = 1 / 2
-"""A roster with less than this share of a round's work is held against its coordinator."""
+"""Members that are still training penalise the coordinator of a roster with less than this share of a round's work."""
 WASTEFUL = 1 / 4
-"""Members leave a roster that has less than this share of a round's work."""
+"""Members that are still training also leave a roster with less than this share of a round's work."""
 
 
 def is_early(context: Context, members: Sequence[Member], share: float) -> bool:
-    """Return whether a roster has less than ``share`` of the work for which its round is due, by its members' word."""
+    """Return whether the work that a roster's members state is less than ``share`` of what makes their round due."""
     rules = context.manifest.round
     if rules.quorum == 1:
         return False  # The coordinator could commit alone anyway.
@@ -47,7 +47,8 @@ def _has_too_few_steps(context: Context, contributors: list[Member], share: floa
 def _has_too_few_tokens(context: Context, contributors: list[Member], share: float) -> bool:
     """Return whether the members have less than ``share`` of their part of a round's tokens.
 
-    If a round is due at 8,000 tokens and 4 of 8 peers contribute, their part is 4,000. Half of that is 2,000.
+    If a round is due at 8,000 tokens and 4 of 8 peers contribute, their part is 4,000. With a ``share`` of 1/2, they
+    have too few below 2,000.
     """
     manifest = context.manifest
     weight_cap = manifest.round.weight_cap
@@ -64,9 +65,10 @@ def _has_too_few_tokens(context: Context, contributors: list[Member], share: flo
 
 
 def _has_run_out(member: Member, manifest: Manifest) -> bool:
-    """Return whether a member asks for a planned round's samples or more, and so has done its part.
+    """Return whether a member asks for so many samples that it counts as having done its part.
 
-    It has either run out of samples, or has trained a whole round.
+    Asking for half of ``round.first_lease`` or more is taken to mean that it has run out of samples, or has trained a
+    whole round.
     """
     return member.want >= max(manifest.round.first_lease // 2, 1)
 
@@ -93,10 +95,10 @@ def omits_most(context: Context, contributors: Collection[str], idle: Collection
         return False  # The objection applies only to runs with a divided batch whose members can outvote a liar.
     is_full = len(contributors) + len(idle) >= rules.max_group
     if is_full or not contributors:
-        return False  # A full roster has no room for the others, and one without work averages nothing.
+        return False  # A roster of ``max_group`` has no room for the others, and one without work averages nothing.
     present = {context.me, *context.directory.recent(context.messenger.unreachable())}
-    # Peers that have restarted bring nothing until a commit leases them samples. A record counts the tokens that
-    # its peer has contributed since its process started, so 0 there shows a restart.
+    # A restarted peer has no work until a commit leases it samples, so as an idle member it is not expected.
+    # A peer's record counts the tokens that it has contributed since its process started, so 0 shows a restart.
     restarted = {peer for peer, known in context.directory.known.items() if known.record and not known.record.tokens}
     excused = set(idle) & {context.me, *restarted}
     recent_contributors = set[str]().union(*context.rosters.contributors)

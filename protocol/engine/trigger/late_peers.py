@@ -1,8 +1,9 @@
 """Makes a due round wait for peers that are still downloading the last commit.
 
-A peer that misses a round can fetch its averages only after the commit. If the next round follows at once, it misses
-that one too, and so on for ever. The round therefore waits for it while the others train. ``_longest_wait`` limits
-that, because a peer that needs much more than one interval between rounds for a commit could not keep up anyway.
+A peer that misses a round can fetch its averages only after the commit. If the next round follows at once, the peer
+misses that round too, and so on for ever. A due round therefore waits for the late peer while the others train.
+``_longest_wait`` limits the wait: a peer that needs far longer to fetch a commit than the run needs to make one could
+not keep up anyway.
 """
 
 from __future__ import annotations
@@ -17,15 +18,15 @@ from atoll.protocol.wire.messages import better
 from atoll.protocol.wire.transport import PeerId
 
 LATE_COMMITS = 2
-"""The most commits by which a peer that is waited for may seem to be behind. Its record can be a commit old."""
+"""A round waits for peers that seem at most this many commits behind. One commit is allowed for an outdated record."""
 CATCHING_UP = 32
-"""The same for a peer that fetches commits no faster than the run makes them, in a run whose nodes train through
-rounds. It would never catch up unless the rounds paused for it."""
+"""The limit that replaces :data:`LATE_COMMITS` for a peer that fetches commits no faster than the run makes them, if
+nodes train through rounds. Such a peer would never catch up unless the rounds paused for it."""
 LATE_MARGIN = 1.5
-"""The wait for a late peer, as a multiple of the interval between rounds. Besides its download, its requests and its
-report take time."""
+"""How long after the last outer step a round waits for a late peer, as a multiple of the interval between rounds. It
+exceeds 1 because the peer needs time for its requests and its report, besides the download."""
 LONGEST_TRANSFER = 3
-"""A round's duration counts for at most this many times its ideal transfer time. The rest was a fault."""
+"""A round's duration counts for at most this many times its ideal transfer time. Any excess is put down to a fault."""
 
 
 class LatePeers:
@@ -50,10 +51,10 @@ class LatePeers:
         self._awaited: list[PeerId] = []
         """The peers that were late when the round first became due, and still are."""
         self._due_at: float | None = None
-        """When that was, or None if no round has been due since the last outer step."""
+        """When the round first became due, or None if no round has been due since the last outer step."""
         self._noted_head = context.genesis
         self._noted_heights: dict[PeerId, int] = {}
-        """The height that each peer claimed when this peer reached that head."""
+        """The height that each peer claimed when this peer reached ``_noted_head``."""
         self._not_gaining: set[PeerId] = set()
         """The peers that have advanced during the last outer step, but no more than the run has."""
 
@@ -85,7 +86,7 @@ class LatePeers:
         if context.flights.several or not self._rules.nodes:
             return False
         if len(live) >= self._rules.max_group:
-            return False  # The roster has no room for them.
+            return False  # The roster has no room for late peers.
         now = context.transport.now()
         if self._due_at is None:
             # A peer that turns up later does not prolong the wait. If it misses this round, the next one waits for it.
@@ -99,12 +100,13 @@ class LatePeers:
         if not self._awaited:
             return False
         if now > self._asked_at + waits.KEEP_ALIVE(self._silence):
-            # At its own head, a late peer reports to other candidates. It still answers our report if it is alive.
+            # A late peer may report to other candidates, so we send it our report. It answers that if it is alive.
             self._asked_at = now
             self._messenger.post_all(self._awaited, live[context.me])
         # Look again soon, because a late peer's arrival does not always wake the main loop.
         self._reached(now + waits.QUICK_POLL(self._silence))
-        # A commit that only grants leases takes no time to fetch, so it does not start the wait again.
+        # The wait counts from the last outer step. A later lease-only commit takes no time to fetch, so it only
+        # ensures a brief wait.
         last_outer_step_at = now - context.elapsed()
         ends = max(last_outer_step_at + self._longest_wait(), context.base_since + waits.BRIEF(self._silence))
         return not self._reached(ends)
@@ -118,10 +120,10 @@ class LatePeers:
         if claimed is None or self._messenger.failing(peer):
             return False
         head = self._context.head
-        # A peer that is closing the gap by itself needs no help until it has nearly arrived.
+        # A peer that is closing the gap by itself is awaited only once it is within ``LATE_COMMITS`` of our head.
         needs_waiting = self._context.manifest.trains_through and peer in self._not_gaining
         max_commits = CATCHING_UP if needs_waiting else LATE_COMMITS
-        # A peer on a lighter fork is about to follow too, however long that fork is.
+        # ``better`` includes a peer on a losing fork, even a longer one, because it is about to switch to our chain.
         return claimed.height >= head.height - max_commits and better(head, claimed)
 
     def _longest_wait(self) -> float:
@@ -129,9 +131,9 @@ class LatePeers:
         context = self._context
         seconds = self._planned_interval()
         if context.manifest.trains_through:
-            # With rounds planned every 60 s, of which the last took 80 s, a late peer gets 120 s.
+            # If rounds are planned every 60 s and the last took 80 s to average, the wait ends after 1.5 * 80 = 120 s.
             seconds = LATE_MARGIN * max(seconds, self._round_seconds)
         if not (context.rosters.can_wait or context.winding_up):
-            # What the others train meanwhile would exceed the budget.
+            # Wait only briefly, because what the others train meanwhile would exceed the budget.
             seconds = min(seconds, waits.BRIEF(self._silence))
         return seconds

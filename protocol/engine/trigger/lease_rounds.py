@@ -1,8 +1,8 @@
 """Decides when a round that only grants leases is worth calling.
 
 A peer gets samples only from the commit of a round that it is in. Without lease-only rounds, a newcomer or a peer that
-has used up its lease would be idle until the next regular round has ended. A lease-only round transfers no weights, and
-the others train meanwhile.
+has used up its lease would be idle until the next regular round has ended. A lease-only round transfers no model
+weights, and the peers that have samples train meanwhile.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ class LeaseRounds:
         """
         beyond_limit: set[PeerId] = set()
         if self._rules.nodes:
-            # More samples would not help these peers, because their further tokens do not count.
+            # Call no round for peers whose reported tokens were cut down, because further tokens would not count.
             beyond_limit = {peer for peer, counted in trainers.items() if counted.tokens < live[peer].tokens}
         needy = {peer for peer, report in live.items() if self._needs_lease(peer, report, now)} - beyond_limit
         if wait <= waits.IMMINENT(self._silence):
             return False
-        # Lease rounds are cheap, but a peer that claims to have no samples must not trigger them back to back.
+        # Leave a pause after each commit, so that false claims to have no samples cannot cause rounds back to back.
         if not self._reached(self._context.base_since + waits.LEASE_CALL(self._silence)):
             return False
         return bool(needy) and not self._context.flights
@@ -67,7 +67,7 @@ class LeaseRounds:
         is_in_last_rounds = self._context.head.outer_step + fragments >= regular_steps
         has_earlier_rounds = regular_steps > fragments
         if is_in_last_rounds and has_earlier_rounds:
-            return False  # Near the end, peers run out of samples because the budget does.
+            return False  # Near the end, peers lack samples because the budget is used up, so leases would not help.
         now = self._context.transport.now()
         return any(self._needs_lease(peer, report, now) for peer, report in live.items())
 
@@ -84,12 +84,12 @@ class LeaseRounds:
     # --- the backoff
 
     def may_call_for(self, peer: PeerId, now: float) -> bool:
-        """Return whether a peer's pause is over, or it has none."""
+        """Return whether a lease-only round may be called for a peer, because no pause is running for it."""
         _, earliest = self._backoff.get(peer, (0, now))
         return self._reached(earliest)
 
     def called_for(self, peer: PeerId, now: float) -> None:
-        """Start a peer's pause. It lasts 2, 4, 8 … failure timeouts, until the peer contributes."""
+        """Pause the lease-only rounds for a peer. Its pauses last 2, 4, 8 … failure timeouts until :meth:`reset`."""
         calls, _ = self._backoff.get(peer, (0, 0.0))
         calls += 1
         pause = self._silence * 2 ** min(calls, MAX_DOUBLINGS)
