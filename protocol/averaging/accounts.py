@@ -34,10 +34,10 @@ _COUNTERS = ("steps", "tokens", "units")
 class Accounts:
     """Counts the steps, tokens and sample units that a peer has trained since it last contributed to each fragment.
 
-    The island keeps its own counters (:class:`.island.Progress`), and every commit subtracts from them the share of
-    this peer's contribution that it *spends*, which is usually the share that it averaged. With one fragment those
-    counters are enough. With several, they only cover the work since the last commit of any fragment, so this class
-    stores the older work that each fragment has not contributed yet.
+    The island keeps its own counters (:class:`.island.Progress`). Every commit *spends* a share of this peer's
+    contribution, usually the share that it averaged, and that share is subtracted from the counters. With one fragment
+    those counters are enough. With several, they only cover the work since the last commit of any fragment, so this
+    class stores the older work that each fragment has not contributed yet.
 
     The *length* of a contribution is the number of steps that its pseudo-gradient holds. It differs from the counted
     steps in two cases. Stale work that has been scaled down is shorter. And a slow member sends only a portion of its
@@ -58,8 +58,8 @@ class Accounts:
         """Per fragment, what must be added to the island's counters to get its uncommitted work."""
         self._ages = [0] * count
         self._shortened_by = [0] * count
-        """Per fragment, the steps by which its stale contribution has been shortened. It is negative while it
-        has waiting chunks."""
+        """Per fragment, the counted steps minus the contribution's length. It is positive after stale work was scaled
+        down, and negative while chunks are waiting."""
         self._steps_before_commit = [0] * count
         """Per fragment, the uncommitted steps that were taken before its last commit."""
         self._early = [early(fragment, due, count, self.inner_steps) for fragment in range(count)]

@@ -21,7 +21,7 @@ Floats = NDArray[np.float32]
 WINDOW = 8
 """The most chunks that a reducer works on at once. It reads no further ahead, which bounds its memory."""
 HELD_BYTES = 128 << 20
-"""The encoded contributions that a robust reducer holds at most, unless those to a single chunk are larger."""
+"""The most bytes of encoded contributions that a robust reducer holds, unless a single chunk needs more."""
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,10 @@ class Aggregator(Protocol):
     """The number of unfinished chunks that it may be given."""
 
     def add(self, member: int, index: int, data: BytesLike) -> None:
-        """Take a contribution, and keep it if it is read-only. If invalid, it only raises :class:`PeerMisbehaved`."""
+        """Take a contribution. Read-only ``data`` may be kept without a copy.
+
+        Invalid data raises :class:`PeerMisbehaved` and changes nothing.
+        """
 
     def finish(self, index: int, inside: Sequence[int]) -> Merged:
         """Merge and forget a chunk. ``inside`` lists, in roster order, the members whose contributions were taken."""
@@ -177,7 +180,8 @@ class CenteredClipping(ClippedNorms):
                 clipping = robust.clip_centered(products(codec, payloads, size), sizes)
             if not clipping.is_delicate:
                 return clipping
-        # Peers without the kernels compute this, and would take a more exact result of a delicate merge for a lie.
+        # Peers without the kernels use the decoded values. So does every peer if rounding could change the result
+        # (`is_delicate`), because the kernels' more exact result could fail those peers' checks.
         gram = robust.gram_matrix(len(payloads), size, lambda i, out: codec.decode(payloads[i], size, out))
         return robust.clip_centered(gram, sizes)
 

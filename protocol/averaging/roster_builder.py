@@ -123,9 +123,9 @@ class Calling:
         self.changed.set()
 
     def members(self, own: Member, manifest: Manifest, *, leases: bool = False) -> list[Member]:
-        """Return the roster's members in order: the coordinator's entry ``own``, and the heaviest others that fit."""
+        """Return the members sorted by id: the coordinator's entry ``own``, and those with the most tokens that fit."""
         weight_cap = 0 if leases else manifest.round.weight_cap
-        # One entry above the cap, or of a peer that is not admitted, would make the whole roster invalid.
+        # Leave out entries above the cap and peers that are not admitted. Either would make the roster invalid.
         others = [
             member for member in self.entered.values() if member.weight <= weight_cap and manifest.admits_member(member)
         ]
@@ -167,7 +167,7 @@ def make_seal(
         unfit: The peers that have failed as reducers, and get no partition.
         leases: Whether the round only grants leases.
         rank: The rank of the low-rank factors, in runs that re-estimate it.
-        is_relayed: Returns whether a member behind NAT can be called through a relay.
+        is_relayed: Returns whether a member behind NAT accepts connections through a relay.
         slack: How long the round may wait for slow members.
         relay: The relay that the members behind NAT use.
         helpers: The helpers that may get a partition.
@@ -196,7 +196,7 @@ def make_seal(
 
         reducers = select_reducers(awaited)
         if not reducers and not helpers:
-            # Nobody can be called, so the others use the connections that they have with the coordinator.
+            # No member is eligible, so the coordinator reduces everything. The others are already connected to it.
             reducers = [members.index(own)]
         shares = divide(rates_of(members, reducers, manifest), awaited, routes)
         parts = cut(shares, 0, wire.count)
@@ -231,14 +231,15 @@ def _reducer_selector(
 
     def select_reducers(among: Sequence[int]) -> list[int]:
         candidates = [number for number in among if can_be_called[number] and members[number].peer not in unfit]
-        # A newcomer's link may be slow. Its first round measures it, so it gets no partition if most are measured.
+        # A newcomer's link may be slow, and only its first round measures it. If most candidates have a measured
+        # uplink, only those reduce.
         measured = [number for number in candidates if members[number].upload]
         if manifest.round.pace != "majority":
             return candidates
         if 2 * len(measured) > len(candidates):
             return measured
-        # A member that contributes nothing never gets its uplink measured. If that link is slow, it would be chosen as
-        # a reducer and delay every round.
+        # Otherwise leave out the unmeasured members without tokens, if at least half of the candidates remain. They
+        # contribute nothing, so their uplinks are never measured, and a slow one would delay every round as a reducer.
         measurable = [number for number in candidates if members[number].upload or members[number].weight]
         return measurable if 2 * len(measurable) >= len(candidates) else candidates
 
@@ -307,7 +308,7 @@ def _find_slow_members(
     rules = manifest.round
     without_work: list[int] = []
     if rules.contributors > 1:
-        # The round needs a quorum of full contributions, which members without work cannot fill.
+        # The round needs a quorum of whole contributions, so tell `choose_pace` which members have none to send.
         without_work = [number for number, member in enumerate(members) if not member.weight]
     return choose_pace(
         [Link(member.upload, _credible_download(member, members)) for member in members],
@@ -326,8 +327,8 @@ def _find_slow_members(
 def _credible_download(member: Member, members: Sequence[Member]) -> float:
     """Return a member's stated download rate, or 0 (unknown) if it may only reflect another member's slow uplink.
 
-    Averages arrive no faster than the slowest member sends. A member that states 10 MB/s up and 1 MB/s down, beside one
-    that states 1 MB/s up, may have measured only how long it waited for that one.
+    Averages arrive no faster than the slowest member sends. If A states 10 MB/s up and 1 MB/s down, and B states 1 MB/s
+    up, A's download rate may only measure how long it waited for B.
     """
     own_upload = member.upload or math.inf
     for other in members:

@@ -39,7 +39,7 @@ from .round_state import Surroundings as Surroundings
 from .voting import Voting
 
 UNEVEN_RATIO = 1.5
-"""A member holds back its contribution to a partition if the largest one has at least this many times its chunks."""
+"""A partition is small if the largest has at least this many times as many chunks. See ``Round._gate``."""
 
 
 class Round(Reassignment, Voting):
@@ -138,8 +138,8 @@ class Round(Reassignment, Voting):
         self._end_checks()
         self._blame_empty_reducers()
         is_committed = self.has_commit
-        # Streams that lack only their end frame are left running. The frame is not needed, but a missing one is
-        # reported.
+        # After a commit, streams that lack only their end frame are left running. The round does not need that frame,
+        # but a peer that never sends it is reported.
         ending: list[asyncio.Task[None]] = []
         if is_committed:
             for task, progress in self._exchanges.items():
@@ -159,7 +159,7 @@ class Round(Reassignment, Voting):
             self.outcome.cancel()
 
     def _close_reducers(self) -> None:
-        """Close this peer's reducers. Slow members get their averages last, and may take a second deadline."""
+        """Close this peer's reducers. While they still serve slow members, wait for up to one more round deadline."""
         is_needed = self.has_commit and any(reducer.serves_slow for reducer in self._serving.values())
         if is_needed and self.around.transport.now() < self.ends + self.times.deadline:
             asyncio.get_running_loop().call_later(waits.SLOW_POLL(self.silence), self._close_reducers)
@@ -272,7 +272,7 @@ class Round(Reassignment, Voting):
             while self._arrived[largest.first, largest.count] < share * largest.count and not self._moved:
                 seconds_left = self.started + share * self.times.ideal - self.around.transport.now()
                 if seconds_left <= 0:
-                    return  # A reducer that is behind the cost model holds up no other.
+                    return  # The largest partition is later than predicted, so stop waiting for it.
                 await self._changed.wait(max(seconds_left, waits.INSTANT(self.silence)))
 
         return wait
@@ -385,7 +385,8 @@ class Round(Reassignment, Voting):
         around = self.around
         reducer = self.peers[part.reducer]
         if self.theta is not None and not self._is_sent_to(part):
-            # Each stream begins with the roster, which would keep a small portion from arriving in time.
+            # This slow member sends nothing to this partition, so it opens the stream only after its portion is sent.
+            # Each stream begins with the roster, whose bytes could make the portion late.
             self._deferred.add(part.first)
             if not await self._wait_for_portion():
                 return  # The averages exist already, and are fetched by hash.

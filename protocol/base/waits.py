@@ -44,9 +44,10 @@ SLOW_POLL = Wait(part=2)
 KEEP_ALIVE = Wait(part=3)
 """Between two signs of life, so that one may be lost without a false alarm."""
 REPORT = Wait(part=2.5)
-"""The longest pause between two reports. The candidates that get every second one still hear it in time."""
+"""The longest pause between two reports. A candidate that gets only every second report still hears the peer within
+the failure timeout."""
 SUSPICIOUS = Wait(part=2)
-"""A live peer has sent a sign of life in this time, so a longer silence supports other evidence of its failure."""
+"""A live peer sends a sign of life within this time, so a longer silence supports other evidence that a peer failed."""
 CERTAINLY_GONE = Wait(2)
 """A silence after which a member's vote is given up, and with it perhaps the round."""
 COMPANY = Wait(3)
@@ -84,28 +85,32 @@ SLOW_ANSWER = Wait(part=2)
 LONGEST_CALL = Wait(2)
 """For the answers to any call, however long the members' inner steps are."""
 BETTER_HEAD = Wait(part=2)
-"""For the proof of a better head, before a coordinator seals on its own."""
+"""For the proof of a better head that a peer claims, before a coordinator seals a roster on its own head."""
 GIVES_UP = Wait(2.5)
-"""An honest coordinator seals or gives up within :data:`LONGEST_CALL` and :data:`BETTER_HEAD`."""
+"""An honest coordinator seals or gives up within this time, which is :data:`LONGEST_CALL` plus :data:`BETTER_HEAD`."""
 SEAL = Wait(4)
-"""For a seal, and the most that a coordinator may keep a member waiting in vain between two of its commits."""
+"""For the seal after joining a call. A coordinator is also penalised once a member's waits for seals that never came
+add up to more than this, between two commits of that coordinator."""
 OVERLOOKED = Wait(2)
-"""A peer that has been ready for so long takes its coordinator for failed. It reports widely and joins anybody."""
+"""A peer that has been ready for this long assumes that the expected coordinator has failed. It then reports to more
+peers, and accepts any candidate's call."""
 TAKE_OVER = Wait(3)
 """Before the next candidate calls a due round. The members have waited :data:`OVERLOOKED` by then."""
 OBJECTION = Wait(4)
-"""For which a ready member leaves rosters that omit most peers. It outlasts :data:`TAKE_OVER`."""
+"""For this long after it became ready, a member refuses rosters that omit at least half of the recent contributors.
+It outlasts :data:`TAKE_OVER`."""
 AFTER_OBJECTION = Wait(5)
-"""Before an honest coordinator seals such a roster. It outlasts :data:`OBJECTION` and a report's delay."""
+"""Before an honest coordinator seals a roster that members refuse during :data:`OBJECTION`. It outlasts that wait and a
+report's delay."""
 IMMINENT = Wait(part=2)
-"""A regular round that is due so soon makes a round for leases pointless."""
+"""No round for leases is called if a regular round, which also grants leases, is due within this time."""
 ALONE = Wait(3)
 """Before a peer that hears nobody makes a single-peer commit."""
 LOOKING = Wait(7)
-"""The same while others claim a better head. It is the longest that a commit may take after a fault, and
+"""Replaces :data:`ALONE` while others claim a better head. It is the longest that a commit may take after a fault, and
 is finite so that a mere claim cannot block a peer for ever."""
 SHORTEST_ROUND = Wait(2)
-"""The least that a round counts for in the length of a penalty."""
+"""A penalty lasts a number of rounds, each of which is taken to be at least this long."""
 
 # Averaging and voting
 

@@ -39,8 +39,8 @@ from .link_report import LinkReport
 from .past_rosters import PastRosters
 
 CROWD = 16
-"""A peer is in a crowd if it knows more others than this, and more than fit in a group. It then no longer sends
-anything to all of them."""
+"""A peer is in a crowd if it knows more than this many other peers, and more than fit in a group. It then sends each
+message only to some of the peers that it knows."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -138,7 +138,7 @@ class Context:
 
     @property
     def lacks(self) -> str:
-        """The resource that the island is waiting for, or an empty string. See ``Island.lacks``."""
+        """What this peer needs before it can train: a seat, a resource (``Island.lacks``), or an empty string."""
         if self.island is None:
             return ""
         if is_unseated(self.me, self.rosters.members, self.directory, self.manifest):
@@ -162,7 +162,7 @@ class Context:
         return self.period.elapsed()
 
     def _round_seconds(self) -> float:
-        """Return how long a round counts for in a penalty. The one that is under way may be the longest so far."""
+        """Return the seconds that one round of a penalty lasts. That is at least the time since the last outer step."""
         return max(self.period.longer() or 0.0, self.elapsed(), waits.SHORTEST_ROUND(self.silence))
 
     @property
@@ -179,13 +179,13 @@ class Context:
         for peer in self.directory.known:
             # The first candidates get everybody's reports, so they are in contact with all peers that train.
             is_in_contact = self.messenger.heard(peer) > since
-            # Peers that do not train send no reports. They are told if that needs no circuit.
+            # Peers that do not train send no reports. They are told anyway, unless that needs the relay.
             if is_in_contact or (peer not in candidates and self.is_direct(peer)):
                 audience.append(peer)
         return audience
 
     def is_direct(self, peer: PeerId) -> bool:
-        """Return whether a connection with a peer never needs a circuit."""
+        """Return whether this peer and ``peer`` can connect without the relay, because one of them is reachable."""
         return self.reachable or not self.directory.hidden(peer)
 
     def relay_of(self, members: Iterable[Member]) -> Relay:
@@ -213,8 +213,8 @@ class Context:
     def _usual_round(self) -> float:
         """Estimate the seconds that the round deadline allows for transfers, assuming links like our own.
 
-        The rates that others report are ignored, or a peer that lies about a round could choose how long it is
-        believed.
+        A reported round without this peer is assumed to run for this long. The rates that others report are ignored,
+        because a peer that invents such a round could otherwise choose how long we wait.
         """
         count = self.manifest.round.max_group
         like_us = Member(

@@ -5,7 +5,7 @@ trained since its last contribution, up to ``round.weight_cap``. ``Merging.chunk
 average from them, and ``work_of`` its counted tokens. The entry also asks for the samples of its next lease.
 
 Without overlap, the island is *frozen* from then until the round ends. With overlap, its weights are copied, and it
-trains *ahead* of the round. See docs/spec/protocol.md, Call and seal.
+trains *ahead* of the round, as in a hosted run. See docs/spec/protocol.md, Call and seal.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from .context import Context
 
 Floats = NDArray[np.float32]
 LEASED_AHEAD = 4
-"""The intervals between rounds that a lease should last. It arrives with the commit, which may take one of them, and
-must last until the next commit, even if this peer misses a round or the rounds grow longer."""
+"""How many intervals between rounds a lease should last. The commit that grants it may take one interval to arrive. The
+lease must then last until the next commit, even if this peer misses a round or the rounds grow longer."""
 LEASES_HELD = 4
-"""The most samples that a peer may hold, as a multiple of ``round.max_lease``. It collects them over several commits.
-Where rounds are shorter than the failure timeout, one lease does not last through a round that a fault holds up."""
+"""The most sample units that a peer may hold, as a multiple of ``round.max_lease``. It collects them over several
+commits. The multiple is above 1 because, with short rounds, a single lease would run out while a fault holds one up."""
 ENDLESS = 10**6
 """A number of inner steps that no round lasts."""
 
@@ -194,11 +194,11 @@ class IslandControl:
     def _has_just_begun(self, snapshot: Snapshot, fragment: int) -> bool:
         """Return whether this peer keeps its first few steps for the next round.
 
-        They would lower the median steps and tokens of the roster, to which the others' work is scaled down.
+        Contributing them now would lower the roster's median steps and tokens, to which the others' work is limited.
         """
         work = self.accounts.snapshot(snapshot, fragment)
         if not work.leased or self._context.winding_up:
-            return False  # It will take no more steps, and a quorum may be waiting for these.
+            return False  # It cannot take more steps now, so it contributes those that it has. A quorum may need them.
         return work.tokens > 0 and work.steps < self._context.rosters.fewest_steps
 
     def _stated_work(self, snapshot: Snapshot, fragment: int) -> tuple[int, int]:
@@ -222,14 +222,14 @@ class IslandControl:
         work = self.accounts.snapshot(snapshot, call.fragment)
         target = self._lease_target(work)
         if call.leases and work.leased and not self._manifest.trains_through:
-            target = 0  # It asks for more in the next regular round, during which it needs few samples or none.
+            target = 0  # This peer still has samples, and can wait until the next regular round to ask for more.
         return max(target - work.leased - self._flights.wanted(), 0)
 
     def _lease_target(self, work: Snapshot) -> int:
         """Return how many sample units this peer wants to hold, given its ``work`` since the fragment's last round.
 
-        After using 100 units it wants 200, so with 30 left it asks for 170. Where nodes train through rounds, as in a
-        hosted run, it wants at least 400.
+        It wants twice what it has used: 200 units after using 100. Where nodes train through rounds, as in a hosted
+        run, it wants at least :data:`LEASED_AHEAD` times as many, or 400. The remaining budget and a cap limit both.
         """
         assert self._island is not None
         rules = self._manifest.round
@@ -244,7 +244,7 @@ class IslandControl:
             per_stalled_round = batch * waits.STALLED_ROUND(rules.silence) / step_time if step_time else 0.0
             target = max(target, LEASED_AHEAD * per_interval, 2 * per_interval + per_stalled_round)
         if work.tokens:
-            # Samples beyond the budget would be trained in vain, or be missing from their epoch.
+            # Stay within the budget. Further samples would be trained in vain, or be leased and never trained.
             units_left = self._tokens_left() * work.units / work.tokens
             target = min(target, units_left)
         at_least_two_steps = math.ceil(max(target, 2 * batch))
@@ -259,7 +259,7 @@ class IslandControl:
     # --- work that has missed rounds
 
     def grow_old(self, body: Body, share: float) -> int:
-        """Age our progress after a commit averaged ``share`` of it, and return the tokens that are too old to keep."""
+        """Update the age of our work after a commit averaged ``share`` of it. Return the tokens to drop as too old."""
         if self._island is None or not body.chunks or body.outer_step >= self._manifest.outer_steps:
             return 0
         tokens = self.accounts.progress(self._island.progress(), body.fragment).tokens
@@ -287,7 +287,8 @@ class IslandControl:
         """Return the share to which the pseudo-gradient of ``steps`` stale steps must be scaled down."""
         for in_doubt in self._context.flights.limbo:
             if in_doubt.theta is not None and in_doubt.round.seal.fragment == fragment:
-                # That round may still commit, and then its whole contribution is removed from the local weights.
+                # Do not scale: the round in doubt may still commit, and our unscaled contribution to it is then
+                # removed from the local weights.
                 return 1.0
         rule = replace(self._manifest.stale, inner_steps=self.accounts.inner_steps)
         length, steps_since_commit = self.accounts.length(steps, fragment)
@@ -298,7 +299,7 @@ class IslandControl:
         return min(share, limit)
 
     def _shorten(self, snapshot: Snapshot, fragment: int) -> float:
-        """Record and return the share to which the contribution is scaled down. Only a frozen island's can be."""
+        """Record and return the share to which the contribution is scaled down. It is 1 unless the island is frozen."""
         if not self.frozen:
             return 1.0
         steps = self.accounts.snapshot(snapshot, fragment).steps
@@ -338,15 +339,16 @@ class IslandControl:
     async def _take_snapshot(self, call: Call) -> Snapshot:
         """Freeze or copy the weights that a round will average.
 
-        With overlap, training continues at once. If it must continue from different weights, or the contribution must
-        be scaled down first, the island is frozen here and :meth:`_resume_ahead` resumes it.
+        With overlap, the weights are copied and training continues at once. The exceptions are an overlap rule that
+        changes the local weights, and a contribution that must be scaled down. The island is then frozen here, and
+        :meth:`_resume_ahead` resumes it.
         """
         assert self._island is not None
         steps = self.accounts.progress(self._island.progress(), call.fragment).steps
         must_shorten = self._share(steps, call.fragment) < 1
         if must_shorten or self.rule.departs or not self._overlaps(call):
             return await self.freeze()
-        self.frozen = True  # It stays so if the island fails.
+        self.frozen = True  # If the snapshot fails, the island still counts as frozen.
         began = self._transport.now()
         stretches = self._layout.fragment(call.fragment).stretches()
         snapshot = await self._island.snapshot(self._steps_ahead(), stretches, self._flights.until())
@@ -362,7 +364,7 @@ class IslandControl:
         work = self.accounts.progress(self._island.progress(), self._context.fragment)
         if not work.tokens:
             return ENDLESS
-        # Only the end of the run stops it, because steps beyond the budget would be wasted.
+        # The only limit is this peer's share of the remaining budget, because further steps would be wasted.
         steps_left = self._tokens_left() * work.steps / work.tokens
         return math.ceil(min(max(steps_left, 1), ENDLESS))
 
@@ -370,7 +372,7 @@ class IslandControl:
         """Return whether this peer keeps training while the round of this invitation is in flight."""
         if not self._manifest.round.overlap or self._island is None or self._island.frozen is None:
             return False
-        # Steps taken during the last rounds would never be averaged.
+        # The last rounds do not overlap, because steps taken during them would never be averaged.
         return place(call.base, call.fragment, self._layout) + 1 < self._manifest.regular_steps
 
     async def _resume_ahead(self, fragment: int) -> None:

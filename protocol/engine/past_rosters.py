@@ -45,7 +45,8 @@ from .advice.uncounted_work import UncountedWorkAdvice
 RECENT = 4
 """The number of commits whose contributors are remembered, and that a restarted peer reads again."""
 GROWTH = 4
-"""The largest factor by which one commit raises a node's batch. Its trainer must not seem to hang."""
+"""The largest factor by which one commit raises a node's batch. After a larger jump, a step could take so long that
+the trainer seems to hang."""
 
 
 class _Context(Protocol):
@@ -72,7 +73,7 @@ class PastRosters:
         self.members: list[Member] = []
         """The last committed roster."""
         self.contributors: deque[set[str]] = deque(maxlen=RECENT)
-        """The members with weight in each of the last rosters that had any."""
+        """The members that stated tokens, for each of the last rosters that averaged."""
         self._turns: dict[PeerId, dict[int, float]] = {}
         """Per peer and fragment, when it last contributed, or brought nothing to a failed call of ours."""
         self.yielding = ""
@@ -86,7 +87,8 @@ class PastRosters:
 
         # How much each member counts
         self._token_multiples: dict[PeerId, int] = {}
-        """Per peer, :func:`token_multiple`. It is 8 in an open run, although the allowance is 1."""
+        """Per peer, the multiple of the median tokens that counts (:func:`token_multiple`). In a hosted run it is 8 by
+        default. The allowance, which limits the weight in the average, is a separate multiple and 1 by default."""
         self._work: dict[str, Work] = {}
         """Each member's work in the last commit that averaged."""
         self._slow: list[str] = []
@@ -96,11 +98,12 @@ class PastRosters:
         self._suspects: set[str] = set()
         """The members that have lost so much to clipping that their tokens are not believed."""
         self._disbelieved = 0.0
-        """The tokens that the chain counts and this process does not: those of suspects, and beyond allowances."""
+        """The tokens that the chain counts and this process does not: those of suspects, and beyond a peer's multiple.
+        It stays 0 with a budget by tokens, as in a hosted run."""
 
         # This peer's part of the batch
         self._speeds: dict[str, float] = {}
-        """Each peer's speed in its last whole round, relative to the others. The median peer starts at 1."""
+        """Each peer's training speed in its last whole round, on a scale where the first measured median is 1."""
         self._late_starters: set[str] = set()
         """The peers that got their samples in the middle of this round. Their work says nothing about their speed."""
         self.share = 0.0
@@ -129,7 +132,8 @@ class PastRosters:
         if seal.parts:
             self.contributors.append({member.peer for member in seal.members if member.weight})
         elif not self.contributors:
-            # So far there were only rounds for leases. The first round with work should not omit most peers either.
+            # So far there were only rounds for leases. Count the members that have taken steps as contributors, so that
+            # the first roster with work can also be checked for omitting most of them.
             training = {member.peer for member in seal.members if member.steps}
             if training:
                 self.contributors.append(training)
@@ -137,8 +141,9 @@ class PastRosters:
     def _fewest_steps_after(self, seal: Seal) -> float:
         """Return the fewest steps with which this peer contributes to the next round, given the last ``seal``.
 
-        This is 0 unless the peer has only just begun. Its few steps would lower the median, to which the longer updates
-        are scaled down. It therefore joins with weight 0, and keeps its work for the following round.
+        The result is 0 unless the peer has only just begun. Its few steps would then lower the median steps, to which
+        longer updates are scaled down. With fewer steps than the result, it therefore joins with weight 0, and keeps
+        its work for the following round.
         """
         rules = self._rules
         me = self._context.me
@@ -150,8 +155,8 @@ class PastRosters:
         if not (self._has_just_begun and self._manifest.is_elastic):
             return 0.0
 
-        # A dishonest minority must not make honest peers hold back, or it would be the majority of the average. Only
-        # the members of the last average are therefore believed, if there was one.
+        # Believe only the steps of members whose work was in the last average, if there was one. Otherwise a dishonest
+        # minority could state many steps, make honest peers hold back, and so become the majority of the average.
         others = [member for member in seal.members if member.peer != me and member.steps]
         if self._work:
             others = [member for member in others if member.peer in self._work and self._work[member.peer].arrived]
@@ -159,10 +164,10 @@ class PastRosters:
         if len(others) < rules.quorum:
             return 0.0  # The round needs our contribution.
         if usual_steps <= rules.inner_steps:
-            return 0.0  # The others lose little, because their rounds are no longer than planned.
+            return 0.0  # Their median is at most the planned steps, so lowering it costs the others little.
         if not self._work:
-            return rules.inner_steps / 2  # No commit has averaged yet, so their steps are only claims.
-        return usual_steps / 2  # They will bring about as many steps to the next round.
+            return rules.inner_steps / 2  # Before the first average, use the planned steps instead of claimed ones.
+        return usual_steps / 2  # The others will bring about `usual_steps` to the next round too.
 
     def had_turn(self, peer: PeerId, fragment: int) -> None:
         """Send a peer to the end of the line for the seats in a fragment's rounds."""
@@ -236,18 +241,18 @@ class PastRosters:
             self._advice.note_end(body.tokens, self._disbelieved)
         trainers = body.seal.members
         if body.chunks:
-            # A member that brought nothing and asks for no samples is not training. A round for leases cannot show
-            # that, because all its weights are 0, and a member that trains may need no samples.
+            # Leave out the members that brought nothing and ask for no samples, since they are not training. After a
+            # round for leases all members stay, because all state 0 tokens, and one that trains may need no samples.
             trainers = [member for member in trainers if member.weight or member.want]
         self._resize_batch(trainers)
 
     divide = note_commit  # The released name.
 
     def anticipate(self, seal: Seal) -> None:
-        """Size this peer's part by the first roster with work, without waiting for its commit.
+        """Size this peer's batch by the first roster with work, without waiting for its commit.
 
-        Until then all nodes have equal batches, so the fast ones take more steps than their allowance covers. That
-        first round is also the longest, because no link has been measured.
+        All nodes start with equal batches, so fast nodes take more steps than their allowance covers. Waiting for the
+        commit would prolong that, and the first round is the longest, because no link has been measured.
         """
         if self._speeds or not (self._manifest.trains_through and seal.parts):
             return
@@ -283,7 +288,7 @@ class PastRosters:
         speeds = {peer: self._speeds.get(peer, 0.0) for peer in trusted}
         delivered = {peer: self._work[peer].arrived for peer in self._slow}
         self.share = share_of(me, speeds, delivered)
-        # A round by steps has a fixed number of them, so only its batch can bring the run back to its budget.
+        # To return to the budget, rounds by steps scale the batch. Rounds by tokens scale `schedule` instead.
         stretch = self.stretch() if self._rules.by == "steps" else 1.0
         wanted = max(self.share * stretch * self._manifest.batch, 1)
         self.batch = min(wanted, GROWTH * self.batch)
@@ -307,8 +312,8 @@ class PastRosters:
     def _whole_rounds_in(self, work: dict[str, Work]) -> dict[str, int]:
         """Return the allowed tokens of the members that have trained for exactly one round.
 
-        Those also contributed to the previous commit. A peer that has just started or has missed a round has trained
-        for another time, so it keeps its last speed.
+        Such a member contributed to both this commit and the previous one. A peer that has just started or has missed a
+        round has trained for a shorter or longer time, so it is left out and keeps its last speed.
         """
         tokens = {peer: done.allowed for peer, done in work.items() if done.allowed and peer not in self._late_starters}
         if not self._speeds:
@@ -320,7 +325,7 @@ class PastRosters:
         """Take the peers' speeds from the tokens or steps that they have trained in the same time."""
         if not work:
             return
-        # The scale is that of the speeds known so far, which stays the same whoever is missing from this round.
+        # Keep these peers' median speed unchanged, so that they stay comparable with peers that missed this round.
         known_median = median_high(self._speeds.get(peer, 1.0) for peer in work)
         scale = known_median / median_high(work.values())
         self._speeds |= {peer: count * scale for peer, count in work.items()}
@@ -336,7 +341,7 @@ class PastRosters:
         return replace(schedule, every=schedule.every * self.stretch())
 
     def stretch(self) -> float:
-        """Return the next round's size as a multiple of the planned one: below 1 if the run is over its budget."""
+        """Return the next round's tokens as a multiple of the planned ones: below 1 if earlier rounds had too many."""
         if self._manifest.protocol < 5 or self._context.replica is None:
             return 1.0  # Older runs keep the size of their rounds.
         position = self._context.replica.position

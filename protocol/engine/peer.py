@@ -1,7 +1,7 @@
 """A peer of a run: it finds other peers, trains, joins or coordinates rounds, and applies commits.
 
 It implements docs/spec/protocol.md, A round, on any transport, store and island. A single task, :meth:`Peer._main`,
-starts rounds and changes the head, one at a time. Message handlers only record information, answer and wake that task.
+starts rounds and changes the head. Message handlers only record information, answer and wake that task.
 Each concern has its own component, and all share a :class:`.context.Context`. A component receives the lower components
 that it needs, and reaches higher ones only through callbacks. This module only connects the components and drives them.
 """
@@ -479,7 +479,7 @@ class Peer:
         self._chore = None
 
     def never_start(self) -> None:
-        """Join no round until some commit of the chain has been fetched, because it has finished elsewhere."""
+        """Join no round before fetching a commit, because other peers report that the chain has finished."""
         self._context.has_ended = True
         self._head_tracker.owe(LOST)
 
@@ -515,11 +515,11 @@ class Peer:
             context.set_state("training" if self.island.progress().leased else "waiting")
         while not context.stopping:
             if self._hold_ups.just_ended():
-                # Let the stall be handled first, or the others' silence would be taken for their death.
+                # This process was held up. Let `_on_stall` run first, or the others would seem to have failed.
                 await asyncio.sleep(0)
                 continue
-            # Messages wake this task, and timed conditions register their deadlines on the agenda. Anything else, such
-            # as the state in a peer's record, can safely be noticed late.
+            # Messages wake this task, and timed conditions register their deadlines on the agenda. It also wakes after
+            # one failure timeout, which is soon enough for anything else, such as the state in a peer's record.
             self._agenda.begin(self._silence)
             if self._flights and await self._finish_a_round():
                 continue
@@ -546,7 +546,7 @@ class Peer:
             await self._progress_saver.keep_at_exit()
 
     async def _finish_a_round(self) -> bool:
-        """Cancel the rounds in flight that have lost their slot, or else land one. Return whether there was any."""
+        """Cancel the rounds whose outer step another commit took, or handle an ended round. Return False if neither."""
         lost = self._flights.lost(self._context.head, self._agenda.reached)
         if lost:
             await self._runner.ground("another roster committed in its place", lost)
@@ -565,7 +565,7 @@ class Peer:
         self._island_control.provide_residual()  # The island may have given up its encoder.
 
     def _can_take_part(self) -> bool:
-        """Return whether this peer trains, and lacks neither a state that it once had nor a resource."""
+        """Return whether this peer can join rounds: it has an island, and awaits no lost state, seat or resource."""
         return self.island is not None and not self._head_tracker.owes() and not self._context.lacks
 
     async def _take_part_or_save(self) -> bool:
@@ -601,8 +601,8 @@ class Peer:
         self._head_tracker.told(peer, record)
         trains = self.island is not None and not self._context.lacks
         if record.reachable and not self._context.reachable and trains and self.messenger.failing(peer):
-            # The peer is alive but cannot connect to us. Contact it, because after its restart we may be the only one
-            # with the run's state.
+            # The peer is alive, but we are behind NAT, so it cannot connect to us. Contact it, because it may have
+            # restarted, and we may be the only peer that still has the run's state.
             self.messenger.post(peer, self._peer_progress.own())
 
     async def _new_head(self, *, restored: bool = False) -> None:
@@ -652,7 +652,7 @@ class Peer:
         self.messenger.forget(peer)
 
     def _on_transfer(self, done: int, total: int) -> None:
-        """Note a download's progress in bytes. That of a large one is logged every second, and at its end."""
+        """Note a download's progress in bytes. A large download is logged every second, and at its end."""
         now = self.transport.now()
         self.rates.transferred(done, total, now)
         self._context.link.fetching(done, total)

@@ -27,16 +27,17 @@ FULL = "{} nodes train, and more would make the model worse or the run no faster
 YIELDED = "more nodes are present than can help, so they take turns; this one takes over again when a seat is free"
 """Why a node stands by that has given up its seat."""
 ROTATION = 20
-"""When a commit passes a multiple of so many planned rounds, its member with the fewest counted tokens gives its seat
-to a node that stands by."""
+"""The planned rounds between two changes of seats. In the commit that completes them, the member with the fewest
+counted tokens gives its seat to a node that stands by."""
 LAST_ROUNDS = 5
-"""Nobody gives up a seat in so many last rounds, because the newcomer would hardly train after loading the model."""
+"""The number of rounds at the end of a run in which nobody gives up a seat. A newcomer would hardly train after loading
+the model."""
 STARTS_IN = 90.0
 """The seconds that the nodes first in line get to take the free seats, before the next ones try."""
 
 
 def is_unseated(me: str, members: Sequence[Member], directory: Directory, manifest: Manifest) -> bool:
-    """Return whether the last roster, ``members``, was full without this peer, and all of them are still there."""
+    """Return whether the last roster, ``members``, filled every seat without this peer, and its members remain."""
     if not manifest.has_seats or len(members) < manifest.round.max_group:
         return False
     seated = {member.peer for member in members}
@@ -110,8 +111,9 @@ def _line_up(
 ) -> list[PeerId]:
     """Return the order in which waiting peers take free seats. Each of them computes it for itself.
 
-    The line is shuffled in step with the rotation, so that everybody gets a turn. Whoever has just made room goes to
-    the end, in every peer's view, so that it does not take its seat back and nobody waits for its turn.
+    The line is shuffled every :data:`ROTATION` planned rounds, so that everybody gets a turn. Every peer puts the nodes
+    in ``just_seated``, which have just left a seat, at the end. They then do not take their seats back, and nobody
+    waits for them to try.
     """
     rotation = outer_step // (ROTATION * manifest.round.fragments)
     shuffle = rotation.to_bytes(8, "big")

@@ -36,7 +36,7 @@ from atoll.protocol.wire.transport import PeerId
 
 
 class MessageRouter:
-    """The handlers that it calls record and answer messages. Only the main loop starts rounds or changes the head."""
+    """Calls the handlers, which record and answer messages. Only the main loop starts rounds or changes the head."""
 
     def __init__(
         self,

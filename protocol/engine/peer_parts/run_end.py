@@ -27,7 +27,7 @@ class RunEnd:
     def announce(self, linger: float) -> bool:
         """Announce that the run has finished, and return whether this peer has waited long enough for the others.
 
-        It waits for at most ``linger`` seconds. With infinity, it stays even if everyone knows.
+        It waits for at most ``linger`` seconds. If that is infinite, it stays even after all peers have its head.
         """
         now = self._transport.now()
         self._finished_at = self._finished_at or now
