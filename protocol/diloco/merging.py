@@ -1,8 +1,8 @@
 """The manifest's rules for averaging: the weight of each contribution, and whether merging is radial or robust.
 
-A roster lists each member's tokens and inner steps, on which the totals and the fork choice are based. The averaging
-weights follow from the same numbers and, with allowances, from each chunk's list of contributors. Every peer can thus
-compute them, and no message carries them.
+A roster lists each member's inner steps and its tokens, the latter in a field named ``weight``. The averaging weights
+follow from these numbers and, with allowances, from each chunk's list of contributors. Every peer can thus compute the
+averaging weights, and no message carries them.
 """
 
 from __future__ import annotations
@@ -80,14 +80,14 @@ class Merging:
     def stated(self, tokens: int, steps: int) -> tuple[int, int]:
         """Return the tokens and steps to report for a contribution.
 
-        Tokens are clipped to the cap, and steps are scaled down with them so that the tokens per step stay the same.
+        Tokens are limited to ``cap``, and steps are scaled down with them so that the tokens per step stay the same.
         """
         if tokens <= self.cap:
             return tokens, steps
         return self.cap, -(-steps * self.cap // tokens)
 
     def weight(self, member: Stated) -> int:
-        """Return a member's weight before the roster's cap: at least 1 if it contributes any tokens, otherwise 0."""
+        """Return a member's averaging weight before the median limits it: at least 1 if it has tokens, otherwise 0."""
         tokens = member.weight
         if not tokens:
             return 0

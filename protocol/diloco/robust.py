@@ -1,10 +1,10 @@
 """Robust merging: the arithmetic that limits how far one contribution can move an average.
 
 Centered clipping (arXiv 2106.11257) looks for the point a at which Σ wᵢ·clip(xᵢ − a, τ) = 0, where ``clip`` shortens a
-vector to the length τ, and a very long one even more. That point is a linear combination of the contributions xᵢ, so
-the iteration runs on their Gram matrix and never touches a chunk's values. A chunk's reducer computes the average, and
-all peers apply its result, so the bits may differ between machines. Members that check it repeat the merge, and compare
-within a tolerance. docs/spec/dishonest-members.md explains the choices.
+longer vector to the length τ, and a very long one to less than τ. That point is a linear combination of the
+contributions xᵢ, so the iteration runs on their Gram matrix and never touches a chunk's values. Its bits may differ
+between machines, which is harmless because all peers apply the one result of the chunk's reducer. Members that check a
+reducer repeat the merge, and compare within a tolerance. docs/spec/dishonest-members.md explains the choices.
 """
 
 from __future__ import annotations
@@ -21,13 +21,16 @@ Floats = NDArray[np.float32]
 Doubles = NDArray[np.float64]
 
 FEWEST = 3
-"""The fewest contributions that are clipped. Of two, nobody can tell which one is wrong."""
+"""A chunk is clipped only if it has at least this many contributions. Of two, nobody can tell which one is wrong."""
 WEIGHT_LIMIT = 2
 """The largest weight, as a multiple of the roster's median, in a run that does not divide its batch."""
 NORM_LIMIT = 1.5
 """The largest norm that norm clipping keeps, as a multiple of the median norm."""
 LENGTH_LIMIT = 4
-"""The largest difference in speed, as a factor of the median, that clipping allows for."""
+"""Clipping takes a member's steps to be at least the median divided by this factor.
+
+It takes them to be at most the median times the member's allowance, or times this factor in a run without allowances.
+"""
 RADIUS = 1.25
 """The clipping radius τ, as a multiple of the median distance from the centre."""
 TAPER = 2.0
@@ -111,8 +114,9 @@ class Sizes:
     @classmethod
     def _with(cls, weights: Sequence[int], uncapped: Sequence[int], lengths: Doubles) -> Sizes:
         shares = np.array(weights, np.float64) / sum(weights)
-        # Undo the cap as far as the steps justify. A member of length 4, whose weight was capped at 2 medians, is
-        # believed up to 4 medians. With an allowance of 1, as in a hosted run, no length exceeds 1 and nothing changes.
+        # Only to find the shortfall, undo the cap as far as the steps justify. A member of length 4, whose weight was
+        # capped at 2 medians, is believed up to 4 medians. With an allowance of 1, as in a hosted run, no length
+        # exceeds 1 and the shortfall is 0.
         backed_by_steps = np.maximum(lengths / WEIGHT_LIMIT, 1) * weights
         without_cap = np.minimum(np.array(uncapped, np.float64), backed_by_steps)
         length_without_cap = without_cap @ lengths / without_cap.sum()
@@ -122,8 +126,8 @@ class Sizes:
     def trim(self, norms: Doubles) -> Doubles:
         """Return the factors that bring members with surplus steps back to the median norm per unit of length.
 
-        This comes before clipping, and is not recorded as such, so an honest fast member keeps its direction and its
-        good name. A liar gains nothing, because it could have sent the shorter vector itself.
+        Trimming comes before clipping and is not recorded, so an honest fast member keeps its direction and does not
+        become an offender. A liar gains nothing, because it could have sent the shorter vector itself.
         """
         limit = float(np.median(norms / self.lengths)) * self.lengths
         factors: Doubles = np.divide(limit, norms, out=np.ones(len(norms)), where=norms > limit)
@@ -149,7 +153,7 @@ def leeway_of(weights: Sequence[int]) -> Doubles:
     """Return the factor by which each contribution, given its positive weight, may be noisier than the median one.
 
     The noise of a mean falls with the square root of its samples, so a ninth of the tokens gives three times the noise.
-    A liar's pull is its weight times its limit. It gets a third of the usual pull by claiming that ninth.
+    A liar gains nothing by claiming that ninth. Its pull is its weight times its limit: 1/9 × 3, a third of the usual.
     """
     ratios = median_high(weights) / np.array(weights, np.float64)
     return np.clip(np.sqrt(ratios), 1, MAX_LEEWAY)

@@ -1,8 +1,8 @@
 """Decides when a round is due: by the inner steps of a quorum, by the swarm's tokens or by time.
 
-A hosted run goes by tokens. A manifest that does not say goes by the steps of a quorum, as in Decoupled DiLoCo (arXiv
-2604.21428). With allowances, a round waits for most of the running peers, so that a minority cannot start it. The rules
-are pure functions of the reports that a coordinator has received.
+A hosted run goes by tokens. The default of ``round.by`` is the steps of a quorum, as in Decoupled DiLoCo (arXiv
+2604.21428). With allowances, a round also waits for more than half of the *running* peers, those that are ready or not
+paused, so that a minority cannot start it. The rules are pure functions of the reports that a coordinator has received.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ By = Literal["steps", "tokens", "time"]
 MOMENT = 1e-3
 """The shortest wait, in seconds, that is predicted while tokens are still missing."""
 PAUSED = 1e9
-"""The ``eta`` of a peer whose training is paused. It counts towards the quorum, but no round waits for its steps."""
+"""The ``eta`` of a peer whose training is paused. The peer counts towards the quorum, but is not waited for."""
 
 
 class Done(Protocol):
@@ -56,7 +56,7 @@ class Schedule:
             when ``by`` is ``steps``.
         quorum: The manifest's quorum.
         fragments: The number of fragments.
-        cap: The most tokens that one peer counts for.
+        cap: The most tokens that one peer counts for (``round.weight_cap``).
         regular: The number of outer steps after which the run's closing rounds begin.
         majority: A cap on the majority that a round waits for. It is ``round.max_group`` in a run with allowances,
             and otherwise 0, so that a quorum is enough.
@@ -87,7 +87,8 @@ class Schedule:
     def needed(self, running: int) -> int:
         """Return for how many of the ``running`` peers a round waits.
 
-        With a quorum of 2 and 7 running peers, that is 4 in a run with allowances, and otherwise 2.
+        With a quorum of 2 and 7 running peers, that is 4 in a run with allowances, and otherwise 2. By steps, that many
+        must be ready. By tokens, they only need to have some tokens.
         """
         more_than_half = min(running // 2 + 1, self.majority)
         return min(max(self.quorum, more_than_half), running)
@@ -95,9 +96,10 @@ class Schedule:
     def own(self, done: Done, wanting: int, *, outer_step: int, elapsed: float, peers: float) -> tuple[bool, float]:
         """Return whether this peer is ready for a round and, if it is not, the estimated seconds until it is.
 
-        By steps, a peer is ready when it has done the round's steps. By tokens, it is ready when it has its
-        share. In both cases a peer with progress but no samples left is ready too. By time, it is ready when it has
-        progress and the interval has passed. In the closing rounds any progress is enough.
+        By steps, a peer is ready when it has done the round's steps. By tokens, it is ready when it has its share of
+        the round's tokens, although the round is due by the sum over all peers (:meth:`wait`). In both cases a peer
+        with progress but no samples left is ready too. By time, it is ready when it has progress and the interval has
+        passed. In the closing rounds any progress is enough.
 
         Args:
             done: The peer's progress.

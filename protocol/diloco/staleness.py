@@ -7,8 +7,8 @@ asynchronous federated learning discounts them by a negative power of 1 + age (a
 A stale Δ also grows. After k rounds it is k rounds long and weighs k times as many tokens. If each contribution is left
 out with probability p, the average is E[k²] / E[k] = (1 + p) / (1 - p) rounds long, and the outer step is too long by
 that factor. FedNova (arXiv 2007.07481) corrects this by dividing each Δ by its steps and rescaling the mean. The rule
-``shorten`` applies that only to a late peer's local weights, before the peer contributes. It needs no messages, and it
-changes nothing when all peers are equally late after an aborted round.
+``shorten``, which hosted runs use, scales down only a late peer's Δ, by moving its local weights before it contributes.
+The rule needs no messages, and changes nothing when all peers are equally late after an aborted round.
 """
 
 from __future__ import annotations

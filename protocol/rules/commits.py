@@ -71,13 +71,14 @@ def majority(members: int) -> int:
 def votes_needed(seal: Seal, manifest: Manifest) -> int:
     """Return the number of signatures that a commit of this roster needs.
 
-    A coordinator can list peers that never hear of the roster. With allowances, a quorum must therefore sign.
+    This is a majority of the roster. If the run has allowances and either ``quorum >= 3`` or ``nodes >= 4``, it is also
+    at least the quorum, because a coordinator can list peers that never hear of the roster.
     """
     return max(majority(len(seal.members)), manifest.round.contributors)
 
 
 def lacks_contributors(members: Sequence[Member], manifest: Manifest, slow: Container[int] = ()) -> bool:
-    """Return whether a roster would average the full contributions of fewer members than the run demands."""
+    """Return whether a roster that averages has too few members that bring tokens and are not slow."""
     needed = manifest.round.contributors
     if needed == 1 or not any(member.weight for member in members):
         return False
@@ -86,7 +87,7 @@ def lacks_contributors(members: Sequence[Member], manifest: Manifest, slow: Cont
 
 
 def within_allowances(members: Sequence[Member], manifest: Manifest) -> list[Member]:
-    """Return admitted members without those that exceed their box's allowance. The earlier ones are kept.
+    """Return the members, keeping from each box only as many nodes as its allowance. The earlier ones are kept.
 
     One badge or entry of the access list admits a whole box, whose nodes could otherwise be a roster's majority.
     """
@@ -199,7 +200,7 @@ def _check_turn(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
 
 
 def _check_members(seal: Seal, manifest: Manifest) -> None:
-    """Check who is in the roster, and with which weight."""
+    """Check who is in the roster, and the tokens that each member states (``weight``)."""
     count = len(seal.members)
     if len({member.peer for member in seal.members}) != count:
         raise PeerMisbehaved("a member is listed twice in a roster", seal.coordinator)
@@ -234,7 +235,7 @@ def _check_deadline(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None
         check_pace(seal, longest=deadline)
         deadline = deadline_seconds(seal.members, wire, codec, rules.silence, rules.in_flight, seal.slow) + seal.spare
     elif isinstance(seal.limit, Limit) and not seal.rank:
-        # Such a roster must state a plain number, so that it has only one encoding.
+        # Without a rank or slow members, the limit must be a plain number, so that the roster has only one encoding.
         raise PeerMisbehaved("a limit with neither a rank nor slow members", seal.coordinator)
     if not 0.99 * deadline <= seal.deadline <= 1.01 * deadline:
         raise PeerMisbehaved(f"a deadline of {seal.deadline:.1f} s instead of {deadline:.1f} s", seal.coordinator)
@@ -290,7 +291,7 @@ def _fits_roster(body: Body, manifest: Manifest) -> bool:
 
 
 def _check_chunks(body: Body, layout: ChunkLayout) -> None:
-    """Check that a body lists every chunk of its fragment, or none if no member has weight, with valid contributors."""
+    """Check that a body lists every chunk of its fragment, or none if nobody has tokens, with valid contributors."""
     seal = body.seal
     weights = [member.weight for member in seal.members]
     count = layout.fragment(body.fragment).count
@@ -317,7 +318,7 @@ def _check_merge_record(body: Body, manifest: Manifest) -> None:
 
 
 def _follows_from_base(body: Body, manifest: Manifest, layout: ChunkLayout) -> bool:
-    """Return whether a body's height, outer step and weight follow from the parent that it implies."""
+    """Return whether a body's height, outer step and chain weight follow from the parent that it implies."""
     added_weight = _added_weight(body.seal, body.chunks, layout)
     parent = parent_of(body, manifest, layout)
     outer_step = outer_step_after(parent.outer_step, body, manifest)

@@ -14,7 +14,11 @@ from atoll.protocol.wire.transport import PeerId
 
 
 def rank(run: bytes, base: bytes, peer: PeerId) -> bytes:
-    """Return a peer's sort key. ``base`` is the outer step or the head's id, so the coordinator keeps changing."""
+    """Return a peer's sort key. ``base`` seeds the order, and changes so that the coordinator changes.
+
+    For the coordinator of a hosted run, the seed is the outer step. Runs that neither skip outer steps nor have
+    several rounds in flight use the head's id.
+    """
     return blake3(b"atoll candidate 1\0" + run + base + peer.encode()).digest()
 
 

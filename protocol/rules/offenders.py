@@ -24,7 +24,7 @@ ROUNDS = 8
 HEAVY = 0.5
 """The share of a contribution that must be clipped away for its round to count against the peer."""
 REPEATS = 3
-"""The fewest such rounds that make an offender. They must also be at least half of its recent rounds."""
+"""The fewest heavily clipped rounds that make a peer an offender. They must also be at least half of its rounds."""
 
 
 class Standing(NamedTuple):
@@ -47,7 +47,7 @@ class Riding(NamedTuple):
     rounds: int
     idle_rounds: int
     kind: str
-    """What it sent most often in those: ``zero``, the last ``average``, or a ``copy`` of another contribution."""
+    """What it sent most often when riding free: ``zero``, the last ``average``, or a ``copy`` of a contribution."""
 
 
 def clipped_of(body: Body) -> dict[str, float]:
@@ -70,8 +70,8 @@ def judged_of(body: Body, inner_steps: int) -> dict[str, float]:
     A member with fewer tokens than the median member sends a noisier update, so only the clipping that this noise does
     not explain counts.
 
-    Steps are capped at ``inner_steps``. A member that still has over 4 times the median is not judged. An honest peer
-    that was left out of a round brings all that work to the next, for which the others may have taken only a few steps.
+    The result omits a member with over 4 times the median steps, after all steps are capped at ``inner_steps``. Such a
+    member may be honest: a peer that missed a round brings all that work to the next, which may be a short one.
     """
     clipped = clipped_of(body)
     if not clipped:
@@ -114,12 +114,12 @@ def offenders(found: Mapping[str, Standing], names: Mapping[str, str]) -> list[d
 def free_riders_in(body: Body) -> dict[str, str]:
     """Return the members that a commit records as free riders, each with its :attr:`Riding.kind`."""
     kinds = {mark.value: mark.name.lower() for mark in (Mark.ZERO, Mark.AVERAGE, Mark.COPY)}
-    marks = zip(body.seal.members, body.idle, strict=False)  # The record is empty if nobody is idle.
+    marks = zip(body.seal.members, body.idle, strict=False)  # The record is empty if nobody rides free.
     return {member.peer: kinds[mark] for member, mark in marks if mark in kinds}
 
 
 def free_riders(commits: Iterable[tuple[Collection[str], Mapping[str, str]]]) -> dict[str, Riding]:
-    """Return the peers that were idle as often as an offender is clipped.
+    """Return the peers that rode free in at least :data:`REPEATS` of their recent rounds, and in at least half of them.
 
     Args:
         commits: For each recent commit, oldest first, its contributors and the result of :func:`free_riders_in`.

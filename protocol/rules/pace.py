@@ -5,7 +5,7 @@ consensus.
 
 The coordinator lists the members whose links would delay the round as *slow*, and allots each as many chunks as its
 uplink carries while the others average. A slow member's chunks are the last that each reducer averages, so they have
-the whole round to arrive. The reducers start at another chunk in every round, which rotates that portion.
+the whole round to arrive. Each round starts at another chunk, so a slow member sends different chunks each time.
 
 Rates are in bytes per second.
 """
@@ -28,11 +28,14 @@ from .cost import ideal_time as ideal_time
 from .deadline import SLOWEST
 
 SPARE = 0.03
-"""The share of the training time between two rounds that a round may spend waiting for slow members."""
+"""A round may always wait for slow members for this share of the training time between two rounds.
+
+It may wait longer if the nodes train meanwhile, as in a hosted run (:func:`_spare_seconds`).
+"""
 DELAY = 0.9
 """The largest share of a fragment's inner steps by which slow members may delay its average.
 
-Late averages teach less.
+The delay is limited because the model learns less from a late average.
 """
 TOLERATED_OF_TRANSFER = 0.25
 """A member is not slow if it delays the round by at most this share of the others' transfer time."""
@@ -122,7 +125,8 @@ def choose_pace(
         slack: How much time the round has.
         silence: The failure timeout in seconds.
         reducers: Returns those of the given members that can reduce if no others do.
-        turn: The number of the fragment's earlier outer steps, or None for a usual round.
+        turn: The number of the fragment's earlier outer steps, which decides whether this round waits longer for a
+            very slow upload. With None, it does not.
         contributors: The fewest members with a contribution that the round must wait for.
         idle: The members without a contribution.
         routes: The relay and the helpers.
@@ -147,15 +151,15 @@ def choose_pace(
     seconds = ideal_time(links, load, awaited, reducers(awaited), routes)
     spare = _spare_seconds(slack, seconds)
 
-    # A member that has only a slow download still contributes every chunk. The others get a portion.
+    # A slow member whose upload is fast enough still contributes every chunk. One with a slow upload gets a portion.
     portions = dict.fromkeys(sorted(set(everyone) - set(awaited)), load.chunks)
     slow_uploads = {
         member: links[member].upload for member in portions if load.contribution / links[member].upload > limit
     }
     streams = len(reducers(awaited)) + len(routes.helpers)
 
-    # A rate that is stated too low can rise only if a chunk arrives. If one chunk needs k times the spare time, every
-    # k-th round therefore waits for it. On average, that costs no more than the spare time.
+    # If one chunk needs k times the spare time, every k-th round waits for it, which on average costs no more than the
+    # spare time. Without that, no chunk would arrive, and an upload rate that is stated too low could never rise.
     chunk_bytes = load.contribution / load.chunks
     waits = [(chunk_bytes + roster) / (MARGIN * upload) - seconds for upload in slow_uploads.values()]
     wait = min(max(waits, default=0.0), silence)
@@ -171,7 +175,7 @@ def choose_pace(
 
 
 def _faster_majority(everyone: list[int], contributors: int, idle: Container[int]) -> list[int]:
-    """Return the fewest members from the front of ``everyone`` that are more than half and include the contributors."""
+    """Return the shortest start of ``everyone`` that is a majority and has ``contributors`` members with work."""
     contributor_places = [place for place, member in enumerate(everyone) if member not in idle]
     last_place = max([len(everyone) // 2, *contributor_places[:contributors]])
     return everyone[: last_place + 1]
@@ -190,7 +194,7 @@ def _majority_seconds(
     def best_seconds(by_routes: Routes) -> float:
         return min(ideal_time(links, load, majority, reducers(among), by_routes) for among in (majority, everyone))
 
-    # Helpers shorten a round, but must not turn members into slow ones. The time without them counts if it is longer.
+    # Take the longer of the times with and without helpers, so that helpers cannot turn members into slow ones.
     compared = {routes, DIRECT} if reducers(everyone) else {routes}
     return max(map(best_seconds, compared))
 
@@ -246,7 +250,7 @@ class Course:
     """The first position to which a slow member contributes, for those that do not contribute everything."""
     spare: float = 0.0
     window: float = 0.0
-    """The seconds in which the slow members' portions were planned to arrive. The others may need less than planned."""
+    """The seconds in which the slow members' portions were planned to arrive, even if the rest finish sooner."""
 
     def chunk(self, position: int) -> int:
         """Return the index of the chunk at a position."""

@@ -17,7 +17,7 @@ from .manifest import Manifest
 from .offenders import ROUNDS, clipped_of, free_riders_in, judged_of
 
 SUSPECT_LOSS = 0.3
-"""The share of its work, averaged over the last :data:`ROUNDS` commits, whose loss makes a member a suspect.
+"""A member is a suspect if clipping took at least this share of its work, on average over :data:`ROUNDS` commits.
 
 An honest fast member loses about a tenth to clipping.
 """
@@ -26,9 +26,9 @@ LIMITS = {
     "speed": "it is faster than the run allows",
     "clipping": "its updates are clipped",
 }
-"""What can keep a member's work from counting, in words."""
+"""What can keep a member's work from reaching the model, in words."""
 NEARLY_ALL = 0.9
-"""No limit is named for a member of whose work at least this share counts."""
+"""A limit is named only if less than this share of a member's work reaches the model."""
 
 
 class MergedShare(NamedTuple):
@@ -37,11 +37,11 @@ class MergedShare(NamedTuple):
     share: float
     """From 0 to 1."""
     limit: str
-    """The key in :data:`LIMITS` of what cost it most, or ``""`` if nearly all counts."""
+    """The key in :data:`LIMITS` of what cost the member most, or ``""`` if nearly all of its work was merged."""
 
 
 def doubted_in(body: Body, manifest: Manifest) -> dict[str, float]:
-    """Return the share of each contribution to a commit that was clipped away, which is 1 for a free rider."""
+    """Return the share of each contribution that was clipped beyond its expected noise, or 1 for a free rider."""
     clipped = judged_of(body, manifest.round.inner_steps)
     return clipped | dict.fromkeys(free_riders_in(body), 1.0)
 
@@ -49,7 +49,7 @@ def doubted_in(body: Body, manifest: Manifest) -> dict[str, float]:
 def suspects_of(doubted: Collection[Mapping[str, float]]) -> set[str]:
     """Return the members whose tokens are not believed, given :func:`doubted_in` for the last commits.
 
-    A suspect has lost at least 0.3 × 8 = 2.4 contributions in them.
+    A suspect's shares in these commits add up to at least 0.3 × 8 = 2.4, as after three rounds of free riding.
     """
     suspects: set[str] = set()
     for peer in set().union(*doubted):
@@ -79,8 +79,8 @@ def share_of(peer: str, work: Mapping[str, float], delivered: Mapping[str, float
 def merged_shares_of(body: Body, manifest: Manifest) -> dict[str, MergedShare]:
     """Return how much of each contributor's work reaches the model in a sound commit, by peer id.
 
-    The limits multiply: if half of a member's chunks arrive and a fifth of them is clipped away, that is 0.5 × 0.8.
-    It is shown to users, and differs from the counted tokens of :func:`work_of`, which ordinary clipping leaves whole.
+    The limits multiply: if half of a member's chunks arrive and clipping takes a fifth, its share is 0.5 × 0.8 = 0.4.
+    The result is shown to users. Any clipping lowers it, whereas only a rejection lowers :func:`work_of`'s tokens.
     """
     if not body.chunks:
         return {}

@@ -49,19 +49,20 @@ def _skipped_rounds(next_step: int, body: Body, manifest: Manifest) -> int:
     fragments = manifest.round.fragments
     last_step = manifest.regular_steps
 
-    # The other fragments have not had their turn for the newest work. On average they lack half a round of it.
+    # Add in advance the tokens that the other fragments have yet to average: half a round for each, on average.
     waiting_tokens = Fraction(sum(credited(body, manifest)) * (fragments - 1), 2)
     earned_step = _planned_step(body.tokens + waiting_tokens, manifest)
     rounds_by_tokens = math.floor((earned_step - next_step) / fragments + Fraction(1, 2))  # rounded to the nearest
 
-    # A long round gives every member more steps. A minority that overstates its tokens does not.
+    # Limit the skip by the median member's steps, which a long round raises and a lying minority cannot. If a round
+    # is planned with 20 steps, a median of 21 to 40 allows one skipped round.
     median_steps = median_high([member.steps for member in contributors_of(body)] or [0])
     rounds_by_steps = (median_steps - 1) // manifest.round.inner_steps
 
     rounds_left = (last_step - next_step) // fragments
     rounds = min(rounds_by_tokens, rounds_by_steps, rounds_left)
 
-    # Rounding up must not end the run while a noticeable part of its budget is untrained.
+    # Skip one round fewer if rounding up would end the run while a noticeable part of its budget is untrained.
     is_last = next_step + rounds * fragments == last_step
     if is_last and last_step - earned_step > NEARLY_DONE * last_step:
         rounds -= 1
@@ -89,7 +90,7 @@ def stretch_of(outer_step: int, tokens: float, manifest: Manifest) -> float:
     steps = outer_step - start.head.outer_step
     if steps < fragments or not manifest.round_tokens:
         return 1.0
-    # The first round of all fragments but one is shorter.
+    # The fragments' first rounds are shortened to stagger them, by (fragments - 1) / 2 outer steps' tokens in all.
     planned_rounds = (steps - (fragments - 1) / 2) / fragments
     counted_rounds = (tokens - start.tokens) / manifest.round_tokens
     is_last = manifest.is_elastic and outer_step + 1 == manifest.regular_steps
@@ -102,8 +103,8 @@ def tokens_left(outer_step: int, tokens: int, manifest: Manifest) -> float:
     rules = manifest.round
     last_step = manifest.regular_steps
     steps_in_budget = float(last_step - _planned_step(tokens, manifest))
-    # False claims can use up the budget early. The remaining outer steps then still get their shortest rounds. The
-    # last two rounds are left out of that floor, because an honest run may need less in them.
+    # False claims can use up the budget early, so return at least the tokens of a shortest round for each remaining
+    # outer step. This minimum leaves out the last two rounds, because an honest run may need fewer tokens in them.
     fewest_steps = STRETCH[0] * (last_step - outer_step - 2 * rules.fragments)
     return max(steps_in_budget, fewest_steps) * rules.every / rules.fragments
 

@@ -45,8 +45,8 @@ def contributed(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -
 def averaged_of(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> list[int]:
     """Return the number of tokens that a commit averages for each member.
 
-    This is the member's weight times the fraction of the whole model that includes its contribution. A token that takes
-    part in the rounds of all fragments therefore counts once.
+    This is the member's stated tokens (``weight``) times the fraction of the whole model that includes its
+    contribution. A token that takes part in the rounds of all fragments therefore counts once.
     """
     shares = [count / layout.parameters for count in elements_of(seal, chunks, layout)]
     return [int(member.weight * share) for member, share in zip(seal.members, shares, strict=True)]

@@ -18,15 +18,16 @@ from atoll.protocol.wire.messages import Body, Member
 from .contributions import averaged_of, elements_of, included_in
 
 OPEN_SPEED = 8
-"""With a divided batch, a member's tokens count up to this multiple of the median member's, even without a ticket.
+"""With a divided batch, a member's tokens count up to this multiple of the median member's, even if its allowance is 1.
 
-A fast card must shorten the run, so its tokens have to count. A liar can waste budget with them, but cannot steer the
-model, because its weight in the average is limited separately.
+A fast GPU shortens the run only if its tokens count. A liar can waste budget by overstating its tokens, but cannot
+steer the model, because its weight in the average is still limited by its allowance.
 """
 REJECTED = 0.9
-"""A contribution is rejected if this share of it is clipped away.
+"""A contribution is rejected if at least this share of it is clipped away.
 
-Less clipping costs no tokens. It happens to honest members too, and a liar could avoid it by lying a little less.
+Below this share, clipping costs no counted tokens. Honest members are clipped a little too, and a liar could evade a
+lower threshold by lying a little less.
 """
 
 
@@ -34,17 +35,18 @@ class Work(NamedTuple):
     """One member's work in a commit."""
 
     allowed: int
-    """The tokens that it has stated, up to :func:`token_multiple` times the median member's."""
+    """Its stated tokens (``Member.weight``), up to :func:`token_multiple` times the median member's."""
     arrived: float
     """The share of the fragment that includes its contribution."""
     counted: int
-    """The tokens that count. A token counts once in all, so each fragment's commit counts its share of it."""
+    """The allowed tokens times the share of the whole model that arrived, or fewer for free riding or rejection."""
 
 
 def token_multiple(member: Member, manifest: Manifest) -> int:
     """Return the multiple of the median member's tokens that counts for a member, in a run with allowances.
 
-    It is the member's *allowance*, which limits its weight in the average, but at least 8 with a divided batch.
+    With a divided batch, as in a hosted run, this is the larger of 8 and the member's allowance. Otherwise it is the
+    allowance. The multiple limits the member's tokens, but not its weight in the average.
     """
     assert manifest.merging.speed_of is not None
     allowance = manifest.merging.speed_of(member)
@@ -75,8 +77,8 @@ def work_of(body: Body, manifest: Manifest) -> list[Work]:
             # Nobody can check a claim, so a member that sends noise or nothing must not use up the budget.
             token_elements = 0
         elif is_rejected:
-            # A slow link's few chunks hold old work, which can be rejected although it is honest. It keeps at most as
-            # much as a whole contribution of the median member.
+            # Less than half of the fragment arrived. That may be the old but honest work of a slow link, so the tokens
+            # still count, up to those of a whole contribution of the median member.
             token_elements = min(token_elements, median_tokens * fragment_size)
 
         arrived = elements[number] / fragment_size
@@ -85,12 +87,15 @@ def work_of(body: Body, manifest: Manifest) -> list[Work]:
 
 
 def contributors_of(body: Body) -> list[Member]:
-    """Return the members that are in any chunk. Only they set medians, since a coordinator can invent the others."""
+    """Return the members that are in any chunk. Medians use only these, since a coordinator can invent other ones."""
     return [body.seal.members[number] for number in included_in(body)]
 
 
 def credited(body: Body, manifest: Manifest) -> list[int]:
-    """Return the tokens that a commit adds to the chain for each member. Older runs add all that were averaged."""
+    """Return the tokens that a commit adds to the chain for each member.
+
+    With a budget in tokens, as in a hosted run, these are the counted tokens. Otherwise they are all averaged tokens.
+    """
     if manifest.budget.by == "tokens":
         return [work.counted for work in work_of(body, manifest)]
     return averaged_of(body.seal, body.chunks, manifest.layout)
