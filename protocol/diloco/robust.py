@@ -80,7 +80,7 @@ class Sizes:
     shares: Doubles
     """The capped weights, scaled to add up to 1."""
     lengths: Doubles
-    """How long each contribution may be: its inner steps relative to the median, within a limit."""
+    """Each contribution's inner steps relative to the median, within a limit. Its norm may grow in proportion."""
     shortfall: float
     """By how much the cap on the weights shortens the average. Clipping adds that back along the centre.
 
@@ -124,7 +124,10 @@ class Sizes:
         return cls(shares, lengths, shortfall)
 
     def trim(self, norms: Doubles) -> Doubles:
-        """Return the factors that bring members with surplus steps back to the median norm per unit of length.
+        """Return the factors that scale down the updates of members with more steps than their allowance covers.
+
+        With an allowance of 1, an update of 4 times the median steps shrinks towards the median norm, by a factor of at
+        most 4.
 
         Trimming comes before clipping and is not recorded, so an honest fast member keeps its direction and does not
         become an offender. A liar gains nothing, because it could have sent the shorter vector itself.

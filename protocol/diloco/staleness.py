@@ -21,7 +21,11 @@ from numpy.typing import NDArray
 
 Rule = Literal["keep", "shorten", "discount", "drop"]
 HALF = 0.5
-"""A contribution has missed a round if the commit averaged less than this fraction of it."""
+"""A contribution has missed a round if the commit averaged less than this fraction of it.
+
+With ``round.pace = "majority"``, the chunks that were not averaged can wait for a later round instead, and the
+contribution has then missed nothing (``IslandUpdate._waiting_share``).
+"""
 
 
 @dataclass(frozen=True)

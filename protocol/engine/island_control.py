@@ -293,8 +293,9 @@ class IslandControl:
         rule = replace(self._manifest.stale, inner_steps=self.accounts.inner_steps)
         length, steps_since_commit = self.accounts.length(steps, fragment)
         share = rule.share(self.accounts.age(fragment), length, steps_since_commit)
-        # A slow member's waiting chunks hold the work of several rounds (:class:`Accounts`), but it states the steps
-        # of one. Whatever ``round.stale`` says, scale the update down to those steps, or it would be clipped.
+        # A slow member sends only some chunks in each round, yet each commit resets its step count. Its unsent chunks
+        # may thus hold 80 steps (`length`) while it states 20 (`steps`). Whatever `round.stale` says, scale the update
+        # by 20/80, or it would be clipped.
         limit = steps / length if length else 1.0
         return min(share, limit)
 

@@ -1,10 +1,10 @@
 """Leader election: the order in which candidates coordinate the next round, as one peer sees it.
 
-There is no vote. Each peer sorts the candidates by a hash of their ids and the outer step (in older runs, the head), so
-peers at the same head mostly agree, and the order changes with every round. The first candidate calls the round. Slow
-peers and those behind NAT come later, and so do those that have failed as coordinators. Peers may disagree about that,
-so the order excludes nobody: a peer that has waited for long accepts any invitation. See docs/spec/protocol.md, Who
-leads.
+There is no vote. Each peer sorts the candidates by a hash of their ids and the outer step or the head (``_rank_seed``),
+so peers at the same head mostly agree, and the order changes with every round. The first candidate calls the round.
+Slow peers and those behind NAT come later, and so do those that have failed as coordinators. Peers may disagree about
+that, so the order excludes nobody: a peer that has waited for long accepts any invitation. See docs/spec/protocol.md,
+Who leads.
 """
 
 from __future__ import annotations

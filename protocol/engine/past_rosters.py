@@ -141,9 +141,9 @@ class PastRosters:
     def _fewest_steps_after(self, seal: Seal) -> float:
         """Return the fewest steps with which this peer contributes to the next round, given the last ``seal``.
 
-        The result is 0 unless the peer has only just begun. Its few steps would then lower the median steps, to which
-        longer updates are scaled down. With fewer steps than the result, it therefore joins with weight 0, and keeps
-        its work for the following round.
+        Reducers trim every update to the median member's steps (:meth:`Sizes.trim`). A peer that has only just begun
+        has few steps, and would lower that median. Below the returned number of steps it therefore joins with 0 tokens,
+        and keeps its work for the following round. For any other peer, the result is 0.
         """
         rules = self._rules
         me = self._context.me
@@ -164,7 +164,7 @@ class PastRosters:
         if len(others) < rules.quorum:
             return 0.0  # The round needs our contribution.
         if usual_steps <= rules.inner_steps:
-            return 0.0  # Their median is at most the planned steps, so lowering it costs the others little.
+            return 0.0  # The rounds are short, so trimming loses at most one planned round of each member's work.
         if not self._work:
             return rules.inner_steps / 2  # Before the first average, use the planned steps instead of claimed ones.
         return usual_steps / 2  # The others will bring about `usual_steps` to the next round too.

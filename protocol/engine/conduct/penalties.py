@@ -30,7 +30,10 @@ class Role(Enum):
     COORDINATOR = "coordinator"
     """It goes last in the leader order, and we refuse its invitations until we have been ready for a long time."""
     MEMBER = "member"
-    """Its reports make no round due, its claims to be busy are ignored, and its answer is hardly waited for."""
+    """Its claims to be busy are ignored, and its answer is hardly waited for.
+
+    Its reports make no round due, unless it is in the last roster or is needed for a quorum.
+    """
     REDUCER = "reducer"
     """It gets no partition."""
 

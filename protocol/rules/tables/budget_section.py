@@ -19,8 +19,8 @@ class BudgetSection(Section):
     )
     by: Annotated[Literal["steps", "tokens"], Since(6, "tokens"), BelongsTo("round.by")] = Field(
         default="steps",
-        description='what the run counts: outer "steps", or the "tokens" of so many planned rounds, of which longer '
-        "rounds use up more",
+        description='what ends the run: "steps", after budget.rounds rounds, or "tokens", after budget.rounds times '
+        "round.every counted tokens, so that longer rounds mean fewer rounds",
     )
 
     @model_serializer(mode="wrap")

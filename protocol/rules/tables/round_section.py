@@ -119,8 +119,9 @@ class RoundSection(Section):
         default=0,
         ge=0,
         le=MAX_GRANT,
-        description="with robust: how many times the median member's weight and steps count for a peer whose ticket "
-        "grants no more; 0 believes claimed speeds, and lets the quorum count members that neither contribute nor vote",
+        description="with robust: a peer's weight and steps count up to this multiple of the median member's, unless "
+        "its ticket grants more; with 0, claimed speeds are believed, and the quorum needs only listed members, not "
+        "their work or votes",
     )
     pace: Annotated[Literal["slowest", "majority"], Since(4, "majority"), NewRuns("majority")] = Field(
         default="slowest",
