@@ -43,8 +43,8 @@ class Merging:
         speed_of: Returns a member's allowance, as a multiple of the median member's work. It is granted, as by
             ``ticket issue --speed``, and not measured. It is None in a run without allowances.
         checked: Whether reducers attest their averages (:mod:`atoll.protocol.rules.attestation`).
-        is_divided: Whether the nodes divide one batch. A weight is always at most the allowance times the median.
-            Without a divided batch, it is also at most twice the median.
+        is_divided: Whether the nodes divide one batch. In a run with allowances, a weight is at most the allowance
+            times the median, and without a divided batch also at most twice the median.
         has_leeway: Whether clipping allows for the noise of a contribution that weighs less than the median one.
     """
 

@@ -58,8 +58,8 @@ class Schedule:
         fragments: The number of fragments.
         cap: The most tokens that one peer counts for (``round.weight_cap``).
         regular: The number of outer steps after which the run's closing rounds begin.
-        majority: A cap on the majority that a round waits for. It is ``round.max_group`` in a run with allowances,
-            and otherwise 0, so that a quorum is enough.
+        majority: A round waits for more than half of the running peers, but for at most this many. It is
+            ``round.max_group`` in a run with allowances. Otherwise it is 0, which turns this rule off.
         contributors: The fewest peers with tokens that a round needs.
     """
 
@@ -133,27 +133,28 @@ class Schedule:
         wait = self._until_due(trainers, running, outer_step, elapsed)
         if self.contributors == 1:
             return wait
-        bringing = sorted(0.0 if told.tokens or told.ready else told.eta or math.inf for told in trainers)
-        return max(wait, bringing[self.contributors - 1])
+        seconds_to_contribute = sorted(0.0 if told.tokens or told.ready else told.eta or math.inf for told in trainers)
+        return max(wait, seconds_to_contribute[self.contributors - 1])
 
     def _until_due(self, trainers: Sequence[Told], running: Sequence[Told], outer_step: int, elapsed: float) -> float:
         needed = self.needed(len(running))
-        ready = sorted([0.0 if told.ready else told.eta or math.inf for told in trainers])[needed - 1]
+        # The seconds until ``needed`` peers are ready.
+        until_ready = sorted([0.0 if told.ready else told.eta or math.inf for told in trainers])[needed - 1]
         if self.by == "steps" or outer_step >= self.regular:
-            return ready
-        # The time until ``needed`` peers have something to contribute.
-        bringing = sorted([0.0 if told.tokens else told.eta or math.inf for told in trainers])[needed - 1]
+            return until_ready
+        # The seconds until ``needed`` peers have tokens.
+        until_tokens = sorted([0.0 if told.tokens else told.eta or math.inf for told in trainers])[needed - 1]
         if self.by == "time":
             # A coordinator that has just joined relies on the other peers' timers.
-            return max(bringing, 0.0 if ready == 0 else self.seconds - elapsed, 0.0)
+            return max(until_tokens, 0.0 if until_ready == 0 else self.seconds - elapsed, 0.0)
         if all(told.tokens and (not told.leased or told.tokens >= self.cap) for told in running):
             return 0.0  # Every running peer has reached the cap or has run out of samples.
         missing = self.tokens(outer_step) - sum(min(told.tokens, self.cap) for told in trainers)
         if missing <= 0:
-            return bringing
+            return until_tokens
         pace = sum(
             told.tokens / (told.steps * told.step_time)
             for told in running if told.leased and told.steps and told.step_time
         )  # fmt: skip
         # Missing tokens always mean a wait, however fast a peer claims to be.
-        return max(bringing, missing / pace if pace else math.inf, MOMENT)
+        return max(until_tokens, missing / pace if pace else math.inf, MOMENT)

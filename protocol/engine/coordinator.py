@@ -279,10 +279,10 @@ class Coordinator:
             for peer in calling.expected - calling.answered:
                 step_time = live[peer].step_time if peer in live else slowest_step
                 is_late = self._transport.now() - frozen_at > self._patience + step_time
-                # Silence shows a failure only if we expected messages from the peer. We do if it reports to us, if it
-                # is an earlier candidate (those answer our reports), or if its answer to this call is overdue.
-                is_silence_telling = peer in live or self._election.earlier(peer, self._me) or is_late
-                if self._messenger.failing(peer) or (is_silence_telling and self._is_silent(peer)):
+                # Give up on a silent peer only if it should be sending to us: it reports to us, it acknowledges our
+                # reports as an earlier candidate, or its answer to this call is overdue.
+                should_have_heard = peer in live or self._election.earlier(peer, self._me) or is_late
+                if self._messenger.failing(peer) or (should_have_heard and self._is_silent(peer)):
                     calling.answer(peer)
                 may_never_answer = self._may_never_answer(peer, live)
                 if is_late and may_never_answer and self._is_quorum(calling, own_entry):
@@ -416,7 +416,7 @@ class Coordinator:
         return self._inbox.overtakes(call.base, call.fragment) or self._context.stopping
 
     def _note_failed_call(self, calling: Calling, call: Call, chosen: list[PeerId]) -> None:
-        """Move us back in the leader order, and chosen peers that brought nothing to the end of the line for seats."""
+        """Pass our turn to coordinate. If a chosen peer did not join or had no tokens, count its turn as used."""
         for peer in chosen:
             entry = calling.entered.get(peer)
             # Peers that report tokens and then bring none must not be first in line for the next call's free seats.

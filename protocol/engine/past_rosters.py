@@ -94,9 +94,9 @@ class PastRosters:
         self._slow: list[str] = []
         """The slow members of that commit."""
         self._clipped: deque[dict[str, float]] = deque(maxlen=ROUNDS)
-        """For each of the last commits, the share of each member's contribution that was clipped away."""
+        """For each of the last commits, each member's share clipped beyond the expected noise, or 1 if it rode free."""
         self._suspects: set[str] = set()
-        """The members that have lost so much to clipping that their tokens are not believed."""
+        """The members whose tokens are not believed, because they were clipped heavily or rode free."""
         self._disbelieved = 0.0
         """The tokens that the chain counts and this process does not: those of suspects, and beyond a peer's multiple.
         It stays 0 with a budget by tokens, as in a hosted run."""
@@ -170,7 +170,7 @@ class PastRosters:
         return usual_steps / 2  # The others will bring about `usual_steps` to the next round too.
 
     def had_turn(self, peer: PeerId, fragment: int) -> None:
-        """Send a peer to the end of the line for the seats in a fragment's rounds."""
+        """Record that a peer had its turn in a fragment's rounds, so that :meth:`in_turn` prefers longer waits."""
         self._turns.setdefault(peer, {})[fragment] = self._context.transport.now()
 
     def in_turn(self, live: Mapping[PeerId, Report], fragment: int) -> list[PeerId]:
@@ -179,7 +179,8 @@ class PastRosters:
         def last_turn(peer: PeerId) -> float:
             return self._turns.get(peer, {}).get(fragment, float("-inf"))
 
-        # Anybody can report many tokens, so they only break ties between peers that have waited equally long.
+        # Anybody can report many tokens, so in runs with seats or allowances they only break ties between peers that
+        # have waited equally long.
         if self._manifest.has_seats:
             # The peers that do not fit stand by, so the members of the last roster keep their seats.
             seated = {member.peer for member in self.members}

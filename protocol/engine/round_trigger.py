@@ -4,7 +4,7 @@ The main loop asks :meth:`RoundTrigger.due` in every pass. This peer calls a reg
 
 1. A quorum of peers is *live*, which means that they have recently reported at our head.
 2. They have done the steps, tokens or time that the run's schedule asks for.
-3. The round would not omit most peers, and no peer is about to catch up (:mod:`.trigger.late_peers`).
+3. The round would include most recent contributors, and no peer is about to catch up (:mod:`.trigger.late_peers`).
 4. The grace period for peers that are almost ready is over. Rounds by tokens have none.
 5. No candidate ahead of this peer in the leader order is going to call it.
 
@@ -123,8 +123,11 @@ class RoundTrigger:
         if not self._flights:
             return False
         head = self._context.head
+        if self._flights.next(head) is None:
+            return True  # No further round may be in flight.
+        # Peers refuse a round whose number is more than MAX_ROUND_GAP beyond the head's, so stay well below that.
         numbers_used = self._context.last_round - head.round
-        return self._flights.next(head) is None or numbers_used >= MAX_ROUND_GAP // 2
+        return numbers_used >= MAX_ROUND_GAP // 2
 
     # --- whether a round is due
 
@@ -170,6 +173,8 @@ class RoundTrigger:
             if not self._lease_rounds.is_needed_while_waiting(live, trainers, wait, now):
                 return None
             if wait == math.inf and self._needs_quorum_of_trainers():
+                # Too few peers train for a regular round to become due. Record since when, so that we can call the
+                # lease round ourselves if the earlier candidates do not.
                 self._starved_since = now if starved_since is None else starved_since
             return Due.LEASES
 
@@ -241,7 +246,7 @@ class RoundTrigger:
         return isinstance(self._schedule, StageSchedule) or self._rules.contributors > 1
 
     def _awaits_majority(self, live: dict[PeerId, Report]) -> bool:
-        """Return whether to hold a due round back, because it would omit most peers and its members would object."""
+        """Return whether to hold back a due round that omits half of the recent contributors. Members would object."""
         contributors = {peer for peer, report in live.items() if report.tokens}
         if not omits_most(self._context, contributors, live.keys() - contributors):
             return False
