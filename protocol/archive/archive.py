@@ -232,15 +232,20 @@ class Archive:
         loaded = self.store.load()
         return loaded is not None and loaded.state is not None
 
-    async def _look_for_state(self) -> None:
-        """Fetch the initial state or a checkpoint if a peer offers one, and otherwise the commits alone."""
+    def _donors(self) -> list[PeerId]:
+        """Return a few peers to ask while the archive has no state, those with the highest heads first."""
         records = self.records
         peers = [
             peer for peer, r in records.items() if r.state != "leaving" and (r.state != "serving" or r.head.height)
         ]
         self._transport.random.shuffle(peers)
         peers.sort(key=lambda peer: (self.peer.messenger.failing(peer), -records[peer].head.height))
-        del peers[ASKED:]
+        return peers[:ASKED]
+
+    async def _look_for_state(self) -> None:
+        """Fetch the initial state or a checkpoint if a peer offers one, and otherwise the commits alone."""
+        records = self.records
+        peers = self._donors()
 
         def slowness(peer: PeerId) -> tuple[bool, float]:
             # A peer that states no rate has no cap, and has not been found slow.
@@ -249,10 +254,9 @@ class Archive:
         # One peer sends the whole state, which would take a slow uplink many rounds.
         for peer in sorted(peers, key=slowness):
             with contextlib.suppress(TransportError):
-                state = await fetch_initial(self._transport, self._manifest, peer)
+                state = await self._fetch_initial(peer)
                 await self._transport.offload(self.history.save_initial, state.params)
                 return
-        best = self.store.best()
         # Without the initial state among the starting points, a plan has to start at a checkpoint.
         with contextlib.suppress(TransportError, *REFUSED):
             plan = await self._fetcher.plan(peers, self._manifest.start.head, {}) if peers else None
@@ -263,8 +267,24 @@ class Archive:
                 async for commit, chunks in self._fetcher.replay(whole, self.store.chunk):
                     await self._transport.offload(self.store.append, commit, chunks)
                 return
+        await self._fetch_commits()
+
+    async def _fetch_initial(self, peer: PeerId) -> GlobalState:
+        """Fetch the initial state, and meanwhile the commits, which the nodes may prune before a slow link is done."""
+        download = asyncio.ensure_future(fetch_initial(self._transport, self._manifest, peer))
+        try:
+            while not (await asyncio.wait([download], timeout=self._manifest.round.silence))[0]:
+                await self._fetch_commits()
+            return download.result()
+        finally:
+            download.cancel()
+            await asyncio.gather(download, return_exceptions=True)
+
+    async def _fetch_commits(self) -> None:
+        """Store the commits that follow those on the disk. That needs no state."""
+        peers = self._donors()
         with contextlib.suppress(TransportError, *REFUSED):
-            if peers and await self._fetcher.fetch_into(self.store, peers, best) is not None:
+            if peers and await self._fetcher.fetch_into(self.store, peers, self.store.best()) is not None:
                 self.peer.directory.publish_anew()
 
     async def _tell_head(self) -> None:

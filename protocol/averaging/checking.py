@@ -8,13 +8,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
 from blake3 import blake3
 
 from atoll.protocol.base import waits
-from atoll.protocol.base.errors import Fault, PeerMisbehaved, PeerSlow, PeerUnreachable, TransportError, fault_of
+from atoll.protocol.base.errors import (
+    Fault,
+    PeerMisbehaved,
+    PeerSlow,
+    PeerUnreachable,
+    StreamClosed,
+    TransportError,
+    fault_of,
+)
 from atoll.protocol.diloco.robust import FEWEST
 from atoll.protocol.rules.attestation import detach
 from atoll.protocol.rules.averaged_chunk import index_of
@@ -74,18 +83,22 @@ class Checking(RoundState):
         assert self.around.checks is not None
         return self.around.checks
 
-    def _evidence_seconds(self) -> float:
+    def _evidence_seconds(self, reducer: int | None = None) -> float:
         """Return the time in which a reducer must deliver a chunk's contributions, even if all members ask at once.
 
-        The links may be slower than stated, so it gets at least as long as the averages have taken.
+        The links may be slower than stated, so it gets at least as long as the averages have taken. Without
+        ``reducer``, the result holds for the slowest link that the round waits for.
         """
-        member_count = len(self.members)
-        rate = self.times.rate
-        if self.me in self._slow:  # The round's rate does not allow for its link.
-            rate = min(rate, slowest_link([self.seal.members[self.me]]))
+        members = self.seal.members
         largest_chunk = max(map(self._chunks.size, range(self._chunks.count)))
         size = self.around.replica.codec.encoded_size(largest_chunk)
-        ideal = self.around.manifest.round.in_flight * member_count * chunk_seconds(size, member_count, rate)
+        # Only two links carry the evidence, so a third member's slow link gives a liar no more time.
+        upload = self.times.rate
+        if reducer is not None and reducer < len(members):
+            upload = max(upload, members[reducer].upload)
+        sending = len(members) * chunk_seconds(size, len(members), upload)
+        receiving = chunk_seconds(size, len(members), slowest_link(members[self.me : self.me + 1]))
+        ideal = self.around.manifest.round.in_flight * max(sending, receiving)
         return self.silence + max(ideal, self._held_at - self.started)
 
     def _attester(self, course: Course) -> Attester | None:
@@ -174,16 +187,16 @@ class Checking(RoundState):
     async def _screen_all(self, digests: list[bytes]) -> None:
         """Check the suspiciously large ones among a complete set of averages, until none is left."""
         assert self._notary is not None
-        async with self._screening:
-            if self._screen is None:
-                self._screen = Screen(self._notary.gauge, self.me, self._sender())
-            screen = self._screen
-            while digests != self._screened and not self.outcome.done():
-                averages = {
-                    index: (digest, self.held[digest])
-                    for index, digest in enumerate(digests)
-                    if self._attested_by[digest] not in self._doubted
-                }
+        if self._screen is None:
+            self._screen = Screen(self._notary.gauge, self.me, self._sender())
+        screen = self._screen
+        while digests != self._screened and not self.outcome.done():
+            averages = {
+                index: (digest, self.held[digest])
+                for index, digest in enumerate(digests)
+                if self._attested_by[digest] not in self._doubted
+            }
+            async with self._screening:
                 index = await self.around.transport.offload(screen.most_suspicious, averages)
                 if index is None:
                     measured = [digest for digest, _ in averages.values()]
@@ -192,10 +205,12 @@ class Checking(RoundState):
                         self._screened = digests
                         self._changed.pulse()
                     return
-                suspect, data = averages[index]
-                self._start_check(index, suspect, data, is_needed=True)
-                await self._until_checked([suspect])
-                if suspect in self._passed or self._attested_by[suspect] == self.me:
+            # The lock is free meanwhile, so withheld evidence does not hold up a proposal that replaces the suspect.
+            suspect, data = averages[index]
+            self._start_check(index, suspect, data, is_needed=True)
+            await self._until_checked([suspect])
+            if suspect in self._passed or self._attested_by[suspect] == self.me:
+                async with self._screening:
                     screen.believe(suspect)
 
     def _abstain(self, digests: list[bytes]) -> None:
@@ -318,7 +333,7 @@ class Checking(RoundState):
         transport = self.around.transport
         # Averages that are still arriving share the links with the evidence.
         since = max(asked_at, self._held_at, self.around.messenger.epoch)
-        patience = self._evidence_seconds()
+        patience = self._evidence_seconds(reducer)
         is_late = transport.now() > since + patience
         has_left = reducer in self._gone and transport.now() > since + self.silence
         is_gone = has_left or self._silent(reducer) > self.silence
@@ -332,16 +347,22 @@ class Checking(RoundState):
         """Request the evidence again and again until it arrives. :meth:`_fetch` limits the time."""
         limit = signed_limit(self.around.replica.codec, self._chunks.chunk, self._merging)
         peer = self.peers[reducer]
+        refused_since = math.inf
         while True:
             has_left = reducer in self._gone
             try:
                 return await fetch(self.around.transport, peer, self.roster_id + digest, frames, limit, self.silence)
             except PeerMisbehaved:
                 raise
-            except (TransportError, TimeoutError):
+            except (TransportError, TimeoutError) as error:
                 # A reducer that has left the round still delivers, unless it has restarted and lost the evidence.
                 if has_left and not self.outcome.done():
                     raise PeerUnreachable("its reducer has left the round") from None
+                now = self.around.transport.now()
+                refused_since = min(refused_since, now) if isinstance(error, StreamClosed) else math.inf
+                if now - refused_since > self.silence:
+                    # It answers, so its link is not the cause, and more time would not help.
+                    raise PeerSlow(f"it has closed every request for evidence for {self.silence:.1f} s") from None
                 await asyncio.sleep(waits.RETRY(self.silence))
 
     def _pass(self, digest: bytes) -> None:

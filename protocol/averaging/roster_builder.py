@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.commits import check_body, new_votes, within_allowances
-from atoll.protocol.rules.cost import Link, Load, Relay, Routes, cut, divide
+from atoll.protocol.rules.cost import Link, Load, Relay, Routes, cut, divide, slow_uplinks
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.pace import Pacing, Slack, choose_pace
@@ -228,15 +228,17 @@ def _reducer_selector(
     can_be_called = [member.reachable or is_relayed(PeerId(member.peer)) for member in members]
     if manifest.protocol < MERGING_PROTOCOL and not all(can_be_called):  # The first release cannot use a relay.
         can_be_called = [member.reachable for member in members]
+    slow = slow_uplinks(members)
 
     def select_reducers(among: Sequence[int]) -> list[int]:
         candidates = [number for number in among if can_be_called[number] and members[number].peer not in unfit]
-        # A newcomer's link may be slow, and only its first round measures it. If most candidates have a measured
-        # uplink, only those reduce.
-        measured = [number for number in candidates if members[number].upload]
         if manifest.round.pace != "majority":
             return candidates
-        if 2 * len(measured) > len(candidates):
+        # A newcomer's link may be slow, and only its first round measures it. Only the measured candidates reduce if
+        # they are the majority, or half of the candidates and not slow themselves.
+        measured = [number for number in candidates if members[number].upload]
+        fast = [number for number in measured if members[number].peer not in slow]
+        if 2 * len(measured) > len(candidates) or 2 * len(fast) == len(candidates):
             return measured
         # Otherwise leave out the unmeasured members without tokens, if at least half of the candidates remain. They
         # contribute nothing, so their uplinks are never measured, and a slow one would delay every round as a reducer.

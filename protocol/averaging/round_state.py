@@ -17,7 +17,7 @@ from atoll.protocol.base.errors import Fault
 from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.membership.messenger import Messenger
-from atoll.protocol.rules.cost import Relay
+from atoll.protocol.rules.cost import Relay, slow_uplinks
 from atoll.protocol.rules.leader_order import rank
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.round_slots import place_of
@@ -159,6 +159,8 @@ class RoundState:
             unmeasured = {number for number, member in enumerate(self.seal.members) if not member.upload}
             reducers = {part.reducer for part in self.seal.parts}
             maybe_slow |= unmeasured - reducers
+        if self.around.manifest.trains_through:  # Such a round waits for far slower links without listing them.
+            maybe_slow.update(map(self.peers.index, map(PeerId, slow_uplinks(self.seal.members))))
         return maybe_slow
 
     def _order_leaders(self) -> list[int]:

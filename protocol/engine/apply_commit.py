@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from statistics import median_high
 from typing import Any
 
 import numpy as np
@@ -19,7 +18,7 @@ from atoll.protocol.diloco.radial import TIMES
 from atoll.protocol.rules.allotments import cursor_after
 from atoll.protocol.rules.averaged_chunk import Averaged, check_all, outsized_in
 from atoll.protocol.rules.commits import averaged_of, check_child, contributed, number_of
-from atoll.protocol.rules.cost import links_of, shares_of
+from atoll.protocol.rules.cost import shares_of, slow_uplinks
 from atoll.protocol.rules.counting.budget import has_passed
 from atoll.protocol.rules.deadline import ASSUMED, encoded_size, transfer_seconds
 from atoll.protocol.rules.group_share import group_share
@@ -30,7 +29,7 @@ from atoll.protocol.sync.download import RETRIES
 from atoll.protocol.sync.forks import averages, place_in
 from atoll.protocol.sync.server import Declined
 from atoll.protocol.wire.cursor import leased_at
-from atoll.protocol.wire.messages import Body, Commit, Member, Seal, hash_of
+from atoll.protocol.wire.messages import Body, Commit, Head, Member, Seal, hash_of
 from atoll.protocol.wire.transport import PeerId
 
 from .commit_inbox import CommitInbox
@@ -166,18 +165,24 @@ class CommitApplier:
             return None
         return checked
 
-    async def recall(self) -> None:
-        """Conclude from the last logged commits what the previous process knew: the order, the batch and our link."""
-        head = self._context.head
+    async def recall(self, left: Head | None = None) -> None:
+        """Learn the leader order, the batch and our link's rates from the last logged commits.
+
+        A peer needs this whenever it reaches a head without applying its commits: after a restart, or after it has
+        ``left`` another head for it.
+        """
         store = self._context.store
+        lowest = max(self._context.head.height - RECENT + 1, 1)
+        seen = await self._transport.offload(store.chain, left.id, lowest) if left is not None else []
         own: Member | None = None
-        for entry in await self._transport.offload(store.chain, head.id, max(head.height - RECENT + 1, 1)):
-            commit = await self._transport.offload(store.commit, entry.id)
+        for entry in await self._transport.offload(store.chain, self._context.head.id, lowest):
+            commit = await self._transport.offload(store.commit, entry.id) if entry not in seen else None
             if commit is not None and commit.body.seal.run == self._manifest.run_id:
                 self._election.note_roster(commit.body.seal)
                 self._context.rosters.note_commit(commit.body)
                 own = next((member for member in commit.body.seal.members if member.peer == self._me), own)
-        if own is not None and self._manifest.round.pace == "majority":
+        has_measured = left is not None and self._context.rates.download > 0
+        if own is not None and self._manifest.round.pace == "majority" and not has_measured:
             self._context.rates.recall(own.upload, own.download)
 
     def _note_members(self, body: Body, me: int | None) -> None:
@@ -328,7 +333,7 @@ class CommitApplier:
             neighbours = sorted(reachable, key=nearness)[:NEIGHBOURS]
             relayed = sorted(relayed, key=lambda peer: (context.messenger.failing(peer), nearness(peer)))[:NEIGHBOURS]
         one_download = ideal_seconds + waits.LATENCY(context.silence)
-        slow = _slow_uplinks(seal)
+        slow = slow_uplinks(seal.members)
         # A helper has only the averages that it has made, until it has fetched the others itself.
         sources = direct if context.is_crowded else [peer for peer in direct if number_of(peer, seal) is not None]
         relay_delay = 0.0
@@ -363,10 +368,3 @@ class CommitApplier:
             lost = True
         stake = Stake(me, None if lost else frozen, held, lost)
         await self.apply(commit_id, commit, chunks, stake, seconds)
-
-
-def _slow_uplinks(seal: Seal) -> set[str]:
-    """Return the members that state less than half the median upload rate."""
-    uploads = [link.upload for link in links_of(seal.members)]
-    usual = median_high(uploads)
-    return {member.peer for member, upload in zip(seal.members, uploads, strict=True) if 2 * upload < usual}

@@ -436,6 +436,7 @@ class CatchUp:
             await self._island_control.reload()
         del old_params  # RAM must not hold both states when the new one is moved there.
         await self._restorer.settle()
+        await self._applier.recall(left=old_head)
         self._flights.leave(self._context.head)
         await self._on_new_head()
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from atoll.protocol.averaging.roster_builder import Calling
 from atoll.protocol.base import waits
-from atoll.protocol.rules.cost import links_of
+from atoll.protocol.rules.cost import links_of, slow_uplinks
 from atoll.protocol.rules.leader_order import put_back, rank
 from atoll.protocol.wire.control_messages import Refuse
 from atoll.protocol.wire.messages import Seal
@@ -304,7 +304,7 @@ class LeaderElection:
         return True
 
     def _is_other_round_under_way(self, calling: Calling) -> bool:
-        """Return whether most members of the last roster are busy with one other round, which may still commit.
+        """Return whether one other round, which may still commit, has most of the last roster or is as large as ours.
 
         We then yield, because a second round on the same base would only fork the run. On slow links the other round
         can take many failure timeouts, so we allow it as long as the deadline of the last committed round.
@@ -317,7 +317,8 @@ class LeaderElection:
                 continue
             in_its_round = {peer for peer, named in calling.busy.items() if named == coordinator}
             in_its_round.add(coordinator)  # Count the coordinator too, whose answer may be stuck behind its uploads.
-            if 2 * len(in_its_round & self._last_roster.keys()) > len(self._last_roster):
+            has_last_roster = 2 * len(in_its_round & self._last_roster.keys()) > len(self._last_roster)
+            if has_last_roster or len(in_its_round) > len(calling.entered):
                 return True
         return False
 
@@ -419,23 +420,40 @@ class LeaderElection:
         """Remember which members of a committed roster are reachable or slow, and pass it on to :attr:`rosters`."""
         self.rosters.note(seal)
         self._last_roster = {member.peer: member.reachable for member in seal.members}
-        if not seal.parts:
-            self._lease_rounds_led[PeerId(seal.coordinator)] += 1
-            return  # A round that only grants leases shows nothing about links.
-        self._lease_rounds_led.clear()
-        self._last_deadline = seal.deadline
-        # The roster replaces what we knew about its members. Other peers stay as they were.
         peers = [PeerId(member.peer) for member in seal.members]
-        self.slow = self.slow.difference(peers) | {peers[number] for number in seal.slow}
-        if self._can_spare_slow_members(seal):
-            self._demoted = (self._demoted & self.slow).difference(peers) | _slow_by_own_word(seal)
+        if seal.parts:
+            self._lease_rounds_led.clear()
+            self._last_deadline = seal.deadline
+            # The roster replaces what we knew about its members. Other peers stay as they were.
+            self.slow = self.slow.difference(peers) | {peers[number] for number in seal.slow}
         else:
+            self._lease_rounds_led[PeerId(seal.coordinator)] += 1
+        self._demoted = self._demoted.difference(peers) | self._slow_by_own_word(seal)
+        if not self._has_other_coordinator(seal):
             self._demoted = set()
 
-    def _can_spare_slow_members(self, seal: Seal) -> bool:
-        """Return whether a member that is not slow can be dialled, perhaps through a relay, and so can coordinate."""
+    def _slow_by_own_word(self, seal: Seal) -> set[PeerId]:
+        """Return the members of a roster whose own stated rates are so low that others should coordinate.
+
+        The coordinator's word is not enough, or it could move its rivals to the end by listing them as slow.
+        """
+        links = links_of(seal.members)
+        min_upload = SLOWER * median_high(link.upload for link in links)
+        min_download = SLOWER * median_high(link.download for link in links)
+        slow = {
+            PeerId(member.peer)
+            for member, link in zip(seal.members, links, strict=True)
+            if member.peer in self.slow and (link.upload < min_upload or link.download < min_download)
+        }
+        if self._context.manifest.trains_through:
+            # A round that is trained through waits for far slower links, without listing them as slow.
+            slow.update(map(PeerId, slow_uplinks(seal.members)))
+        return slow
+
+    def _has_other_coordinator(self, seal: Seal) -> bool:
+        """Return whether a member with a fast link can be dialled, perhaps through a relay, and so can coordinate."""
         relayed = self._context.relay_of(seal.members).reserved
-        fast = [member for member in seal.members if member.peer not in self.slow]
+        fast = [member for member in seal.members if member.peer not in self.slow | self._demoted]
         return any(member.reachable or member.peer in relayed for member in fast)
 
     # --- forgetting
@@ -456,23 +474,9 @@ class LeaderElection:
     def forget(self, peer: PeerId) -> None:
         self._ranks.pop(peer, None)
         self.slow.discard(peer)
+        self._demoted.discard(peer)
         self.rosters.forget(peer)
         self._led_at_height.pop(peer, None)
         self._lease_rounds_led.pop(peer, None)
         self._penalties.forget(peer)
         self._waited_in_vain.pop(peer, None)
-
-
-def _slow_by_own_word(seal: Seal) -> set[PeerId]:
-    """Return the slow members of a roster whose own stated rates are clearly below the median.
-
-    The coordinator's word is not enough, or it could move its rivals to the end by listing them as slow.
-    """
-    links = links_of(seal.members)
-    min_upload = SLOWER * median_high(link.upload for link in links)
-    min_download = SLOWER * median_high(link.download for link in links)
-    return {
-        PeerId(seal.members[number].peer)
-        for number in seal.slow
-        if links[number].upload < min_upload or links[number].download < min_download
-    }

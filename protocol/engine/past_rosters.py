@@ -161,7 +161,7 @@ class PastRosters:
         if self._work:
             others = [member for member in others if member.peer in self._work and self._work[member.peer].arrived]
         usual_steps = median_low([member.steps for member in others] or [0])
-        if len(others) < rules.quorum:
+        if len(others) < rules.contributors:
             return 0.0  # The round needs our contribution.
         if usual_steps <= rules.inner_steps:
             return 0.0  # The rounds are short, so trimming loses at most one planned round of each member's work.

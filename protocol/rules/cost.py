@@ -116,6 +116,13 @@ def links_of(members: Sequence[Member]) -> list[Link]:
     return completed([Link(member.upload, member.download) for member in members])
 
 
+def slow_uplinks(members: Sequence[Member]) -> set[str]:
+    """Return the members that state less than half the median upload rate."""
+    uploads = [link.upload for link in links_of(members)]
+    usual = statistics.median_high(uploads)
+    return {member.peer for member, upload in zip(members, uploads, strict=True) if 2 * upload < usual}
+
+
 def divide(rates: Mapping[int, float], awaited: Collection[int], routes: Routes = DIRECT) -> dict[int, float]:
     """Return the best share of each reducer and helper. They sum to 1.
 

@@ -189,9 +189,10 @@ class Chaos:
 
                 def follow() -> None:
                     """It may be slowed more than once, and the first of them may end first."""
+                    # Only the worst share applies. With their product, one packet could outlast all of the faults.
                     links = upload, download
-                    for part in shares:
-                        links = min(links[0], FAST) / part, min(links[1], FAST) / part
+                    if shares:
+                        links = min(upload, FAST) / max(shares), min(download, FAST) / max(shares)
                     host.bandwidth(upload=links[0], download=links[1])
 
                 def over() -> None:

@@ -44,7 +44,7 @@ averages only its own, huge contribution. forge: it replaces every contribution 
 EVASIONS = ("withhold", "empty", "accuse")
 """withhold: as huge, but it serves no evidence. empty: it averages nobody. accuse: it doubts a correct average."""
 RIDES = ("zero", "average", "copy")
-"""What it contributes in place of its own work. It copies the first honest member."""
+"""What it contributes in place of its own work. It copies the first honest member with the fastest uplink."""
 PULL = 0.0003
 """So weak a pull that the members' updates differ by as much as they agree, as in real training."""
 GROSS = 10
@@ -181,7 +181,9 @@ class Dishonest(Swarm):
     def _ride(self, conduct, current, index):
         gauge = current._notary.gauge
         if conduct == "copy":
-            victim = self.rounds.get(min(self.hosts.keys() - self.conduct.keys()))
+            # The copy must not overtake its original, because a real copier could not have seen that yet.
+            honest = sorted(self.hosts.keys() - self.conduct.keys() - {"archive"})
+            victim = self.rounds.get(max(honest, key=lambda name: self.hosts[name].upload))
             if victim is not None and victim.roster_id == current.roster_id and victim.theta is not None:
                 return bytes(victim._sender()(index))
         values = np.zeros(gauge.layout.size(index), np.float32)

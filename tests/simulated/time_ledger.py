@@ -113,7 +113,8 @@ def allowed_tokens(swarm, body, number):
     rules = swarm.manifest.round
     if not rules.is_guarded:
         return math.inf
-    usual = median_high([member.weight for member in body.seal.members if member.weight] or [0])
+    shares = zip(body.seal.members, contributed(body.seal, body.chunks, swarm.layout), strict=True)
+    usual = median_high([member.weight for member, arrived in shares if arrived] or [0])
     return max(speeds(body, swarm.manifest)[number], OPEN_SPEED if rules.nodes else 1) * usual
 
 

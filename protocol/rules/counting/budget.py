@@ -54,10 +54,10 @@ def _skipped_rounds(next_step: int, body: Body, manifest: Manifest) -> int:
     earned_step = _planned_step(body.tokens + waiting_tokens, manifest)
     rounds_by_tokens = math.floor((earned_step - next_step) / fragments + Fraction(1, 2))  # rounded to the nearest
 
-    # Limit the skip by the median member's steps, which a long round raises and a lying minority cannot. If a round
-    # is planned with 20 steps, a median of 21 to 40 allows one skipped round.
+    # Limit the skip by the median member's steps, which a long round raises and a lying minority cannot. Each round
+    # needs over half of the planned steps: of 20, a median of 21 to 30 allows one skipped round, and 31 to 40 two.
     median_steps = median_high([member.steps for member in contributors_of(body)] or [0])
-    rounds_by_steps = (median_steps - 1) // manifest.round.inner_steps
+    rounds_by_steps = (2 * median_steps - 1) // manifest.round.inner_steps - 1
 
     rounds_left = (last_step - next_step) // fragments
     rounds = min(rounds_by_tokens, rounds_by_steps, rounds_left)
