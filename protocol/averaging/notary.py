@@ -127,6 +127,10 @@ class Attester:
         self._held.setdefault(index, {})[member] = _Signed(data, digest, signature)
         return data
 
+    def is_enough(self, inside: Collection[int]) -> bool:
+        """Return whether a chunk with these contributors is averaged, rather than left empty."""
+        return self._notary.is_enough(inside)
+
     def attest(self, index: int, inside: Sequence[int], average: bytes) -> tuple[bytes, bytes]:
         """Return the attested form of an averaged chunk, and its hash.
 

@@ -112,15 +112,21 @@ class Reassignment(RoundState, ABC):
         transfer_budget = max(self.times.deadline - self.times.spare - waits.BESIDES_TRANSFER(self.silence), 0.0)
         allowed = 0.75 * transfer_budget
 
+        arrived = {part: sum(self.chunks[index] is not None for index in chunks_of(part)) for part in self.seal.parts}
+        are_most_done = 2 * sum(count == part.count for part, count in arrived.items()) > len(arrived)
         late: list[Part] = []
-        for part in self.seal.parts:
-            arrived = sum(self.chunks[index] is not None for index in chunks_of(part))
-            next_due = began + waits.PARTITION_START(self.silence) + allowed * (arrived + 1) / part.count
-            if arrived < part.count and now > next_due:
+        for part, count in arrived.items():
+            next_due = began + waits.PARTITION_START(self.silence) + allowed * (count + 1) / part.count
+            if are_most_done and 2 * count < part.count and self._is_unmeasured(part.reducer):
+                next_due = began + self.silence  # Its partition was sized by a guess, which has proved far too high.
+            if count < part.count and now > next_due:
                 late.append(part)
         if len(late) > 1 and 2 * len(late) > len(self.seal.parts):
             return []
         return late
+
+    def _is_unmeasured(self, reducer: int) -> bool:
+        return self._is_paced and reducer < len(self.members) and not self.seal.members[reducer].upload
 
     # --- the leader's side
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.commits import check_body, new_votes, within_allowances
-from atoll.protocol.rules.cost import Link, Load, Relay, Routes, cut, divide, slow_uplinks
-from atoll.protocol.rules.deadline import deadline_seconds
+from atoll.protocol.rules.cost import Link, Load, Relay, Routes, cut, divide
+from atoll.protocol.rules.deadline import ASSUMED, deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.pace import Pacing, Slack, choose_pace
 from atoll.protocol.rules.versions import MERGING_PROTOCOL
@@ -228,16 +228,15 @@ def _reducer_selector(
     can_be_called = [member.reachable or is_relayed(PeerId(member.peer)) for member in members]
     if manifest.protocol < MERGING_PROTOCOL and not all(can_be_called):  # The first release cannot use a relay.
         can_be_called = [member.reachable for member in members]
-    slow = slow_uplinks(members)
 
     def select_reducers(among: Sequence[int]) -> list[int]:
         candidates = [number for number in among if can_be_called[number] and members[number].peer not in unfit]
         if manifest.round.pace != "majority":
             return candidates
         # A newcomer's link may be slow, and only its first round measures it. Only the measured candidates reduce if
-        # they are the majority, or half of the candidates and not slow themselves.
+        # they are the majority, or half of the candidates and at least as fast as an unknown link is assumed to be.
         measured = [number for number in candidates if members[number].upload]
-        fast = [number for number in measured if members[number].peer not in slow]
+        fast = [number for number in measured if members[number].upload >= ASSUMED]
         if 2 * len(measured) > len(candidates) or 2 * len(fast) == len(candidates):
             return measured
         # Otherwise leave out the unmeasured members without tokens, if at least half of the candidates remain. They

@@ -245,6 +245,7 @@ class Round(Reassignment, Voting):
             attester=self._attester(course),
             on_burst=self._acknowledge if sends_receipts else None,
             throttle=self._throttle,
+            is_paced=self._is_paced,
         )
 
     def _course(self, part: Part) -> Course:

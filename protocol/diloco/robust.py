@@ -227,7 +227,7 @@ def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
         if sizes.is_guarded and median(products.tolist()) < DELICATE_PRODUCT * median_norm**2:
             is_delicate = True
         kept = _shortened(distances / sizes.leeway, radius)
-        return kept * _unopposed(products) if sizes.is_guarded else kept
+        return kept * _unopposed(products, sizes.leeway) if sizes.is_guarded else kept
 
     centre = shares * start.kept
     kept = factors(centre)
@@ -285,16 +285,17 @@ def _normalise(values: Floats) -> float:
     return largest
 
 
-def _unopposed(products: Doubles) -> Doubles:
+def _unopposed(products: Doubles, leeway: Doubles | float) -> Doubles:
     """Return factors that fade out contributions whose product with the centre is negative and far below the median.
 
     Distances alone hardly show a reversed contribution, because most of every distance is noise in other directions.
+    A small batch makes a product noisier too, so a negative one counts for less by its member's ``leeway``.
     """
     usual = median(products.tolist())
     floor = min(usual - SPREAD * median(np.abs(products - usual).tolist()), 0.0)
     if usual <= floor:
         return np.ones(len(products))
-    factors: Doubles = np.clip(1 - 2 * (floor - products) / (usual - floor), 0, 1)
+    factors: Doubles = np.clip(1 - 2 * (floor - products / leeway) / (usual - floor), 0, 1)
     return factors
 
 

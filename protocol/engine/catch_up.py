@@ -10,13 +10,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing
+from dataclasses import replace
+from statistics import median_high
 from typing import Any, TypeVar
 
 from atoll.protocol.averaging.island import Progress
 from atoll.protocol.averaging.replica import Replica
+from atoll.protocol.base import waits
 from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.errors import Fault, PeerMisbehaved, ResourceError, StateError, TransportError
 from atoll.protocol.rules.commits import check_child, number_of
+from atoll.protocol.rules.deadline import ASSUMED, encoded_size
 from atoll.protocol.rules.position import Position
 from atoll.protocol.sync.fetcher import Plan, Step
 from atoll.protocol.sync.forks import averages, last_with_effect, lost_between, place_in, way_down
@@ -30,6 +34,7 @@ from .context import Context
 from .head_tracker import HeadTracker
 from .island_control import IslandControl
 from .island_update import IslandUpdate
+from .link_report import STATE_BYTES
 from .past_rosters import RECENT
 from .recent_commits import RecentCommits
 from .restore_state import StateRestorer
@@ -329,16 +334,34 @@ class CatchUp:
 
     async def _fetch(self, plan: Plan, step: Step) -> list[bytes]:
         """Get the chunks of one commit, from the disk or from other peers."""
+        body = step.commit.body
         head = step.position.head
-        # Peers that were out of reach when the plan was made may have faster links. Chunks are verified by their hash.
+        wire = self._layout.wire(body.fragment, body.seal.rank)
+        size = encoded_size(wire, self._context.manifest.codec.format, body.seal.members)
+        delays = self._donors(plan.donors, head, size)
+        work = self._fetcher.chunks(body, list(delays), self._store.chunk, delays)
+        return await self._download(_having(plan, head), work)
+
+    def _donors(self, planned: Sequence[PeerId], head: Head, size: int) -> dict[PeerId, float]:
+        """Return the peers to ask for ``size`` bytes of ``head``, each with the seconds to wait before that.
+
+        Peers that were out of reach when the plan was made are asked too, because they may have faster links. A slow
+        uplink is asked last: it would hold up the last piece, and its peer needs it for its own contribution.
+        """
         latecomers = [
             peer
             for peer, claimed in self._head_tracker.claimed.items()
-            if peer not in plan.donors and not better(head, claimed) and not self._messenger.failing(peer)
+            if peer not in planned and not better(head, claimed) and not self._messenger.failing(peer)
         ]
-        donors = [*plan.donors, *latecomers][: max(len(plan.donors), MAX_DONORS)]
-        work = self._fetcher.chunks(step.commit.body, donors, self._store.chunk)
-        return await self._download(_having(plan, head), work)
+        donors = [*planned, *latecomers][: max(len(planned), MAX_DONORS)]
+        uploads = {peer: self._stated_upload(peer) or ASSUMED for peer in donors}
+        usual = median_high(uploads.values() or [ASSUMED])
+        delay = 2 * size / (self._context.rates.download or ASSUMED) + waits.LATENCY(self._silence)
+        return {peer: delay if 2 * upload < usual else 0.0 for peer, upload in uploads.items()}
+
+    def _stated_upload(self, peer: PeerId) -> float:
+        known = self._context.directory.known.get(peer)
+        return known.record.upload if known is not None and known.record is not None else 0.0
 
     async def _fetched(self, plan: Plan, steps: Sequence[Step]) -> AsyncGenerator[tuple[Step, list[bytes]]]:
         """Yield each commit with its chunks, prefetching the next while one is applied.
@@ -443,7 +466,9 @@ class CatchUp:
     async def _build_state(self, plan: Plan) -> Replica:
         """Return a separate replica at the plan's head, from its checkpoint or our disk and its commits."""
         if plan.checkpoint is not None:
-            await self._download(plan.checkpoint.donors, self._fetcher.download(plan.checkpoint, self._store))
+            delays = self._donors(plan.checkpoint.donors, plan.base, STATE_BYTES * self._layout.parameters)
+            start = replace(plan.checkpoint, donors=list(delays))
+            await self._download(plan.checkpoint.donors, self._fetcher.download(start, self._store, delays))
         replica = await self._restorer.rebuild(plan.base)
         if replica is None or replica.position.head != plan.base:
             raise StateError(f"the state of round {plan.base.round} could not be loaded; fetching it again")

@@ -303,7 +303,7 @@ class RoundMember:
         has_work = any(member.weight for member in seal.members if member.peer == self._me)
         # The objection to a narrow roster expires, because the omitted nodes may have left without our noticing yet.
         still_objects = self._election.ready_for() < waits.OBJECTION(self._silence)
-        if has_work and still_objects and is_narrow(self._context, seal.members):
+        if has_work and still_objects and is_narrow(self._context, seal.members, seal.coordinator):
             return "it leaves out most of the nodes that train"
         return ""
 

@@ -98,10 +98,10 @@ class Fetcher(Planner):
         self.blobs = 0
         """Number of checkpoint blobs received so far. They are kept even if the rest of their transfer fails."""
 
-    async def checkpoint(self, start: Start, blobs: Blobs) -> None:
+    async def checkpoint(self, start: Start, blobs: Blobs, delays: Mapping[PeerId, float] | None = None) -> None:
         """Fetch the checkpoint blobs that ``blobs`` lacks, from several peers at once.
 
-        Errors from ``blobs``, such as a full disk, are passed on.
+        Errors from ``blobs``, such as a full disk, are passed on. ``delays`` are as in :meth:`chunks`.
 
         Raises:
             TransportError: No serving peer is left. The received blobs are kept, and the next call resumes.
@@ -112,7 +112,7 @@ class Fetcher(Planner):
                 size = blob_span(self._layout, index)[1]
                 pieces.append(Piece(index, blob_hash, GetBlob(start.position.head.id, index), size))
         try:
-            await self._downloader.collect(pieces, start.donors, blobs.write)
+            await self._downloader.collect(pieces, start.donors, blobs.write, delays)
         finally:
             self.blobs += sum(piece.done for piece in pieces)
 
@@ -182,8 +182,8 @@ class Fetcher(Planner):
                 await offload(store.append, commit, chunks)
         return plan
 
-    async def download(self, start: Start, store: Store) -> None:
+    async def download(self, start: Start, store: Store, delays: Mapping[PeerId, float] | None = None) -> None:
         """Download a checkpoint into a store. Raises the same errors as :meth:`fetch_into`."""
         download = await self._transport.offload(store.download, start.position, start.digest, start.hashes)
-        await self.checkpoint(start, download)
+        await self.checkpoint(start, download, delays)
         await self._transport.offload(download.finish)

@@ -98,7 +98,7 @@ def clipped(x, weight, uncapped, lengths, guarded, divided, leeway=1.0):
         usual = np.median(along)
         floor = min(usual - 4 * np.median(np.abs(along - usual)), 0)
         if guarded and usual > floor:
-            factors *= np.interp(along, [floor - (usual - floor) / 2, floor], [0, 1])
+            factors *= np.interp(along / leeway, [floor - (usual - floor) / 2, floor], [0, 1])
         return factors[:, None]
 
     for _ in range(10):

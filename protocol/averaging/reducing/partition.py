@@ -45,6 +45,7 @@ class PartitionState:
         on_burst: Callable[[int, int], None] | None = None,
         attester: Attester | None = None,
         throttle: Callable[[int], Awaitable[None]] | None = None,
+        is_paced: bool = False,
     ) -> None:
         self._transport = transport
         self._layout = layout
@@ -66,6 +67,7 @@ class PartitionState:
         self._on_burst = on_burst
         self._attester = attester
         self._throttle = throttle
+        self._is_paced = is_paced
         self._bursts: dict[int, Burst] = {}
         self._began = transport.now()
         self._low = part.first
@@ -78,6 +80,10 @@ class PartitionState:
         self._next_due = {member: self._course.start(member) for member in senders}
         """Per other member with a contribution, the chunk that it must send next."""
         self._delivered_at = dict.fromkeys(senders, float("-inf"))
+        self._first_window = min(self._aggregator.window, part.count)
+        """The number of chunks that a member can send before the reducer may hold it back."""
+        self._first_window_seconds: dict[int, float] = {}
+        """Per member that has sent them, how long that took."""
         self._delays = {member: 0.0 for member in senders if member not in self._course.starts}
         """Per member that owes every chunk, the seconds for which it has delayed the others as part of a minority."""
         self._left_out: set[int] = set()
@@ -143,6 +149,8 @@ class PartitionState:
             if member in self._next_due:
                 self._next_due[member] = index + 1
                 self._delivered_at[member] = self._transport.now()
+                if index + 1 == self.part.first + self._first_window:
+                    self._first_window_seconds[member] = self._transport.now() - self._began
         self._arrived.pulse()
 
     def _drop(self, member: int) -> None:

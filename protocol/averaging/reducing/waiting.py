@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from statistics import median_low
 
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import Fault
@@ -70,6 +71,8 @@ class Waiting(PartitionState):
             silent_for = self._silent(member)
             if silent_for == math.inf:
                 self._drop(member)  # It has said that it leaves, perhaps because the round cannot commit.
+            elif is_pace_enforced and self._has_proved_slow(member, now):
+                self._drop(member)  # It would have been given a portion, had its link been known.
             elif waited > patience:
                 self._leave_out(member, f"no chunk {index} in {patience:.1f} s")
             elif silent_for > self._silence:
@@ -87,6 +90,23 @@ class Waiting(PartitionState):
                 timeout = min(timeout, until_behind)
             timeout = min(timeout, patience - waited, self._silence - silent_for)
         return timeout
+
+    def _has_proved_slow(self, member: int, now: float) -> bool:
+        """Return whether a member whose uplink was unknown has taken twice as long as most need for the partition.
+
+        Nobody is held back within the first window, so the time for that shows what a member's link can do.
+        """
+        if not self._is_paced or self._members[member].upload:
+            return False
+        if self._attester is not None:
+            senders = {*self._delays, self._me} - self._left_out - {member}
+            if not self._attester.is_enough(
+                [n for n, each in enumerate(self._members) if n in senders and each.weight]
+            ):
+                return False  # The chunks would stay empty without it.
+        first_windows = [self._first_window_seconds.get(sender, math.inf) for sender in self._delays]
+        usual_seconds = median_low(first_windows) * self.part.count / self._first_window
+        return now - max(self._began, self._floor()) > max(2 * usual_seconds, self._silence)
 
     def _late_at(self, index: int) -> float:
         """Return the time at which a chunk becomes late: the allowed delay plus the transfer time up to that chunk.

@@ -73,14 +73,14 @@ def _has_run_out(member: Member, manifest: Manifest) -> bool:
     return member.want >= max(manifest.round.first_lease // 2, 1)
 
 
-def is_narrow(context: Context, members: Sequence[Member]) -> bool:
+def is_narrow(context: Context, members: Sequence[Member], coordinator: str = "") -> bool:
     """Return :func:`omits_most` for the members of a roster."""
     contributors = [member.peer for member in members if member.weight]
     idle = [member.peer for member in members if not member.weight]
-    return omits_most(context, contributors, idle)
+    return omits_most(context, contributors, idle, coordinator)
 
 
-def omits_most(context: Context, contributors: Collection[str], idle: Collection[str]) -> bool:
+def omits_most(context: Context, contributors: Collection[str], idle: Collection[str], coordinator: str = "") -> bool:
     """Return whether a roster lacks at least half of the recent contributors, not counting those known to be gone.
 
     Such a roster could have a dishonest majority.
@@ -89,6 +89,7 @@ def omits_most(context: Context, contributors: Collection[str], idle: Collection
         context: The peer's context.
         contributors: The roster's members with tokens.
         idle: Its other members.
+        coordinator: Its coordinator, if that is another peer.
     """
     rules = context.manifest.round
     if not rules.nodes or rules.contributors <= 1:
@@ -100,7 +101,8 @@ def omits_most(context: Context, contributors: Collection[str], idle: Collection
     # A restarted peer has no work until a commit leases it samples, so as an idle member it is not expected.
     # A peer's record counts the tokens that it has contributed since its process started, so 0 shows a restart.
     restarted = {peer for peer, known in context.directory.known.items() if known.record and not known.record.tokens}
-    excused = set(idle) & {context.me, *restarted}
+    # A coordinator can list anybody as idle, but speaks for itself.
+    excused = set(idle) & {context.me, coordinator, *restarted}
     recent_contributors = set[str]().union(*context.rosters.contributors)
     expected = (recent_contributors & present) - excused
     included = expected.intersection(contributors)
