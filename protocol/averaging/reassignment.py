@@ -128,6 +128,10 @@ class Reassignment(RoundState, ABC):
     def _is_unmeasured(self, reducer: int) -> bool:
         return self._is_paced and reducer < len(self.members) and not self.seal.members[reducer].upload
 
+    def _is_only_late(self, reducer: int) -> bool:
+        """Return whether a stalled reducer is not at fault, because it is still there and has promised no rate."""
+        return self._is_unmeasured(reducer) and self._alive(reducer) and reducer not in self._distrusted
+
     # --- the leader's side
 
     def _replace_silent(self) -> None:
@@ -160,6 +164,8 @@ class Reassignment(RoundState, ABC):
             reducer = self.peers[part.reducer]
             self.failed_reducers[reducer] = None
             if is_fruitless:  # The reducer may have been the first to abort the round.
+                continue
+            if self._is_only_late(part.reducer):
                 continue
             self.faulty[reducer] = None
             if part.reducer not in self._distrusted:  # A distrusted reducer has already been reported.
@@ -291,7 +297,8 @@ class Reassignment(RoundState, ABC):
             return
         reducer = self.peers[self._reducer_of[key]]
         self.failed_reducers[reducer] = None
-        if self.around.transport.now() - self._progress[key] > self.silence:
+        has_stalled = self.around.transport.now() - self._progress[key] > self.silence
+        if has_stalled and not self._is_only_late(self._reducer_of[key]):
             self.faulty[reducer] = None
 
     def _stop_work(self, key: tuple[int, int]) -> None:

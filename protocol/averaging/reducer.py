@@ -62,7 +62,7 @@ class Reducer(Waiting, Serving):
         on_burst: Called with a member and the bytes that it sent before it first had to wait for this reducer.
         attester: Verifies the contributions and attests the averages, in a run with ``round.check``.
         throttle: Awaited with the bytes that each average takes to reach all members.
-        is_paced: Whether the round follows its faster majority.
+        unmeasured_wait: The seconds that a member which has stated no upload may take, however fast the others are.
     """
 
     def _set_up(self) -> None:

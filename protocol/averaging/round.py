@@ -15,6 +15,7 @@ See docs/spec/protocol.md, A round.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -226,6 +227,7 @@ class Round(Reassignment, Voting):
         course = self._course(part)
         # Members time their receipts from the seal, so a partition that was reassigned later sends none.
         sends_receipts = self._is_paced and part in self.seal.parts
+        window_left = self.started + around.window - around.transport.now()
         return Reducer(
             around.transport,
             self._chunks,
@@ -245,7 +247,7 @@ class Round(Reassignment, Voting):
             attester=self._attester(course),
             on_burst=self._acknowledge if sends_receipts else None,
             throttle=self._throttle,
-            is_paced=self._is_paced,
+            unmeasured_wait=max(window_left, self.silence) if self._is_paced else math.inf,
         )
 
     def _course(self, part: Part) -> Course:

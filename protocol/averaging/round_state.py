@@ -65,6 +65,8 @@ class Surroundings:
     relay: Relay = field(default_factory=Relay)
     usual: float = math.inf
     """The usual seconds between two rounds, which limit how far stated rates can stretch this one."""
+    window: float = 0.0
+    """The seconds for which the round can wait for a link of unknown speed, because nobody stops training for it."""
 
 
 def chunks_of(part: Part) -> range:

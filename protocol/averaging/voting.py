@@ -188,11 +188,11 @@ class Voting(EmptyAverages, Gathering):
 
     def _is_open(self, proposal: Proposal) -> bool:
         """Return whether this member has not refused a proposal, and doubts none of its reducers."""
-        if proposal.refused:
-            return False
-        if not self._doubted:
-            return True
-        return self._doubted.isdisjoint(self._attested_by.get(entry.hash) for entry in proposal.body.chunks)
+        return not (proposal.refused or self._has_doubted_average(proposal))
+
+    def _has_doubted_average(self, proposal: Proposal) -> bool:
+        reducers = (self._attested_by.get(entry.hash) for entry in proposal.body.chunks)
+        return bool(self._doubted) and not self._doubted.isdisjoint(reducers)
 
     def _expects_proposal(self) -> bool:
         """Return whether this member holds all averages and is waiting for an acceptable proposal."""
@@ -355,9 +355,13 @@ class Voting(EmptyAverages, Gathering):
         lost = self._lost_members() | self._overdue_voters()
         if self.signed is None and not self._excessive.isdisjoint(self.chunks):
             lost.add(self.me)  # This member abstains. If its vote is needed, leaving tells the others.
-        undecided = count - len(self._voters() | lost)
-        most_votes = max((len(proposal.votes) for proposal in self.proposals.values()), default=0)
-        if most_votes + undecided < needed:
+        undecided = set(range(count)) - self._voters() - lost
+        most_votes = len(undecided)  # What a new proposal could get.
+        for proposal in self.proposals.values():
+            # This member never signs the averages of a reducer that it doubts, and only its leaving tells the others.
+            signers = undecided - {self.me} if self._has_doubted_average(proposal) else undecided
+            most_votes = max(most_votes, len(proposal.votes) + len(signers))
+        if most_votes < needed:
             self.outcome.set_exception(
                 RoundVoid(f"{len(lost)} of {count} members are gone or do not sign, {needed} are needed")
             )

@@ -447,6 +447,7 @@ class CatchUp:
         self._context.replica.adopt(replica.state, replica.position, replica.rank, residual=keeps_progress)
         self._recent_commits.clear()
         self._trigger.left_chain()
+        self._context.penalties.left_chain()
         self._head_tracker.split.switched()
         self._bodies_ahead = {}
         await self._save_head(plan.head)

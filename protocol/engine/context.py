@@ -25,6 +25,7 @@ from atoll.protocol.membership.seats import FULL, SEAT, YIELDED, is_unseated, ma
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.deadline import encoded_size, slowest_link, transfer_seconds
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.pace import window_of
 from atoll.protocol.storage.store import Store
 from atoll.protocol.sync.anchor_gossip import AnchorTracker
 from atoll.protocol.sync.fetcher import Fetcher
@@ -160,6 +161,14 @@ class Context:
     def elapsed(self) -> float:
         """Return the seconds since this peer saw the last outer step, or since it started."""
         return self.period.elapsed()
+
+    def window(self) -> float:
+        """Return the seconds for which a round can stay open without costing training. A helper knows them too."""
+        if not self.manifest.trains_through:
+            return 0.0
+        # Before the first outer step, training has begun with the commit of the leases.
+        interval = self.period.longer() or self.transport.now() - self.base_since
+        return window_of(interval, self.layout.fragments)
 
     def _round_seconds(self) -> float:
         """Return the seconds that one round of a penalty lasts. That is at least the time since the last outer step."""

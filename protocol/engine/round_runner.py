@@ -422,6 +422,7 @@ class RoundRunner:
             checks=self.checks,
             previous=partial(self._previous_average, context.head, seal.fragment),
             relay=context.relay_of(seal.members),
+            window=context.window(),
         )
 
     def _previous_average(self, head: Head, fragment: int, index: int) -> bytes | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 
 from atoll.protocol.base.aio import Wakeup
@@ -45,7 +46,7 @@ class PartitionState:
         on_burst: Callable[[int, int], None] | None = None,
         attester: Attester | None = None,
         throttle: Callable[[int], Awaitable[None]] | None = None,
-        is_paced: bool = False,
+        unmeasured_wait: float = math.inf,
     ) -> None:
         self._transport = transport
         self._layout = layout
@@ -67,7 +68,7 @@ class PartitionState:
         self._on_burst = on_burst
         self._attester = attester
         self._throttle = throttle
-        self._is_paced = is_paced
+        self._unmeasured_wait = unmeasured_wait
         self._bursts: dict[int, Burst] = {}
         self._began = transport.now()
         self._low = part.first

@@ -92,11 +92,12 @@ class Waiting(PartitionState):
         return timeout
 
     def _has_proved_slow(self, member: int, now: float) -> bool:
-        """Return whether a member whose uplink was unknown has taken twice as long as most need for the partition.
+        """Return whether a member with an unknown uplink has used up its wait, and twice the time that most need.
 
         Nobody is held back within the first window, so the time for that shows what a member's link can do.
         """
-        if not self._is_paced or self._members[member].upload:
+        waited = now - max(self._began, self._floor())
+        if self._members[member].upload or waited <= self._unmeasured_wait:
             return False
         if self._attester is not None:
             senders = {*self._delays, self._me} - self._left_out - {member}
@@ -106,7 +107,7 @@ class Waiting(PartitionState):
                 return False  # The chunks would stay empty without it.
         first_windows = [self._first_window_seconds.get(sender, math.inf) for sender in self._delays]
         usual_seconds = median_low(first_windows) * self.part.count / self._first_window
-        return now - max(self._began, self._floor()) > max(2 * usual_seconds, self._silence)
+        return waited > 2 * usual_seconds
 
     def _late_at(self, index: int) -> float:
         """Return the time at which a chunk becomes late: the allowed delay plus the transfer time up to that chunk.

@@ -95,6 +95,10 @@ class Penalties:
         for (peer, role), reason in owed.items():
             self.impose(peer, role, reason)
 
+    def left_chain(self) -> None:
+        """Forget what peers owe on a chain that this peer leaves. They had probably left it first."""
+        self._owed.clear()
+
     def has(self, peer: PeerId, role: Role) -> bool:
         """Return whether a peer is not relied on in a role."""
         if (peer, role) in self._owed:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 
 import msgspec
@@ -195,6 +196,29 @@ def test_a_reducer_that_leaves_no_proof_loses_its_partitions_without_being_named
     later = [body for body in swarm.bodies()[1:] if swarm.name_of(body.seal.coordinator) != "p1"]
     assert later
     assert all("p1" not in reducers(swarm, body) and min(contributors(body)) == 4 for body in later)
+
+
+def test_a_reducer_that_refuses_its_evidence_does_not_get_the_time_of_a_slow_link(unsampled, monkeypatch):
+    monkeypatch.setattr(checking.Checking, "_evidence_seconds", lambda *_: 60.0)
+    swarm = dishonest(4, {"p1": "withhold"}).play(1)
+    sealed_at = next(at for at, _, fields in swarm.named("seal") if swarm.seals[fields["roster"]].parts)
+    reasons = {fields["reason"] for _, name, fields in swarm.named("refused") if name != "p1"}
+    assert any("closed every request" in reason for reason in reasons)
+    assert swarm.named("reassign")[0][0] - sealed_at < 2 * swarm.manifest.round.silence
+
+
+def test_a_member_votes_for_a_replacement_while_its_check_of_the_replaced_average_still_waits(unsampled, monkeypatch):
+    fetch = checking.Checking._fetch
+
+    async def slow_unless_leading(self, *args):
+        if self.me != self.leader():
+            await asyncio.sleep(60)
+        return await fetch(self, *args)
+
+    monkeypatch.setattr(checking.Checking, "_fetch", slow_unless_leading)
+    swarm = dishonest(5, {"p1": "withhold"}).play(1)
+    assert swarm.named("reassign")
+    assert swarm.named("void") == []
 
 
 def test_a_false_accusation_costs_the_accuser_and_not_the_accused(unsampled):

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from statistics import mean
 
 import numpy as np
 import pytest
 
-from atoll.protocol.diloco.robust import FULL
+from atoll.protocol.diloco.robust import FULL, Sizes, clip_centered
 from atoll.protocol.rules.offenders import ROUNDS, judged_of, standings
 from atoll.protocol.rules.shares import doubted_in, suspects_of
 
@@ -122,3 +123,15 @@ def test_a_dishonest_quarter_moves_the_model_no_further_with_leeway() -> None:
     before = furthest(5, USUAL)
     assert furthest(6, USUAL) == pytest.approx(before, rel=0.05)
     assert max(furthest(6, 2 * USUAL), furthest(6, SLOW)) < before
+
+
+@pytest.mark.parametrize(("leeway", "is_kept"), [(3.0, True), (1.0, False)])
+def test_the_noise_of_a_small_batch_does_not_count_as_opposing_the_others(leeway: float, is_kept: bool) -> None:
+    # Each update has noise of its own, and a little of one common direction. The last has a little of the opposite.
+    along = np.array([0.20, 0.21, 0.22, 0.23, -0.20])
+    updates = np.column_stack([along, np.eye(5)])
+    weights = [9, 9, 9, 9, 1]
+    sizes = replace(
+        Sizes.allowed(weights, weights, [20] * 5, [1] * 5), is_divided=True, leeway=np.array([1] * 4 + [leeway])
+    )
+    assert (clip_centered(updates @ updates.T, sizes).kept[-1] > 0.5) == is_kept

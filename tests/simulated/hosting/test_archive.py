@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from atoll.protocol.archive import archive
 from atoll.protocol.archive.history import INITIAL_FILE
 from atoll.protocol.archive.transfer import RemoteHistory
 from atoll.protocol.archive.verifier import Verifier
@@ -94,6 +95,27 @@ def test_an_archive_that_starts_at_a_checkpoint_keeps_the_commits_before_it():
         await until(swarm, lambda: bool(archived.events) and archived.archive.peer.is_loaded)
         assert (await archived.verify()).is_complete
         assert archived.history_disk.names("log")[0].startswith("log/000000000001-")
+
+    play(swarm, main)
+
+
+@pytest.mark.slow
+def test_an_archive_keeps_the_commits_that_nodes_prune_while_it_fetches_the_initial_state(monkeypatch):
+    swarm = swarm_of()
+    fetch = archive.fetch_initial
+
+    async def slowly(*args):
+        state = await fetch(*args)
+        await step(swarm, 17)
+        return state
+
+    monkeypatch.setattr(archive, "fetch_initial", slowly)
+    archived = Archived(swarm)
+
+    async def main():
+        await step(swarm, 20)
+        assert not swarm.life("p0").peer.store.reaches_start()
+        assert await archived.judge() == []
 
     play(swarm, main)
 

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from atoll.protocol.engine.conduct.penalties import Role
 from atoll.protocol.wire.messages import hash_of
 
 from ..support.anchored import until
@@ -114,3 +115,30 @@ def test_a_peer_that_knows_of_the_run_joins_no_round_that_would_restart_it() -> 
 
     swarm.network.run(main())
     assert swarm.violations == []
+
+
+def test_a_peer_that_changes_the_chain_learns_its_last_roster_and_penalises_nobody_for_the_old_one() -> None:
+    swarm = Swarm(manifest(budget={"rounds": 10**6}), seed=1)
+    left, right = ["p0", "p1", "p2"], ["p3", "p4"]
+    for name in left + right:
+        swarm.add(name)
+    known = []
+
+    def note_switch(name: str, event: str, fields: dict) -> None:
+        context = swarm.life("p3").peer._context
+        if name == "p3" and event == "digest" and any(who == name for _, who, _ in swarm.named("resync")) and not known:
+            known.append({swarm.name_of(member.peer) for member in context.rosters.members})
+            known.append(context.penalties.has(swarm.hosts["p4"].peer_id, Role.MEMBER))
+        if name == "p3" and event == "state" and fields["state"] == "joining" and len(swarm.commits) > 3:
+            context.penalties.miss(swarm.hosts["p4"].peer_id, Role.MEMBER, "it has left for the other chain")
+
+    async def main() -> None:
+        await until(swarm, lambda: len(swarm.commits) >= 3)
+        cut = swarm.network.cut(left, right)
+        await asyncio.sleep(12)
+        swarm.hooks.append(note_switch)
+        cut.heal()
+        await until(swarm, lambda: bool(known))
+
+    swarm.network.run(main())
+    assert known == [set(left), False]

@@ -8,6 +8,8 @@ from dataclasses import replace
 import pytest
 
 from atoll.protocol.membership import seats
+from atoll.protocol.rules.commits import contributed
+from atoll.protocol.wire.messages import hash_of
 
 from ...churn import parse
 from ...churn.scenarios import MBIT, Card, Scenario, world_of
@@ -112,3 +114,36 @@ def test_a_seat_that_was_yielded_is_taken_at_once(monkeypatch):
     violations(trial)
     assert trial.result.progress.time["behind"] < 0.2
     assert trial.result.progress.vacant < 0.01
+
+
+def first_round_seconds(cards, *, has_helper):
+    """Return how long the first round that averages takes, in which no link has been measured."""
+    trial = trial_of(cards, rounds=3)
+    swarm = trial.swarm
+    trial.server.caps = replace(trial.server.caps, is_helper=has_helper)
+    assert [text for text in trial.run().violations if "penalised" in text] == []
+    first = next(commit.body for commit in swarm.chain(swarm.best.id) if commit.body.chunks)
+    assert bool(first.seal.helpers) == has_helper
+    return swarm.committed_at[hash_of(first)] - swarm.sealed_at[hash_of(first.seal)]
+
+
+@pytest.mark.parametrize(("has_helper", "most"), [(True, 75), (False, 90)], ids=["it contributes", "it also reduces"])
+def test_a_link_that_proves_slow_does_not_set_the_length_of_the_first_round(has_helper, most):
+    slow = replace(USUAL, up=4 * MBIT)  # It needs two minutes for an update.
+    assert first_round_seconds([USUAL] * 5 + [slow], has_helper=has_helper) < most
+
+
+def test_a_link_that_is_little_slower_than_the_others_delivers_all_of_its_first_round():
+    trial = trial_of([replace(USUAL, up=6 * MBIT)] * 3 + [replace(USUAL, up=4 * MBIT)], rounds=3)
+    trial.run()
+    first = next(commit.body for commit in trial.swarm.chain(trial.swarm.best.id) if commit.body.chunks)
+    assert contributed(first.seal, first.chunks, trial.swarm.layout) == [1.0] * 4
+
+
+def test_an_open_port_whose_uplink_just_fits_into_a_round_does_not_coordinate():
+    trial = trial_of([USUAL] * 4 + [replace(USUAL, up=15 * MBIT, is_open=True)])
+    assert violations(trial, "penalised") == []
+    seals = list(trial.swarm.seals.values())[3:]
+    assert not any(seal.slow for seal in seals)
+    assert trial.result.progress.peers["p4"] > 0.95
+    assert "sim-p4" not in {seal.coordinator for seal in seals}

@@ -59,13 +59,18 @@ def test_who_becomes_a_member(weights, leases, roster):
         pytest.param("abcd", "", "", "", {"a": 120}, id="nobody can be called"),
         pytest.param("", "", "ab", "", {"c": 60, "d": 60}, id="failed reducers"),
         pytest.param("", "", "", "b", {"a": 40, "c": 40, "d": 40}, id="one link is not measured"),
-        pytest.param("", "", "", "bc", {"a": 30, "b": 30, "c": 30, "d": 30}, id="half of the links are not measured"),
+        pytest.param("", "", "", "bc", {"a": 60, "d": 60}, id="half of the links are not measured"),
     ],
 )
 def test_which_members_reduce(hidden, relayed, unfit, unmeasured, chunks):
     members = [member(peer, upload=0.0 if peer in unmeasured else MB, reachable=peer not in hidden) for peer in "abcd"]
     seal = seal_of(members, manifest_of(), unfit=set(unfit), is_relayed=lambda peer: peer in relayed)
     assert chunks_by_reducer(seal) == chunks
+
+
+def test_a_slow_half_does_not_reduce_alone_just_because_it_is_measured():
+    members = [member(peer, upload=0.0 if peer in "bc" else MB / 10) for peer in "abcd"]
+    assert chunks_by_reducer(seal_of(members, manifest_of())).keys() >= set("bc")
 
 
 @pytest.mark.parametrize(

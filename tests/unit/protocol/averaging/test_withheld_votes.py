@@ -51,6 +51,21 @@ def test_when_a_member_that_abstains_leaves_the_round(excessive, gone, leaves):
     assert run(main()) == leaves
 
 
+@pytest.mark.parametrize(("is_doubted", "leaves"), [(True, True), (False, False)], ids=["it refuses", "it may sign"])
+def test_a_member_leaves_if_the_only_proposal_that_could_commit_needs_a_vote_that_it_refuses(is_doubted, leaves):
+    async def main():
+        current = round_with_all_averages()
+        body = Mock(chunks=[ChunkEntry(digest, b"\x07") for digest in AVERAGES])
+        current.proposals[b"c" * 32] = Proposal(body, "2", votes={2: bytes(64)})
+        current._gone.add(1)
+        if is_doubted:
+            current._doubt(AVERAGES[0], "its reducer has left the round", Fault.GONE)
+        current._give_up_if_hopeless()
+        return current.outcome.done() and isinstance(current.outcome.exception(), RoundVoid)
+
+    assert run(main()) == leaves
+
+
 @pytest.mark.parametrize(
     ("first_proposed", "doubted"),
     [

@@ -1,4 +1,4 @@
-"""Whom a peer that catches up asks for the chunks of a commit."""
+"""Whom a peer that catches up asks for the chunks of a commit, and for a checkpoint."""
 
 import asyncio
 from unittest.mock import AsyncMock, Mock
@@ -6,10 +6,35 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from atoll.protocol.engine.catch_up import MAX_DONORS, CatchUp
+from atoll.protocol.sync.plan import Plan, Start
 
+from ..rules.counted_runs import commit
 from .contexts import context_at, head_at
 
 CROWD = [f"peer {number}" for number in range(2 * MAX_DONORS)]
+
+
+def catch_up_with(heights, uploads):
+    """Return a peer's parts that see others at these heights, and ``planned`` at 12."""
+    context = context_at(0.0)
+    context.stopping = False
+    context.rates.download = 1e6
+    context.messenger.failing = lambda peer: peer == "unreachable"
+    context.directory.known = {peer: Mock(record=Mock(upload=upload)) for peer, upload in uploads.items()}
+    claimed = {"planned": head_at(12)} | {peer: head_at(height) for peer, height in heights.items()}
+    other_parts = [Mock()] * 10
+    return CatchUp(context, Mock(claimed=claimed), *other_parts, arrived=AsyncMock()), context
+
+
+def delays_for(heights, uploads=None):
+    """Return the peers that are asked for the commit at height 12, each with its delay."""
+    catch_up, context = catch_up_with(heights, uploads or {})
+    context.fetcher.chunks = AsyncMock()
+    plan = Mock(donors=["planned"], head=head_at(12), path=[], offered={"planned": head_at(12)})
+    step = Mock(position=Mock(head=head_at(12)), commit=Mock(body=commit(context.manifest, [100] * 4)))
+    asyncio.run(catch_up._fetch(plan, step))
+    _, asked, _, delays = context.fetcher.chunks.call_args.args
+    return {peer: delays[peer] for peer in asked}
 
 
 @pytest.mark.parametrize(
@@ -21,15 +46,22 @@ CROWD = [f"peer {number}" for number in range(2 * MAX_DONORS)]
     ],
 )
 def test_which_peers_are_asked_besides_the_donors_of_the_plan(heights, donors):
-    context = context_at(0.0)
-    context.stopping = False
-    context.messenger.failing = lambda peer: peer == "unreachable"
-    context.fetcher.chunks = AsyncMock()
-    claimed = {"planned": head_at(12)} | {peer: head_at(height) for peer, height in heights.items()}
-    other_parts = [Mock()] * 10
-    catch_up = CatchUp(context, Mock(claimed=claimed), *other_parts, arrived=AsyncMock())
-    plan = Mock(donors=["planned"], head=head_at(12), path=[], offered={"planned": head_at(12)})
+    assert list(delays_for(heights)) == donors
 
-    asyncio.run(catch_up._fetch(plan, Mock(position=Mock(head=head_at(12)))))
-    _, asked, _ = context.fetcher.chunks.call_args.args
-    assert asked == donors
+
+def test_a_slow_uplink_is_asked_only_after_the_others_have_had_their_time():
+    delays = delays_for(dict.fromkeys(["fast", "unmeasured"], 12), uploads={"planned": 4e5, "fast": 2e6})
+    assert delays["planned"] > 0
+    assert delays["fast"] == delays["unmeasured"] == 0
+
+
+def test_a_checkpoint_comes_from_latecomers_too():
+    catch_up, context = catch_up_with({"fast": 12}, uploads={"planned": 4e5, "fast": 2e6})
+    context.fetcher.download = AsyncMock()
+    catch_up._restorer.rebuild = AsyncMock(return_value=Mock(position=Mock(head=head_at(12))))
+    checkpoint = Start(Mock(), b"", b"", ["planned"])
+
+    asyncio.run(catch_up._build_state(Plan(head_at(12), head_at(12), checkpoint, [], ["planned"])))
+    start, _, delays = context.fetcher.download.call_args.args
+    assert start.donors == ["planned", "fast"]
+    assert delays["planned"] > delays["fast"]

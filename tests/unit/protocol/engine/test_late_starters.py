@@ -74,3 +74,11 @@ def test_later_it_holds_back_by_the_steps_of_those_that_have_contributed(rosters
     rosters.own_entry = None
     (join if is_joined else apply)(rosters, lease_commit(steps))
     assert rosters.fewest_steps == fewest
+
+
+def test_it_holds_back_for_a_single_member_if_one_contribution_makes_a_round():
+    run = run_of(batch=16, rules={"inner_steps": 50, "overlap": 50, "nodes": 2, "quorum": 2})
+    rosters = PastRosters(Mock(manifest=run, me="3"))
+    apply(rosters, commit(run, [100] * 4))
+    join(rosters, lease_commit([140, 0, 0, 0]))
+    assert rosters.fewest_steps == 70

@@ -274,6 +274,15 @@ def test_a_coordinator_joins_a_later_rival_only_if_that_has_most_peers(busy, joi
     assert leader.election.prevails(SECOND, calling) == joins
 
 
+@pytest.mark.parametrize(("entered", "yields"), [("d", True), ("de", False)], ids=["two and two", "two and three"])
+def test_a_coordinator_yields_to_a_round_under_way_that_is_as_large_as_its_own(entered, yields):
+    leader = Candidate(LEADER)
+    leader.election._last_deadline = 60.0
+    calling = Calling(b"n" * 16, 11, head_at(10), set("bcd"), busy={"c": SECOND}, seen=Mock())
+    calling.entered = dict.fromkeys(entered, Mock())
+    assert leader.election.gives_way(calling, over=True) == yields
+
+
 def test_a_penalised_first_candidate_gets_reports_until_it_has_passed_its_turn():
     last = Candidate(LAST)
     last.context.penalties.impose(LEADER, Role.COORDINATOR, "a test")

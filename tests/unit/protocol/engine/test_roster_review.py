@@ -59,3 +59,9 @@ def test_a_roster_with_less_than_half_of_the_due_tokens_is_early(tokens, present
 )
 def test_a_roster_needs_most_of_the_six_recent_contributors(roster, present, expected):
     assert omits_most(context_of(present, recent_contributors="abcdef"), set(roster), idle=()) == expected
+
+
+@pytest.mark.parametrize(("coordinator", "expected"), [("d", False), ("b", True)], ids=["itself", "another member"])
+def test_only_its_coordinator_can_say_that_a_contributor_has_no_work(coordinator, expected):
+    context = context_of("abcd", recent_contributors="abcd")
+    assert omits_most(context, {"a", "b"}, idle={"d"}, coordinator=coordinator) == expected

@@ -69,6 +69,8 @@ def test_a_budget_of_steps_counts_all_that_was_averaged_and_skips_nothing():
         (1, 5, 2000, 300, 8),  # 3,200 / 400 = 8
         (1, 5, 4000, 100, 6),  # The tokens would make step 11, but 50 inner steps are only one round.
         (1, 5, 4000, 102, 7),  # 51 inner steps begin a second one.
+        (1, 5, 4000, 150, 7),
+        (1, 5, 4000, 152, 8),  # Each further round needs over half of the 50 steps.
         (1, 17, 6800, 900, 20),  # Never beyond the end.
         (1, 17, 6800, 260, 20),  # 2 % of the budget is left.
         (1, 17, 6800, 255, 19),  # More is left, and gets another round.
