@@ -81,10 +81,8 @@ class PartitionState:
         self._next_due = {member: self._course.start(member) for member in senders}
         """Per other member with a contribution, the chunk that it must send next."""
         self._delivered_at = dict.fromkeys(senders, float("-inf"))
-        self._first_window = min(self._aggregator.window, part.count)
-        """The number of chunks that a member can send before the reducer may hold it back."""
-        self._first_window_seconds: dict[int, float] = {}
-        """Per member that has sent them, how long that took."""
+        self._seconds_needed = dict.fromkeys(senders, math.inf)
+        """Per member, its time for the whole partition at the best pace that it has shown since the start."""
         self._delays = {member: 0.0 for member in senders if member not in self._course.starts}
         """Per member that owes every chunk, the seconds for which it has delayed the others as part of a minority."""
         self._left_out: set[int] = set()
@@ -150,8 +148,8 @@ class PartitionState:
             if member in self._next_due:
                 self._next_due[member] = index + 1
                 self._delivered_at[member] = self._transport.now()
-                if index + 1 == self.part.first + self._first_window:
-                    self._first_window_seconds[member] = self._transport.now() - self._began
+                seconds = (self._transport.now() - self._began) * self.part.count / (index + 1 - self.part.first)
+                self._seconds_needed[member] = min(self._seconds_needed[member], seconds)
         self._arrived.pulse()
 
     def _drop(self, member: int) -> None:

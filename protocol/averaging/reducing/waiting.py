@@ -92,10 +92,7 @@ class Waiting(PartitionState):
         return timeout
 
     def _has_proved_slow(self, member: int, now: float) -> bool:
-        """Return whether a member with an unknown uplink has used up its wait, and twice the time that most need.
-
-        Nobody is held back within the first window, so the time for that shows what a member's link can do.
-        """
+        """Return whether a member with an unknown uplink has used up its wait, and twice the time that most need."""
         waited = now - max(self._began, self._floor())
         if self._members[member].upload or waited <= self._unmeasured_wait:
             return False
@@ -105,9 +102,7 @@ class Waiting(PartitionState):
                 [n for n, each in enumerate(self._members) if n in senders and each.weight]
             ):
                 return False  # The chunks would stay empty without it.
-        first_windows = [self._first_window_seconds.get(sender, math.inf) for sender in self._delays]
-        usual_seconds = median_low(first_windows) * self.part.count / self._first_window
-        return waited > 2 * usual_seconds
+        return waited > 2 * median_low(self._seconds_needed[sender] for sender in self._delays)
 
     def _late_at(self, index: int) -> float:
         """Return the time at which a chunk becomes late: the allowed delay plus the transfer time up to that chunk.
