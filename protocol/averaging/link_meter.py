@@ -20,6 +20,8 @@ from atoll.protocol.wire.messages import Commit, Seal, size_of
 LATE = 1 / waits.LATENCY.part
 BRIEF = waits.COLD_START.times
 
+ON_TIME = 1.5
+"""A round is on time if it takes at most this multiple of what the stated rates predict."""
 _MIN_SECONDS = 1e-3
 """The shortest time by which bytes are divided, so that every rate is finite."""
 
@@ -151,7 +153,10 @@ class LinkMeter:
             round_rate = self._round_rate(account)
             download = max(download, round_rate)
             if due:
-                upload = max(upload, round_rate)
+                # Without receipts, as for a sole reducer, a round that was on time says nothing against its rate.
+                is_on_time = self.committed_at <= ON_TIME * self._allowed
+                kept_rate = self._seal.members[self._me].upload / account.load if is_on_time else 0.0
+                upload = max(upload or kept_rate, round_rate)
 
         # A short round is easily distorted, for example by a new connection.
         is_sure = is_slow or account.seconds > waits.COLD_START(self._silence)

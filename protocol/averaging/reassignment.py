@@ -202,7 +202,8 @@ class Reassignment(RoundState, ABC):
         if fast := [member for member in direct if member not in self._maybe_slow]:
             direct = fast
         # The leader comes first, because it is the one member that everybody knows to be alive.
-        direct.sort(key=lambda member: member != self.me)
+        # If its own link is unmeasured, it comes last, because that link may be why the others seem late.
+        direct.sort(key=lambda member: (member != self.me) != self._is_unmeasured(self.me))
 
         if self.around.manifest.protocol < MERGING_PROTOCOL:  # The first release cannot use a relay.
             return direct, []

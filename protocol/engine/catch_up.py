@@ -339,7 +339,7 @@ class CatchUp:
         wire = self._layout.wire(body.fragment, body.seal.rank)
         size = encoded_size(wire, self._context.manifest.codec.format, body.seal.members)
         delays = self._donors(plan.donors, head, size)
-        work = self._fetcher.chunks(body, list(delays), self._store.chunk, delays)
+        work = self._fetcher.chunks(body, list(delays), self._store.chunk, delays, is_new=False)
         return await self._download(_having(plan, head), work)
 
     def _donors(self, planned: Sequence[PeerId], head: Head, size: int) -> dict[PeerId, float]:

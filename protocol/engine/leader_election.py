@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable
 from itertools import takewhile
-from statistics import median_high
+from statistics import median_high, median_low
 from typing import NamedTuple
 
 from atoll.protocol.averaging.roster_builder import Calling
@@ -318,7 +318,11 @@ class LeaderElection:
             in_its_round = {peer for peer, named in calling.busy.items() if named == coordinator}
             in_its_round.add(coordinator)  # Count the coordinator too, whose answer may be stuck behind its uploads.
             has_last_roster = 2 * len(in_its_round & self._last_roster.keys()) > len(self._last_roster)
-            if has_last_roster or len(in_its_round) > len(calling.entered):
+            # A single false claim can make a small round, so that counts only if nothing speaks against it.
+            is_credible = coordinator in self._directory.known and not any(
+                self._penalties.has(peer, Role.MEMBER) for peer in in_its_round
+            )
+            if has_last_roster or (is_credible and len(in_its_round) > len(calling.entered)):
                 return True
         return False
 
@@ -420,14 +424,14 @@ class LeaderElection:
         """Remember which members of a committed roster are reachable or slow, and pass it on to :attr:`rosters`."""
         self.rosters.note(seal)
         self._last_roster = {member.peer: member.reachable for member in seal.members}
-        peers = [PeerId(member.peer) for member in seal.members]
-        if seal.parts:
-            self._lease_rounds_led.clear()
-            self._last_deadline = seal.deadline
-            # The roster replaces what we knew about its members. Other peers stay as they were.
-            self.slow = self.slow.difference(peers) | {peers[number] for number in seal.slow}
-        else:
+        if not seal.parts:
             self._lease_rounds_led[PeerId(seal.coordinator)] += 1
+            return  # A round that only grants leases shows nothing about links.
+        self._lease_rounds_led.clear()
+        self._last_deadline = seal.deadline
+        # The roster replaces what we knew about its members. Other peers stay as they were.
+        peers = [PeerId(member.peer) for member in seal.members]
+        self.slow = self.slow.difference(peers) | {peers[number] for number in seal.slow}
         self._demoted = self._demoted.difference(peers) | self._slow_by_own_word(seal)
         if not self._has_other_coordinator(seal):
             self._demoted = set()
@@ -446,8 +450,9 @@ class LeaderElection:
             if member.peer in self.slow and (link.upload < min_upload or link.download < min_download)
         }
         if self._context.manifest.trains_through:
-            # A round that is trained through waits for far slower links, without listing them as slow.
-            slow.update(map(PeerId, slow_uplinks(seal.members)))
+            # A round that is trained through waits for far slower links, without listing them as slow. Take the
+            # lower median, because a minority that overstates its rates would gain the turns of those it demotes.
+            slow.update(map(PeerId, slow_uplinks(seal.members, median_low)))
         return slow
 
     def _has_other_coordinator(self, seal: Seal) -> bool:

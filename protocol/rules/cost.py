@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -116,10 +116,12 @@ def links_of(members: Sequence[Member]) -> list[Link]:
     return completed([Link(member.upload, member.download) for member in members])
 
 
-def slow_uplinks(members: Sequence[Member]) -> set[str]:
-    """Return the members that state less than half the median upload rate."""
+def slow_uplinks(
+    members: Sequence[Member], median: Callable[[list[float]], float] = statistics.median_high
+) -> set[str]:
+    """Return the members that state less than half the ``median`` upload rate."""
     uploads = [link.upload for link in links_of(members)]
-    usual = statistics.median_high(uploads)
+    usual = median(uploads)
     return {member.peer for member, upload in zip(members, uploads, strict=True) if 2 * upload < usual}
 
 

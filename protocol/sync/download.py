@@ -86,17 +86,21 @@ class Downloader:
         donors: Sequence[PeerId],
         deliver: Callable[[int, bytes], None],
         delays: Mapping[PeerId, float] | None = None,
+        *,
+        is_new: bool = True,
     ) -> None:
         """Fetch all pieces, and call ``deliver(index, data)`` for each one in a worker thread.
 
-        A peer in ``delays`` is asked only after so many seconds. If it lacks a piece, it gets that time again.
+        A peer in ``delays`` is asked only after so many seconds, or once all others have failed. If it lacks a piece
+        that ``is_new``, and so may still reach it, it gets that time again.
 
         Raises:
             TransportError: Pieces are still missing and no serving peer is left.
         """
         if not pieces:
             return
-        collection = _Collection(self.transport, pieces, self.trusted(donors), deliver, self.progress, delays or {})
+        trusted = self.trusted(donors)
+        collection = _Collection(self.transport, pieces, trusted, deliver, self.progress, delays or {}, is_new)
         loop = asyncio.get_running_loop()
         count = min(self.parallel, len(collection.spare))
         slots = [loop.create_task(self._slot(collection), name=f"fetch {i}") for i in range(count)]
@@ -129,7 +133,7 @@ class Downloader:
             try:
                 await self._work(collection, peer)
             except Declined as error:
-                if error.is_missing and collection.delays.get(peer):
+                if error.is_missing and collection.is_new and collection.delays.get(peer):
                     self._back_off(collection, peer, collection.delays[peer])
                 elif error.retry:
                     will_retry = self._back_off(collection, peer)
@@ -142,6 +146,7 @@ class Downloader:
                 again = fault is Fault.GONE or (fault is Fault.SLOW and collection.tries.get(peer) == 0)
                 if again and self.transport.now() - collection.heard() < self.silence:
                     self._back_off(collection, peer)
+            collection.working.discard(peer)
 
     def _back_off(self, collection: _Collection, peer: PeerId, least: float = 0.0) -> bool:
         """Schedule a retry of a peer after a growing delay, of at least ``least`` seconds.
@@ -207,7 +212,10 @@ class _Collection:
     deliver: Callable[[int, bytes], None]
     progress: Callable[[int, int], None]
     delays: Mapping[PeerId, float]
+    is_new: bool = True
     left: int = 0
+    working: set[PeerId] = field(default_factory=set)
+    """The peers that are being asked."""
     spare: dict[PeerId, float] = field(default_factory=dict)
     """The peers that are not in use, each with the earliest time at which it may be asked."""
     tries: dict[PeerId, int] = field(default_factory=dict)
@@ -249,8 +257,11 @@ class _Collection:
         while self.left and self.spare:
             peer = min(self.spare, key=self.spare.__getitem__)
             wait = self.spare[peer] - self.transport.now()
-            if wait <= 0:
+            # A first delay only gives other peers their time, so it ends when none is asked or will be asked again.
+            is_last_resort = not self.working and self.tries.keys().isdisjoint(self.spare)
+            if wait <= 0 or is_last_resort:
                 del self.spare[peer]
+                self.working.add(peer)
                 return peer
             await self.news(wait)
         return None

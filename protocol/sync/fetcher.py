@@ -112,7 +112,7 @@ class Fetcher(Planner):
                 size = blob_span(self._layout, index)[1]
                 pieces.append(Piece(index, blob_hash, GetBlob(start.position.head.id, index), size))
         try:
-            await self._downloader.collect(pieces, start.donors, blobs.write, delays)
+            await self._downloader.collect(pieces, start.donors, blobs.write, delays, is_new=False)
         finally:
             self.blobs += sum(piece.done for piece in pieces)
 
@@ -134,10 +134,12 @@ class Fetcher(Planner):
         donors: Sequence[PeerId],
         have: Callable[[bytes], bytes | None] = lambda chunk_hash: None,
         delays: Mapping[PeerId, float] | None = None,
+        *,
+        is_new: bool = True,
     ) -> list[bytes]:
         """Fetch and verify all averaged chunks of a body. Raises :class:`TransportError` if no peer is left.
 
-        ``delays`` are as in :meth:`.download.Downloader.collect`.
+        ``delays`` and ``is_new`` are as in :meth:`.download.Downloader.collect`.
         """
         found: dict[int, bytes] = {}
         pieces = []
@@ -149,7 +151,7 @@ class Fetcher(Planner):
             else:
                 limit = size_limit(self._codec, part.size(index), len(body.seal.members), self._manifest.merging)
                 pieces.append(Piece(index, entry.hash, GetChunk(entry.hash), limit))
-        await self._downloader.collect(pieces, donors, found.__setitem__, delays)
+        await self._downloader.collect(pieces, donors, found.__setitem__, delays, is_new=is_new)
         return [found[index] for index in range(len(body.chunks))]
 
     async def chunk(self, chunk_hash: bytes, donors: Sequence[PeerId]) -> bytes:

@@ -67,6 +67,8 @@ RECEIPTS = [(0.1, 4000), (1.0, 4000), (6.0, 4000)]
     [
         pytest.param({}, 18_000 / 6, False, id="it kept up"),
         pytest.param({"me": 0}, 18_000 / 6, False, id="a partition does not raise the rate"),
+        pytest.param({"stated": 50_000.0}, 50_000, False, id="a round on time does not lower the stated rate"),
+        pytest.param({"stated": 50_000.0, "seconds": 18.0, "committed_at": 18.0}, 1000, False, id="a late one does"),
         pytest.param({"load": 2.0}, 2 * 18_000 / 6, False, id="another round shared the link"),
         pytest.param({"weight": 0, "delivered": 0}, 0, False, id="it had nothing to send"),
         pytest.param({"receipts": RECEIPTS}, 8000, False, id="the best receipt from the median on"),

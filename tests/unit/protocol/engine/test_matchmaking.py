@@ -283,6 +283,14 @@ def test_a_coordinator_yields_to_a_round_under_way_that_is_as_large_as_its_own(e
     assert leader.election.gives_way(calling, over=True) == yields
 
 
+def test_a_coordinator_does_not_yield_to_a_small_round_of_an_invented_peer():
+    leader = Candidate(LEADER)
+    leader.election._last_deadline = 60.0
+    calling = Calling(b"n" * 16, 11, head_at(10), set("bcd"), busy={"c": "invented"}, seen=Mock())
+    calling.entered = {"d": Mock()}
+    assert not leader.election.gives_way(calling, over=True)
+
+
 def test_a_penalised_first_candidate_gets_reports_until_it_has_passed_its_turn():
     last = Candidate(LAST)
     last.context.penalties.impose(LEADER, Role.COORDINATOR, "a test")

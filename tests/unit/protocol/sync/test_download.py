@@ -1,0 +1,50 @@
+"""When a donor with a delay is asked. Each donor's part is played by a script."""
+
+import asyncio
+import random
+from unittest.mock import Mock
+
+import pytest
+
+from atoll.protocol.base.errors import PeerMisbehaved, TransportError
+from atoll.protocol.sim.loop import run
+from atoll.protocol.sync.client import Declined
+from atoll.protocol.sync.download import Downloader, Piece
+
+DELAY = 1000.0
+
+
+def requests(slow_lacks_it, fast_fails_after, **options):
+    """Return when each donor is asked for a piece that none of them delivers."""
+    asked = []
+
+    class Scripted(Downloader):
+        async def _work(self, collection, peer):
+            asked.append((peer, self.transport.now()))
+            if peer == "fast":
+                await asyncio.sleep(fast_fails_after)
+            elif slow_lacks_it:
+                raise Declined("it does not have that", is_missing=True)
+            raise PeerMisbehaved("wrong data")
+
+    async def main():
+        transport = Mock(now=asyncio.get_running_loop().time, random=random.Random(0))
+        downloader = Scripted(
+            transport, silence=5.0, patience=10.0, parallel=4, window=4, progress=Mock(), joins=lambda: False,
+            trusted=list, drop=Mock(),
+        )  # fmt: skip
+        with pytest.raises(TransportError):
+            await downloader.collect([Piece(0, b"", Mock(), 1)], ["fast", "slow"], Mock(), {"slow": DELAY}, **options)
+
+    run(main())
+    return [round(at) for peer, at in asked if peer == "slow"]
+
+
+@pytest.mark.parametrize(("fast_fails_after", "asked_at"), [(30.0, 30), (2 * DELAY, DELAY)])
+def test_a_delay_ends_when_no_other_donor_is_left(fast_fails_after, asked_at):
+    assert requests(False, fast_fails_after) == [asked_at]
+
+
+@pytest.mark.parametrize(("is_new", "asked_at"), [(True, [30, 1030, 2030, 3030]), (False, [30])])
+def test_only_a_new_piece_is_awaited_from_a_donor_that_lacks_it(is_new, asked_at):
+    assert requests(True, 30.0, is_new=is_new) == asked_at
