@@ -304,7 +304,7 @@ class LeaderElection:
         return True
 
     def _is_other_round_under_way(self, calling: Calling) -> bool:
-        """Return whether one other round, which may still commit, has most of the last roster or is as large as ours.
+        """Return whether one other round, which may still commit, has most of the last roster or outnumbers ours.
 
         We then yield, because a second round on the same base would only fork the run. On slow links the other round
         can take many failure timeouts, so we allow it as long as the deadline of the last committed round.
@@ -317,14 +317,20 @@ class LeaderElection:
                 continue
             in_its_round = {peer for peer, named in calling.busy.items() if named == coordinator}
             in_its_round.add(coordinator)  # Count the coordinator too, whose answer may be stuck behind its uploads.
-            has_last_roster = 2 * len(in_its_round & self._last_roster.keys()) > len(self._last_roster)
-            # A single false claim can make a small round, so that counts only if nothing speaks against it.
-            is_credible = coordinator in self._directory.known and not any(
-                self._penalties.has(peer, Role.MEMBER) for peer in in_its_round
-            )
-            if has_last_roster or (is_credible and len(in_its_round) > len(calling.entered)):
+            if 2 * len(in_its_round & self._last_roster.keys()) > len(self._last_roster):
+                return True
+            if self._outnumbers(coordinator, in_its_round, calling):
                 return True
         return False
+
+    def _outnumbers(self, rival: PeerId, in_its_round: set[PeerId], calling: Calling) -> bool:
+        """Return whether a rival has more peers than our call, or as many and wins the tie."""
+        # A single false claim can make a small round, so it counts only if nothing speaks against it.
+        if rival not in self._directory.known or any(self._penalties.has(peer, Role.MEMBER) for peer in in_its_round):
+            return False
+        ours = len(calling.entered) + 1
+        wins_tie = calling.leases or self.earlier(rival, self._me)
+        return len(in_its_round) > ours or (len(in_its_round) == ours and wins_tie)
 
     def note_busy(self, calling: Calling) -> None:
         """Stop relying on the expected peers that still claimed to be busy when our matchmaking ended."""

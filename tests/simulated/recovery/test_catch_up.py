@@ -297,12 +297,12 @@ def test_an_interrupted_catch_up_keeps_local_progress() -> None:
                 way.extend(step.position.head.height for step in found.steps)
             return found
 
-        async def fail(body: Any, *args: Any) -> Any:
+        async def fail(body: Any, *args: Any, **options: Any) -> Any:
             if way:
                 asked.append(body.height)
                 if len(asked) == 2:
                     raise TransportError("the donors are gone")
-            return await chunks(body, *args)
+            return await chunks(body, *args, **options)
 
         peer.fetcher.plan, peer.fetcher.chunks = find, fail
 
@@ -377,11 +377,11 @@ def test_a_fast_forward_after_leaving_mid_round_keeps_progress_only_with_its_ave
     def lose(peer: Any) -> None:
         chunks, own = peer.fetcher.chunks, peer.head.height
 
-        async def fail(body: Any, *args: Any) -> Any:
+        async def fail(body: Any, *args: Any, **options: Any) -> Any:
             asked.append(body.height - own)
             if gone and body.height == own + 1:
                 raise TransportError("they are gone")
-            return await chunks(body, *args)
+            return await chunks(body, *args, **options)
 
         peer.fetcher.chunks = fail
 
@@ -457,10 +457,10 @@ def test_an_often_interrupted_download_resumes_without_growing_backoff() -> None
     def break_off(peer: Any) -> None:
         fetch = peer.fetcher.checkpoint
 
-        async def one(begun: Start, download: Download) -> None:
+        async def one(begun: Start, download: Download, delays: Any) -> None:
             missing = [index for index in range(2 * swarm.layout.count) if not download.have(index)]
             rest = SimpleNamespace(have=lambda index: index not in missing[:1], write=download.write)
-            await fetch(begun, rest)
+            await fetch(begun, rest, delays)
             if len(missing) > 1:
                 broke.append(swarm.network.loop.time())
                 raise TransportError("the line is down")

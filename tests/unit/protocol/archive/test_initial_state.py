@@ -17,14 +17,13 @@ from atoll.protocol.archive import archive
         pytest.param({"slow": 1e4, "unreachable": 1e7}, "slow", id="one that can be reached"),
     ],
 )
-def test_the_uplink_counts_for_more_than_the_newest_head(monkeypatch, uploads, donor):
-    fetch_initial = AsyncMock()
-    monkeypatch.setattr(archive, "fetch_initial", fetch_initial)
+def test_the_uplink_counts_for_more_than_the_newest_head(uploads, donor):
     records = {peer: Mock(upload=upload, head=Mock(height=9)) for peer, upload in uploads.items()}
     records["slow"].head.height = 10
     empty_archive = Mock(records=records, _transport=Mock(random=random.Random(0), offload=AsyncMock()))
     empty_archive.peer.messenger.failing = lambda peer: peer == "unreachable"
+    empty_archive._donors = lambda: archive.Archive._donors(empty_archive)
+    empty_archive._fetch_initial = AsyncMock()
 
     asyncio.run(archive.Archive._look_for_state(empty_archive))
-    _, _, asked = fetch_initial.call_args.args
-    assert asked == donor
+    empty_archive._fetch_initial.assert_awaited_once_with(donor)

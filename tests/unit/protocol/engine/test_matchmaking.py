@@ -274,21 +274,22 @@ def test_a_coordinator_joins_a_later_rival_only_if_that_has_most_peers(busy, joi
     assert leader.election.prevails(SECOND, calling) == joins
 
 
-@pytest.mark.parametrize(("entered", "yields"), [("d", True), ("de", False)], ids=["two and two", "two and three"])
-def test_a_coordinator_yields_to_a_round_under_way_that_is_as_large_as_its_own(entered, yields):
-    leader = Candidate(LEADER)
-    leader.election._last_deadline = 60.0
-    calling = Calling(b"n" * 16, 11, head_at(10), set("bcd"), busy={"c": SECOND}, seen=Mock())
+@pytest.mark.parametrize(
+    ("me", "rival", "entered", "yields"),
+    [
+        pytest.param(LEADER, SECOND, "", True, id="two against one"),
+        pytest.param(SECOND, LEADER, "d", True, id="two against two, and the rival is earlier"),
+        pytest.param(LEADER, SECOND, "d", False, id="two against two, and the rival is later"),
+        pytest.param(SECOND, LEADER, "de", False, id="two against three"),
+        pytest.param(LEADER, "invented", "", False, id="a rival that nobody knows"),
+    ],
+)
+def test_a_coordinator_yields_to_a_larger_round_under_way(me, rival, entered, yields):
+    candidate = Candidate(me)
+    candidate.election._last_deadline = 60.0
+    calling = Calling(b"n" * 16, 11, head_at(10), set("cd"), busy={"c": rival}, seen=Mock())
     calling.entered = dict.fromkeys(entered, Mock())
-    assert leader.election.gives_way(calling, over=True) == yields
-
-
-def test_a_coordinator_does_not_yield_to_a_small_round_of_an_invented_peer():
-    leader = Candidate(LEADER)
-    leader.election._last_deadline = 60.0
-    calling = Calling(b"n" * 16, 11, head_at(10), set("bcd"), busy={"c": "invented"}, seen=Mock())
-    calling.entered = {"d": Mock()}
-    assert not leader.election.gives_way(calling, over=True)
+    assert candidate.election._is_other_round_under_way(calling) == yields
 
 
 def test_a_penalised_first_candidate_gets_reports_until_it_has_passed_its_turn():
