@@ -60,8 +60,9 @@ class Accounts:
         self._shortened_by = [0] * count
         """Per fragment, the counted steps minus the contribution's length. It is positive after stale work was scaled
         down, and negative while chunks are waiting."""
-        self._steps_before_commit = [0] * count
-        """Per fragment, the uncommitted steps that were taken before its last commit."""
+        self._steps_before_round = [0] * count
+        """Per fragment, the uncommitted steps from before its last round. A member counts that round from its freeze,
+        and any other peer from the commit."""
         self._early = [early(fragment, due, count, self.inner_steps) for fragment in range(count)]
 
     def progress(self, of: Progress, fragment: int) -> Progress:
@@ -117,9 +118,9 @@ class Accounts:
         """Measure a contribution of ``steps`` steps for :meth:`atoll.protocol.diloco.staleness.Stale.share`.
 
         Returns:
-            The length of its pseudo-gradient in steps, and the steps taken since the fragment's last commit.
+            The length of its pseudo-gradient in steps, and the steps taken since the fragment's last round.
         """
-        return max(steps - self._shortened_by[fragment], 0), max(steps - self._steps_before_commit[fragment], 0)
+        return max(steps - self._shortened_by[fragment], 0), max(steps - self._steps_before_round[fragment], 0)
 
     def shorten(self, steps: int, fragment: int, share: float) -> None:
         """Record that the pseudo-gradient of a contribution of ``steps`` steps was scaled down to ``share``."""
@@ -192,4 +193,5 @@ class Accounts:
         self._shortened_by[fragment] = left(self._shortened_by[fragment], share) - waiting_length
         if not leases:
             steps_on_island = left(now.steps, share, of.steps if of is not None else None)
-            self._steps_before_commit[fragment] = steps_on_island + self._more[fragment].steps
+            steps_since_freeze = max(now.steps - of.steps, 0) if of is not None and not overwrite else 0
+            self._steps_before_round[fragment] = steps_on_island + self._more[fragment].steps - steps_since_freeze

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import Fault, PeerMisbehaved
+from atoll.protocol.rules.averaged_chunk import includes, is_empty
 from atoll.protocol.rules.cost import Routes, cut, divide
 from atoll.protocol.rules.deadline import chunk_seconds, transfer_seconds
 from atoll.protocol.rules.versions import MERGING_PROTOCOL
@@ -230,17 +231,35 @@ class Reassignment(RoundState, ABC):
 
     # --- every member's side
 
+    def _depose_lagging_leader(self) -> None:
+        """Stop following a leader that most of the other reducers have left out, although they waited for it.
+
+        Its link has proved slow. It would see the others stall, and take their chunks instead of giving up its own.
+        """
+        leader = self.leader()
+        if not self.seal.members[leader].weight or leader in self._slow:
+            return
+        others = [part for part in self.seal.parts if part.reducer != leader]
+        without_it = [part for part in others if self._leaves_out(part, leader)]
+        if len(without_it) > 1 and 2 * len(without_it) > len(others):
+            self._deposed.add(leader)
+
+    def _leaves_out(self, part: Part, member: int) -> bool:
+        """Return whether an average of a partition has arrived that has contributors, but not this member."""
+        averages = (self.held[digest] for index in chunks_of(part) if (digest := self.chunks[index]) is not None)
+        return any(not is_empty(data) and not includes(data, member) for data in averages)
+
     def _may_lead(self, sender: int) -> bool:
-        """Return whether ``sender`` may act as leader, because every member before it is gone, silent or doubted.
+        """Return whether ``sender`` may act as leader, because every member before it is gone, silent or unfit.
 
         Half the failure timeout is enough, since the sender may have last heard them a little earlier than we did.
         """
         for member in self._leader_order:
             if member == sender:
-                return True
+                return sender not in self._deposed
             silent_for = self.around.messenger.silent_for(self.peers[member], self.started)
-            is_out = member in self._gone or member in self._doubted or silent_for >= waits.SUSPICIOUS(self.silence)
-            if member == self.me or not is_out:
+            is_absent = member in self._gone or silent_for >= waits.SUSPICIOUS(self.silence)
+            if member == self.me or (self._is_fit_to_lead(member) and not is_absent):
                 return False
         return False
 

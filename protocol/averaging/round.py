@@ -514,6 +514,7 @@ class Round(Reassignment, Voting):
             if self._turn_at is None and self._in_turn():
                 self._turn_at = self.around.transport.now()
 
+            self._depose_lagging_leader()
             if self.leader() == self.me:
                 # Nothing is acknowledged, so the leader repeats its reassignments and its proposal.
                 now = self.around.transport.now()

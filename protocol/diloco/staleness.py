@@ -64,8 +64,8 @@ class Stale:
         Args:
             age: The number of rounds that the contribution has missed.
             length: Its length in inner steps, excluding steps that were already scaled away.
-            since: The inner steps since the fragment's last commit. After aborted rounds this exceeds ``inner_steps``,
-                and the other peers' contributions are longer too.
+            since: The inner steps since the fragment's last round. After a long or aborted round this exceeds
+                ``inner_steps``, and the other peers' contributions are longer too.
         """
         if self.rule != "shorten" or not age:
             return 1.0

@@ -291,8 +291,8 @@ class IslandControl:
                 # removed from the local weights.
                 return 1.0
         rule = replace(self._manifest.stale, inner_steps=self.accounts.inner_steps)
-        length, steps_since_commit = self.accounts.length(steps, fragment)
-        share = rule.share(self.accounts.age(fragment), length, steps_since_commit)
+        length, steps_since_round = self.accounts.length(steps, fragment)
+        share = rule.share(self.accounts.age(fragment), length, steps_since_round)
         # A slow member sends only some chunks in each round, yet each commit resets its step count. Its unsent chunks
         # may thus hold 80 steps (`length`) while it states 20 (`steps`). Whatever `round.stale` says, scale the update
         # by 20/80, or it would be clipped.

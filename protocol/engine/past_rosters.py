@@ -104,6 +104,8 @@ class PastRosters:
         # This peer's part of the batch
         self._speeds: dict[str, float] = {}
         """Each peer's training speed in its last whole round, on a scale where the first measured median is 1."""
+        self._on_time: set[str] = set()
+        """The members that were training when the last round that averaged was sealed."""
         self._late_starters: set[str] = set()
         """The peers that got their samples in the middle of this round. Their work says nothing about their speed."""
         self.share = 0.0
@@ -302,6 +304,7 @@ class PastRosters:
         work = dict(zip((member.peer for member in members), work_of(body, manifest), strict=True))
         self._note_speeds(self._whole_rounds_in(work))
         self._work = work
+        self._on_time = {member.peer for member in members if member.steps}
         self._slow = [members[number].peer for number in body.seal.slow if members[number].weight]
         self._clipped.append(doubted_in(body, manifest))
         self._suspects = suspects_of(self._clipped)
@@ -313,14 +316,13 @@ class PastRosters:
     def _whole_rounds_in(self, work: dict[str, Work]) -> dict[str, int]:
         """Return the allowed tokens of the members that have trained for exactly one round.
 
-        Such a member contributed to both this commit and the previous one. A peer that has just started or has missed a
-        round has trained for a shorter or longer time, so it is left out and keeps its last speed.
+        Such a member was training in the previous roster too. A peer that has just started or has missed a round has
+        trained for a shorter or longer time, so it is left out and keeps its last speed.
         """
         tokens = {peer: done.allowed for peer, done in work.items() if done.allowed and peer not in self._late_starters}
         if not self._speeds:
             return tokens  # No speed is known yet, so there is none to keep.
-        in_previous = {peer for peer, done in self._work.items() if done.allowed}
-        return {peer: count for peer, count in tokens.items() if peer in in_previous}
+        return {peer: count for peer, count in tokens.items() if peer in self._on_time}
 
     def _note_speeds(self, work: Mapping[str, int]) -> None:
         """Take the peers' speeds from the tokens or steps that they have trained in the same time."""

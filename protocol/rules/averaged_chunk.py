@@ -136,6 +136,11 @@ def is_empty(data: bytes) -> bool:
     return not weight
 
 
+def includes(data: bytes, member: int) -> bool:
+    """Return whether a member of the roster has contributed to a valid averaged chunk."""
+    return bool(data[_HEADER.size + member // 8] >> member % 8 & 1)
+
+
 def size_limit(codec: Codec, elements: int, members: int, merging: Merging) -> int:
     """Return the maximum size in bytes of an averaged chunk with ``elements`` values."""
     bitmap = (members + 7) // 8
