@@ -15,6 +15,7 @@ See docs/spec/protocol.md, A round.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -26,7 +27,7 @@ from atoll.protocol.codecs import averages_codec
 from atoll.protocol.membership.bandwidth import Account
 from atoll.protocol.rules.averaged_chunk import hash_chunk, is_empty
 from atoll.protocol.rules.pace import Course, course_of
-from atoll.protocol.wire.control_messages import Ballot, Control, Doubt, Ping, Reassign, Receipt, Voided
+from atoll.protocol.wire.control_messages import Ballot, Control, Doubt, Ping, Reassign, Receipt, Sealed, Voided
 from atoll.protocol.wire.messages import Commit, Part
 from atoll.protocol.wire.transport import PeerId, Stream
 
@@ -37,7 +38,7 @@ from .reassignment import Reassignment
 from .reducer import Reducer
 from .round_state import CHUNK_RETRY as CHUNK_RETRY
 from .round_state import Surroundings as Surroundings
-from .voting import Voting
+from .voting import HERALDS, Voting
 
 UNEVEN_RATIO = 1.5
 """A partition is small if the largest has at least this many times as many chunks. See ``Round._gate``."""
@@ -70,6 +71,8 @@ class Round(Reassignment, Voting):
         """The :meth:`account` at the moment when the last average arrived."""
         self._arrived: Counter[tuple[int, int]] = Counter()
         """Per partition, the number of averages that have arrived."""
+        self._heard: set[int] = set()
+        """The members and helpers that have sent a message about this roster."""
         self._throttle: Callable[[int], Awaitable[None]] | None = None
         """Limits how fast this peer sends averages. Only a helper sets it."""
 
@@ -193,11 +196,19 @@ class Round(Reassignment, Voting):
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _ping(self) -> None:
-        while True:
+        for number in itertools.count(1):
             await asyncio.sleep(waits.KEEP_ALIVE(self.silence))
             if self._is_paced and self.has_commit:
                 return  # The others would answer each ping with the commit, which a slow link has no room for.
+            if number == 2:  # Each member's first ping has had time to arrive, and none has given up on the seal yet.
+                self._forward_seal()
             self.around.messenger.post_all(self.peers, Ping(self.roster_id))
+
+    def _forward_seal(self) -> None:
+        """Send the seal to the members that have said nothing in this round. Its coordinator may have died sending it."""
+        if self.me in self._leader_order[:HERALDS] and self.me not in self._maybe_slow:
+            unheard = [peer for number, peer in enumerate(self.members) if number not in {*self._heard, *self._slow}]
+            self.around.messenger.post_all(unheard, Sealed(self.seal, self.signature))
 
     # --- all-reduce
 
@@ -477,6 +488,7 @@ class Round(Reassignment, Voting):
         if peer not in allowed:
             return
         sender = self.peers.index(peer)
+        self._heard.add(sender)
         if isinstance(message, Reassign):
             if not self._over and self._may_lead(sender):
                 self._reassigned(message)

@@ -463,9 +463,11 @@ class LeaderElection:
 
     def _has_other_coordinator(self, seal: Seal) -> bool:
         """Return whether a member with a fast link can be dialled, perhaps through a relay, and so can coordinate."""
-        relayed = self._context.relay_of(seal.members).reserved
+        # Every peer sees who has reduced or coordinated, even if it lacks the records that name their relay.
+        dialled = {seal.coordinator, *(seal.peers[part.reducer] for part in seal.parts)}
+        dialled.update(self._context.relay_of(seal.members).reserved)
         fast = [member for member in seal.members if member.peer not in self.slow | self._demoted]
-        return any(member.reachable or member.peer in relayed for member in fast)
+        return any(member.reachable or member.peer in dialled for member in fast)
 
     # --- forgetting
 
