@@ -113,3 +113,12 @@ def test_what_is_late_is_shortened_to_the_round_length_in_force_and_not_while_a_
     assert IslandControl._share(training, 100, 0) == 1.0
     void.round.seal.fragment = 1
     assert IslandControl._share(training, 100, 0) == 0.25
+
+
+@pytest.mark.parametrize(("at_freeze", "kept"), [(10, 90), (None, 20)], ids=["a member", "no member"])
+def test_a_member_that_a_round_has_left_out_keeps_the_steps_since_its_freeze_like_the_others(at_freeze, kept):
+    accounts = Accounts(ChunkLayout(64, 16), inner_steps=20)
+    frozen = None if at_freeze is None else Snapshot(at_freeze, 100, 10, 1000)
+    accounts.commit(0, 0.0, Snapshot(95, 950, 95, 1000), frozen)
+    share = Stale("shorten", inner_steps=20).share(1, *accounts.length(100, 0))
+    assert share == pytest.approx(kept / 100)

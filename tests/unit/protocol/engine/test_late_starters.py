@@ -82,3 +82,11 @@ def test_it_holds_back_for_a_single_member_if_one_contribution_makes_a_round():
     apply(rosters, commit(run, [100] * 4))
     join(rosters, lease_commit([140, 0, 0, 0]))
     assert rosters.fewest_steps == 70
+
+
+def test_the_round_after_it_has_held_back_its_steps_shows_its_speed(rosters):
+    body = commit(RUN, [140, 140, 140, 20])
+    members = [*body.seal.members[:3], replace(body.seal.members[3], weight=0)]
+    apply(rosters, replace(body, seal=replace(body.seal, members=members)))
+    apply(rosters, commit(RUN, [120, 120, 120, 40], step=1))
+    assert rosters.share == pytest.approx(0.1)

@@ -1,0 +1,81 @@
+"""A sealed round ends soon, although its leader's link collapses, or a member never takes part."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from atoll.protocol.engine.coordinator import Coordinator
+from atoll.protocol.engine.round_runner import RoundRunner
+from atoll.protocol.wire.control_messages import Ping, Voided
+from atoll.protocol.wire.messages import hash_of
+
+from ..support.elastic_swarms import LONG_ROUNDS, elastic_swarm, play, until
+from ..support.small_swarms import SILENCE
+
+pytestmark = pytest.mark.slow
+
+
+async def next_seal(swarm):
+    """Return the next roster with work, as soon as it is sealed."""
+    await until(lambda: swarm.best.outer_step >= 2)
+    known = set(swarm.seals)
+    await until(lambda: any(seal.parts for roster, seal in swarm.seals.items() if roster not in known))
+    return list(swarm.seals.values())[-1]
+
+
+def test_a_leader_whose_link_collapses_is_replaced_and_its_round_commits():
+    swarm, sealed = elastic_swarm([2.0] * 5, parameters=65536, bandwidth=32_000), []
+
+    async def main():
+        sealed.append(await next_seal(swarm))
+        await asyncio.sleep(0.3)
+        swarm.hosts[swarm.name_of(sealed[0].coordinator)].bandwidth(upload=2_000, download=16_000)
+        await until(lambda: swarm.best.height > sealed[0].base.height)
+
+    chain = play(swarm, main())
+    assert sealed[0] in chain
+    assert swarm.committed_at[swarm.best.id] - swarm.sealed_at[hash_of(sealed[0])] < 6 * SILENCE
+
+
+def test_a_member_that_the_coordinators_seal_does_not_reach_gets_it_from_another(monkeypatch):
+    swarm, sealed = elastic_swarm([2.0] * 4, **LONG_ROUNDS), []
+    offer_seal = RoundRunner.offer_seal
+
+    def lose(runner, sender, message):
+        if runner._context.me != "sim-p3" or sender != message.seal.coordinator:
+            offer_seal(runner, sender, message)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        # Every stream to a reducer carries the seal, so this member must not be one.
+        monkeypatch.setattr(RoundRunner, "unfit", lambda *_: {"sim-p3"})
+        monkeypatch.setattr(RoundRunner, "offer_seal", lose)
+        while not sealed or sealed[0].coordinator == "sim-p3":
+            sealed[:] = [await next_seal(swarm)]
+        await until(lambda: swarm.best.height > sealed[0].base.height)
+
+    chain = play(swarm, main())
+    assert sealed[0] in chain
+    joined = {fields["roster"] for _, name, fields in swarm.named("seal") if name == "p3"}
+    assert hash_of(sealed[0]).hex() in joined
+
+
+def test_a_peer_that_is_calling_tells_the_members_of_an_earlier_roster_that_it_is_not_in_their_round(monkeypatch):
+    swarm, callers, sent = elastic_swarm([0.3] * 4), [], []
+
+    async def stay(coordinator, *_):
+        callers.append(swarm.life(swarm.name_of(coordinator._me)).peer)
+        await asyncio.Event().wait()
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        monkeypatch.setattr(Coordinator, "_may_seal", stay)
+        await until(lambda: callers)
+        with monkeypatch.context() as patched:
+            patched.setattr(callers[0]._context.messenger, "post", lambda *arguments: sent.append(arguments))
+            callers[0]._runner.receive("sim-other", Ping(bytes(32)))
+
+    play(swarm, main())
+    assert [(peer, type(message), message.roster) for peer, message in sent] == [("sim-other", Voided, bytes(32))]
