@@ -91,6 +91,10 @@ class LinkMeter:
         return len(self._receipts)
 
     @property
+    def _confirmed_bytes(self) -> int:
+        return max((receipt.total_bytes for receipt in self._receipts.values()), default=0)
+
+    @property
     def _chunk_count(self) -> int:
         return sum(part.count for part in self._seal.parts)
 
@@ -106,8 +110,7 @@ class LinkMeter:
         """
         if not any(part.reducer == reducer for part in self._seal.parts):
             return
-        confirmed = max((receipt.total_bytes for receipt in self._receipts.values()), default=0)
-        self._receipts.setdefault(reducer, _Sample(max(at, _MIN_SECONDS), min(confirmed + size, sent)))
+        self._receipts.setdefault(reducer, _Sample(max(at, _MIN_SECONDS), min(self._confirmed_bytes + size, sent)))
 
     def received(self, total: int, at: float) -> None:
         """Record that the round's streams have brought ``total`` bytes so far."""
@@ -143,7 +146,8 @@ class LinkMeter:
             # A round that is aborted early has failed for another reason, whatever had not arrived by then.
             had_enough_time = account.seconds > self._allowed + self._silence
             is_download_late = is_download_late and had_enough_time
-            is_upload_late = is_download_late or is_fruitless
+            has_arrived = is_portion and self._confirmed_bytes >= due * account.contribution
+            is_upload_late = (is_download_late or is_fruitless) and not has_arrived
         elif is_upload_late and is_portion:
             upload = max(upload, self._late_portion_rate(account, due, delivered))
         elif is_upload_late and not upload:

@@ -175,12 +175,17 @@ class CommitApplier:
         lowest = max(self._context.head.height - RECENT + 1, 1)
         seen = await self._transport.offload(store.chain, left.id, lowest) if left is not None else []
         own: Member | None = None
+        seals: list[Seal] = []
         for entry in await self._transport.offload(store.chain, self._context.head.id, lowest):
-            commit = await self._transport.offload(store.commit, entry.id) if entry not in seen else None
-            if commit is not None and commit.body.seal.run == self._manifest.run_id:
+            commit = await self._transport.offload(store.commit, entry.id)
+            if commit is None or commit.body.seal.run != self._manifest.run_id:
+                continue
+            seals.append(commit.body.seal)
+            if entry not in seen:
                 self._election.note_roster(commit.body.seal)
                 self._context.rosters.note_commit(commit.body)
                 own = next((member for member in commit.body.seal.members if member.peer == self._me), own)
+        self._election.recall_links(seals)
         has_measured = left is not None and self._context.rates.download > 0
         if own is not None and self._manifest.round.pace == "majority" and not has_measured:
             self._context.rates.recall(own.upload, own.download)

@@ -432,9 +432,22 @@ class LeaderElection:
         self._last_roster = {member.peer: member.reachable for member in seal.members}
         if not seal.parts:
             self._lease_rounds_led[PeerId(seal.coordinator)] += 1
-            return  # A round that only grants leases shows nothing about links.
+            return
         self._lease_rounds_led.clear()
         self._last_deadline = seal.deadline
+        self._note_links(seal)
+
+    def recall_links(self, seals: Iterable[Seal]) -> None:
+        """Judge the links by these rosters alone. Others know nothing of what a chain that we have left has shown."""
+        self.slow = set()
+        self._demoted = set()
+        self._sorted_candidates = None
+        for seal in seals:
+            if seal.parts:
+                self._note_links(seal)
+
+    def _note_links(self, seal: Seal) -> None:
+        """Remember who is slow in a roster that averages. One that only grants leases shows nothing about links."""
         # The roster replaces what we knew about its members. Other peers stay as they were.
         peers = [PeerId(member.peer) for member in seal.members]
         self.slow = self.slow.difference(peers) | {peers[number] for number in seal.slow}

@@ -7,14 +7,18 @@ checkpoint blobs and averaged chunks that the plan needs. Unverified data never 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from statistics import median_high
 from typing import Protocol
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.disk import Buffer
 from atoll.protocol.base.errors import (
     Fault,
 )
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.averaged_chunk import size_limit
+from atoll.protocol.rules.cost import links_of, slow_uplinks
+from atoll.protocol.rules.deadline import SLOWEST
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.checkpoints import blob_span, split
 from atoll.protocol.storage.store import Store
@@ -139,7 +143,8 @@ class Fetcher(Planner):
     ) -> list[bytes]:
         """Fetch and verify all averaged chunks of a body. Raises :class:`TransportError` if no peer is left.
 
-        ``delays`` and ``is_new`` are as in :meth:`.download.Downloader.collect`.
+        ``delays`` and ``is_new`` are as in :meth:`.download.Downloader.collect`. By default, the members with slow
+        uplinks are asked last.
         """
         found: dict[int, bytes] = {}
         pieces = []
@@ -151,8 +156,17 @@ class Fetcher(Planner):
             else:
                 limit = size_limit(self._codec, part.size(index), len(body.seal.members), self._manifest.merging)
                 pieces.append(Piece(index, entry.hash, GetChunk(entry.hash), limit))
+        if delays is None:
+            delays = self._sparing_slow_uplinks(body, sum(piece.limit for piece in pieces))
         await self._downloader.collect(pieces, donors, found.__setitem__, delays, is_new=is_new)
         return [found[index] for index in range(len(body.chunks))]
+
+    def _sparing_slow_uplinks(self, body: Body, size: int) -> dict[PeerId, float]:
+        """Return delays for a commit's members with slow uplinks, which need them for their next contributions."""
+        members = body.seal.members
+        usual_rate = max(median_high(link.upload for link in links_of(members)), SLOWEST)
+        delay = 2 * size / usual_rate + waits.LATENCY(self._silence)
+        return dict.fromkeys(map(PeerId, slow_uplinks(members)), delay)
 
     async def chunk(self, chunk_hash: bytes, donors: Sequence[PeerId]) -> bytes:
         """Fetch one averaged chunk by hash. Raises :class:`TransportError` if none of the peers delivers it."""

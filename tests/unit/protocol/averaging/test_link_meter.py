@@ -118,3 +118,9 @@ def test_the_download(case, rate, is_limit):
 @pytest.mark.parametrize(("me", "seconds", "is_sure"), [(3, 2.5, False), (3, 2.6, True), (SLOW, 2.5, True)])
 def test_a_round_within_half_a_failure_timeout_needs_a_second_reading_unless_the_member_is_slow(me, seconds, is_sure):
     assert [reading.is_sure for reading in readings(me, seconds=seconds)] == [is_sure, is_sure]
+
+
+@pytest.mark.parametrize(("size", "is_limit"), [(4000, False), (3000, True)])
+def test_a_portion_that_has_arrived_was_not_late_although_its_round_was_aborted(size, is_limit):
+    upload, _ = readings(SLOW, receipts=[(0.5, size)], committed_at=None, is_fruitless=True)
+    assert upload.is_limit == is_limit

@@ -21,7 +21,7 @@ from atoll.protocol.rules.cost import Relay
 from atoll.protocol.sim.loop import run
 from atoll.protocol.wire.control_messages import MAX_FAILURES, Call, Enter, Refuse
 from atoll.protocol.wire.identity import FastSigner
-from atoll.protocol.wire.messages import Member
+from atoll.protocol.wire.messages import Member, Part, Seal
 
 from .contexts import context_at, head_at, report
 
@@ -324,3 +324,24 @@ def test_the_reports_of_a_penalised_member_count_once_it_has_been_in_a_roster(la
         leader.context.penalties.impose(peer, Role.MEMBER, "a test")
     leader.context.rosters.members = [Mock(peer=peer) for peer in last_roster]
     assert set(leader.trigger._without_penalised(leader.live)) == set(counted)
+
+
+def roster_with_slow_leader(*, are_others_reachable=True):
+    """Return a roster in which ``SECOND`` has reduced, and ``LEADER`` states a tenth of the others' upload."""
+    members = [Member(peer, bytes(16), 100, 50, 0, 1e6, 1e6, are_others_reachable) for peer in PEERS]
+    members[0] = Member(LEADER, bytes(16), 100, 50, 0, 1e5, 1e6, True)
+    return Seal(bytes(32), 10, 0, head_at(9), SECOND, bytes(16), members, [Part(1, 0, 4)], False, 60.0)
+
+
+def test_a_peer_without_the_others_records_agrees_that_a_slow_uplink_comes_last():
+    election = Candidate(LAST, overlap=50).election
+    election.note_roster(roster_with_slow_leader(are_others_reachable=False))
+    assert election.ordered()[-1] == LEADER
+
+
+def test_a_link_that_was_slow_only_on_a_chain_that_we_have_left_does_not_change_the_order():
+    election = Candidate(LAST, overlap=50).election
+    election.note_roster(roster_with_slow_leader())
+    assert election.ordered()[-1] == LEADER
+    election.recall_links([])
+    assert election.ordered() == PEERS

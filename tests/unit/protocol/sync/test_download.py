@@ -2,14 +2,18 @@
 
 import asyncio
 import random
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from atoll.protocol.base.errors import PeerMisbehaved, TransportError
 from atoll.protocol.sim.loop import run
 from atoll.protocol.sync.client import Declined
 from atoll.protocol.sync.download import Downloader, Piece
+from atoll.protocol.sync.fetcher import Fetcher
+
+from ..rules.counted_runs import commit, run_of
 
 DELAY = 1000.0
 
@@ -48,3 +52,17 @@ def test_a_delay_ends_when_no_other_donor_is_left(fast_fails_after, asked_at):
 @pytest.mark.parametrize(("is_new", "asked_at"), [(True, [30, 1030, 2030, 3030]), (False, [30])])
 def test_only_a_new_piece_is_awaited_from_a_donor_that_lacks_it(is_new, asked_at):
     assert requests(True, 30.0, is_new=is_new) == asked_at
+
+
+def test_by_default_a_commits_members_with_slow_uplinks_are_asked_last():
+    manifest = run_of()
+    body = commit(manifest, [100] * 4)
+    uploads = [1e6, 1e6, 8e5, 1e5]
+    members = [replace(member, upload=upload) for member, upload in zip(body.seal.members, uploads, strict=True)]
+    fetcher = Fetcher(Mock(offload=AsyncMock(return_value=None)), manifest, manifest.layout, Mock())
+    fetcher._downloader = Mock(collect=AsyncMock(side_effect=TransportError("no donors")))
+    with pytest.raises(TransportError):
+        run(fetcher.chunks(replace(body, seal=replace(body.seal, members=members)), list("0123")))
+    delays = fetcher._downloader.collect.call_args.args[3]
+    assert list(delays) == ["3"]
+    assert delays["3"] > 0
