@@ -95,7 +95,7 @@ class Calling:
     invited: list[PeerId] = field(default_factory=list, kw_only=True)
     """The peers that were invited to be members, including those that seem to be at another head."""
     refused: set[PeerId] = field(default_factory=set, kw_only=True)
-    """The expected peers that have refused although they are at the base."""
+    """The invited peers that have refused although they are at the base."""
     unanswered: set[PeerId] = field(default_factory=set, kw_only=True)
     """The expected peers that were heard during the matchmaking, and have not answered."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)

@@ -103,6 +103,7 @@ class Coordinator:
             if self._gives_way(calling, over=True):
                 return
             if self._is_unwanted(calling):
+                self._election.note_unwanted()
                 self._take_back(calling)
                 return
             # Blame the candidates ahead of us only now: had we yielded, another peer would have called after all.
@@ -237,7 +238,7 @@ class Coordinator:
                 self._head_tracker.learn(peer, message.head)
                 calling.entered.pop(peer, None)  # The peer may have joined and then given up waiting for the seal.
                 calling.helpers.pop(peer, None)
-                if message.head == calling.base and peer in calling.expected:
+                if message.head == calling.base and peer in calling.invited:
                     calling.refused.add(peer)
                 calling.answer(peer)
 
@@ -382,7 +383,8 @@ class Coordinator:
         # not count once another peer's call has failed on this base, because the fault is then more likely theirs.
         if not self._election.voids:
             missing |= calling.unanswered
-        peers_with_us = len(calling.expected) + 1
+        # Right after a commit, few peers are known to be at our head until they answer.
+        peers_with_us = len({*calling.expected, *calling.entered, *calling.refused}) + 1
         return 3 * len(missing) >= peers_with_us
 
     def _take_back(self, calling: Calling) -> None:

@@ -87,6 +87,8 @@ class LeaderElection:
         # The conduct of coordinators
         self._led_at_height: dict[PeerId, int] = {}
         """Per coordinator, the height of its last commit."""
+        self._unwanted_until = 0
+        """The height until which we accept calls in our own turn, because the others have refused ours."""
         self._lease_rounds_led: Counter[PeerId] = Counter()
         """Per coordinator, its lease-only commits since the last outer step."""
         self._waited_in_vain: dict[PeerId, float] = {}
@@ -227,9 +229,11 @@ class LeaderElection:
         if led_at is None or self._context.head.height - led_at >= LED_RECENTLY:
             return False
         ahead = takewhile(lambda peer: peer != caller, self.ordered())
-        return any(peer == self._me or self._is_expected_to_call(peer) for peer in ahead if peer not in self.slow)
+        return any(self._is_expected_to_call(peer) for peer in ahead if peer not in self.slow)
 
     def _is_expected_to_call(self, peer: PeerId) -> bool:
+        if peer == self._me:
+            return self._context.head.height >= self._unwanted_until
         return self._is_present(peer) and not self._penalties.has(peer, Role.CANDIDATE)
 
     def _is_present(self, peer: PeerId) -> bool:
@@ -352,7 +356,8 @@ class LeaderElection:
         for peer in self.ordered():
             if peer in (coordinator, self._me):
                 break
-            if self._is_present(peer) and peer not in self.callers and peer not in self.slow:
+            has_tried = peer in self.callers or peer in self.voids
+            if self._is_present(peer) and not has_tried and peer not in self.slow:
                 idle.append(peer)
                 if self._is_expected_to_call(peer):
                     break
@@ -378,6 +383,10 @@ class LeaderElection:
         next_candidates = self.contacts(TOLD_OF_PASS)
         self.void(self._me)
         self.tell_of_failures(next_candidates)
+
+    def note_unwanted(self) -> None:
+        """Stop insisting on our turn until we lead a commit again. Others may have penalised us, and go on without us."""
+        self._unwanted_until = self._context.head.height + LED_RECENTLY
 
     def tell_of_failures(self, peers: Iterable[PeerId]) -> None:
         """Tell peers if we have moved back on this base. They would otherwise wait for us while we wait for them."""
@@ -412,6 +421,8 @@ class LeaderElection:
         """Record a coordinator's commit, and excuse the peers that had claimed to be busy with its round."""
         self._led_at_height[coordinator] = self._context.head.height
         self._waited_in_vain.pop(coordinator, None)
+        if coordinator == self._me:
+            self._unwanted_until = 0
         for peer, claim in self._busy_claims.items():
             if claim.coordinator == coordinator:
                 self._penalties.excuse(peer, Role.MEMBER)

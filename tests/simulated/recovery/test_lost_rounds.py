@@ -261,3 +261,17 @@ def test_a_member_that_keeps_calling_rounds_for_leases_does_not_stall_the_run(li
     seals = play(swarm, main())
     assert sum(bool(seal.parts) for seal in seals) >= 11
     assert sum(seal.leases for seal in seals) < 60
+
+
+def test_a_coordinator_that_the_others_have_penalised_does_not_keep_refusing_their_calls_as_out_of_turn():
+    swarm = elastic_swarm([0.3] * 4, nodes=4, rules={"quorum": 2})
+    assert swarm.manifest.round.contributors > 1
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 8)
+        for name in ("p1", "p2", "p3"):
+            swarm.life(name).peer._context.penalties.impose("sim-p0", Role.COORDINATOR, "a test", wasted=100)
+        await until(lambda: swarm.best.outer_step >= 40)
+
+    seals = [seal for seal in play(swarm, main()) if seal.parts]
+    assert sum("p0" not in contributors(swarm, seal) for seal in seals) <= 1

@@ -11,15 +11,15 @@ LONG_ROUNDS = {"parameters": 16384, "bandwidth": 8_000}
 """Averaging takes about three seconds."""
 
 
-def elastic_swarm(steps, *, nodes=2, parameters=1024, **options):
+def elastic_swarm(steps, *, nodes=2, parameters=1024, rules=None, **options):
     """Return a swarm with the rules of a new run. With two planned nodes, any two peers make a valid roster."""
     each = STEPS * BATCH
-    rules = {
+    usual = {
         "nodes": nodes, "max_group": 8, "by": "tokens", "every": nodes * each * TOKENS, "grace": 0.0, "robust": True,
         "allowance": 1, "pace": "majority", "stale": "shorten", "weight_cap": 32 * each * TOKENS, "overlap": STEPS,
     }  # fmt: skip
     run = manifest(
-        round=rules, model={"context": TOKENS}, inner={"batch": BATCH}, budget={"rounds": 1000, "by": "tokens"},
+        round=usual | (rules or {}), model={"context": TOKENS}, inner={"batch": BATCH}, budget={"rounds": 1000, "by": "tokens"},
         parameters=parameters, state={"chunk": 1024},
     )  # fmt: skip
     swarm = Swarm(run, steps={f"p{number}": step for number, step in enumerate(steps)}, **options)

@@ -345,3 +345,29 @@ def test_a_link_that_was_slow_only_on_a_chain_that_we_have_left_does_not_change_
     assert election.ordered()[-1] == LEADER
     election.recall_links([])
     assert election.ordered() == PEERS
+
+
+def test_refusals_count_although_their_senders_had_not_yet_reported_at_our_head():
+    leader = Candidate(LEADER, overlap=50)
+    leader.live = {LEADER: report()}
+    leader.claimed.update(dict.fromkeys(leader.others, head_at(9)))
+    leader.joins_after = {SECOND: 0.1}
+    refusal = Refuse(b"n" * 16, head_at(10))
+
+    async def refuse(call):
+        for peer in PEERS[2:]:
+            leader.loop.call_later(0.1, leader.router.receive, peer, refusal)
+        return entry_of(LEADER, call), None
+
+    leader.island.enter.side_effect = refuse
+    assert leader.call() is None
+    assert leader.election.voids == {LEADER: 1}
+
+
+@pytest.mark.parametrize(("has_passed", "idle"), [(False, [LEADER]), (True, [])])
+def test_a_candidate_whose_call_has_failed_is_not_blamed_for_not_calling(has_passed, idle):
+    election = Candidate(LAST).election
+    election.waited_long = lambda: True
+    for peer in PEERS if has_passed else ():
+        election.passed(peer, 1)
+    assert election.idle_before(SECOND) == idle

@@ -1,0 +1,25 @@
+"""Whether a reducer leaves out a member that is behind the pace. It is member 0 of four, and waits for member 3."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from atoll.protocol.averaging.reducer import Reducer
+from atoll.protocol.codecs import get_codec
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.diloco.merging import Merging
+from atoll.protocol.wire.messages import Member, Part
+
+
+@pytest.mark.parametrize(("needed", "left_out"), [(3, {3}), (4, set())])
+def test_a_member_behind_the_pace_stays_if_the_chunks_would_be_empty_without_it(needed, left_out):
+    members = [Member(str(number), bytes(16), 10, 1, 0, 1e6, 1e6, True) for number in range(4)]
+    reducer = Reducer(
+        Mock(now=lambda: 0.0), ChunkLayout(4096, 256), get_codec("int8"), members, 0, Part(0, 0, 16),
+        merging=Merging("tokens", 100, 1), silence=5.0, cutoff=42.0, sink=Mock(), refused=Mock(), floor=lambda: 0.0,
+        silent=lambda member: 0.0,
+    )  # fmt: skip
+    reducer._attester = Mock(is_enough=lambda contributors: len(contributors) >= needed)
+    reducer._total_delay = reducer._delays[3] = 10.0
+    reducer._leave_out_overdue([3], index=1, since=9.0, now=10.0)
+    assert reducer._left_out == left_out
