@@ -19,8 +19,8 @@ def elastic_swarm(steps, *, nodes=2, parameters=1024, rules=None, **options):
         "allowance": 1, "pace": "majority", "stale": "shorten", "weight_cap": 32 * each * TOKENS, "overlap": STEPS,
     }  # fmt: skip
     run = manifest(
-        round=usual | (rules or {}), model={"context": TOKENS}, inner={"batch": BATCH}, budget={"rounds": 1000, "by": "tokens"},
-        parameters=parameters, state={"chunk": 1024},
+        round=usual | (rules or {}), model={"context": TOKENS}, inner={"batch": BATCH},
+        budget={"rounds": 1000, "by": "tokens"}, parameters=parameters, state={"chunk": 1024},
     )  # fmt: skip
     swarm = Swarm(run, steps={f"p{number}": step for number, step in enumerate(steps)}, **options)
     for name in swarm.steps:
