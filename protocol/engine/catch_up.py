@@ -432,6 +432,9 @@ class CatchUp:
         )
         replica = await self._build_state(plan)
         await self._guide.take(plan.lineage)
+        if not self._guide.surpasses(plan.head, plan.anchored, self._context.head):
+            self._head_tracker.look_again()  # Our own chain has been anchored during the download.
+            return
         progress = Progress()
         if self._island is not None:
             progress = self._island.progress()

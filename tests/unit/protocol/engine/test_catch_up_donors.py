@@ -1,6 +1,7 @@
-"""Whom a peer that catches up asks for the chunks of a commit, and for a checkpoint."""
+"""Whom a peer that catches up asks for the chunks of a commit, and for a checkpoint, and when it switches."""
 
 import asyncio
+import contextlib
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -65,3 +66,16 @@ def test_a_checkpoint_comes_from_latecomers_too():
     start, _, delays = context.fetcher.download.call_args.args
     assert start.donors == ["planned", "fast"]
     assert delays["planned"] > delays["fast"]
+
+
+@pytest.mark.parametrize("is_still_better", [True, False])
+def test_a_peer_stays_on_a_chain_that_is_anchored_while_it_downloads_another(is_still_better):
+    catch_up, context = catch_up_with({}, uploads={})
+    context.transport.offload = AsyncMock()
+    context.guide.configure_mock(take=AsyncMock(), surpasses=Mock(return_value=is_still_better))
+    context.replica.adopt.side_effect = InterruptedError
+    catch_up._island = None
+    catch_up._build_state = AsyncMock()
+    with contextlib.suppress(InterruptedError):
+        asyncio.run(catch_up._switch_chain(Plan(head_at(12), head_at(12), None, [], ["planned"])))
+    assert context.replica.adopt.called == is_still_better
