@@ -61,8 +61,8 @@ class Accounts:
         """Per fragment, the counted steps minus the contribution's length. It is positive after stale work was scaled
         down, and negative while chunks are waiting."""
         self._steps_before_round = [0] * count
-        """Per fragment, the uncommitted steps from before its last round. A member counts that round from its freeze,
-        and any other peer from the commit."""
+        """Per fragment, the uncommitted steps from before its last round. That round counts from this peer's freeze if
+        the steps since then were kept, and otherwise from the commit."""
         self._early = [early(fragment, due, count, self.inner_steps) for fragment in range(count)]
 
     def progress(self, of: Progress, fragment: int) -> Progress:

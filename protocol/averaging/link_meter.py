@@ -20,8 +20,8 @@ from atoll.protocol.wire.messages import Commit, Seal, size_of
 LATE = 1 / waits.LATENCY.part
 BRIEF = waits.COLD_START.times
 
-ON_TIME = 1.5
-"""A round is on time if it takes at most this multiple of what the stated rates predict."""
+LONGEST_ON_TIME = 1.5
+"""A round is on time if it takes at most this multiple of its ideal transfer time and spare time."""
 _MIN_SECONDS = 1e-3
 """The shortest time by which bytes are divided, so that every rate is finite."""
 
@@ -158,7 +158,7 @@ class LinkMeter:
             download = max(download, round_rate)
             if due:
                 # Without receipts, as for a sole reducer, a round that was on time says nothing against its rate.
-                is_on_time = self.committed_at <= ON_TIME * self._allowed
+                is_on_time = self.committed_at <= LONGEST_ON_TIME * self._allowed
                 kept_rate = self._seal.members[self._me].upload / account.load if is_on_time else 0.0
                 upload = max(upload or kept_rate, round_rate)
 

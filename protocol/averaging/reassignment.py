@@ -200,15 +200,17 @@ class Reassignment(RoundState, ABC):
             if self._alive(member) and self.peers[member] not in self.failed_reducers
         ]
         direct = sorted({self.me, *(member for member in healthy if members[member].reachable)})
-        if fast := [member for member in direct if member not in self._maybe_slow]:
+        maybe_slow = self._maybe_slow | self._deposed
+        if fast := [member for member in direct if member not in maybe_slow]:
             direct = fast
-        # The leader comes first, because it is the one member that everybody knows to be alive.
-        # If its own link is unmeasured, it comes last, because that link may be why the others seem late.
-        direct.sort(key=lambda member: (member != self.me) != self._is_unmeasured(self.me))
+        if self._is_unmeasured(self.me):
+            direct.sort(key=lambda member: member == self.me)  # Last, because its link may be why the others seem late.
+        else:
+            direct.sort(key=lambda member: member != self.me)  # First, because everybody knows that it is alive.
 
         if self.around.manifest.protocol < MERGING_PROTOCOL:  # The first release cannot use a relay.
             return direct, []
-        others = [member for member in healthy if member not in direct and member not in self._maybe_slow]
+        others = [member for member in healthy if member not in direct and member not in maybe_slow]
         relayed = [member for member in others if members[member].peer in self.around.relay.reserved]
         return direct, relayed
 
@@ -232,20 +234,24 @@ class Reassignment(RoundState, ABC):
     # --- every member's side
 
     def _depose_lagging_leader(self) -> None:
-        """Stop following a leader that most of the other reducers have left out, although they waited for it.
+        """Stop following a leader that most of the other members' partitions have left out.
 
-        Its link has proved slow. It would see the others stall, and take their chunks instead of giving up its own.
+        Its link is probably slow. It would see the others stall, and take their chunks instead of giving up its own.
         """
         leader = self.leader()
         if not self.seal.members[leader].weight or leader in self._slow:
             return
-        others = [part for part in self.seal.parts if part.reducer != leader]
-        without_it = [part for part in others if self._leaves_out(part, leader)]
-        if len(without_it) > 1 and 2 * len(without_it) > len(others):
+        others = [part for part in self.seal.parts if part.reducer != leader and part.reducer < len(self.members)]
+        witnesses = sum(self._leaves_out(part, leader) for part in others)
+        # A dishonest quarter may be most of the reducers, and must not be able to take the lead on its own word.
+        has_honest_witness = witnesses > 1 and 4 * witnesses > len(self.members)
+        if has_honest_witness and 2 * witnesses > len(others):
             self._deposed.add(leader)
 
     def _leaves_out(self, part: Part, member: int) -> bool:
-        """Return whether an average of a partition has arrived that has contributors, but not this member."""
+        """Return whether a sealed partition's reducer has sent an average with contributors, but without this member."""
+        if self.peers[part.reducer] in self.failed_reducers:
+            return False  # The averages may be another reducer's.
         averages = (self.held[digest] for index in chunks_of(part) if (digest := self.chunks[index]) is not None)
         return any(not is_empty(data) and not includes(data, member) for data in averages)
 

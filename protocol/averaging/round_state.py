@@ -146,7 +146,7 @@ class RoundState:
         self._doubted: set[int] = set()
         """Reducers that have failed this peer's checks. It signs none of their averages, and they do not lead."""
         self._deposed: set[int] = set()
-        """Leaders whose links have proved slow in this round."""
+        """Leaders that most reducers have left out. They lead no more in this round."""
         self.failed_reducers: dict[PeerId, None] = {}
         """Members whose partitions were reassigned, or that sent different averages to different members."""
         self._gone: set[int] = set()

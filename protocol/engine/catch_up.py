@@ -432,7 +432,8 @@ class CatchUp:
         )
         replica = await self._build_state(plan)
         await self._guide.take(plan.lineage)
-        if not self._guide.surpasses(plan.head, plan.anchored, self._context.head):
+        own = self._context.head
+        if self._guide.holds(own.id) and not self._guide.surpasses(plan.head, plan.anchored, own):
             self._head_tracker.look_again()  # Our own chain has been anchored during the download.
             return
         progress = Progress()

@@ -374,7 +374,7 @@ class Coordinator:
         """Return whether a third of the peers at our head have refused our first invitation on this base.
 
         Those peers have penalised us or expect an earlier candidate, and would miss our round. Penalties are private,
-        so only the refusals tell us. It takes a third so that a dishonest quarter cannot force us to withdraw.
+        so only the refusals tell us. It takes a third, so that a dishonest quarter of them is not enough.
         """
         if self._me in self._election.voids:
             return False

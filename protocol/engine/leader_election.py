@@ -88,7 +88,7 @@ class LeaderElection:
         self._led_at_height: dict[PeerId, int] = {}
         """Per coordinator, the height of its last commit."""
         self._unwanted_until = 0
-        """The height until which we accept calls in our own turn, because the others have refused ours."""
+        """The height until which we accept other peers' calls in our own turn, because they have refused ours."""
         self._lease_rounds_led: Counter[PeerId] = Counter()
         """Per coordinator, its lease-only commits since the last outer step."""
         self._waited_in_vain: dict[PeerId, float] = {}
@@ -449,7 +449,7 @@ class LeaderElection:
         self._note_links(seal)
 
     def recall_links(self, seals: Iterable[Seal]) -> None:
-        """Judge the links by these rosters alone. Others know nothing of what a chain that we have left has shown."""
+        """Judge the links by these rosters alone, so that a fork that we have left does not change our order."""
         self.slow = set()
         self._demoted = set()
         self._sorted_candidates = None
@@ -487,8 +487,8 @@ class LeaderElection:
 
     def _has_other_coordinator(self, seal: Seal) -> bool:
         """Return whether a member with a fast link can be dialled, perhaps through a relay, and so can coordinate."""
-        # Every peer sees who has reduced or coordinated, even if it lacks the records that name their relay.
-        dialled = {seal.coordinator, *(seal.peers[part.reducer] for part in seal.parts)}
+        # Every peer sees who has reduced, even if it lacks the records that name the members' relay.
+        dialled = {seal.peers[part.reducer] for part in seal.parts}
         dialled.update(self._context.relay_of(seal.members).reserved)
         fast = [member for member in seal.members if member.peer not in self.slow | self._demoted]
         return any(member.reachable or member.peer in dialled for member in fast)

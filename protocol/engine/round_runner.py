@@ -124,8 +124,10 @@ class RoundRunner:
         self._spawn = core.tasks.spawn
         self._round_began = asyncio.Event()
         """Set and replaced whenever a round starts. Streams that arrive before their round wait for it."""
+        self._has_run = False
+        """Whether this process has been in a round."""
         self._pinged: dict[PeerId, bytes] = {}
-        """The unknown roster for which each peer has last sent a ping."""
+        """Before its first round, the unknown roster for which each peer has last sent a ping."""
         self._early: deque[tuple[float, PeerId, RoundMessage]] = deque(maxlen=EARLY_LIMIT)
         """Buffered messages for unknown rosters, each with its arrival time and sender."""
         self._unfit: dict[PeerId, None] = {}
@@ -163,20 +165,20 @@ class RoundRunner:
         if isinstance(message, Ballot) and self._flights.limbo_of(message.roster) is not None:
             self._inbox.merge(message)
             return
-        if isinstance(message, Ping) and self._island is not None:
+        if isinstance(message, Ping) and not self._has_run and self._island is not None:
             self._pinged[peer] = message.roster
             if self._call_state.awaited is None:  # Otherwise the ping may have overtaken the seal that we await.
-                self._leave_other_rosters()
+                self._leave_earlier_rosters()
         self._keep_early(self._transport.now(), peer, message)
 
-    def _leave_other_rosters(self) -> None:
-        """Answer the pings for rosters that name an earlier process of this peer, or whose seal has never come.
+    def _leave_earlier_rosters(self) -> None:
+        """Answer the pings for rosters that name an earlier process of this peer.
 
         This process is not silent, so the members of those rosters would wait for it.
         """
         for peer, roster_id in self._pinged.items():
             if self._round_of(roster_id) is None:
-                self._context.messenger.post(peer, Voided(roster_id, "this peer is not in that round"))
+                self._context.messenger.post(peer, Voided(roster_id, "this peer has restarted"))
         self._pinged.clear()
 
     def _round_of(self, roster_id: bytes) -> Round | None:
@@ -373,7 +375,8 @@ class RoundRunner:
 
         self._round_began.set()
         self._round_began = asyncio.Event()
-        self._leave_other_rosters()
+        self._has_run = True
+        self._leave_earlier_rosters()
         self._deliver_early(current)
         return flight
 

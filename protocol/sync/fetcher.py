@@ -158,6 +158,7 @@ class Fetcher(Planner):
                 pieces.append(Piece(index, entry.hash, GetChunk(entry.hash), limit))
         if delays is None:
             delays = self._sparing_slow_uplinks(body, sum(piece.limit for piece in pieces))
+            is_new = False  # The commit may be old, and then a donor that lacks a chunk will never get it.
         await self._downloader.collect(pieces, donors, found.__setitem__, delays, is_new=is_new)
         return [found[index] for index in range(len(body.chunks))]
 

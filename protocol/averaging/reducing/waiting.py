@@ -59,7 +59,7 @@ class Waiting(PartitionState):
         # Members are also held to a pace, because delivering each chunk just before the timeout would abort every
         # round. At most half of them are left out for that. If more are slow, the links are the cause.
         would_be_out = self._left_out.union(missing) & self._delays.keys()
-        is_pace_enforced = 2 * len(would_be_out) <= len(self._delays) and self._can_do_without(missing)
+        is_pace_enforced = 2 * len(would_be_out) <= len(self._delays) and not self._depends_on(missing)
         delay_limit = self._allowed_delay + self._chunk_allowance
         is_behind = is_pace_enforced and self._total_delay > delay_limit and now > self._late_at(index)
         # A member within its equal share of the allowed delay is not blamed for the total.
@@ -91,13 +91,14 @@ class Waiting(PartitionState):
             timeout = min(timeout, patience - waited, self._silence - silent_for)
         return timeout
 
-    def _can_do_without(self, missing: list[int]) -> bool:
-        """Return whether enough contributors remain without these members. The chunks would otherwise stay empty."""
+    def _depends_on(self, missing: list[int]) -> bool:
+        """Return whether the chunks have enough contributors only with these members. With too few, they stay empty."""
         if self._attester is None:
-            return True
-        senders = {*self._delays, self._me} - self._left_out - set(missing)
-        contributors = [number for number, member in enumerate(self._members) if number in senders and member.weight]
-        return self._attester.is_enough(contributors)
+            return False
+        senders = {*self._delays, self._me} - self._left_out
+        with_them = [number for number, member in enumerate(self._members) if number in senders and member.weight]
+        without_them = [number for number in with_them if number not in missing]
+        return self._attester.is_enough(with_them) and not self._attester.is_enough(without_them)
 
     def _has_proved_slow(self, member: int, now: float) -> bool:
         """Return whether a member with an unknown uplink has used up its wait, and twice the time that most need."""

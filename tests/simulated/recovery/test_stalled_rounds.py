@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from atoll.protocol.averaging.round import Round
 from atoll.protocol.engine.coordinator import Coordinator
 from atoll.protocol.engine.round_runner import RoundRunner
 from atoll.protocol.wire.control_messages import Ping, Voided
@@ -25,17 +26,24 @@ async def next_seal(swarm):
     return list(swarm.seals.values())[-1]
 
 
-def test_a_leader_whose_link_collapses_is_replaced_and_its_round_commits():
+def test_a_leader_whose_link_collapses_is_replaced_and_its_round_commits(monkeypatch):
     swarm, sealed = elastic_swarm([2.0] * 5, parameters=65536, bandwidth=32_000), []
+    committed, leaders = Round.committed, []
+
+    def note_leader(current, commit):
+        leaders.append(current.peers[current.leader()])
+        committed(current, commit)
 
     async def main():
         sealed.append(await next_seal(swarm))
+        monkeypatch.setattr(Round, "committed", note_leader)
         await asyncio.sleep(0.3)
         swarm.hosts[swarm.name_of(sealed[0].coordinator)].bandwidth(upload=2_000, download=16_000)
         await until(lambda: swarm.best.height > sealed[0].base.height)
 
     chain = play(swarm, main())
     assert sealed[0] in chain
+    assert leaders[0] != sealed[0].coordinator
     assert swarm.committed_at[swarm.best.id] - swarm.sealed_at[hash_of(sealed[0])] < 6 * SILENCE
 
 
@@ -62,7 +70,7 @@ def test_a_member_that_the_coordinators_seal_does_not_reach_gets_it_from_another
     assert hash_of(sealed[0]).hex() in joined
 
 
-def test_a_peer_that_is_calling_tells_the_members_of_an_earlier_roster_that_it_is_not_in_their_round(monkeypatch):
+def test_a_restarted_peer_leaves_its_earlier_roster_even_while_it_is_calling(monkeypatch):
     swarm, callers, sent = elastic_swarm([0.3] * 4), [], []
 
     async def stay(coordinator, *_):
@@ -70,7 +78,6 @@ def test_a_peer_that_is_calling_tells_the_members_of_an_earlier_roster_that_it_i
         await asyncio.Event().wait()
 
     async def main():
-        await until(lambda: swarm.best.outer_step >= 2)
         monkeypatch.setattr(Coordinator, "_may_seal", stay)
         await until(lambda: callers)
         with monkeypatch.context() as patched:

@@ -1,4 +1,4 @@
-"""Whether a leader blames a reducer that has stalled, in a round that has empty averages."""
+"""Whether a leader blames a reducer that has stalled, and when the members stop following a leader."""
 
 import asyncio
 from types import SimpleNamespace
@@ -6,12 +6,28 @@ from types import SimpleNamespace
 import pytest
 
 from atoll.protocol.averaging.round import Round
+from atoll.protocol.rules.averaged_chunk import pack
+from atoll.protocol.rules.commits import bitmap
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import GENESIS, Limit, Member, Pace, Part, Portion, Seal, hash_of
 
 RUN = Manifest.make("stall", parameters=8 * 256, theta0="0" * 64, state={"chunk": 256}, round={"pace": "majority"})
 STALLED = Part(1, 6, 2)
+
+
+def round_of(seal, me):
+    around = SimpleNamespace(
+        transport=SimpleNamespace(peer_id=me, now=lambda: 0.0),
+        messenger=SimpleNamespace(silent_for=lambda peer, since: 0.0),
+        manifest=RUN,
+        layout=RUN.layout,
+        relay=Relay(),
+        usual=60.0,
+        carried=None,
+        events=lambda event, **fields: None,
+    )
+    return Round(around, seal, bytes(64), hash_of(seal), None)
 
 
 async def blamed(weights, empty_count):
@@ -22,17 +38,7 @@ async def blamed(weights, empty_count):
     members = [Member(str(number), bytes(16), weight, 1, 0, 1e6, 1e6, True) for number, weight in enumerate(weights)]
     limit = Limit(Pace(60.0, 2.0, [Portion(2, 2)]), 0)
     seal = Seal(RUN.run_id, 1, 0, GENESIS, "0", bytes(16), members, [Part(0, 0, 6), STALLED], False, limit)
-    around = SimpleNamespace(
-        transport=SimpleNamespace(peer_id="0", now=lambda: 0.0),
-        messenger=SimpleNamespace(silent_for=lambda peer, since: 0.0),
-        manifest=RUN,
-        layout=RUN.layout,
-        relay=Relay(),
-        usual=60.0,
-        carried=None,
-        events=lambda event, **fields: None,
-    )
-    current = Round(around, seal, bytes(64), hash_of(seal), None)
+    current = round_of(seal, "0")
     digests = [bytes([index] * 32) for index in range(6)]
     current.chunks[:6] = digests
     current._empty.update(digests[:empty_count])
@@ -50,3 +56,29 @@ async def blamed(weights, empty_count):
 )
 def test_a_stalled_reducer_is_excused_only_if_empty_averages_abort_the_round(weights, empty_count, peers):
     assert asyncio.run(blamed(weights, empty_count)) == peers
+
+
+async def follows_coordinator(reducers, witnesses):
+    """Return whether member 7 of eight still follows member 0, which ``witnesses`` other reducers have left out."""
+    members = [Member(str(number), bytes(16), 1, 1, 0, 1e6, 1e6, True) for number in range(8)]
+    parts = [Part(reducer, reducer, 1) for reducer in range(reducers)]
+    current = round_of(Seal(RUN.run_id, 1, 0, GENESIS, "0", bytes(16), members, parts, False, 60.0), "7")
+    for index in range(1, reducers):
+        digest = current.chunks[index] = bytes([index] * 32)
+        current.held[digest] = pack(index, bitmap(range(1 if index <= witnesses else 0, 8), 8), 7, b"")
+    current._depose_lagging_leader()
+    assert current._may_lead(0) == (current.leader() == 0)
+    return current.leader() == 0
+
+
+@pytest.mark.parametrize(
+    ("reducers", "witnesses", "follows"),
+    [
+        pytest.param(7, 4, False, id="most reducers have left it out"),
+        pytest.param(7, 3, True, id="only half have"),
+        pytest.param(4, 3, False, id="three of eight members include an honest one"),
+        pytest.param(3, 2, True, id="a dishonest quarter is all of the other reducers"),
+    ],
+)
+def test_when_members_stop_following_a_leader_that_is_missing_from_the_averages(reducers, witnesses, follows):
+    assert asyncio.run(follows_coordinator(reducers, witnesses)) == follows

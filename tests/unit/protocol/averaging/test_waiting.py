@@ -11,8 +11,8 @@ from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.wire.messages import Member, Part
 
 
-@pytest.mark.parametrize(("needed", "left_out"), [(3, {3}), (4, set())])
-def test_a_member_behind_the_pace_stays_if_the_chunks_would_be_empty_without_it(needed, left_out):
+@pytest.mark.parametrize(("needed", "left_out"), [(3, {3}), (4, set()), (5, {3})])
+def test_a_member_behind_the_pace_stays_only_if_it_keeps_the_chunks_from_being_empty(needed, left_out):
     members = [Member(str(number), bytes(16), 10, 1, 0, 1e6, 1e6, True) for number in range(4)]
     reducer = Reducer(
         Mock(now=lambda: 0.0), ChunkLayout(4096, 256), get_codec("int8"), members, 0, Part(0, 0, 16),

@@ -68,14 +68,24 @@ def test_a_checkpoint_comes_from_latecomers_too():
     assert delays["planned"] > delays["fast"]
 
 
-@pytest.mark.parametrize("is_still_better", [True, False])
-def test_a_peer_stays_on_a_chain_that_is_anchored_while_it_downloads_another(is_still_better):
+@pytest.mark.parametrize(
+    ("is_own_anchored", "is_still_better", "switches"),
+    [
+        pytest.param(True, False, False, id="its own chain is anchored"),
+        pytest.param(True, True, True, id="both hold the anchor"),
+        pytest.param(False, False, True, id="the anchor has moved beyond the lighter chain's head"),
+    ],
+)
+def test_whether_a_peer_switches_after_a_new_anchor_came_during_the_download(
+    is_own_anchored, is_still_better, switches
+):
     catch_up, context = catch_up_with({}, uploads={})
     context.transport.offload = AsyncMock()
     context.guide.configure_mock(take=AsyncMock(), surpasses=Mock(return_value=is_still_better))
+    context.guide.holds.return_value = is_own_anchored
     context.replica.adopt.side_effect = InterruptedError
     catch_up._island = None
     catch_up._build_state = AsyncMock()
     with contextlib.suppress(InterruptedError):
         asyncio.run(catch_up._switch_chain(Plan(head_at(12), head_at(12), None, [], ["planned"])))
-    assert context.replica.adopt.called == is_still_better
+    assert context.replica.adopt.called == switches

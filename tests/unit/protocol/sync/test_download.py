@@ -66,3 +66,4 @@ def test_by_default_a_commits_members_with_slow_uplinks_are_asked_last():
     delays = fetcher._downloader.collect.call_args.args[3]
     assert list(delays) == ["3"]
     assert delays["3"] > 0
+    assert fetcher._downloader.collect.call_args.kwargs == {"is_new": False}
