@@ -249,7 +249,7 @@ class Reassignment(RoundState, ABC):
             self._deposed.add(leader)
 
     def _leaves_out(self, part: Part, member: int) -> bool:
-        """Return whether a sealed partition's reducer has sent an average with contributors, but without this member."""
+        """Return whether a sealed reducer has sent an average with contributors, but without this member."""
         if self.peers[part.reducer] in self.failed_reducers:
             return False  # The averages may be another reducer's.
         averages = (self.held[digest] for index in chunks_of(part) if (digest := self.chunks[index]) is not None)

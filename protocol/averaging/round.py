@@ -205,7 +205,7 @@ class Round(Reassignment, Voting):
             self.around.messenger.post_all(self.peers, Ping(self.roster_id))
 
     def _forward_seal(self) -> None:
-        """Send the seal to the members that have said nothing in this round. Its coordinator may have died sending it."""
+        """Send the seal to the members that have said nothing yet. Its coordinator may have died while sending it."""
         if self.me in self._leader_order[:HERALDS] and self.me not in self._maybe_slow:
             unheard = [peer for number, peer in enumerate(self.members) if number not in {*self._heard, *self._slow}]
             self.around.messenger.post_all(unheard, Sealed(self.seal, self.signature))

@@ -385,7 +385,7 @@ class LeaderElection:
         self.tell_of_failures(next_candidates)
 
     def note_unwanted(self) -> None:
-        """Stop insisting on our turn until we lead a commit again. Others may have penalised us, and go on without us."""
+        """Stop insisting on our turn until we lead a commit. Peers that have penalised us would go on without us."""
         self._unwanted_until = self._context.head.height + LED_RECENTLY
 
     def tell_of_failures(self, peers: Iterable[PeerId]) -> None:
