@@ -72,7 +72,7 @@ class Round(Reassignment, Voting):
         self._arrived: Counter[tuple[int, int]] = Counter()
         """Per partition, the number of averages that have arrived."""
         self._heard: set[int] = set()
-        """The members and helpers that have sent a message about this roster."""
+        """The members and helpers that have sent a message or opened a stream for this roster."""
         self._throttle: Callable[[int], Awaitable[None]] | None = None
         """Limits how fast this peer sends averages. Only a helper sets it."""
 
@@ -464,6 +464,7 @@ class Round(Reassignment, Voting):
         if stream.peer not in self.members:
             raise PeerMisbehaved("a reduce stream from a helper")
         member = self.members.index(stream.peer)
+        self._heard.add(member)
         key = (hello.first, hello.count)
         wait_until = self.around.transport.now() + self.silence
         # The partition may just have been reassigned to this peer, with the message still on its way.
