@@ -293,7 +293,8 @@ class CommitApplier:
             chunks = await self._fetch_averages(body)
         except (TransportError, TimeoutError) as error:
             # Any peer at that head has the chunks, so ordinary catching up will get them.
-            self._events("warning", message=f"round {body.round}: could not fetch a chunk of the commit: {error}")
+            reason = str(error) or "the download took too long"
+            self._events("warning", message=f"round {body.round}: could not fetch a chunk of the commit: {reason}")
             were_busy = isinstance(error, Declined) and error.retry
             if fault_of(error) is not Fault.LOCAL and not were_busy:
                 self._inbox.miss(commit_id, commit)

@@ -4,6 +4,7 @@ import asyncio
 import gc
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -1218,6 +1219,19 @@ def test_a_donor_whose_stream_breaks_is_asked_again() -> None:
     assert took < whole + SILENCE
     # Whoever has given something since has as many chances as before.
     assert download(World(a=slowly(300.0)), reset, *range(4, 4 * (RETRIES + 3), 4))[1]
+
+
+def test_a_donor_that_returns_after_many_retries_is_asked_again_while_a_slow_one_delivers() -> None:
+    def restart(world: World) -> None:
+        host = world.network.hosts["a"]
+        host.crash()
+        host.program = partial(world._serve, name="a", make=filled())
+        world.network.at(world.network.loop.clock + 5 * SILENCE, host.restart)
+
+    def world() -> World:
+        return World(a=slowly(1000.0), slow=slowly(100.0))
+
+    assert download(world(), restart, 1.0)[0] < 8 * SILENCE < download(world(), kill, 1.0)[0]
 
 
 def test_who_was_silent_for_long_is_asked_again_while_others_give() -> None:
