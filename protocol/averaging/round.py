@@ -542,6 +542,8 @@ class Round(Reassignment, Voting):
                     await self._propose()
             elif not self._expects_proposal():
                 expected_since = self.around.transport.now()
+            elif self._is_first_to_keep_up():
+                await self._propose()
             else:
                 # The members stand in one after another, in the leader order.
                 waited = self.around.transport.now() - expected_since

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid
-from atoll.protocol.rules.averaged_chunk import Averaged, clipping_of, idleness_of, unpack
+from atoll.protocol.rules.averaged_chunk import Averaged, clipping_of, idleness_of, includes, is_empty, unpack
 from atoll.protocol.rules.commits import check_body, check_child, make_body, new_votes, votes_needed
 from atoll.protocol.wire.control_messages import Ballot, Committed
 from atoll.protocol.wire.messages import Body, ChunkEntry, Commit, Vote, hash_of, vote_bytes
@@ -198,6 +198,19 @@ class Voting(EmptyAverages, Gathering):
         """Return whether this member holds all averages and is waiting for an acceptable proposal."""
         is_ready = None not in self.chunks and self._is_screened() and self._in_turn()
         return is_ready and not any(map(self._is_open, self.proposals.values()))
+
+    def _is_first_to_keep_up(self) -> bool:
+        """Return whether all members ahead of this one in the leader order are gone, or missing from most averages.
+
+        A member that was too slow to contribute is slow to receive the averages too, so its proposal is not awaited.
+        """
+        ahead = self._leader_order[: self._leader_order.index(self.me)]
+        return all(not self._alive(member) or self._is_mostly_left_out(member) for member in ahead)
+
+    def _is_mostly_left_out(self, member: int) -> bool:
+        averages = [self.held[digest] for digest in self.chunks if digest is not None]
+        without_it = sum(not is_empty(data) and not includes(data, member) for data in averages)
+        return self.seal.members[member].weight > 0 and 2 * without_it > len(self.chunks)
 
     def _proposal_patience(self, members_ahead: int) -> float:
         """Return the seconds to wait for the leader's proposal before proposing.

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from atoll.protocol.averaging.proofs import open_proof
+from atoll.protocol.averaging.round import Round
 from atoll.protocol.engine.helping import HelperRound
 from atoll.protocol.rules.cost import shares_of
 from atoll.protocol.watch.poller import Poller
@@ -46,6 +47,21 @@ def test_the_server_shortens_the_rounds_and_downloads_no_average():
     assert swarm.server.peer.head == swarm.life("p0").peer.head
     assert swarm.server.host.bytes_received < 1.15 * 3 * 6 * 4 * PARAMETERS
     assert told(swarm, "commit")[-1]["helpers"] == {swarm.server.host.peer_id: 1}
+
+
+def test_a_round_does_not_wait_for_the_proposal_of_a_leader_that_the_helper_has_left_out(monkeypatch):
+    swarm, take = homes(relay=20, helps=True), Round._take
+
+    def take_unless_coordinator(current, part):
+        if current.peers[current.me] != current.seal.coordinator:
+            take(current, part)
+
+    monkeypatch.setattr(Round, "_take", take_unless_coordinator)
+    monkeypatch.setattr(Round, "_replace_silent", lambda _: None)
+    (seconds,) = rounds(swarm, 1)
+    (body,) = swarm.bodies()
+    assert told(swarm, "commit")[-1]["contributors"][body.seal.coordinator] == 0
+    assert seconds < swarm.manifest.round.silence + 0.6 * ALONE
 
 
 def test_a_server_with_a_low_cap_takes_a_part_and_keeps_to_its_cap():
