@@ -252,30 +252,48 @@ class PastRosters:
     divide = note_commit  # The released name.
 
     def anticipate(self, seal: Seal) -> None:
-        """Size this peer's batch by the first roster with work, without waiting for its commit.
+        """Size this peer's batch by a roster with work, if no commit has shown its speed yet.
 
-        All nodes start with equal batches, so fast nodes take more steps than their allowance covers. Waiting for the
-        commit would prolong that, and the first round is the longest, because no link has been measured.
+        All nodes start with the median batch, so a fast node takes more steps than its allowance covers. Waiting for
+        the commit would prolong that by the longest round of the run, or for a newcomer by more than a round.
         """
-        if self._speeds or not (self._manifest.trains_through and seal.parts):
+        me = self._context.me
+        if me in self._speeds or not (self._manifest.trains_through and seal.parts):
             return
-        self._note_speeds(self._first_work_in(seal))
+        if not self._speeds:
+            self._note_speeds(self._first_work_in(seal))
+        if me not in self._speeds:
+            self._note_own_head_start(seal)
         self._resize_batch(seal.members)
+
+    def _steps_since_last_roster(self, seal: Seal) -> dict[str, int]:
+        """Return the steps that the members have taken since a lease-only roster. They all cover the same time."""
+        steps_before = {member.peer: member.steps for member in self.members}
+        in_both = (member for member in seal.members if member.peer in steps_before)
+        return {member.peer: member.steps - steps_before[member.peer] for member in in_both}
 
     def _first_work_in(self, seal: Seal) -> dict[str, int]:
         """Return a measure of each member's speed, from the first roster with work."""
-        contributors = [member for member in seal.members if member.weight]
-        # The members have started at different times, but their steps since the last roster all cover the same time.
-        steps_before = {member.peer: member.steps for member in self.members}
-        steps_since = {
-            member.peer: member.steps - steps_before[member.peer]
-            for member in contributors
-            if member.peer in steps_before
-        }
-        covers_half_a_round = 2 * median_high(steps_since.values() or [0]) >= self._rules.inner_steps
+        contributors = {member.peer: member.weight for member in seal.members if member.weight}
+        steps = {peer: count for peer, count in self._steps_since_last_roster(seal).items() if peer in contributors}
+        covers_half_a_round = 2 * median_high(steps.values() or [0]) >= self._rules.inner_steps
         if covers_half_a_round:
-            return {peer: steps for peer, steps in steps_since.items() if steps > 0}
-        return {member.peer: member.weight for member in contributors if member.peer not in self._late_starters}
+            return {peer: count for peer, count in steps.items() if count > 0}
+        return {peer: tokens for peer, tokens in contributors.items() if peer not in self._late_starters}
+
+    def _note_own_head_start(self, seal: Seal) -> None:
+        """Take this newcomer's speed from its steps since its lease, if it has taken more than the median member.
+
+        Fewer steps prove nothing, because it began only when the lease was committed.
+        """
+        me = self._context.me
+        steps = self._steps_since_last_roster(seal)
+        measured = [peer for peer in steps if peer in self._speeds]
+        if me not in self._late_starters or me not in steps or not measured:
+            return
+        usual_steps = median_high(steps[peer] for peer in measured) + 1  # Each was in the middle of a further step.
+        if steps[me] > usual_steps > 0:
+            self._speeds[me] = median_high(self._speeds[peer] for peer in measured) * steps[me] / usual_steps
 
     def _resize_batch(self, trainers: list[Member]) -> None:
         """Give this peer its share of the batch, if the run divides it.
@@ -287,8 +305,8 @@ class PastRosters:
         island = self._context.island
         if not self._manifest.batch or island is None:
             return
-        trusted = [member.peer for member in trainers if member.peer == me or member.peer not in self._suspects]
-        speeds = {peer: self._speeds.get(peer, 0.0) for peer in trusted}
+        trusted = [member.peer for member in trainers if member.peer not in self._suspects]
+        speeds = {peer: self._speeds.get(peer, 0.0) for peer in [*trusted, me]}
         delivered = {peer: self._work[peer].arrived for peer in self._slow}
         self.share = share_of(me, speeds, delivered)
         # To return to the budget, rounds by steps scale the batch. Rounds by tokens scale `schedule` instead.

@@ -46,6 +46,30 @@ def test_its_few_tokens_do_not_make_its_batch_smaller(rosters, is_committed):
     assert rosters.share == 0.25
 
 
+@pytest.mark.parametrize(
+    ("steps", "share"),
+    [
+        pytest.param(30, 0.5, id="three times as fast"),
+        pytest.param(10, 0.25, id="within one step of the others"),
+        pytest.param(3, 0.25, id="it may have begun late"),
+    ],
+)
+@pytest.mark.parametrize("has_averaged", [False, True], ids=["in the first round", "later"])
+def test_a_fast_one_raises_its_batch_at_the_next_seal_even_if_it_holds_back(rosters, has_averaged, steps, share):
+    if has_averaged:
+        apply(rosters, commit(RUN, [100, 100, 100, 0], last_sends=0))
+        join(rosters, lease_commit([60, 60, 60, 0]))
+    rosters.anticipate(commit(RUN, [138, 138, 138, 0], steps=[69, 69, 69, steps], last_sends=0).seal)
+    assert rosters.share == pytest.approx(share)
+
+
+def test_a_fast_peer_keeps_its_batch_through_a_round_without_its_work(rosters):
+    apply(rosters, commit(RUN, [100] * 4))
+    apply(rosters, commit(RUN, [100, 100, 100, 300], step=1))
+    apply(rosters, commit(RUN, [100, 100, 100, 0], step=2, last_sends=0))
+    assert rosters.share == 0.5
+
+
 def test_its_next_round_shows_its_speed(rosters):
     apply(rosters, commit(RUN, [140, 140, 140, 20]))
     apply(rosters, commit(RUN, [120, 120, 120, 40], step=1))
