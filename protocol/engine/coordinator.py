@@ -272,6 +272,7 @@ class Coordinator:
         deadline = self._answer_deadline(call, began, frozen_at, slowest_step)
         repeat_at = frozen_at + waits.QUICK_POLL(self._silence)
         while not calling.complete() and self._transport.now() < deadline and not self._context.stopping:
+            were_busy = set(calling.busy)
             calling.changed.clear()
             await self._runner.land_beside()
             if self._inbox.overtakes(call.base, call.fragment) or self._gives_way(calling):
@@ -301,6 +302,10 @@ class Coordinator:
                 # Invite the busy peers again, in case their other coordinator has released them.
                 repeat_at = self._transport.now() + waits.QUICK_POLL(self._silence)
                 self._messenger.post_all(list(calling.busy), call)
+            if calling.busy and not were_busy.isdisjoint(calling.entered):
+                # Their other round is breaking up, and its members do not all notice that at the same moment.
+                latest = began + waits.LONGEST_CALL(self._silence)
+                deadline = max(deadline, min(self._transport.now() + self._patience, latest))
         self._blame_unanswered(calling, heard_after=(began + deadline) / 2)
 
     def _answer_deadline(self, call: Call, began: float, frozen_at: float, slowest_step: float) -> float:

@@ -15,9 +15,12 @@ from itertools import takewhile
 from statistics import median_high, median_low
 from typing import NamedTuple
 
+import msgspec
+
 from atoll.protocol.averaging.roster_builder import Calling
 from atoll.protocol.base import waits
 from atoll.protocol.rules.cost import links_of, slow_uplinks
+from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.leader_order import put_back, rank
 from atoll.protocol.wire.control_messages import Refuse
 from atoll.protocol.wire.messages import Seal
@@ -82,7 +85,7 @@ class LeaderElection:
         self._last_roster: dict[str, bool] = {}
         """The members of the last committed roster, and whether each is reachable."""
         self._last_deadline = 0.0
-        """The seconds that were allowed for the last committed round that averaged."""
+        """The seconds that were allowed for the last committed round that averaged, or an estimate before the first."""
 
         # The conduct of coordinators
         self._led_at_height: dict[PeerId, int] = {}
@@ -315,12 +318,14 @@ class LeaderElection:
         """
         if self._transport.now() >= self._context.base_since + self._last_deadline:
             return False
-        not_coordinating = {self._me, *calling.entered, *calling.refused}
+        free = {self._me, *calling.entered, *calling.refused}
         for coordinator in dict.fromkeys(calling.busy.values()):
-            if coordinator in not_coordinating or self._is_passed_over(coordinator):
+            if self._is_passed_over(coordinator):
                 continue
             in_its_round = {peer for peer, named in calling.busy.items() if named == coordinator}
-            in_its_round.add(coordinator)  # Count the coordinator too, whose answer may be stuck behind its uploads.
+            # A round goes on without a coordinator that has restarted. Any other counts even without an answer, which
+            # may be stuck behind its uploads.
+            in_its_round |= {coordinator} - free
             if 2 * len(in_its_round & self._last_roster.keys()) > len(self._last_roster):
                 return True
             if self._outnumbers(coordinator, in_its_round, calling):
@@ -330,7 +335,8 @@ class LeaderElection:
     def _outnumbers(self, rival: PeerId, in_its_round: set[PeerId], calling: Calling) -> bool:
         """Return whether a rival has more peers than our call, or as many and wins the tie."""
         # A single false claim can make a small round, so it counts only if nothing speaks against it.
-        if rival not in self._directory.known or any(self._penalties.has(peer, Role.MEMBER) for peer in in_its_round):
+        is_known = rival == self._me or rival in self._directory.known
+        if not is_known or any(self._penalties.has(peer, Role.MEMBER) for peer in in_its_round):
             return False
         ours = len(calling.entered) + 1
         wins_tie = calling.leases or self.earlier(rival, self._me)
@@ -443,10 +449,17 @@ class LeaderElection:
         self._last_roster = {member.peer: member.reachable for member in seal.members}
         if not seal.parts:
             self._lease_rounds_led[PeerId(seal.coordinator)] += 1
+            self._last_deadline = self._last_deadline or self._deadline_with_work(seal)
             return
         self._lease_rounds_led.clear()
         self._last_deadline = seal.deadline
         self._note_links(seal)
+
+    def _deadline_with_work(self, seal: Seal) -> float:
+        """Return the deadline that a lease-only roster would have had if all its members had contributed."""
+        members = [msgspec.structs.replace(member, weight=1) for member in seal.members]
+        wire = self._context.layout.wire(seal.fragment, seal.rank)
+        return deadline_seconds(members, wire, self._context.manifest.codec.format, self._silence)
 
     def recall_links(self, seals: Iterable[Seal]) -> None:
         """Judge the links by these rosters alone, so that a fork that we have left does not change our order."""

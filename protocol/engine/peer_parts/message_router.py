@@ -75,6 +75,8 @@ class MessageRouter:
                 self._head_tracker.learn(peer, message.head)
                 self._context.hear_round(message)
                 self._context.messenger.post(peer, Heard(self._context.head, self._context.last_round))
+                if self._context.island is None:  # The sender lacks our record, and may be waiting for our call.
+                    self._election.passed(self._context.me, failures=1)
                 self._election.tell_of_failures([peer])
                 self._trigger.note_readiness(message)
             case Heard():

@@ -19,7 +19,7 @@ from atoll.protocol.engine.round_runner import RoundRunner
 from atoll.protocol.engine.round_trigger import Due, RoundTrigger
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.sim.loop import run
-from atoll.protocol.wire.control_messages import MAX_FAILURES, Call, Enter, Refuse
+from atoll.protocol.wire.control_messages import MAX_FAILURES, Busy, Call, Enter, Refuse
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import Member, Part, Seal
 
@@ -290,6 +290,50 @@ def test_a_coordinator_yields_to_a_larger_round_under_way(me, rival, entered, yi
     calling = Calling(b"n" * 16, 11, head_at(10), set("cd"), busy={"c": rival}, seen=Mock())
     calling.entered = dict.fromkeys(entered, Mock())
     assert candidate.election._is_other_round_under_way(calling) == yields
+
+
+@pytest.mark.parametrize("restarted", [LEADER, SECOND], ids=["the caller", "a peer that has joined it"])
+@pytest.mark.parametrize(("busy", "yields"), [("cde", True), ("c", False)], ids=["three", "one"])
+def test_a_first_round_under_way_outlasts_a_restart_of_its_coordinator(restarted, busy, yields):
+    leader = Candidate(LEADER)
+    members = [entry_of(peer, Mock(leases=True)) for peer in "abcde"]
+    leader.election.note_roster(Seal(bytes(32), 1, 0, head_at(9), LEADER, bytes(16), members, [], True, 16.0))
+    calling = Calling(b"n" * 16, 11, head_at(10), set("bcde"), busy=dict.fromkeys(busy, restarted), seen=Mock())
+    calling.entered = {SECOND: Mock()}
+    assert leader.election.gives_way(calling, over=True) == yields
+
+
+@pytest.mark.parametrize(
+    ("free_at", "peers"),
+    [
+        pytest.param([5.9, 6.8, 7.7], "abcd", id="one after another, across the deadline"),
+        pytest.param([5.9, 6.8, 8.5], "abc", id="but not beyond two failure timeouts"),
+        pytest.param([1.0, 1.0, 6.8], "abc", id="nor if nobody has come free of late"),
+    ],
+)
+def test_a_call_waits_for_the_last_members_of_a_round_that_breaks_up(free_at, peers):
+    leader = Candidate(LEADER, overlap=50)
+    leader.heard_at.update(dict.fromkeys("bcd", 60.0))
+    leader.joins_after.clear()
+
+    def answer(invited, message):
+        for peer in invited if isinstance(message, Call) else ():
+            is_free = leader.loop.time() >= free_at["bcd".index(peer)] - 0.4  # It is invited again every 0.4 s.
+            reply = Enter(message.call, entry_of(peer, message), []) if is_free else Busy(message.call, LEADER)
+            leader.loop.call_soon(leader.router.receive, peer, reply)
+
+    leader.context.messenger.post_all = answer
+    assert "".join(leader.call().peers) == peers
+
+
+@pytest.mark.parametrize("trains", [False, True])
+def test_a_peer_that_does_not_train_passes_its_turn_when_it_gets_a_report(trains):
+    leader = Candidate(LEADER)
+    second = Candidate(SECOND)
+    leader.context.island = Mock() if trains else None
+    leader.router.receive(SECOND, report())
+    leader.deliver_to(second)
+    assert second.election.ordered()[0] == (LEADER if trains else SECOND)
 
 
 def test_a_penalised_first_candidate_gets_reports_until_it_has_passed_its_turn():

@@ -36,17 +36,20 @@ def test_how_long_a_due_round_waits_for_a_peer_that_lacks_the_last_commit(last_r
 
 
 @pytest.mark.parametrize(
-    ("now", "due_in", "leased", "expected"),
+    ("now", "due_in", "leased", "is_elastic", "expected"),
     [
-        pytest.param(2.0, 30.0, 0, True, id="a peer has no samples"),
-        pytest.param(2.0, 30.0, 1, False, id="it still has one"),
-        pytest.param(1.9, 30.0, 0, False, id="not within half a failure timeout of the last commit"),
-        pytest.param(2.0, 2.0, 0, False, id="nor so shortly before a regular round"),
+        pytest.param(2.0, 30.0, 0, False, True, id="a peer has no samples"),
+        pytest.param(2.0, 30.0, 1, False, False, id="it still has one"),
+        pytest.param(1.9, 30.0, 0, False, False, id="not within half a failure timeout of the last commit"),
+        pytest.param(2.0, 2.0, 0, False, False, id="nor so shortly before a regular round"),
+        pytest.param(2.0, 2.0, 0, True, True, id="unless one would precede that round anyway"),
     ],
 )
-def test_when_a_round_only_for_leases_is_called(now, due_in, leased, expected):
+def test_when_a_round_only_for_leases_is_called(now, due_in, leased, is_elastic, expected):
     live = {"me": report(), "other": report(leased=leased)}
-    assert LeaseRounds(context_at(now)).is_needed_while_waiting(live, live, due_in, now) == expected
+    context = context_at(now)
+    context.manifest = Mock(round=context.manifest.round, is_elastic=is_elastic, regular_steps=100)
+    assert LeaseRounds(context).is_needed_while_waiting(live, live, due_in, now) == expected
 
 
 @pytest.mark.parametrize(
