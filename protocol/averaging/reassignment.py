@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Sequence
@@ -61,6 +62,8 @@ class Reassignment(RoundState, ABC):
         super()._set_up()
         self._issued: list[Reassign] = []
         """The reassignments that this peer issued as leader. It repeats them in case a message was lost."""
+        self._unheeded: dict[int, Reassign] = {}
+        """The last reassignment of each member that this peer did not accept as leader when it arrived."""
         self._serving: dict[tuple[int, int], Reducer] = {}
         """The partitions that this peer reduces, by key."""
         self._progress: dict[tuple[int, int], float] = {}
@@ -212,6 +215,8 @@ class Reassignment(RoundState, ABC):
             return direct, []
         others = [member for member in healthy if member not in direct and member not in maybe_slow]
         relayed = [member for member in others if members[member].peer in self.around.relay.reserved]
+        if relayed and maybe_slow.issuperset(direct):
+            return relayed, []  # The relay is better than a slow link.
         return direct, relayed
 
     def _divide_among(self, reducers: Sequence[int], chunks: range) -> list[Part]:
@@ -269,6 +274,19 @@ class Reassignment(RoundState, ABC):
                 return False
         return False
 
+    def _heed_new_leader(self) -> None:
+        """Apply the reassignment of a member that gave up on the leader before we did. Its reducers are waiting."""
+        for sender in list(filter(self._may_lead, self._unheeded)):
+            try:
+                self._reassigned(self._unheeded.pop(sender))
+            except PeerMisbehaved as error:
+                self._refused(sender, str(error))
+
+    def _absent_from_reassigned(self, member: int) -> float:
+        """Return :meth:`_absent`, or infinity for a displaced leader. It follows nobody, so it will send nothing."""
+        is_displaced = self._leader_order.index(member) < self._leader_order.index(self.leader())
+        return math.inf if is_displaced and not self._is_fit_to_lead(member) else self._absent(member)
+
     def _reassigned(self, message: Reassign) -> None:
         """Apply a leader's reassignment. Raises :class:`PeerMisbehaved` if it is invalid or asks for too much work."""
         if message.generation > self._generation + len(self.members):
@@ -320,6 +338,7 @@ class Reassignment(RoundState, ABC):
     def _note_replaced(self, key: tuple[int, int]) -> None:
         """Record that a partition's reducer was replaced. It is faulty only if this peer has seen it stall too."""
         if self._reducer_of[key] == self.me:
+            self._maybe_slow.add(self.me)  # Should this member lead later, it takes over no chunks if others can.
             return
         reducer = self.peers[self._reducer_of[key]]
         self.failed_reducers[reducer] = None

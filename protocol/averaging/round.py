@@ -252,7 +252,7 @@ class Round(Reassignment, Voting):
             sink=self._hold,
             refused=self._refused,
             floor=self._running_since,
-            silent=self._absent,
+            silent=self._absent if part in self.seal.parts else self._absent_from_reassigned,
             witness=around.witness,
             course=course,
             attester=self._attester(course),
@@ -493,6 +493,8 @@ class Round(Reassignment, Voting):
         if isinstance(message, Reassign):
             if not self._over and self._may_lead(sender):
                 self._reassigned(message)
+            else:
+                self._unheeded[sender] = message
         elif isinstance(message, Ballot):
             self.learn(message, peer)
             if sender == self._leader_order[0]:
@@ -528,6 +530,7 @@ class Round(Reassignment, Voting):
                 self._turn_at = self.around.transport.now()
 
             self._depose_lagging_leader()
+            self._heed_new_leader()
             if self.leader() == self.me:
                 # Nothing is acknowledged, so the leader repeats its reassignments and its proposal.
                 now = self.around.transport.now()

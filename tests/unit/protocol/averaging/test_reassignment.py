@@ -1,7 +1,10 @@
-"""Whether a leader blames a reducer that has stalled, and when the members stop following a leader."""
+"""Whom a leader blames and chooses when a reducer stalls, and when the members follow another leader."""
 
 import asyncio
+import functools
+import math
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -10,6 +13,7 @@ from atoll.protocol.rules.averaged_chunk import pack
 from atoll.protocol.rules.commits import bitmap
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.control_messages import Reassign
 from atoll.protocol.wire.messages import GENESIS, Limit, Member, Pace, Part, Portion, Seal, hash_of
 
 RUN = Manifest.make("stall", parameters=8 * 256, theta0="0" * 64, state={"chunk": 256}, round={"pace": "majority"})
@@ -82,3 +86,64 @@ async def follows_coordinator(reducers, witnesses):
 )
 def test_when_members_stop_following_a_leader_that_is_missing_from_the_averages(reducers, witnesses, follows):
     assert asyncio.run(follows_coordinator(reducers, witnesses)) == follows
+
+
+def idle_reducer(*_, silent, **__):
+    return Mock(run=AsyncMock(), silent=silent)
+
+
+def in_loop(test):
+    @functools.wraps(test)
+    def run(**arguments):
+        with patch("atoll.protocol.averaging.round.Reducer", idle_reducer):
+            asyncio.run(test(**arguments))
+
+    return run
+
+
+def round_behind_nat(me):
+    """Return a round of four members behind a relay, of which each reduces two chunks. Nothing is sent."""
+    members = [Member(str(number), bytes(16), 1, 1, 0, 1e6, 1e6, False) for number in range(4)]
+    parts = [Part(reducer, 2 * reducer, 2) for reducer in range(4)]
+    current = round_of(Seal(RUN.run_id, 1, 0, GENESIS, "0", bytes(16), members, parts, False, 60.0), me)
+    current.around.relay = Relay(reserved=frozenset("0123"))
+    current._leader_order = [0, 1, 2, 3]
+    current._exchange = lambda *_: asyncio.sleep(0)
+    vars(current.around).update(replica=Mock(), window=0.0, witness=None)
+    current._refused = Mock()
+    for part in parts:
+        current._take(part)
+    return current
+
+
+@pytest.mark.parametrize(("has_lost_its_own", "reducer"), [(False, 1), (True, 0)])
+@in_loop
+async def test_a_leader_whose_own_partition_was_too_slow_gives_chunks_to_others(has_lost_its_own, reducer):
+    current = round_behind_nat("1")
+    if has_lost_its_own:
+        current._reassigned(Reassign(current.roster_id, 1, [Part(3, 2, 2)]))
+    assert current._assign([4, 5]) == [Part(reducer, 4, 2)]
+
+
+@pytest.mark.parametrize(("part", "reducer"), [(Part(1, 0, 2), 1), (Part(9, 0, 2), 0)], ids=["valid", "invalid"])
+@in_loop
+async def test_a_reassignment_that_came_before_our_own_check_failed_is_applied_after_it(part, reducer):
+    current = round_behind_nat("2")
+    current.receive("1", Reassign(current.roster_id, 2, [part]))
+    current._heed_new_leader()
+    assert current._reducer_of[0, 2] == 0
+    current._doubted.add(0)
+    current._heed_new_leader()
+    assert current._reducer_of[0, 2] == reducer
+    assert current._refused.called == (reducer == 0)
+
+
+@pytest.mark.parametrize(("doubted", "absent"), [({0}, [0]), ({3}, []), ({0, 3}, [0])])
+@in_loop
+async def test_a_new_reducer_does_not_wait_for_a_displaced_leader(doubted, absent):
+    current = round_behind_nat("1")
+    current._doubted = doubted
+    current._take(Part(1, 0, 2))
+    sealed, reassigned = current._serving[2, 2], current._serving[0, 2]
+    assert [member for member in range(4) if reassigned.silent(member) == math.inf] == absent
+    assert sealed.silent(0) == 0
