@@ -113,6 +113,7 @@ class Calling:
             PeerMisbehaved: The peer showed an invalid ballot. It counts as having answered, but has not joined.
         """
         self.busy.pop(peer, None)
+        self.refused.discard(peer)
         self.answer(peer)
         if message.member.peer == peer and peer not in self.entered:
             self.seen.add(message.seen)

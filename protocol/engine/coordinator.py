@@ -99,6 +99,7 @@ class Coordinator:
             must_withdraw = True
             await self._collect(calling, call, own_entry, live, began)
             await self._await_others(calling, began)
+            await self._ask_again(calling, call)
             self._call_state.end_call()
             if self._gives_way(calling, over=True):
                 return
@@ -277,6 +278,8 @@ class Coordinator:
             await self._runner.land_beside()
             if self._inbox.overtakes(call.base, call.fragment) or self._gives_way(calling):
                 return
+            if self._is_unwanted(calling) and not self._may_still_answer(calling):
+                return  # Waiting for the busy peers would keep those that have joined us from their rival.
             # Stop waiting for some peers, by counting them as having answered.
             for peer in calling.expected - calling.answered:
                 step_time = live[peer].step_time if peer in live else slowest_step
@@ -349,6 +352,15 @@ class Coordinator:
                     calling.changed.clear()
                     await calling.changed.wait()
 
+    async def _ask_again(self, calling: Calling, call: Call) -> None:
+        """Invite those that have refused once more. The candidate whom they expected may have withdrawn meanwhile."""
+        if not (calling.refused and self._manifest.trains_through) or self._is_unwanted(calling):
+            return
+        await asyncio.sleep(waits.LATENCY(self._silence))
+        calling.answered -= calling.refused
+        self._messenger.post_all(sorted(calling.refused), call)
+        await self._await_others(calling, self._transport.now())
+
     def _may_still_answer(self, calling: Calling) -> list[PeerId]:
         helpers = [peer for peer, rate in calling.helpers.items() if rate is None]
         if not self._manifest.trains_through:
@@ -389,7 +401,7 @@ class Coordinator:
         if not self._election.voids:
             missing |= calling.unanswered
         # Right after a commit, few peers are known to be at our head until they answer.
-        peers_with_us = len({*calling.expected, *calling.entered, *calling.refused}) + 1
+        peers_with_us = len({*calling.expected, *calling.entered, *calling.refused, *calling.busy}) + 1
         return 3 * len(missing) >= peers_with_us
 
     def _take_back(self, calling: Calling) -> None:

@@ -408,6 +408,41 @@ def test_refusals_count_although_their_senders_had_not_yet_reported_at_our_head(
     assert leader.election.voids == {LEADER: 1}
 
 
+def script(candidate, answers):
+    """Let peers give these answers to their invitations, one after another. The last one is repeated."""
+    post = candidate._post
+
+    def answer(invited, message):
+        for peer in invited:
+            if isinstance(message, Call) and peer in answers:
+                reply = answers[peer].pop(0) if len(answers[peer]) > 1 else answers[peer][0]
+                candidate.loop.call_later(0.1, candidate.router.receive, peer, reply)
+            else:
+                post([peer], message)
+
+    candidate.context.messenger.post_all = answer
+
+
+REFUSAL = Refuse(b"n" * 16, head_at(10))
+
+
+@pytest.mark.parametrize(("overlap", "relents", "peers"), [(50, True, "abcd"), (50, False, "abc"), (0, True, "abc")])
+def test_a_peer_that_has_refused_is_asked_once_more_if_the_others_train_meanwhile(overlap, relents, peers):
+    leader = Candidate(LEADER, overlap=overlap)
+    entry = Enter(b"n" * 16, entry_of(LAST, Mock(leases=False)), [])
+    script(leader, {LAST: [REFUSAL, entry if relents else REFUSAL]})
+    assert "".join(leader.call().peers) == peers
+    assert leader.loop.time() < 1
+
+
+def test_an_unwanted_caller_withdraws_without_waiting_for_those_in_its_rivals_call():
+    leader = Candidate(LEADER, overlap=50)
+    leader.heard_at.update(dict.fromkeys("bcd", 60.0))
+    script(leader, {"b": [REFUSAL], "c": [REFUSAL], "d": [Busy(b"n" * 16, "b")]})
+    assert leader.call() is None
+    assert leader.loop.time() < 1
+
+
 @pytest.mark.parametrize(("has_passed", "idle"), [(False, [LEADER]), (True, [])])
 def test_a_candidate_whose_call_has_failed_is_not_blamed_for_not_calling(has_passed, idle):
     election = Candidate(LAST).election
