@@ -17,6 +17,7 @@ import weakref
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -176,16 +177,32 @@ class Dishonest(Swarm):
         if conduct in RIDES and current.theta is not None:
             current._sends = lambda index, out=None: self._ride(conduct, current, index)
         if conduct == "copy":
-            current._exchange = _delayed(current._exchange, 10 * self.latency)
+            current._exchange = partial(self._exchange_after_victim, current, current._exchange)
+
+    def _victim_in(self, current):
+        """Return the round of the honest member with the fastest uplink, if it contributes to this roster."""
+        honest = sorted(self.hosts.keys() - self.conduct.keys() - {"archive"})
+        victim = self.rounds.get(max(honest, key=lambda name: self.hosts[name].upload))
+        is_there = victim is not None and victim.roster_id == current.roster_id and victim.theta is not None
+        return victim if is_there else None
+
+    async def _exchange_after_victim(self, current, exchange, part, progress):
+        """Keep a copy from overtaking its original, because a real copier could not have seen that yet."""
+        await asyncio.sleep(10 * self.latency)
+        victim = self._victim_in(current)
+        gets_receipt = current._is_paced and part in current.seal.parts
+        if victim is not None and gets_receipt and victim.me != part.reducer and victim._is_sent_to(part):
+            # A reducer would leave the copier out after a failure timeout.
+            while part.reducer not in victim.meter._receipts:
+                if current.around.transport.now() > current.started + 0.8 * current.silence:
+                    break
+                await asyncio.sleep(current.silence / 100)
+        await exchange(part, progress)
 
     def _ride(self, conduct, current, index):
         gauge = current._notary.gauge
-        if conduct == "copy":
-            # The copy must not overtake its original, because a real copier could not have seen that yet.
-            honest = sorted(self.hosts.keys() - self.conduct.keys() - {"archive"})
-            victim = self.rounds.get(max(honest, key=lambda name: self.hosts[name].upload))
-            if victim is not None and victim.roster_id == current.roster_id and victim.theta is not None:
-                return bytes(victim._sender()(index))
+        if conduct == "copy" and (victim := self._victim_in(current)) is not None:
+            return bytes(victim._sender()(index))
         values = np.zeros(gauge.layout.size(index), np.float32)
         if conduct == "average" and (last := current.around.previous(index)) and gauge.unpack(index, last).weight:
             values = gauge.decode_average(index, gauge.unpack(index, last).payload)
@@ -269,14 +286,6 @@ class Dishonest(Swarm):
 
 def _rms(values):
     return float(np.sqrt(np.mean(np.square(values, dtype=np.float64))))
-
-
-def _delayed(work, seconds):
-    async def later(*args):
-        await asyncio.sleep(seconds)
-        await work(*args)
-
-    return later
 
 
 def dishonest(peers, conduct, run=None, **more):
