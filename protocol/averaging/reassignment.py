@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 
 from atoll.protocol.base import waits
@@ -62,8 +62,8 @@ class Reassignment(RoundState, ABC):
         super()._set_up()
         self._issued: list[Reassign] = []
         """The reassignments that this peer issued as leader. It repeats them in case a message was lost."""
-        self._unheeded: dict[int, Reassign] = {}
-        """The last reassignment of each member that this peer did not accept as leader when it arrived."""
+        self._unheeded: defaultdict[int, dict[int, Reassign]] = defaultdict(dict)
+        """By sender and generation, the first reassignments that arrived while this peer followed another leader."""
         self._serving: dict[tuple[int, int], Reducer] = {}
         """The partitions that this peer reduces, by key."""
         self._progress: dict[tuple[int, int], float] = {}
@@ -274,13 +274,21 @@ class Reassignment(RoundState, ABC):
                 return False
         return False
 
+    def _hear_reassignment(self, sender: int, message: Reassign) -> None:
+        """Apply a reassignment if its sender may lead, or else keep it in case the sender becomes our leader."""
+        if self._may_lead(sender):
+            self._reassigned(message)
+        elif len(self._unheeded[sender]) < MAX_WORK:
+            self._unheeded[sender][message.generation] = message
+
     def _heed_new_leader(self) -> None:
-        """Apply the reassignment of a member that gave up on the leader before we did. Its reducers are waiting."""
-        for sender in list(filter(self._may_lead, self._unheeded)):
-            try:
-                self._reassigned(self._unheeded.pop(sender))
-            except PeerMisbehaved as error:
-                self._refused(sender, str(error))
+        """Apply what a new leader sent before we gave up on the last one. Its reducers cannot wait for a repeat."""
+        leader = self.leader()
+        try:
+            for _, message in sorted(self._unheeded.pop(leader, {}).items()):
+                self._reassigned(message)
+        except PeerMisbehaved as error:
+            self._refused(leader, str(error))
 
     def _absent_from_reassigned(self, member: int) -> float:
         """Return :meth:`_absent`, or infinity for a displaced leader. It follows nobody, so it will send nothing."""

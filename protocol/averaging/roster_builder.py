@@ -98,6 +98,8 @@ class Calling:
     """The invited peers that have refused although they are at the base."""
     unanswered: set[PeerId] = field(default_factory=set, kw_only=True)
     """The expected peers that were heard during the matchmaking, and have not answered."""
+    freed: set[PeerId] = field(default_factory=set, kw_only=True)
+    """The peers that were busy at first, and have joined after all."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     fragment: int | None = None
     """The fragment to average. None means the one that is due at the base."""
@@ -112,7 +114,8 @@ class Calling:
         Raises:
             PeerMisbehaved: The peer showed an invalid ballot. It counts as having answered, but has not joined.
         """
-        self.busy.pop(peer, None)
+        if self.busy.pop(peer, None) is not None:
+            self.freed.add(peer)
         self.refused.discard(peer)
         self.answer(peer)
         if message.member.peer == peer and peer not in self.entered:

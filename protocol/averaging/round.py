@@ -491,10 +491,8 @@ class Round(Reassignment, Voting):
         sender = self.peers.index(peer)
         self._heard.add(sender)
         if isinstance(message, Reassign):
-            if not self._over and self._may_lead(sender):
-                self._reassigned(message)
-            else:
-                self._unheeded[sender] = message
+            if not self._over:
+                self._hear_reassignment(sender, message)
         elif isinstance(message, Ballot):
             self.learn(message, peer)
             if sender == self._leader_order[0]:

@@ -103,7 +103,8 @@ AFTER_OBJECTION = Wait(5)
 """Before an honest coordinator seals a roster that members refuse during :data:`OBJECTION`. It outlasts that wait and a
 report's delay."""
 IMMINENT = Wait(part=2)
-"""No round for leases is called if a regular round, which also grants leases, is due within this time."""
+"""No round for leases is called if a regular round, which also grants leases, is due within this time. An
+elastic run calls one all the same, because it would precede that round anyway."""
 ALONE = Wait(3)
 """Before a peer that hears nobody makes a single-peer commit."""
 LOOKING = Wait(7)

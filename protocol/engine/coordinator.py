@@ -99,7 +99,7 @@ class Coordinator:
             must_withdraw = True
             await self._collect(calling, call, own_entry, live, began)
             await self._await_others(calling, began)
-            await self._ask_again(calling, call)
+            await self._ask_again(calling, call, began)
             self._call_state.end_call()
             if self._gives_way(calling, over=True):
                 return
@@ -273,12 +273,12 @@ class Coordinator:
         deadline = self._answer_deadline(call, began, frozen_at, slowest_step)
         repeat_at = frozen_at + waits.QUICK_POLL(self._silence)
         while not calling.complete() and self._transport.now() < deadline and not self._context.stopping:
-            were_busy = set(calling.busy)
+            freed_count = len(calling.freed)
             calling.changed.clear()
             await self._runner.land_beside()
             if self._inbox.overtakes(call.base, call.fragment) or self._gives_way(calling):
                 return
-            if self._is_unwanted(calling) and not self._may_still_answer(calling):
+            if self._is_unwanted(calling) and not self._undecided(calling):
                 return  # Waiting for the busy peers would keep those that have joined us from their rival.
             # Stop waiting for some peers, by counting them as having answered.
             for peer in calling.expected - calling.answered:
@@ -305,7 +305,7 @@ class Coordinator:
                 # Invite the busy peers again, in case their other coordinator has released them.
                 repeat_at = self._transport.now() + waits.QUICK_POLL(self._silence)
                 self._messenger.post_all(list(calling.busy), call)
-            if calling.busy and not were_busy.isdisjoint(calling.entered):
+            if len(calling.freed) > freed_count and calling.busy and not call.leases:
                 # Their other round is breaking up, and its members do not all notice that at the same moment.
                 latest = began + waits.LONGEST_CALL(self._silence)
                 deadline = max(deadline, min(self._transport.now() + self._patience, latest))
@@ -352,21 +352,34 @@ class Coordinator:
                     calling.changed.clear()
                     await calling.changed.wait()
 
-    async def _ask_again(self, calling: Calling, call: Call) -> None:
+    async def _ask_again(self, calling: Calling, call: Call, began: float) -> None:
         """Invite those that have refused once more. The candidate whom they expected may have withdrawn meanwhile."""
-        if not (calling.refused and self._manifest.trains_through) or self._is_unwanted(calling):
+
+        def is_worth_it() -> bool:
+            has_time = self._transport.now() + self._silence < began + waits.LONGEST_CALL(self._silence)
+            return has_time and not (self._is_unwanted(calling) or self._is_outdated(call) or self._gives_way(calling))
+
+        if not (calling.refused and self._manifest.trains_through and is_worth_it()):
             return
         await asyncio.sleep(waits.LATENCY(self._silence))
-        calling.answered -= calling.refused
-        self._messenger.post_all(sorted(calling.refused), call)
+        if not is_worth_it():
+            return
+        refused = sorted(calling.refused)
+        calling.answered.difference_update(refused)
+        self._messenger.post_all(refused, call)
         await self._await_others(calling, self._transport.now())
+        calling.answered.update(refused)  # They are not to blame if they are now busy.
 
     def _may_still_answer(self, calling: Calling) -> list[PeerId]:
         helpers = [peer for peer, rate in calling.helpers.items() if rate is None]
         if not self._manifest.trains_through:
             return helpers  # Wait for no further members, because those that have joined would stand still meanwhile.
+        return helpers + self._undecided(calling)
+
+    def _undecided(self, calling: Calling) -> list[PeerId]:
+        """Return the invited peers that have not answered in any way, and are still heard."""
         awaited = [peer for peer in calling.invited if peer not in calling.answered and peer not in calling.busy]
-        return helpers + [peer for peer in awaited if not self._is_silent(peer)]
+        return [peer for peer in awaited if not self._is_silent(peer)]
 
     async def _send_keep_alives(self, calling: Calling) -> None:
         """Send keep-alives to the peers that joined, until the roster is sealed.

@@ -126,8 +126,8 @@ class Downloader:
     async def _slot(self, collection: _Collection) -> None:
         """Download from one peer after another, until all pieces have arrived or no peer is left.
 
-        A transfer can take hours, so a peer whose stream breaks is retried for as long as another delivers. If no
-        peer has been heard for a failure timeout, there is no retry, because the caller needs to find other peers.
+        A transfer can take hours, so a peer whose stream breaks is retried. If no peer has been heard for a failure
+        timeout, there is no retry, because the caller needs to find other peers.
         """
         while (peer := await collection.donor()) is not None:
             try:
@@ -145,19 +145,17 @@ class Downloader:
                 # Detecting a slow peer takes long, so retry one only if it has delivered since its last retry.
                 again = fault is Fault.GONE or (fault is Fault.SLOW and collection.tries.get(peer) == 0)
                 if again and self.transport.now() - collection.heard() < self.silence:
-                    # A peer that is restarting may come back with a far faster link than those that deliver now.
-                    self._back_off(collection, peer, is_unlimited=collection.has_steady_donor(besides=peer))
+                    self._back_off(collection, peer)
             collection.working.discard(peer)
 
-    def _back_off(
-        self, collection: _Collection, peer: PeerId, least: float = 0.0, *, is_unlimited: bool = False
-    ) -> bool:
+    def _back_off(self, collection: _Collection, peer: PeerId, least: float = 0.0) -> bool:
         """Schedule a retry of a peer after a growing delay, of at least ``least`` seconds.
 
-        Returns False if it has no retries left.
+        Returns False if it has no retries left. They do not run out while another peer delivers, because this one may
+        come back with a far faster link.
         """
         tries = collection.tries[peer] = collection.tries.get(peer, 0) + 1
-        if tries > (RETRIES_OF_A_JOINER if self.joins() else RETRIES) and not is_unlimited:
+        if tries > (RETRIES_OF_A_JOINER if self.joins() else RETRIES) and not collection.has_steady_donor(peer):
             return False
         collection.spare[peer] = self.transport.now() + max(self.patience / 8 * min(tries, 4), least)
         return True

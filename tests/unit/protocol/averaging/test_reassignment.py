@@ -1,6 +1,7 @@
 """Whom a leader blames and chooses when a reducer stalls, and when the members follow another leader."""
 
 import asyncio
+import contextlib
 import functools
 import math
 from types import SimpleNamespace
@@ -13,7 +14,7 @@ from atoll.protocol.rules.averaged_chunk import pack
 from atoll.protocol.rules.commits import bitmap
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.control_messages import Reassign
+from atoll.protocol.wire.control_messages import Reassign, Voided
 from atoll.protocol.wire.messages import GENESIS, Limit, Member, Pace, Part, Portion, Seal, hash_of
 
 RUN = Manifest.make("stall", parameters=8 * 256, theta0="0" * 64, state={"chunk": 256}, round={"pace": "majority"})
@@ -125,17 +126,35 @@ async def test_a_leader_whose_own_partition_was_too_slow_gives_chunks_to_others(
     assert current._assign([4, 5]) == [Part(reducer, 4, 2)]
 
 
-@pytest.mark.parametrize(("part", "reducer"), [(Part(1, 0, 2), 1), (Part(9, 0, 2), 0)], ids=["valid", "invalid"])
+async def lead_briefly(current):
+    current.around.obsolete = lambda: False
+    current.around.messenger.epoch = 0.0
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(current._lead(), 0.01)
+
+
+@pytest.mark.parametrize(
+    ("first_part", "has_left", "reducers"),
+    [
+        pytest.param(Part(1, 0, 2), False, [1, 1], id="both generations"),
+        pytest.param(Part(9, 0, 2), False, [0, 3], id="an invalid one"),
+        pytest.param(Part(1, 0, 2), True, [0, 3], id="its sender has left"),
+    ],
+)
 @in_loop
-async def test_a_reassignment_that_came_before_our_own_check_failed_is_applied_after_it(part, reducer):
+async def test_reassignments_that_came_before_our_own_check_failed_are_applied_after_it(first_part, has_left, reducers):
     current = round_behind_nat("2")
-    current.receive("1", Reassign(current.roster_id, 2, [part]))
-    current._heed_new_leader()
+    current._replace_silent = Mock()
+    current.receive("1", Reassign(current.roster_id, 2, [first_part]))
+    current.receive("1", Reassign(current.roster_id, 3, [Part(1, 6, 2)]))
+    await lead_briefly(current)
     assert current._reducer_of[0, 2] == 0
+    if has_left:
+        current.receive("1", Voided(current.roster_id, "it is leaving"))
     current._doubted.add(0)
-    current._heed_new_leader()
-    assert current._reducer_of[0, 2] == reducer
-    assert current._refused.called == (reducer == 0)
+    await lead_briefly(current)
+    assert [current._reducer_of[0, 2], current._reducer_of[6, 2]] == reducers
+    assert current._refused.called == (first_part.reducer == 9)
 
 
 @pytest.mark.parametrize(("doubted", "absent"), [({0}, [0]), ({3}, []), ({0, 3}, [0])])

@@ -435,6 +435,50 @@ def test_a_peer_that_has_refused_is_asked_once_more_if_the_others_train_meanwhil
     assert leader.loop.time() < 1
 
 
+def test_a_peer_that_refuses_and_is_busy_when_asked_again_is_not_blamed():
+    leader = Candidate(LEADER, overlap=50)
+    script(leader, {LAST: [REFUSAL, Busy(b"n" * 16, "e")]})
+    leader.election.note_busy = Mock()
+    leader.call()
+    (calling,) = leader.election.note_busy.call_args.args
+    assert LAST in calling.busy.keys() & calling.answered
+
+
+def test_a_caller_that_gives_way_asks_nobody_again():
+    second = Candidate(SECOND, overlap=50)
+    second.context.messenger.epoch = 0.0
+    answers = [REFUSAL, REFUSAL, REFUSAL]
+    script(second, {LAST: answers, LEADER: [Busy(b"n" * 16, LEADER)]})
+    assert second.call() is None
+    assert len(answers) == 2
+
+
+def test_one_refusal_is_not_judged_before_an_unreported_peer_has_answered():
+    leader = Candidate(LEADER)
+    del leader.live[LAST]
+    leader.claimed[LAST] = head_at(9)
+    leader.joins_after = {"c": 0.3, LAST: 0.2}
+    script(leader, {SECOND: [REFUSAL]})
+    assert "".join(leader.call().peers) == "acd"
+
+
+@pytest.mark.parametrize(("due", "seconds"), [(Due.ROUND, 6.0), (Due.LEASES, 2.0)])
+def test_a_peer_that_joins_and_is_busy_in_turns_does_not_prolong_a_call(due, seconds):
+    leader = Candidate(LEADER, overlap=50)
+    leader.heard_at.update(dict.fromkeys("bcd", 60.0))
+    busy, entry = Busy(b"n" * 16, "e"), Enter(b"n" * 16, entry_of("c", Mock(leases=True)), [])
+    script(leader, {"c": [busy], LAST: [busy]})
+
+    async def alternate(call):
+        for number in range(1, 40):
+            leader.loop.call_later(0.25 * number, leader.router.receive, "c", busy if number % 2 else entry)
+        return entry_of(LEADER, call), None
+
+    leader.island.enter.side_effect = alternate
+    leader.call(due)
+    assert leader.loop.time() < seconds + 0.5
+
+
 def test_an_unwanted_caller_withdraws_without_waiting_for_those_in_its_rivals_call():
     leader = Candidate(LEADER, overlap=50)
     leader.heard_at.update(dict.fromkeys("bcd", 60.0))
