@@ -412,6 +412,8 @@ class Voting(EmptyAverages, Gathering):
             # If half of the members have slow downlinks, the round needs their votes although we had all averages long
             # before them.
             transfer = max(transfer, self.times.ideal)
+            if not all(member.download for member in self.seal.members):  # The ideal time is then only a guess.
+                transfer = max(transfer, self.around.window)
         waited = self.around.transport.now() - max(self._signed_at, self.around.messenger.epoch)
         if waited <= waits.VOTE(self.silence) + transfer:
             return set()
@@ -428,6 +430,8 @@ class Voting(EmptyAverages, Gathering):
             return False
         if self._silent(coordinator) > self.silence or self.around.messenger.epoch > self.started:
             return False  # The coordinator is gone, or this process was stalled.
+        if self.has_commit and self.started + self.meter.committed_at > self._signed_at + self.silence:
+            return False  # Even with a proposal, the round had to wait for slow downlinks. Its own may be one of them.
         if coordinator in self._overdue_voters():
             return True
         if self.around.transport.now() - self.started < self.times.ideal + self.silence:
