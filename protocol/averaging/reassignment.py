@@ -9,7 +9,6 @@ from collections.abc import Sequence
 
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import Fault, PeerMisbehaved
-from atoll.protocol.rules.averaged_chunk import includes, is_empty
 from atoll.protocol.rules.cost import Routes, cut, divide
 from atoll.protocol.rules.deadline import chunk_seconds, transfer_seconds
 from atoll.protocol.rules.versions import MERGING_PROTOCOL
@@ -257,8 +256,7 @@ class Reassignment(RoundState, ABC):
         """Return whether a sealed reducer has sent an average with contributors, but without this member."""
         if self.peers[part.reducer] in self.failed_reducers:
             return False  # The averages may be another reducer's.
-        averages = (self.held[digest] for index in chunks_of(part) if (digest := self.chunks[index]) is not None)
-        return any(not is_empty(data) and not includes(data, member) for data in averages)
+        return self._count_omissions(member, chunks_of(part)) > 0
 
     def _may_lead(self, sender: int) -> bool:
         """Return whether ``sender`` may act as leader, because every member before it is gone, silent or unfit.

@@ -17,6 +17,7 @@ from atoll.protocol.base.errors import Fault
 from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.membership.messenger import Messenger
+from atoll.protocol.rules.averaged_chunk import includes, is_empty
 from atoll.protocol.rules.cost import Relay, slow_uplinks
 from atoll.protocol.rules.leader_order import rank
 from atoll.protocol.rules.manifest import Manifest
@@ -199,6 +200,11 @@ class RoundState:
         if not any(member.weight and number not in self._slow for number, member in members):
             return False  # Only slow members have work, and their portions leave the other chunks empty.
         return 2 * sum(are_empty) > len(are_empty)
+
+    def _count_omissions(self, member: int, indices: Iterable[int]) -> int:
+        """Return how many of these chunks' averages have arrived with contributors, but without this member."""
+        averages = (self.held[digest] for index in indices if (digest := self.chunks[index]) is not None)
+        return sum(not is_empty(data) and not includes(data, member) for data in averages)
 
     def _sender(self) -> Contribution | None:
         """Return this member's contribution, or None if it has none."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid
-from atoll.protocol.rules.averaged_chunk import Averaged, clipping_of, idleness_of, includes, is_empty, unpack
+from atoll.protocol.rules.averaged_chunk import Averaged, clipping_of, idleness_of, unpack
 from atoll.protocol.rules.commits import check_body, check_child, make_body, new_votes, votes_needed
 from atoll.protocol.wire.control_messages import Ballot, Committed
 from atoll.protocol.wire.messages import Body, ChunkEntry, Commit, Vote, hash_of, vote_bytes
@@ -208,8 +208,7 @@ class Voting(EmptyAverages, Gathering):
         return all(not self._alive(member) or self._is_mostly_left_out(member) for member in ahead)
 
     def _is_mostly_left_out(self, member: int) -> bool:
-        averages = [self.held[digest] for digest in self.chunks if digest is not None]
-        without_it = sum(not is_empty(data) and not includes(data, member) for data in averages)
+        without_it = self._count_omissions(member, range(len(self.chunks)))
         return self.seal.members[member].weight > 0 and 2 * without_it > len(self.chunks)
 
     def _proposal_patience(self, members_ahead: int) -> float:

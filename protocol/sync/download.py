@@ -34,7 +34,8 @@ from .planner import Differs
 STEAL_AFTER = 0.5
 """Minimum seconds before a piece that one peer has not delivered is also requested from another."""
 RETRIES = 3
-"""Number of retries for a peer that was busy or disconnected. The count resets when the peer delivers a piece."""
+"""Number of retries for a peer that was busy or disconnected, unless another is delivering. The count resets when the
+peer delivers a piece."""
 RETRIES_OF_A_JOINER = 6
 """The number of retries if we have no state and nothing else to do. After them, we look for other serving peers."""
 
