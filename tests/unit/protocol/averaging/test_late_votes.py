@@ -7,7 +7,7 @@ import pytest
 
 from atoll.protocol.wire.messages import GENESIS, Member, Part, Seal
 
-from .test_reassignment import RUN, round_of
+from .bare_round import RUN, round_of
 
 SILENCE = RUN.round.silence
 

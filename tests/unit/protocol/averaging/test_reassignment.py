@@ -4,35 +4,19 @@ import asyncio
 import contextlib
 import functools
 import math
-from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
-from atoll.protocol.averaging.round import Round
 from atoll.protocol.rules.averaged_chunk import pack
 from atoll.protocol.rules.commits import bitmap
 from atoll.protocol.rules.cost import Relay
-from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.control_messages import Reassign, Voided
-from atoll.protocol.wire.messages import GENESIS, Limit, Member, Pace, Part, Portion, Seal, hash_of
+from atoll.protocol.wire.messages import GENESIS, Limit, Member, Pace, Part, Portion, Seal
 
-RUN = Manifest.make("stall", parameters=8 * 256, theta0="0" * 64, state={"chunk": 256}, round={"pace": "majority"})
+from .bare_round import RUN, round_of
+
 STALLED = Part(1, 6, 2)
-
-
-def round_of(seal, me):
-    around = SimpleNamespace(
-        transport=SimpleNamespace(peer_id=me, now=lambda: 0.0),
-        messenger=SimpleNamespace(silent_for=lambda peer, since: 0.0),
-        manifest=RUN,
-        layout=RUN.layout,
-        relay=Relay(),
-        usual=60.0,
-        carried=None,
-        events=lambda event, **fields: None,
-    )
-    return Round(around, seal, bytes(64), hash_of(seal), None)
 
 
 async def blamed(weights, empty_count):
