@@ -22,9 +22,11 @@ from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.membership.directory import CANDIDATE_STATES, EXPIRES_IN
 from atoll.protocol.rules.commits import Position
+from atoll.protocol.rules.deadline import ASSUMED
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.fetcher import Fetcher
-from atoll.protocol.sync.initial_state import InitialOffer, fetch_initial
+from atoll.protocol.sync.initial_state import InitialBlobs, InitialOffer, fetch_hashes
+from atoll.protocol.sync.plan import Start
 from atoll.protocol.wire.control_messages import Heard
 from atoll.protocol.wire.delegation import Grant
 from atoll.protocol.wire.identity import Signer
@@ -251,10 +253,10 @@ class Archive:
             # A peer that states no rate has no cap, and has not been found slow.
             return self.peer.messenger.failing(peer), -(records[peer].upload or math.inf)
 
-        # One peer sends the whole state, which would take a slow uplink many rounds.
-        for peer in sorted(peers, key=slowness):
+        fastest = sorted(peers, key=slowness)
+        for index in range(len(fastest)):
             with contextlib.suppress(TransportError):
-                state = await self._fetch_initial(peer)
+                state = await self._fetch_initial(fastest[index:])
                 await self._transport.offload(self.history.save_initial, state.params)
                 return
         # Without the initial state among the starting points, a plan has to start at a checkpoint.
@@ -269,9 +271,20 @@ class Archive:
                 return
         await self._fetch_commits()
 
-    async def _fetch_initial(self, peer: PeerId) -> GlobalState:
+    async def _download_initial(self, donors: list[PeerId]) -> GlobalState:
+        """Download the initial state from the first donor, and from the others too if that one is slow."""
+        manifest = self._manifest
+        hashes = await fetch_hashes(self._transport, manifest, donors[0])
+        blobs = InitialBlobs(manifest)
+        # Each donor has to build the state in its memory, so the others are not asked at once.
+        delay = 2 * blobs.state.params.nbytes / ASSUMED + manifest.round.silence
+        start = Start(manifest.start, bytes.fromhex(manifest.state.theta0), hashes, donors)
+        await self._fetcher.checkpoint(start, blobs, dict.fromkeys(donors[1:], delay))
+        return blobs.state
+
+    async def _fetch_initial(self, donors: list[PeerId]) -> GlobalState:
         """Fetch the initial state, and meanwhile the commits, which the nodes may prune before a slow link is done."""
-        download = asyncio.ensure_future(fetch_initial(self._transport, self._manifest, peer))
+        download = asyncio.ensure_future(self._download_initial(donors))
         try:
             while not (await asyncio.wait([download], timeout=self._manifest.round.silence))[0]:
                 await self._fetch_commits()

@@ -8,6 +8,7 @@ from collections.abc import Callable
 import numpy as np
 from blake3 import blake3
 
+from atoll.protocol.base.disk import Buffer
 from atoll.protocol.base.errors import AtollError, PeerMisbehaved
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.rules.manifest import Manifest
@@ -62,6 +63,37 @@ class InitialOffer:
         self._state = None
 
 
+class InitialBlobs:
+    """Receives the initial state in memory. In the first phase the momentum is zero, so only the weights are needed."""
+
+    def __init__(self, manifest: Manifest) -> None:
+        layout = manifest.layout
+        self.state = GlobalState.fresh(layout, np.empty(layout.parameters, np.float32))
+        self.needed = range(0, self.state.blob_count, 1 if manifest.phase else 2)
+        """The indices of the blobs to fetch."""
+
+    def have(self, index: int) -> bool:
+        return index not in self.needed
+
+    def write(self, index: int, blob: Buffer) -> None:
+        self.state.set_blob(index, blob)
+
+
+def _patience(manifest: Manifest) -> float:
+    return max(2 * manifest.round.silence, 30.0)  # The peer may first have to build the state.
+
+
+async def fetch_hashes(transport: Transport, manifest: Manifest, peer: PeerId, protocol: str = PROTOCOL) -> bytes:
+    """Return the initial state's blob hashes, verified against the manifest. Raises as :func:`fetch_initial` does."""
+    layout, patience = manifest.layout, _patience(manifest)
+    found = await ask(
+        transport, peer, GetHashes(NO_DIGEST), Data, limit=64 * layout.count, patience=patience, protocol=protocol
+    )
+    if digest_of(layout, found.data).hex() != manifest.state.theta0:
+        raise PeerMisbehaved("an initial state that differs from the manifest's", peer)
+    return found.data
+
+
 async def fetch_initial(
     transport: Transport, manifest: Manifest, peer: PeerId, protocol: str = PROTOCOL
 ) -> GlobalState:
@@ -70,22 +102,16 @@ async def fetch_initial(
     Raises:
         TransportError: The peer does not serve the state, fails, or sends another state.
     """
-    layout, patience = manifest.layout, max(2 * manifest.round.silence, 30.0)
-    found = await ask(
-        transport, peer, GetHashes(NO_DIGEST), Data, limit=64 * layout.count, patience=patience, protocol=protocol
-    )
-    if digest_of(layout, found.data).hex() != manifest.state.theta0:
-        raise PeerMisbehaved("an initial state that differs from the manifest's", peer)
-    hashes = split(found.data)
-    state = GlobalState.fresh(layout, np.empty(layout.parameters, np.float32))
-    stride = 1 if manifest.phase else 2  # In the first phase the momentum is zero, so only the weights are fetched.
+    hashes = split(await fetch_hashes(transport, manifest, peer, protocol))
+    blobs = InitialBlobs(manifest)
 
     def on_blob(at: int, blob: bytes) -> None:
-        if blake3(blob).digest() != hashes[stride * at]:
-            raise PeerMisbehaved(f"blob {stride * at} of the initial state does not match its hash", peer)
-        state.set_blob(stride * at, blob)
+        index = blobs.needed[at]
+        if blake3(blob).digest() != hashes[index]:
+            raise PeerMisbehaved(f"blob {index} of the initial state does not match its hash", peer)
+        blobs.write(index, blob)
 
-    requests = [GetBlob(NO_DIGEST, index) for index in range(0, state.blob_count, stride)]
-    limit = max(blob_span(layout, request.index)[1] for request in requests)
-    await ask_many(transport, peer, requests, on_blob, limit=limit, patience=patience, protocol=protocol)
-    return state
+    requests = [GetBlob(NO_DIGEST, index) for index in blobs.needed]
+    limit = max(blob_span(manifest.layout, index)[1] for index in blobs.needed)
+    await ask_many(transport, peer, requests, on_blob, limit=limit, patience=_patience(manifest), protocol=protocol)
+    return blobs.state

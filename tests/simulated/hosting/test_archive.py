@@ -102,14 +102,14 @@ def test_an_archive_that_starts_at_a_checkpoint_keeps_the_commits_before_it():
 @pytest.mark.slow
 def test_an_archive_keeps_the_commits_that_nodes_prune_while_it_fetches_the_initial_state(monkeypatch):
     swarm = swarm_of()
-    fetch = archive.fetch_initial
+    fetch = archive.Archive._download_initial
 
     async def slowly(*args):
         state = await fetch(*args)
         await step(swarm, 17)
         return state
 
-    monkeypatch.setattr(archive, "fetch_initial", slowly)
+    monkeypatch.setattr(archive.Archive, "_download_initial", slowly)
     archived = Archived(swarm)
 
     async def main():
@@ -315,3 +315,22 @@ def test_nodes_wait_for_the_archive_to_get_the_last_commit():
         assert archived.archive.head == swarm.best
 
     play(swarm, main)
+
+
+def test_an_archive_gets_the_initial_state_from_other_nodes_if_its_first_choice_is_slow(monkeypatch):
+    swarm = swarm_of(3, parameters=65536)
+    fetch_hashes = archive.fetch_hashes
+
+    async def then_slow(transport, manifest, peer):
+        hashes = await fetch_hashes(transport, manifest, peer)
+        swarm.hosts[swarm.name_of(peer)].bandwidth(upload=2_000)  # The weights would take over two minutes.
+        return hashes
+
+    monkeypatch.setattr(archive, "fetch_hashes", then_slow)
+
+    async def main():
+        await step(swarm, 1)
+        archived = Archived(swarm)
+        await until(swarm, lambda: INITIAL_FILE in archived.history_disk.files, 30)
+
+    swarm.network.run(main())

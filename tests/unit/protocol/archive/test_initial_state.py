@@ -26,4 +26,5 @@ def test_the_uplink_counts_for_more_than_the_newest_head(uploads, donor):
     empty_archive._fetch_initial = AsyncMock()
 
     asyncio.run(archive.Archive._look_for_state(empty_archive))
-    empty_archive._fetch_initial.assert_awaited_once_with(donor)
+    (donors,) = empty_archive._fetch_initial.await_args.args
+    assert donors[0] == donor
