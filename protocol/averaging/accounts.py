@@ -62,7 +62,8 @@ class Accounts:
         down, and negative while chunks are waiting."""
         self._steps_before_round = [0] * count
         """Per fragment, the uncommitted steps from before its last round. That round counts from this peer's freeze if
-        the steps since then were kept, and otherwise from the commit."""
+        the steps since then were kept, and otherwise from the commit, or as :meth:`note_missed` says."""
+        self._missed_steps: dict[int, int] = {}
         self._early = [early(fragment, due, count, self.inner_steps) for fragment in range(count)]
 
     def progress(self, of: Progress, fragment: int) -> Progress:
@@ -132,6 +133,13 @@ class Accounts:
         self._ages[fragment] = self._ages[fragment] + 1 if missed else 0
         return self._ages[fragment]
 
+    def note_missed(self, fragment: int, steps: int) -> None:
+        """Record the usual member's ``steps`` in a missed round, before :meth:`commit`.
+
+        The members have trained on during that round. Our further steps are as fresh as theirs, and need no shortening.
+        """
+        self._missed_steps[fragment] = self._missed_steps.get(fragment, 0) + steps
+
     def unmerged(self, of: Progress) -> int:
         """Return the tokens not yet averaged, weighting each fragment's count by its share of the model."""
         tokens = [
@@ -194,4 +202,8 @@ class Accounts:
         if not leases:
             steps_on_island = left(now.steps, share, of.steps if of is not None else None)
             steps_since_freeze = max(now.steps - of.steps, 0) if of is not None and not overwrite else 0
-            self._steps_before_round[fragment] = steps_on_island + self._more[fragment].steps - steps_since_freeze
+            before_round = steps_on_island + self._more[fragment].steps - steps_since_freeze
+            missed_steps = self._missed_steps.pop(fragment, None)
+            if missed_steps is not None and of is None and not overwrite:
+                before_round = min(before_round, self._steps_before_round[fragment] + missed_steps)
+            self._steps_before_round[fragment] = before_round

@@ -5,7 +5,7 @@ It waits for the reducers while they are about to deliver, and then fetches the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 
 from atoll.protocol.base import waits
@@ -21,21 +21,13 @@ from .round_state import RoundState
 class Gathering(RoundState):
     """The part of :class:`.round.Round` that obtains missing averages."""
 
-    async def _gather(
-        self,
-        body: Body,
-        votes: Mapping[int, bytes],
-        *,
-        is_committed: bool = False,
-        on_failure: Callable[[], None] = lambda: None,
-    ) -> None:
+    async def _gather(self, body: Body, votes: Mapping[int, bytes], *, is_committed: bool = False) -> None:
         """Obtain and validate every chunk of ``body``.
 
         Args:
             body: A proposed or committed body.
             votes: Its votes by member, to which more may be added meanwhile.
             is_committed: Whether the chunks are needed to apply a commit, rather than to vote.
-            on_failure: Called whenever no live member has delivered the missing chunks. The attempts go on.
 
         Raises:
             PeerMisbehaved: A chunk is not valid.
@@ -59,7 +51,6 @@ class Gathering(RoundState):
                 for entry, data in zip(body.chunks, fetched, strict=True):
                     self.held[entry.hash] = data
             except TransportError:
-                on_failure()
                 await self._changed.wait(waits.RETRY(self.silence))
         chunks = [self.held[entry.hash] for entry in body.chunks]
         codec = around.replica.codec

@@ -194,8 +194,10 @@ class LinkMeter:
             return (last.total_bytes + len(receipts) * size_of(self._seal)) / last.seconds
         # The last receipts may come from reducers whose own links are slow, and the first from one that lies. So take
         # the best rate from the median receipt on: of five receipts, the third, fourth or fifth.
-        median = (len(receipts) - 1) // 2
-        return max(receipt.total_bytes / receipt.seconds for receipt in receipts[median:])
+        # Helpers can be most of the reducers and slower than the members, so the members' receipts count alone too.
+        of_members = [receipt for reducer, receipt in self._receipts.items() if reducer < len(self._seal.members)]
+        later = [*receipts[(len(receipts) - 1) // 2 :], *of_members[max(len(of_members) - 1, 0) // 2 :]]
+        return max(receipt.total_bytes / receipt.seconds for receipt in later)
 
     def _late_portion_rate(self, account: Account, due: int, delivered: int) -> float:
         """Return the upload rate of a slow member whose portion of ``due`` chunks did not all arrive in time.

@@ -108,6 +108,7 @@ class Round(Reassignment, Voting):
         Raises:
             RoundVoid: The round was aborted.
         """
+        self.outcome.add_done_callback(lambda _: self._give_up_on_silent())
         try:
             for part in self.seal.parts:
                 self._take(part)
@@ -162,6 +163,12 @@ class Round(Reassignment, Voting):
         if not self.outcome.done():
             self.outcome.cancel()
 
+    def _give_up_on_silent(self) -> None:
+        """Stop counting on the members that took part and then fell silent. A coordinator can list others at will."""
+        for member in self._heard - self._gone:
+            if member < len(self.members) and not self._alive(member):
+                self.around.messenger.give_up(self.peers[member])
+
     def _close_reducers(self) -> None:
         """Close this peer's reducers. While they still serve slow members, wait for up to one more round deadline."""
         is_needed = self.has_commit and any(reducer.serves_slow for reducer in self._serving.values())
@@ -196,8 +203,12 @@ class Round(Reassignment, Voting):
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _ping(self) -> None:
+        admits = self.around.transport.admission.admits
+        admitted = {number for number, peer in enumerate(self.peers) if number != self.me and admits(peer)}
         for number in itertools.count(1):
             await asyncio.sleep(waits.KEEP_ALIVE(self.silence))
+            # A peer whose ticket has ended is cut off, so it cannot say that it leaves.
+            self._gone |= {member for member in admitted if not admits(self.peers[member])}
             if self._is_paced and self.has_commit:
                 return  # The others would answer each ping with the commit, which a slow link has no room for.
             if number == 2:  # Each member's first ping has had time to arrive, and none has given up on the seal yet.

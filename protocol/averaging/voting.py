@@ -187,8 +187,16 @@ class Voting(EmptyAverages, Gathering):
         return make_body(self.seal, self.roster_id, position, state, entries, around.manifest, around.layout, clipped)
 
     def _is_open(self, proposal: Proposal) -> bool:
-        """Return whether this member has not refused a proposal, and doubts none of its reducers."""
-        return not (proposal.refused or self._has_doubted_average(proposal))
+        """Return whether this member has not refused a proposal, can get its chunks, and doubts none of them."""
+        return not (proposal.refused or self._is_orphaned(proposal) or self._has_doubted_average(proposal))
+
+    def _is_orphaned(self, proposal: Proposal) -> bool:
+        """Return whether chunks of a proposal seem to be lost with its voters.
+
+        The leader would otherwise repeat it until the deadline, instead of proposing the averages that it holds.
+        """
+        are_voters_gone = bool(proposal.votes) and not any(map(self._alive, proposal.votes))
+        return are_voters_gone and any(entry.hash not in self.held for entry in proposal.body.chunks)
 
     def _has_doubted_average(self, proposal: Proposal) -> bool:
         reducers = (self._attested_by.get(entry.hash) for entry in proposal.body.chunks)
@@ -285,25 +293,14 @@ class Voting(EmptyAverages, Gathering):
         # Without round.check, a member only compares the body with what the reducers have sent it. More of that can
         # arrive while it fetches the missing chunks.
         await self._wait_while_conflicting(proposal)
-        await self._gather_proposed(proposal)
+        await self._gather(body, proposal.votes)
         await self._wait_while_conflicting(proposal)
         return True
-
-    async def _gather_proposed(self, proposal: Proposal) -> None:
-        """Obtain the chunks of a proposal, which counts as refused while they seem to be lost with its voters.
-
-        The leader would otherwise repeat it until the deadline, instead of proposing the averages that it holds.
-        """
-
-        def refuse_if_orphaned() -> None:
-            proposal.refused = bool(proposal.votes) and not any(self._alive(voter) for voter in proposal.votes)
-
-        await self._gather(proposal.body, proposal.votes, on_failure=refuse_if_orphaned)
 
     async def _check_averages(self, proposal: Proposal) -> bool:
         """Return whether the averages of a body pass the checks. It may name any version that a reducer has signed."""
         body = proposal.body
-        await self._gather_proposed(proposal)
+        await self._gather(body, proposal.votes)
         if self.outcome.done():
             return False
         await self._verify(body)
@@ -391,6 +388,9 @@ class Voting(EmptyAverages, Gathering):
         count = len(self.members)
         lost = {member for member in self._gone if member < count}  # A helper that has left had no vote.
         patience = waits.CERTAINLY_GONE(self.silence)
+        if self.around.manifest.trains_through:
+            # An abort then costs only the transfer, so waiting for longer than that gains nothing.
+            patience = min(patience, self.silence + self.times.ideal)
         if self.around.transport.now() - self.started > patience:
             lost |= {member for member in range(count) if self._silent(member) > patience}
 

@@ -139,7 +139,8 @@ class CatchUp:
             starts = await self._transport.offload(self._store.restorable)
             # The state in memory is a valid start too, even if the disk had no room for the commits that led to it.
             starts = {**starts, self._context.head.id: self._context.head}
-            plan = await self._fetcher.plan(claimants, self._context.head, starts, self._store.download_cost)
+            donors = list(dict.fromkeys([*claimants, *self._servers_to_ask()]))
+            plan = await self._fetcher.plan(donors, self._context.head, starts, self._store.download_cost)
             if plan is not None:
                 holders = _having(plan, plan.base)
                 if self._head_tracker.split.postpones(plan, holders):
@@ -157,6 +158,13 @@ class CatchUp:
         self._judge(claimants)
         self._head_tracker.looked()
         self._wake.set()
+
+    def _servers_to_ask(self) -> list[PeerId]:
+        """Return the bootstrap peers, if this peer has no head. It may reach no other, and their records lag."""
+        context = self._context
+        if context.head != context.genesis:
+            return []
+        return list(filter(self._transport.admission.is_bootstrap, context.directory.known))
 
     def _judge(self, claimants: list[PeerId]) -> None:
         """Back off from the peers whose claims the search for a plan has not confirmed."""

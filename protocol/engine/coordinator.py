@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Collection
 
 from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
 from atoll.protocol.base import waits
@@ -82,6 +83,7 @@ class Coordinator:
         """The seconds for which a round that has a quorum waits for a peer that may never answer."""
         self._awaited_head_check: asyncio.Task[None] | None = None
         """The last check of better heads that one of our matchmakings waited for."""
+        training.on_overdue = self._step_aside
 
     async def call(self, due: Due) -> None:
         """Invite peers, collect their answers, seal the roster and take part in the round."""
@@ -97,10 +99,13 @@ class Coordinator:
         try:
             own_entry, snapshot = await self._island_control.enter(call)
             must_withdraw = True
+            if self._call_state.calling is None:
+                return  # The island was late, so this peer has stepped aside.
             await self._collect(calling, call, own_entry, live, began)
             await self._await_others(calling, began)
             await self._ask_again(calling, call, began)
             self._call_state.end_call()
+            self._drop_departed(calling)
             if self._gives_way(calling, over=True):
                 return
             if self._is_unwanted(calling):
@@ -122,8 +127,7 @@ class Coordinator:
         finally:
             keep_alives.cancel()
             self._call_state.end_call()
-            # After a seal, nobody is left in ``entered``.
-            self._messenger.post_all(calling.entered, Release(calling.nonce))
+            self._release(calling)
             if must_withdraw:
                 await self._island_control.withdraw(call)
             self._call_state.be_free()
@@ -272,6 +276,8 @@ class Coordinator:
         slowest_step = max((report.step_time for report in live.values()), default=0.0)
         deadline = self._answer_deadline(call, began, frozen_at, slowest_step)
         repeat_at = frozen_at + waits.QUICK_POLL(self._silence)
+        # If rounds are shorter than the failure timeout, a late peer loses less by missing one than all do by waiting.
+        is_hurried = self._manifest.trains_through and 0 < self._trigger.slack().interval < self._silence
         while not calling.complete() and self._transport.now() < deadline and not self._context.stopping:
             freed_count = len(calling.freed)
             calling.changed.clear()
@@ -289,9 +295,10 @@ class Coordinator:
                 should_have_heard = peer in live or self._election.earlier(peer, self._me) or is_late
                 if self._messenger.failing(peer) or (should_have_heard and self._is_silent(peer)):
                     calling.answer(peer)
-                may_never_answer = self._may_never_answer(peer, live)
+                is_only_late = peer not in calling.busy and (is_hurried or peer in self._election.slow)
+                may_never_answer = is_only_late or self._may_never_answer(peer, live)
                 if is_late and may_never_answer and self._is_quorum(calling, own_entry):
-                    if peer in self._election.slow and peer not in calling.busy and not self._is_silent(peer):
+                    if is_only_late and not self._is_silent(peer):
                         calling.unanswered.add(peer)  # It gets no penalty, but counts in ``_is_unwanted``.
                     calling.answer(peer)
                 # Stop waiting for a peer that is busy with a penalised coordinator. An honest coordinator would have
@@ -393,6 +400,11 @@ class Coordinator:
 
     # --- whether to seal
 
+    def _drop_departed(self, calling: Calling) -> None:
+        """Leave out the peers whose tickets have ended since they joined. The round would have to wait for them."""
+        admits = self._transport.admission.admits
+        calling.entered = {peer: member for peer, member in calling.entered.items() if admits(peer)}
+
     def _gives_way(self, calling: Calling, *, over: bool = False) -> bool:
         """Return whether we should yield to an earlier candidate, which has invited us or the peers that we invited.
 
@@ -421,6 +433,17 @@ class Coordinator:
         """Withdraw our invitation, and let the next candidate call."""
         self._messenger.post_all(calling.entered, Refuse(calling.nonce, self._context.head))
         self._election.pass_turn()
+
+    def _step_aside(self) -> None:
+        """Let the next candidate call, because our island may have hung. It is given up only much later."""
+        calling = self._call_state.calling
+        if self._me in self._election.voids:
+            return  # Once on each base is enough. If all islands are slow, somebody has to coordinate.
+        if calling is None:
+            self._election.pass_turn()
+        else:
+            self._take_back(calling)
+            self._call_state.end_call()
 
     async def _may_seal(self, calling: Calling, call: Call, own_entry: Member, chosen: list[PeerId]) -> bool:
         """Act on what the answers have shown, and return whether the peers that joined should have their round."""
@@ -505,11 +528,15 @@ class Coordinator:
         sealed = Sealed(seal, self._signer.sign(seal_bytes(hash_of(seal))))
         included = [PeerId(peer) for peer in seal.peers]
         self._messenger.post_all(included, sealed)
-        for peer in calling.entered:
-            if peer not in included:
-                self._messenger.post(peer, Release(calling.nonce))
-        calling.entered.clear()
+        self._release(calling, kept=included)
         return sealed
+
+    def _release(self, calling: Calling, kept: Collection[PeerId] = ()) -> None:
+        """Tell those who may be waiting for the seal that it will not come. An entry may have been lost on its way."""
+        waiting = dict.fromkeys([*calling.entered, *sorted(calling.unanswered)])
+        self._messenger.post_all((peer for peer in waiting if peer not in kept), Release(calling.nonce))
+        calling.entered.clear()
+        calling.unanswered.clear()
 
     def _is_relayed(self, peer: PeerId) -> bool:
         if peer == self._me:

@@ -10,8 +10,12 @@ trains *ahead* of the round, as in a hosted run. See docs/spec/protocol.md, Call
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import math
+from collections.abc import Callable, Iterator
 from dataclasses import replace
+from statistics import median_high
 
 import numpy as np
 from numpy.typing import NDArray
@@ -75,6 +79,31 @@ class IslandControl:
         """Whether there is an error-feedback residual, here or on the island."""
         self._life = core.island.life if core.island is not None else 0
         """The incarnation of the island that ``accounts`` refers to."""
+        self.is_overdue = False
+        """Whether the island is taking unusually long to answer an order. This peer can join no round meanwhile."""
+        self.on_overdue: Callable[[], None] = lambda: None
+        """Called when it becomes overdue."""
+        self._last_seconds: dict[str, float] = {}
+        """How long the last order of each kind has taken."""
+
+    @contextlib.contextmanager
+    def _timed(self, order: str) -> Iterator[None]:
+        """Count the island as overdue while an order takes much longer than a step and the last order of its kind."""
+        assert self._island is not None
+        began = self._transport.now()
+        usual = self._island.progress().step_time + self._last_seconds.get(order, 0.0)
+        patience = 2 * usual + waits.BRIEF(self._context.silence)
+        timer = asyncio.get_running_loop().call_later(patience, self._note_overdue)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            self.is_overdue = False
+        self._last_seconds[order] = self._transport.now() - began
+
+    def _note_overdue(self) -> None:
+        self.is_overdue = True
+        self.on_overdue()
 
     # --- starting
 
@@ -264,6 +293,9 @@ class IslandControl:
             return 0
         tokens = self.accounts.progress(self._island.progress(), body.fragment).tokens
         age = self.accounts.grow_old(body.fragment, missed=tokens > 0 and share < HALF)
+        if age and self._manifest.trains_through:
+            steps = [member.steps for member in body.seal.members if member.weight]
+            self.accounts.note_missed(body.fragment, median_high(steps))
         if not self._manifest.stale.drops(age):
             return 0
         self.accounts.grow_old(body.fragment, missed=False)  # The work that follows starts at age 0.
@@ -333,7 +365,8 @@ class IslandControl:
         assert self._island is not None
         self.frozen = True
         began = self._transport.now()
-        snapshot = await self._island.freeze()
+        with self._timed("freeze"):
+            snapshot = await self._island.freeze()
         self.took = self._transport.now() - began
         return snapshot
 
@@ -352,7 +385,8 @@ class IslandControl:
         self.frozen = True  # If the snapshot fails, the island still counts as frozen.
         began = self._transport.now()
         stretches = self._layout.fragment(call.fragment).stretches()
-        snapshot = await self._island.snapshot(self._steps_ahead(), stretches, self._flights.until())
+        with self._timed("snapshot"):
+            snapshot = await self._island.snapshot(self._steps_ahead(), stretches, self._flights.until())
         self.took = self._transport.now() - began
         self.go_on(ahead=True)
         return snapshot
@@ -500,7 +534,8 @@ class IslandControl:
         until = self._flights.until()
         outer_step = self._context.head.outer_step
         try:
-            moved = await self._island.move(runs, spent=spent, outer_step=outer_step, of=of, until=until)
+            with self._timed("move"):
+                moved = await self._island.move(runs, spent=spent, outer_step=outer_step, of=of, until=until)
         except ResourceError as error:
             self.frozen = True
             self._events("warning", message=f"{error}; the inner steps since the last commit are lost")

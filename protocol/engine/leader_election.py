@@ -66,6 +66,8 @@ class LeaderElection:
         self.rosters = core.rosters
         self.ready_since: float | None = None
         """The time since which this peer has reported that it is ready."""
+        self._unanswered_since: dict[PeerId, float] = {}
+        """Per candidate, when we sent the first of the reports that it has not answered."""
 
         # What has happened on this base
         self.voids: dict[PeerId, int] = {}
@@ -193,6 +195,23 @@ class LeaderElection:
             slot = head.outer_step
         return slot.to_bytes(32, "big")
 
+    def reported_to(self, peers: Iterable[PeerId]) -> None:
+        """Record that these candidates were sent a report, to which each owes an answer."""
+        for peer in peers:
+            self._unanswered_since.setdefault(peer, self._transport.now())
+
+    def answered(self, peer: PeerId) -> None:
+        """Record that a candidate has answered a report."""
+        self._unanswered_since.pop(peer, None)
+
+    def is_deaf(self, peer: PeerId) -> bool:
+        """Return whether a candidate has answered no report for a failure timeout, on whichever bases.
+
+        It cannot call a round with us, even if its own messages arrive.
+        """
+        since = self._unanswered_since.get(peer)
+        return since is not None and self._transport.now() > max(since, self._messenger.epoch) + self._silence
+
     def lags(self, peer: PeerId) -> bool:
         """Return whether a candidate is probably still catching up with our head, so that we do not await its call."""
         if self._context.manifest.round.pace != "majority" or self._head_tracker.is_here(peer):
@@ -240,7 +259,8 @@ class LeaderElection:
         return self._is_present(peer) and not self._penalties.has(peer, Role.CANDIDATE)
 
     def _is_present(self, peer: PeerId) -> bool:
-        return self._head_tracker.is_here(peer) and self._messenger.silent_for(peer, 0.0) <= self._silence
+        is_heard = self._messenger.silent_for(peer, 0.0) <= self._silence
+        return is_heard and self._head_tracker.is_here(peer) and not self.is_deaf(peer)
 
     def waited_long(self) -> bool:
         """Return whether this peer has been ready for so long that the expected coordinator must have failed."""
@@ -523,6 +543,7 @@ class LeaderElection:
 
     def forget(self, peer: PeerId) -> None:
         self._ranks.pop(peer, None)
+        self._unanswered_since.pop(peer, None)
         self.slow.discard(peer)
         self._demoted.discard(peer)
         self.rosters.forget(peer)

@@ -118,7 +118,8 @@ class RoundMember:
         self._election.callers[peer] = None
         current_coordinator = self._call_state.whose
         own_call = self._call_state.calling
-        if current_coordinator is None:
+        if current_coordinator is None or self._island_control.is_overdue:
+            # A peer whose island is overdue is not busy with a round, and will answer as soon as it can.
             self._queue(Invitation(peer, call))
             self._wake.set()
         elif current_coordinator == self._me and own_call is not None and self._election.prevails(peer, own_call):
@@ -237,7 +238,9 @@ class RoundMember:
             waited = self._transport.now() - entered_at
             is_silent = self._messenger.silent_for(coordinator, entered_at) > self._silence
             if is_silent or waited > waits.SEAL(self._silence):
-                if not is_silent:
+                if is_silent:
+                    self._messenger.give_up(coordinator)
+                else:
                     self._election.held(coordinator, self._seconds_since(entered_at))
                     self._send_refusal(coordinator, call)
                 self._election.void(coordinator)

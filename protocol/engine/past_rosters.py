@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from statistics import median_high, median_low
 from typing import Protocol
@@ -47,6 +47,10 @@ RECENT = 4
 GROWTH = 4
 """The largest factor by which one commit raises a node's batch. After a larger jump, a step could take so long that
 the trainer seems to hang."""
+WARM_STEPS = 3
+"""The inner steps after which a node compares its step time with those of the others."""
+FASTER = 1.5
+"""A node raises its first batch if the median member's step takes more than this multiple of its own."""
 
 
 class _Context(Protocol):
@@ -108,6 +112,8 @@ class PastRosters:
         """The members that were training when the last round that averaged was sealed."""
         self._late_starters: set[str] = set()
         """The peers that got their samples in the middle of this round. Their work says nothing about their speed."""
+        self._head_start: float | None = None
+        """This peer's speed as a multiple of the median, if its step times have shown it to be fast."""
         self.share = 0.0
         """This peer's expected share of a round's tokens, or 0 if it is unknown."""
         self.batch = context.manifest.batch / max(self._rules.nodes, 1)
@@ -252,48 +258,33 @@ class PastRosters:
     divide = note_commit  # The released name.
 
     def anticipate(self, seal: Seal) -> None:
-        """Size this peer's batch by a roster with work, if no commit has shown its speed yet.
-
-        All nodes start with the median batch, so a fast node takes more steps than its allowance covers. Waiting for
-        the commit would prolong that by the longest round of the run, or for a newcomer by more than a round.
-        """
-        me = self._context.me
-        if me in self._speeds or not (self._manifest.trains_through and seal.parts):
+        """Size this peer's batch by the first roster with work, instead of waiting for the longest round of the run."""
+        if self._speeds or not (self._manifest.trains_through and seal.parts):
             return
-        if not self._speeds:
-            self._note_speeds(self._first_work_in(seal))
-        if me not in self._speeds:
-            self._note_own_head_start(seal)
+        on_time = (member for member in seal.members if member.peer not in self._late_starters)
+        self._note_speeds({member.peer: member.weight for member in on_time if member.weight})
         self._resize_batch(seal.members)
 
-    def _steps_since_last_roster(self, seal: Seal) -> dict[str, int]:
-        """Return the steps that the members have taken since a lease-only roster. They all cover the same time."""
-        steps_before = {member.peer: member.steps for member in self.members}
-        in_both = (member for member in seal.members if member.peer in steps_before)
-        return {member.peer: member.steps - steps_before[member.peer] for member in in_both}
+    def keep_pace(self, step_time_of: Callable[[PeerId], float]) -> None:
+        """Raise this peer's batch once, if it steps far faster than the members and no round has shown its speed.
 
-    def _first_work_in(self, seal: Seal) -> dict[str, int]:
-        """Return a measure of each member's speed, from the first roster with work."""
-        contributors = {member.peer: member.weight for member in seal.members if member.weight}
-        steps = {peer: count for peer, count in self._steps_since_last_roster(seal).items() if peer in contributors}
-        covers_half_a_round = 2 * median_high(steps.values() or [0]) >= self._rules.inner_steps
-        if covers_half_a_round:
-            return {peer: count for peer, count in steps.items() if count > 0}
-        return {peer: tokens for peer, tokens in contributors.items() if peer not in self._late_starters}
+        All nodes start with the median batch, so a fast node would take more steps than its allowance covers.
 
-    def _note_own_head_start(self, seal: Seal) -> None:
-        """Take this newcomer's speed from its steps since its lease, if it has taken more than the median member.
-
-        Fewer steps prove nothing, because it began only when the lease was committed.
+        Args:
+            step_time_of: Returns the seconds of a step that a peer states, or 0.
         """
-        me = self._context.me
-        steps = self._steps_since_last_roster(seal)
-        measured = [peer for peer in steps if peer in self._speeds]
-        if me not in self._late_starters or me not in steps or not measured:
+        me, island = self._context.me, self._context.island
+        if self._head_start is not None or me in self._speeds or island is None or not self._manifest.trains_through:
             return
-        usual_steps = median_high(steps[peer] for peer in measured) + 1  # Each was in the middle of a further step.
-        if steps[me] > usual_steps > 0:
-            self._speeds[me] = median_high(self._speeds[peer] for peer in measured) * steps[me] / usual_steps
+        own = island.progress()
+        others = [step_time_of(PeerId(member.peer)) for member in self.members if member.peer != me]
+        known = [seconds for seconds in others if seconds > 0]
+        if own.steps < WARM_STEPS or not own.step_time or 2 * len(known) <= len(others):
+            return
+        factor = median_low([*known, own.step_time]) / own.step_time
+        if factor > FASTER:
+            self._head_start = min(factor, GROWTH)
+            self._resize_batch(self.members)
 
     def _resize_batch(self, trainers: list[Member]) -> None:
         """Give this peer its share of the batch, if the run divides it.
@@ -307,6 +298,10 @@ class PastRosters:
             return
         trusted = [member.peer for member in trainers if member.peer not in self._suspects]
         speeds = {peer: self._speeds.get(peer, 0.0) for peer in [*trusted, me]}
+        if self._head_start is not None and not speeds[me]:
+            # It stands in for this peer's speed, and the peers without one count like the median.
+            usual = median_low([speed for speed in speeds.values() if speed] or [1.0])
+            speeds = {peer: speed or usual for peer, speed in speeds.items()} | {me: self._head_start * usual}
         delivered = {peer: self._work[peer].arrived for peer in self._slow}
         self.share = share_of(me, speeds, delivered)
         # To return to the budget, rounds by steps scale the batch. Rounds by tokens scale `schedule` instead.

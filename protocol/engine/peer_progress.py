@@ -83,6 +83,14 @@ class PeerProgress:
             live[self._context.me] = self.own()
         return live
 
+    def step_time_of(self, peer: PeerId) -> float:
+        """Return the seconds of a step in a peer's fresh report or else in its record, or 0 if they are unknown."""
+        report, heard_at = self.heard.get(peer, (None, 0.0))
+        if report is not None and self._transport.now() < heard_at + self._silence:
+            return report.step_time
+        known = self._context.directory.known.get(peer)
+        return known.record.step_time if known is not None and known.record is not None else 0.0
+
     def gone_at(self, peer: PeerId, since: float) -> float:
         """Return the time at which a silent peer counts as gone. Its silence begins at ``since`` at the earliest."""
         return max(self._messenger.heard(peer), since, self._messenger.epoch) + self._silence

@@ -89,6 +89,7 @@ class ProgressReporter:
 
     def _report(self, interval: float) -> float:
         """Report if there is news or ``interval`` seconds have passed. Return the seconds until the next look."""
+        self._context.rosters.keep_pace(self._peer_progress.step_time_of)
         report = self._peer_progress.own()
         now = self._transport.now()
         self._update_timers(report, now)
@@ -136,6 +137,7 @@ class ProgressReporter:
         if self._context.finished and self._context.is_crowded:  # Also tell recent contacts, who await our last head.
             recipients = list(dict.fromkeys([*recipients, *self._context.audience()]))
         self._messenger.post_all(recipients, report)
+        self._election.reported_to(recipients)
         self._reported_at = now
 
     def _seems_overlooked(self, now: float) -> bool:

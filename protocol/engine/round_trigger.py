@@ -179,9 +179,13 @@ class RoundTrigger:
             return Due.LEASES
 
         # 3. Nobody may be missing who is worth waiting for.
-        if trainers and (self._awaits_majority(everyone) or self._late_peers.should_wait(everyone)):
+        if trainers and self._awaits_majority(everyone):
             self.quorum_since = None
             return None
+        if trainers and self._late_peers.should_wait(everyone):
+            self.quorum_since = None
+            # The others train during that wait, so a peer without samples need not idle through it either.
+            return Due.LEASES if not self._failed_calls and self._lease_rounds.is_needed_before_round(live) else None
 
         # 4. Peers that are almost ready get a little more time.
         if self.quorum_since is None:
@@ -307,7 +311,7 @@ class RoundTrigger:
         """Return whether a candidate is alive at our head, or is still within its failure timeout for showing that."""
         if peer in self._head_tracker.doubts:
             return False  # The peer claims another head that could not be verified.
-        if self._election.lags(peer):
+        if self._election.lags(peer) or self._election.is_deaf(peer):
             return False
         known = self._directory.known.get(peer)
         first_seen = known.since if known is not None else 0.0

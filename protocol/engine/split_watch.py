@@ -40,13 +40,15 @@ class SplitWatch:
             holders: The serving peers that claim a head on the plan's chain.
         """
         context = self._context
-        period = context.period.longer()
-        if context.island is None or period is None or not self._is_heavier_fork(plan) or self._is_decided(plan):
+        if context.island is None or not self._is_heavier_fork(plan) or self._is_decided(plan):
             return False
         if any(better(plan.offered[peer], context.head) and self._may_train(peer) for peer in holders):
             return False  # A node of that fork is within reach, so we could join its rounds.
         if plan.head.weight == context.head.weight:
             return True  # That chain has only granted more leases, and switching would drop our steps for nothing.
+        period = context.period.longer()
+        if period is None:
+            return False
         now = context.transport.now()
         patience = self._rounds * period + waits.STOPPED_CHAIN(context.silence)
         if context.elapsed() > patience:

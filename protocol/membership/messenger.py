@@ -125,6 +125,8 @@ class Messenger:
         self._last_heard: dict[PeerId, float] = {}
         self._failed: dict[PeerId, float] = {}
         """When the last attempt to reach each peer failed. A success removes the entry."""
+        self._given_up: dict[PeerId, float] = {}
+        """When each peer was last given up."""
         self.epoch = float("-inf")
         """When :meth:`forgive` last reset the failure detectors."""
 
@@ -181,18 +183,31 @@ class Messenger:
         self.epoch = self._transport.now()
 
     def failing(self, peer: PeerId) -> bool:
-        """Return whether the last attempt to reach a peer failed and the peer has not been heard since."""
+        """Return whether a peer has not been heard since the last attempt to reach it failed, or it was given up."""
+        at = self._given_up.get(peer)
+        return self.has_failed(peer) or (at is not None and self.heard(peer) < at)
+
+    def has_failed(self, peer: PeerId) -> bool:
+        """Like :meth:`failing`, but only a failed attempt counts. Other peers are likelier to see the same."""
         at = self._failed.get(peer)
         return at is not None and self.heard(peer) < at
 
+    def give_up(self, peer: PeerId) -> None:
+        """Count a silent peer as unreachable until it is heard again, so that nobody waits for it a second time.
+
+        A peer that has lost its power or its network breaks no stream, so sending to it fails only much later.
+        """
+        self._given_up[peer] = self._transport.now()
+
     def unreachable(self) -> list[PeerId]:
         """Return the peers for which :meth:`failing` is true."""
-        return [peer for peer in self._failed if self.failing(peer)]
+        return [peer for peer in self._failed | self._given_up if self.failing(peer)]
 
     def forget(self, peer: PeerId) -> None:
         """Drop all state about a peer that has been gone for a long time."""
         self._last_heard.pop(peer, None)
         self._failed.pop(peer, None)
+        self._given_up.pop(peer, None)
         link = self._links.pop(peer, None)
         if link is not None and link.task is not None:
             link.task.cancel()

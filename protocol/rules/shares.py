@@ -7,7 +7,7 @@ nodes agreeing.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from statistics import median_high
+from statistics import median_high, median_low
 from typing import NamedTuple
 
 from atoll.protocol.wire.messages import Body, Member
@@ -70,7 +70,8 @@ def share_of(peer: str, work: Mapping[str, float], delivered: Mapping[str, float
     """
     delivered = delivered or {}
     known_speeds = [speed for speed in work.values() if speed]
-    median_speed = median_high(known_speeds or [1])
+    # The lower median, because a batch that is too large gives few steps, and so lowers the limit on everybody's.
+    median_speed = median_low(known_speeds or [1])
     speeds = {name: speed or median_speed for name, speed in {peer: 0, **work}.items()}
     arriving = sum(speed * delivered.get(name, 1.0) for name, speed in speeds.items())
     return speeds[peer] / max(arriving, speeds[peer])

@@ -97,7 +97,9 @@ def omits_most(context: Context, contributors: Collection[str], idle: Collection
     is_full = len(contributors) + len(idle) >= rules.max_group
     if is_full or not contributors:
         return False  # A roster of ``max_group`` has no room for the others, and one without work averages nothing.
-    present = {context.me, *context.directory.recent(context.messenger.unreachable())}
+    # A peer that we have only given up still counts, because the members that judge the roster may not have.
+    away = set(filter(context.messenger.has_failed, context.messenger.unreachable()))
+    present = {context.me, *context.directory.recent(away)}
     # A restarted peer has no work until a commit leases it samples, so as an idle member it is not expected.
     # A peer's record counts the tokens that it has contributed since its process started, so 0 shows a restart.
     restarted = {peer for peer, known in context.directory.known.items() if known.record and not known.record.tokens}

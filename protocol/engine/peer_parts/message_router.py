@@ -80,6 +80,7 @@ class MessageRouter:
                 self._election.tell_of_failures([peer])
                 self._trigger.note_readiness(message)
             case Heard():
+                self._election.answered(peer)
                 self._head_tracker.learn(peer, message.head)
                 self._context.hear_round(message)
             case Call() if self._runner.helping.is_offered:

@@ -351,3 +351,27 @@ def test_a_roster_needs_a_genuine_badge_for_every_member():
 @pytest.mark.slow
 def test_tickets_end_under_churn():
     assert churn.main(["--protocol", "3", "--tickets", "--peers", "5", "--rounds", "20", "--seeds", "1..2"]) == 0
+
+
+def test_a_round_does_not_wait_for_a_member_whose_ticket_has_ended():
+    swarm = TicketSwarm(with_tickets(manifest(parameters=16384, budget={"rounds": 10_000})), bandwidth=200_000)
+    for name in ("a", "b", "c", "d"):
+        join(swarm, name, swarm.issue())
+
+    async def story():
+        while swarm.best.outer_step < 2:
+            await asyncio.sleep(0.02)
+        known = len(swarm.seals)
+        while len(swarm.seals) == known:
+            await asyncio.sleep(0.02)
+        seal = list(swarm.seals.values())[-1]
+        victim = next(seal.peers[part.reducer] for part in seal.parts if seal.peers[part.reducer] != seal.coordinator)
+        swarm.hosts[swarm.name_of(victim)].freeze()  # It cannot say that it leaves.
+        swarm.revoke(swarm.invitations[swarm.name_of(victim)])
+        revoked = swarm.network.loop.time()
+        while not swarm.named("reassign"):
+            await asyncio.sleep(0.02)
+        assert swarm.network.loop.time() - revoked < 0.75 * swarm.manifest.round.silence
+
+    swarm.network.run(story(), limit=120)
+    assert swarm.violations == []

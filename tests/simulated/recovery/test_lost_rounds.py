@@ -104,7 +104,8 @@ def test_a_peer_that_restarts_keeps_its_batch_and_its_rates():
 def test_the_batch_is_divided_before_the_first_round_has_ended():
     swarm = elastic_swarm([0.1, 0.8, 0.8, 0.8], nodes=4, **LONG_ROUNDS)
     seals = [seal for seal in play(swarm, until(lambda: swarm.best.height >= 3)) if seal.parts]
-    assert entry(seals[0], "p0").steps > 5 * entry(seals[0], "p1").steps
+    # It is eight times as fast, and has already raised its batch by its step time, though not by that much.
+    assert 2 < entry(seals[0], "p0").steps / entry(seals[0], "p1").steps < 5
     assert entry(seals[1], "p0").steps < 2 * entry(seals[1], "p1").steps
 
 

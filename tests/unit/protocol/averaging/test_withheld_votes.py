@@ -7,7 +7,7 @@ import pytest
 
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.averaging.voting import Proposal
-from atoll.protocol.base.errors import Fault, RoundVoid, TransportError
+from atoll.protocol.base.errors import Fault, RoundVoid
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.loop import run
@@ -90,15 +90,17 @@ def test_a_doubt_names_an_average_that_the_leader_can_check(first_proposed, doub
     run(main())
 
 
-@pytest.mark.parametrize(("gone", "is_proposed_again"), [({1}, False), (set(), True)], ids=["voter gone", "alive"])
-def test_a_leader_drops_a_proposal_whose_chunks_were_lost_with_its_voter(gone, is_proposed_again):
+@pytest.mark.parametrize(
+    ("gone", "is_held", "is_proposed_again"),
+    [({1}, False, False), ({1}, True, True), (set(), False, True)],
+    ids=["voter gone", "its chunks have arrived", "alive"],
+)
+def test_a_leader_drops_a_proposal_whose_chunks_were_lost_with_its_voter(gone, is_held, is_proposed_again):
     async def main():
         current = round_with_all_averages()
-        current.around.fetch = AsyncMock(side_effect=TransportError("no peer has them"))
         current._gone.update(gone)
-        lost = Proposal(Mock(chunks=[ChunkEntry(b"l" * 32, b"\x07")]), "1", votes={1: bytes(64)})
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(current._gather_proposed(lost), current.silence)
-        return current._is_open(lost)
+        if is_held:
+            current.held[b"l" * 32] = b""
+        return current._is_open(Proposal(Mock(chunks=[ChunkEntry(b"l" * 32, b"\x07")]), "1", votes={1: bytes(64)}))
 
     assert run(main()) == is_proposed_again

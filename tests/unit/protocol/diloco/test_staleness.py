@@ -122,3 +122,13 @@ def test_a_member_that_a_round_has_left_out_keeps_the_steps_since_its_freeze_lik
     accounts.commit(0, 0.0, Snapshot(95, 950, 95, 1000), frozen)
     share = Stale("shorten", inner_steps=20).share(1, *accounts.length(100, 0))
     assert share == pytest.approx(kept / 100)
+
+
+@pytest.mark.parametrize(("usual", "fresh"), [(30, 70), (80, 50)], ids=["the round took a while", "a slow peer"])
+def test_a_peer_that_has_missed_a_round_keeps_the_steps_that_the_members_took_during_it(usual, fresh):
+    accounts = Accounts(ChunkLayout(64, 16), inner_steps=20)
+    accounts.note_missed(0, usual)
+    accounts.commit(0, 0.0, Snapshot(50, 500, 50, 0), None)
+    assert accounts.length(100, 0) == (100, fresh)
+    accounts.commit(0, 0.0, Snapshot(100, 1000, 100, 0), None)
+    assert accounts.length(110, 0) == (110, 10)

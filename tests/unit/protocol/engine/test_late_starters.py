@@ -5,6 +5,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from atoll.protocol.averaging.island import Progress
 from atoll.protocol.engine.past_rosters import PastRosters
 
 from ..rules.counted_runs import commit, run_of
@@ -46,21 +47,40 @@ def test_its_few_tokens_do_not_make_its_batch_smaller(rosters, is_committed):
     assert rosters.share == 0.25
 
 
+def pace(rosters, others, steps=5):
+    """Let the peer compare its step of one second with those of the three others."""
+    rosters._context.island.progress.return_value = Progress(steps=steps, step_time=1.0)
+    rosters.keep_pace(lambda peer: others[int(peer)])
+
+
 @pytest.mark.parametrize(
-    ("steps", "share"),
+    ("others", "steps", "share"),
     [
-        pytest.param(30, 0.5, id="three times as fast"),
-        pytest.param(10, 0.25, id="within one step of the others"),
-        pytest.param(3, 0.25, id="it may have begun late"),
+        pytest.param([3.0, 3.0, 3.0], 5, 0.5, id="three times as fast"),
+        pytest.param([3.0, 3.0, 0.0], 5, 0.5, id="one is unknown"),
+        pytest.param([3.0, 0.0, 0.0], 5, 0.25, id="most are unknown"),
+        pytest.param([1.4, 1.4, 1.4], 5, 0.25, id="about as fast"),
+        pytest.param([1.0, 1.0, 1000.0], 5, 0.25, id="one false claim"),
+        pytest.param([3.0, 3.0, 3.0], 1, 0.25, id="its first step says little"),
     ],
 )
 @pytest.mark.parametrize("has_averaged", [False, True], ids=["in the first round", "later"])
-def test_a_fast_one_raises_its_batch_at_the_next_seal_even_if_it_holds_back(rosters, has_averaged, steps, share):
+def test_a_fast_one_raises_its_batch_once_and_keeps_it(rosters, has_averaged, others, steps, share):
     if has_averaged:
         apply(rosters, commit(RUN, [100, 100, 100, 0], last_sends=0))
         join(rosters, lease_commit([60, 60, 60, 0]))
-    rosters.anticipate(commit(RUN, [138, 138, 138, 0], steps=[69, 69, 69, steps], last_sends=0).seal)
+    pace(rosters, others, steps)
+    pace(rosters, others, steps)
     assert rosters.share == pytest.approx(share)
+    rosters.anticipate(commit(RUN, [138, 138, 138, 0], last_sends=0).seal)
+    assert rosters.share == pytest.approx(share)
+
+
+def test_step_times_do_not_overrule_what_a_round_has_shown(rosters):
+    apply(rosters, commit(RUN, [100] * 4))
+    apply(rosters, commit(RUN, [100] * 4, step=1))
+    pace(rosters, [3.0, 3.0, 3.0])
+    assert rosters.share == 0.25
 
 
 def test_a_fast_peer_keeps_its_batch_through_a_round_without_its_work(rosters):

@@ -19,8 +19,8 @@ EQUAL = [100, 100, 100, 100]
     [
         pytest.param({"me": 1, "b": 1, "c": 1, "d": 1}, None, 1 / 4, id="equal: 1 / 4"),
         pytest.param({"me": 3, "b": 1, "c": 1, "d": 1}, None, 1 / 2, id="by speed: 3 / 6"),
-        pytest.param({"me": 0, "b": 2, "c": 6}, None, 3 / 7, id="a newcomer is the upper median: 6 / (6 + 2 + 6)"),
-        pytest.param({"b": 2, "c": 6}, None, 3 / 7, id="so is a peer that is not listed"),
+        pytest.param({"me": 0, "b": 2, "c": 6}, None, 1 / 5, id="a newcomer is the lower median: 2 / (2 + 2 + 6)"),
+        pytest.param({"b": 2, "c": 6}, None, 1 / 5, id="so is a peer that is not listed"),
         pytest.param({"me": 2, "b": 0, "c": 0}, None, 1 / 3, id="newcomers do not lower the median: 2 / 6"),
         pytest.param({"me": 0, "b": 0}, None, 1 / 2, id="no speed is known: 1 / 2"),
         pytest.param({"me": 1, "b": 1, "c": 1, "d": 1}, {"d": 0.0}, 1 / 3, id="one delivers nothing: 1 / 3"),

@@ -1,0 +1,103 @@
+"""A fault delays the next commit only once, by about one failure timeout."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from atoll.protocol.wire.messages import hash_of
+
+from ..support.elastic_swarms import LONG_ROUNDS, elastic_swarm, play, until
+from ..support.small_swarms import SILENCE
+
+pytestmark = pytest.mark.slow
+
+
+def now(swarm):
+    return swarm.network.loop.time()
+
+
+async def all_at(swarm, outer_step):
+    await until(lambda: all(swarm.life(name).peer.head.outer_step >= outer_step for name in swarm.steps))
+
+
+def candidates(swarm):
+    return [swarm.name_of(peer) for peer in swarm.life("p0").peer._election.ordered()]
+
+
+async def seconds_to_next_step(swarm):
+    began, outer_step = now(swarm), swarm.best.outer_step
+    await until(lambda: swarm.best.outer_step > outer_step)
+    return now(swarm) - began
+
+
+async def next_seal(swarm):
+    known = set(swarm.seals)
+    await until(lambda: any(seal.parts for roster, seal in swarm.seals.items() if roster not in known))
+    return list(swarm.seals.values())[-1]
+
+
+def test_a_first_candidate_whose_trainer_hangs_lets_the_next_one_call():
+    swarm = elastic_swarm([0.1] * 4)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        await all_at(swarm, 3)
+        await asyncio.sleep(0.1)
+        swarm.life(candidates(swarm)[0]).island.hang()
+        assert await seconds_to_next_step(swarm) < 1.0 + 1.5 * SILENCE
+
+    play(swarm, main())
+
+
+def test_a_first_candidate_that_hears_nobody_is_not_waited_for():
+    swarm = elastic_swarm([0.1] * 5)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        await all_at(swarm, 3)
+        await asyncio.sleep(0.1)
+        deaf, *others = candidates(swarm)
+        swarm.network.cut(others, deaf, one_way=True)
+        assert await seconds_to_next_step(swarm) < 1.0 + 2 * SILENCE
+
+    play(swarm, main())
+
+
+def test_a_member_that_fell_silent_in_a_round_is_not_waited_for_in_the_next_ones():
+    swarm = elastic_swarm([0.4] * 5, **LONG_ROUNDS)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        seal = await next_seal(swarm)
+        await asyncio.sleep(SILENCE / 2)
+        victim = next(name for name in swarm.steps if f"sim-{name}" != seal.coordinator)
+        swarm.hosts[victim].freeze()
+        await seconds_to_next_step(swarm)
+        await asyncio.sleep(0.5)
+        leader = swarm.life(swarm.name_of(seal.coordinator)).peer
+        assert leader._election.ordered()[-1] == f"sim-{victim}"
+        assert leader.messenger.failing(f"sim-{victim}")
+        assert not leader.messenger.has_failed(f"sim-{victim}"), "a roster is judged as if it were still there"
+        swarm.hosts[victim].thaw()
+        await until(lambda: f"sim-{victim}" in list(swarm.seals.values())[-1].peers[: len(swarm.steps)])
+        await all_at(swarm, swarm.best.outer_step + 2)
+
+    play(swarm, main())
+
+
+def test_a_short_round_that_has_lost_its_majority_is_aborted_after_one_failure_timeout():
+    swarm = elastic_swarm([0.4] * 4, parameters=16384, bandwidth=64_000)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 3)
+        seal = await next_seal(swarm)
+        await asyncio.sleep(0.1)
+        for name in [name for name in swarm.steps if f"sim-{name}" != seal.coordinator][:2]:
+            swarm.hosts[name].freeze()
+        struck = now(swarm)
+        await until(lambda: any(fields["roster"] == hash_of(seal).hex() for _, _, fields in swarm.named("void")))
+        assert now(swarm) - struck < 1.7 * SILENCE
+
+    play(swarm, main())
