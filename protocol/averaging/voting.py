@@ -388,7 +388,8 @@ class Voting(EmptyAverages, Gathering):
         count = len(self.members)
         lost = {member for member in self._gone if member < count}  # A helper that has left had no vote.
         patience = waits.CERTAINLY_GONE(self.silence)
-        if self.around.manifest.trains_through:
+        is_transfer_known = all(member.upload for member in self.seal.members if member.weight)
+        if self.around.manifest.trains_through and is_transfer_known:
             # An abort then costs only the transfer, so waiting for longer than that gains nothing.
             patience = min(patience, self.silence + self.times.ideal)
         if self.around.transport.now() - self.started > patience:

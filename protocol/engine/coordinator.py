@@ -495,8 +495,12 @@ class Coordinator:
         Some peers first learn of a better head from the answers to their invitation. If at least ``roster_size`` peers
         claim a better head, we wait up to half a failure timeout for a sync plan that proves it. Without such a plan,
         the claims are ignored.
+
+        If nodes train through rounds, a quorum of claims is enough. Rounds can then follow each other without a pause,
+        and two chains of similar weight would keep overtaking each other.
         """
-        if self._head_tracker.plan is None and len(self._head_tracker.ahead) >= roster_size:
+        enough = min(roster_size, self._manifest.round.quorum) if self._manifest.trains_through else roster_size
+        if self._head_tracker.plan is None and len(self._head_tracker.ahead) >= enough:
             if self._head_tracker.looking is None:
                 self._catch_up.look()
             head_check = self._head_tracker.looking
