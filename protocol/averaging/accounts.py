@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass
 
 from atoll.protocol.diloco.layout import ChunkLayout
@@ -63,7 +64,8 @@ class Accounts:
         self._steps_before_round = [0] * count
         """Per fragment, the uncommitted steps from before its last round. That round counts from this peer's freeze if
         the steps since then were kept, and otherwise from the commit, or as :meth:`note_missed` says."""
-        self._missed_steps: dict[int, int] = {}
+        self._missed_steps: list[deque[int]] = [deque() for _ in range(count)]
+        """Per fragment, the arguments of :meth:`note_missed` whose commits are still to come."""
         self._early = [early(fragment, due, count, self.inner_steps) for fragment in range(count)]
 
     def progress(self, of: Progress, fragment: int) -> Progress:
@@ -138,7 +140,7 @@ class Accounts:
 
         The members have trained on during that round. Our further steps are as fresh as theirs, and need no shortening.
         """
-        self._missed_steps[fragment] = self._missed_steps.get(fragment, 0) + steps
+        self._missed_steps[fragment].append(steps)
 
     def unmerged(self, of: Progress) -> int:
         """Return the tokens not yet averaged, weighting each fragment's count by its share of the model."""
@@ -203,7 +205,8 @@ class Accounts:
             steps_on_island = left(now.steps, share, of.steps if of is not None else None)
             steps_since_freeze = max(now.steps - of.steps, 0) if of is not None and not overwrite else 0
             before_round = steps_on_island + self._more[fragment].steps - steps_since_freeze
-            missed_steps = self._missed_steps.pop(fragment, None)
-            if missed_steps is not None and of is None and not overwrite:
-                before_round = min(before_round, self._steps_before_round[fragment] + missed_steps)
+            if self._missed_steps[fragment]:
+                until_seal = self._steps_before_round[fragment] + self._missed_steps[fragment].popleft()
+                if of is None and not overwrite:
+                    before_round = min(before_round, until_seal)
             self._steps_before_round[fragment] = before_round

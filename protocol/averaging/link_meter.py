@@ -62,6 +62,11 @@ class _Sample(NamedTuple):
     total_bytes: int
 
 
+def _best_from_median(receipts: list[_Sample]) -> float:
+    later = receipts[max(len(receipts) - 1, 0) // 2 :]
+    return max((receipt.total_bytes / receipt.seconds for receipt in later), default=0.0)
+
+
 class LinkMeter:
     """One member's measurements in one round. Times are seconds since the seal, and rates are bytes per second.
 
@@ -194,10 +199,11 @@ class LinkMeter:
             return (last.total_bytes + len(receipts) * size_of(self._seal)) / last.seconds
         # The last receipts may come from reducers whose own links are slow, and the first from one that lies. So take
         # the best rate from the median receipt on: of five receipts, the third, fourth or fifth.
-        # Helpers can be most of the reducers and slower than the members, so the members' receipts count alone too.
+        # Helpers can be most of the reducers, and slower than the members. The members' few receipts therefore count
+        # alone too, but only to keep the stated rate.
         of_members = [receipt for reducer, receipt in self._receipts.items() if reducer < len(self._seal.members)]
-        later = [*receipts[(len(receipts) - 1) // 2 :], *of_members[max(len(of_members) - 1, 0) // 2 :]]
-        return max(receipt.total_bytes / receipt.seconds for receipt in later)
+        kept_rate = min(_best_from_median(of_members), self._seal.members[self._me].upload)
+        return max(_best_from_median(receipts), kept_rate)
 
     def _late_portion_rate(self, account: Account, due: int, delivered: int) -> float:
         """Return the upload rate of a slow member whose portion of ``due`` chunks did not all arrive in time.

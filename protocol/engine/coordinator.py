@@ -276,8 +276,6 @@ class Coordinator:
         slowest_step = max((report.step_time for report in live.values()), default=0.0)
         deadline = self._answer_deadline(call, began, frozen_at, slowest_step)
         repeat_at = frozen_at + waits.QUICK_POLL(self._silence)
-        # If rounds are shorter than the failure timeout, a late peer loses less by missing one than all do by waiting.
-        is_hurried = self._manifest.trains_through and 0 < self._trigger.slack().interval < self._silence
         while not calling.complete() and self._transport.now() < deadline and not self._context.stopping:
             freed_count = len(calling.freed)
             calling.changed.clear()
@@ -295,10 +293,9 @@ class Coordinator:
                 should_have_heard = peer in live or self._election.earlier(peer, self._me) or is_late
                 if self._messenger.failing(peer) or (should_have_heard and self._is_silent(peer)):
                     calling.answer(peer)
-                is_only_late = peer not in calling.busy and (is_hurried or peer in self._election.slow)
-                may_never_answer = is_only_late or self._may_never_answer(peer, live)
+                may_never_answer = self._may_never_answer(peer, live)
                 if is_late and may_never_answer and self._is_quorum(calling, own_entry):
-                    if is_only_late and not self._is_silent(peer):
+                    if peer in self._election.slow and peer not in calling.busy and not self._is_silent(peer):
                         calling.unanswered.add(peer)  # It gets no penalty, but counts in ``_is_unwanted``.
                     calling.answer(peer)
                 # Stop waiting for a peer that is busy with a penalised coordinator. An honest coordinator would have
@@ -335,9 +332,11 @@ class Coordinator:
         """Return whether a peer is awaited only briefly once the round has a quorum.
 
         A slow peer's answer may be stuck behind the traffic of the last round, and a penalised peer has ignored
-        invitations before. A peer that sends us no reports may not accept us as coordinator.
+        invitations before. A peer that sends us no reports may not accept us as coordinator, and one that has passed
+        its turn may have a hung trainer.
         """
-        return peer in self._election.slow or self._penalties.has(peer, Role.MEMBER) or peer not in live
+        is_doubtful = peer in self._election.slow or peer in self._election.voids
+        return is_doubtful or self._penalties.has(peer, Role.MEMBER) or peer not in live
 
     def _blame_unanswered(self, calling: Calling, heard_after: float) -> None:
         """Stop relying on the peers that were heard late in the call, but have not answered it.

@@ -91,7 +91,9 @@ class IslandControl:
         """Count the island as overdue while an order takes much longer than a step and the last order of its kind."""
         assert self._island is not None
         began = self._transport.now()
-        usual = self._island.progress().step_time + self._last_seconds.get(order, 0.0)
+        # Copying a large model takes seconds, so the first order of a kind gets the benefit of the doubt.
+        unknown = max(self._last_seconds.values(), default=self._context.silence)
+        usual = self._island.progress().step_time + self._last_seconds.get(order, unknown)
         patience = 2 * usual + waits.BRIEF(self._context.silence)
         timer = asyncio.get_running_loop().call_later(patience, self._note_overdue)
         try:

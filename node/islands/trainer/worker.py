@@ -77,7 +77,7 @@ class Worker(BaseWorker):
         """The state needed for encoding on the device, or None if the host encodes."""
         self.loaded = False
         """Whether the weights have been loaded from the shared memory."""
-        self.stepped = False
+        self.steps_taken = 0
         fit, no_room = (None, "") if setup.rank else fit_trainer(setup, spec, place, has_trained=self.has_trained)
 
         def learner(apart: bool) -> Learner:
@@ -217,7 +217,7 @@ class Worker(BaseWorker):
             self.spans.extend(message.spans)
             self.leased += sum(count for _, count in message.spans)
         elif isinstance(message, Resize):
-            if self.stepped:  # The step time is scaled to the new batch until further steps have measured it.
+            if self.steps_taken:  # The step time is scaled to the new batch until further steps have measured it.
                 counters = self.memory.read()
                 counters.step_time *= message.batch / (self.share or self.batch)
                 self.memory.write(counters)
@@ -450,9 +450,10 @@ class Worker(BaseWorker):
             counters.tokens += self.learner.tokens_per_step  # Only steps that updated the weights count in the average.
         counters.units += len(units)
         counters.took, counters.cpu = took, time.process_time() - used
-        # Discard the step time of an earlier child, which may have used another device.
-        counters.step_time = _smooth(counters.step_time, took) if self.stepped else took
-        self.stepped = True
+        # Discard the step time of an earlier child, which may have used another device, and then that of the first
+        # step, which has loaded libraries and selected kernels.
+        counters.step_time = _smooth(counters.step_time, took) if self.steps_taken > 1 else took
+        self.steps_taken += 1
         if loss == loss:
             counters.loss = _smooth(counters.loss if counters.loss == counters.loss else loss, loss)
         counters.micro_batch, counters.trying = self.learner.micro_batch, self.learner.trying

@@ -8,7 +8,8 @@ import pytest
 
 from atoll.protocol.wire.messages import hash_of
 
-from ..support.elastic_swarms import LONG_ROUNDS, elastic_swarm, play, until
+from ..island import SimulatedIsland
+from ..support.elastic_swarms import LONG_ROUNDS, contributors, elastic_swarm, play, until
 from ..support.small_swarms import SILENCE
 
 pytestmark = pytest.mark.slow
@@ -60,7 +61,7 @@ def test_a_first_candidate_that_hears_nobody_is_not_waited_for():
         await asyncio.sleep(0.1)
         deaf, *others = candidates(swarm)
         swarm.network.cut(others, deaf, one_way=True)
-        assert await seconds_to_next_step(swarm) < 1.0 + 2 * SILENCE
+        assert await seconds_to_next_step(swarm) < 1.0 + 2.5 * SILENCE
 
     play(swarm, main())
 
@@ -99,5 +100,48 @@ def test_a_short_round_that_has_lost_its_majority_is_aborted_after_one_failure_t
         struck = now(swarm)
         await until(lambda: any(fields["roster"] == hash_of(seal).hex() for _, _, fields in swarm.named("void")))
         assert now(swarm) - struck < 1.7 * SILENCE
+
+    play(swarm, main())
+
+
+def slow_down(monkeypatch, order, seconds):
+    """Make an order take ``seconds(island)``, as the copy of a large model does."""
+    plain = getattr(SimulatedIsland, order)
+
+    async def slowly(island, *args, **kwargs):
+        await asyncio.sleep(seconds(island))
+        return await plain(island, *args, **kwargs)
+
+    monkeypatch.setattr(SimulatedIsland, order, slowly)
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_islands_that_are_always_slow_are_not_taken_for_hung(monkeypatch, seed):
+    for order in ("snapshot", "move"):
+        slow_down(monkeypatch, order, lambda _: 0.75 * SILENCE)
+    swarm = elastic_swarm([0.4] * 5, nodes=5, seed=seed)
+    seals = [seal for seal in play(swarm, until(lambda: swarm.best.outer_step >= 5)) if seal.parts]
+    assert {len(contributors(swarm, seal)) for seal in seals} == {5}
+
+
+def test_short_rounds_wait_for_a_node_that_is_always_a_little_late(monkeypatch):
+    swarm = elastic_swarm([0.1] * 6, nodes=3)
+    slow_down(monkeypatch, "snapshot", lambda island: 0.65 * SILENCE * (island is swarm.life("p5").island))
+    seals = [seal for seal in play(swarm, until(lambda: swarm.best.height >= 10)) if seal.parts]
+    assert all("p5" in contributors(swarm, seal) for seal in seals[1:])
+
+
+def test_a_peer_that_passes_its_turn_while_it_applies_a_commit_remembers_that(monkeypatch):
+    swarm, late = elastic_swarm([0.4] * 5, nodes=5), []
+    slow_down(monkeypatch, "move", lambda island: 0.75 * SILENCE * (island in late))
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        await all_at(swarm, 2)
+        await asyncio.sleep(1)
+        late.append(swarm.life("p4").island)
+        await all_at(swarm, 3)
+        await asyncio.sleep(SILENCE)
+        assert all(swarm.life(name).peer._election.voids == {"sim-p4": 1} for name in swarm.steps)
 
     play(swarm, main())

@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -77,13 +78,32 @@ def test_steps_without_an_update_have_no_tokens() -> None:
     memory = Kept()
     worker.memory, worker.learner, worker.rate = memory, Learner(), lambda inner, progress: 1.0  # type: ignore[assignment]
     worker.spans, worker.leased, worker.outer_step = deque([(0, 32)]), 32, 0
-    worker.stepped, worker.share, worker.owed = False, 0.0, 0.0
+    worker.steps_taken, worker.share, worker.owed = 0, 0.0, 0.0
     seen = []
     for _ in range(4):
         worker.step()
         counters = memory.counters
         seen.append((counters.steps, counters.units, counters.tokens, counters.skipped, counters.in_vain))
     assert seen == [(1, 8, 512, 0, 0), (2, 16, 512, 1, 1), (3, 24, 512, 2, 2), (4, 32, 1024, 2, 0)]
+
+
+def test_the_step_time_forgets_the_first_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It loads libraries and selects kernels. Other nodes size their first batch by the step time."""
+    clock, seconds = [1.0], iter([30.0, 1.0, 1.0])
+    monkeypatch.setattr("atoll.node.islands.trainer.worker.time", Mock(monotonic=lambda: clock[0], process_time=float))
+
+    def step(*_: object) -> float:
+        clock[0] += next(seconds)
+        return 5.0
+
+    worker = Worker.__new__(Worker)
+    worker.memory, worker.rate = Kept(), lambda inner, progress: 1.0
+    worker.learner = Mock(step=step, in_vain=0, tokens_per_step=512, micro_batch=8, trying=0)
+    worker.spans, worker.leased, worker.outer_step = deque([(0, 32)]), 32, 0
+    worker.steps_taken, worker.share, worker.owed = 0, 8.0, 0.0
+    for _ in range(3):
+        worker.step()
+    assert worker.memory.counters.step_time == pytest.approx(1.0)
 
 
 def test_memory_that_an_order_lacks_in_the_middle_of_a_step_is_not_the_steps() -> None:

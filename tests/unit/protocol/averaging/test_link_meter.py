@@ -126,10 +126,11 @@ def test_a_portion_that_has_arrived_was_not_late_although_its_round_was_aborted(
     assert upload.is_limit == is_limit
 
 
-def test_slow_helpers_do_not_make_a_fast_uplink_look_slow():
-    members = [Member(str(number), bytes(16), 1, 1, 0, 0.0, 0.0, True) for number in range(3)]
+@pytest.mark.parametrize(("stated", "rate"), [(30_000, 30_000), (50_000, 40_000), (0, 8000)])
+def test_slow_helpers_do_not_lower_a_stated_upload_and_one_member_cannot_raise_it(stated, rate):
+    members = [Member(str(number), bytes(16), 1, 1, 0, stated, 0.0, True) for number in range(3)]
     parts = [Part(0, 0, 4), Part(3, 4, 4), Part(4, 8, 4)]  # The last two reducers are helpers.
     meter = link_meter.LinkMeter(Seal(bytes(32), 1, 0, GENESIS, "0", bytes(16), members, parts, False, 60.0), 1, 5.0)
     for part, (at, size) in zip(parts, RECEIPTS, strict=True):
         meter.acknowledged(part.reducer, size, at, sent=12_000)
-    assert meter._acknowledged_rate(is_portion=False) == 40_000
+    assert meter._acknowledged_rate(is_portion=False) == rate

@@ -132,3 +132,12 @@ def test_a_peer_that_has_missed_a_round_keeps_the_steps_that_the_members_took_du
     assert accounts.length(100, 0) == (100, fresh)
     accounts.commit(0, 0.0, Snapshot(100, 1000, 100, 0), None)
     assert accounts.length(110, 0) == (110, 10)
+
+
+def test_a_leap_over_missed_rounds_keeps_as_many_steps_as_following_them():
+    accounts = Accounts(ChunkLayout(64, 16), inner_steps=20)
+    for _ in range(2):
+        accounts.note_missed(0, 20)
+    for _ in range(2):
+        accounts.commit(0, 0.0, Snapshot(100, 1000, 100, 0), None)
+    assert accounts.length(100, 0) == (100, 60)
