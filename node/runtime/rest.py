@@ -134,6 +134,8 @@ class Rest:
                 await keeper.park()
                 self._tell("freed", has_work=bool(peer.progress.tokens and peer.company and not peer.finished))
                 is_parked = True
+                # Look at once when its work has been averaged, or it would join the next round with nothing.
+                peer.on_new_head = self._changed.pulse
                 give_up_at = peer.head.outer_step + 2 * fragments + 1
             if is_whole:
                 has_work = peer.progress.tokens and peer.head.outer_step < give_up_at and not peer.finished

@@ -279,6 +279,8 @@ class Peer:
             self._recent_commits,
             landed=self._prober.poke,
         )
+        self.on_new_head: Callable[[], None] = lambda: None
+        """Called when the head has changed, before this peer can join another round."""
         self.on_proof: Callable[[bytes], None] = lambda proof: None
         """Called with this peer's first proof that a reducer has lied (:mod:`atoll.protocol.averaging.proofs`)."""
         self._runner.checks.on_proof = lambda proof: self.on_proof(proof)
@@ -627,6 +629,7 @@ class Peer:
             flight.round.news()
         self._member.unpark()
         self._wake.set()
+        self.on_new_head()
         if self._on_head is not None:
             await self._on_head(context.replica.position)
 

@@ -9,7 +9,7 @@ import pytest
 from atoll.protocol.wire.messages import hash_of
 
 from ..island import SimulatedIsland
-from ..support.elastic_swarms import LONG_ROUNDS, contributors, elastic_swarm, play, until
+from ..support.elastic_swarms import LONG_ROUNDS, contributors, elastic_swarm, entry, play, until
 from ..support.small_swarms import SILENCE
 
 pytestmark = pytest.mark.slow
@@ -145,3 +145,17 @@ def test_a_peer_that_passes_its_turn_while_it_applies_a_commit_remembers_that(mo
         assert all(swarm.life(name).peer._election.voids == {"sim-p4": 1} for name in swarm.steps)
 
     play(swarm, main())
+
+
+def test_a_node_that_pauses_joins_no_round_after_the_one_that_took_its_work(monkeypatch):
+    monkeypatch.setattr("atoll.node.runtime.rest.LOOK_EVERY", 2.0)  # The next call comes between two looks.
+    swarm = elastic_swarm([0.1] * 4, rests=True, **LONG_ROUNDS)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        swarm.pause("p3", "its owner needs it")
+        await until(lambda: swarm.best.height >= 9)
+
+    entries = [entry(seal, "p3") for seal in play(swarm, main()) if seal.parts]
+    assert entries[-1] is None
+    assert all(member.weight for member in entries if member is not None)

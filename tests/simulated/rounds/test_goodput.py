@@ -58,7 +58,7 @@ def test_a_third_of_slow_members_does_not_make_the_coordinator_unfair():
     assert violations(trial_of([USUAL] * 4 + [slow] * 2), "penalised") == []
 
 
-@pytest.mark.parametrize("share", [0.45, 0.7])
+@pytest.mark.parametrize("share", [pytest.param(0.45, marks=pytest.mark.long), 0.7])
 def test_a_peer_whose_download_takes_much_of_a_round_contributes_after_an_absence(share):
     # The others need more than half of a round to average, so a download that starts at the commit ends too late.
     usual = replace(USUAL, up=18 * MBIT)

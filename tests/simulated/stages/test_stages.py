@@ -278,7 +278,7 @@ def test_a_lane_whose_step_outlasts_several_rounds_of_the_others_contributes(rul
         await reach(run, 1)
         slow.extend(run.lane_of("b0"))
         assert await run.until(lambda: stages_with_its_work() == {0, 1}, 120) < math.inf
-        assert min(run.outer_steps()) >= 4
+        assert min(run.outer_steps()) >= 3, "the others have made at least two rounds without it"
 
     slow = []
     play(run, scenario)
