@@ -118,7 +118,8 @@ class Rest:
         fragments = peer.layout.fragments
         is_whole = trainer is peer.island
         is_parked = False
-        give_up_at = 0  # The outer step from which the node no longer waits for rounds to take its work.
+        # The outer steps seen since the node parked. A long round skips some, so their difference counts no rounds.
+        steps_seen: set[int] = set()
         while True:
             await self._changed.wait(LOOK_EVERY if self.reasons else self._look_every)
             if not self.reasons and (reason := peer.standby):
@@ -136,9 +137,11 @@ class Rest:
                 is_parked = True
                 # Look at once when its work has been averaged, or it would join the next round with nothing.
                 peer.on_new_head = self._changed.pulse
-                give_up_at = peer.head.outer_step + 2 * fragments + 1
+                steps_seen.clear()
             if is_whole:
-                has_work = peer.progress.tokens and peer.head.outer_step < give_up_at and not peer.finished
+                steps_seen.add(peer.head.outer_step)
+                has_given_up = len(steps_seen) > 2 * fragments + 1
+                has_work = peer.progress.tokens and not has_given_up and not peer.finished
                 trainer.is_retired = not (has_work and peer.company)
             is_ending = peer.finished and finish is Finish.exit
             if peer.is_in_round or is_ending:

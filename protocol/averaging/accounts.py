@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from dataclasses import dataclass
 
 from atoll.protocol.diloco.layout import ChunkLayout
@@ -64,8 +63,8 @@ class Accounts:
         self._steps_before_round = [0] * count
         """Per fragment, the uncommitted steps from before its last round. That round counts from this peer's freeze if
         the steps since then were kept, and otherwise from the commit, or as :meth:`note_missed` says."""
-        self._missed_steps: list[deque[int]] = [deque() for _ in range(count)]
-        """Per fragment, the arguments of :meth:`note_missed` whose commits are still to come."""
+        self._missed_steps = [0] * count
+        """Per fragment, the argument of :meth:`note_missed` for the commit that is being applied, or 0."""
         self._early = [early(fragment, due, count, self.inner_steps) for fragment in range(count)]
 
     def progress(self, of: Progress, fragment: int) -> Progress:
@@ -139,8 +138,9 @@ class Accounts:
         """Record the usual member's ``steps`` in a missed round, before :meth:`commit`.
 
         The members have trained on during that round. Our further steps are as fresh as theirs, and need no shortening.
+        That holds for at most ``steps`` of them. More are older, such as the saved work of an earlier process.
         """
-        self._missed_steps[fragment].append(steps)
+        self._missed_steps[fragment] = steps
 
     def unmerged(self, of: Progress) -> int:
         """Return the tokens not yet averaged, weighting each fragment's count by its share of the model."""
@@ -205,8 +205,9 @@ class Accounts:
             steps_on_island = left(now.steps, share, of.steps if of is not None else None)
             steps_since_freeze = max(now.steps - of.steps, 0) if of is not None and not overwrite else 0
             before_round = steps_on_island + self._more[fragment].steps - steps_since_freeze
-            if self._missed_steps[fragment]:
-                until_seal = self._steps_before_round[fragment] + self._missed_steps[fragment].popleft()
-                if of is None and not overwrite:
-                    before_round = min(before_round, until_seal)
+            if of is None and not overwrite:
+                usual = self._missed_steps[fragment]
+                further = before_round - self._steps_before_round[fragment] - usual
+                before_round -= min(max(further, 0), usual)
+            self._missed_steps[fragment] = 0
             self._steps_before_round[fragment] = before_round

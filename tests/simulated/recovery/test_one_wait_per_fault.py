@@ -151,11 +151,14 @@ def test_a_node_that_pauses_joins_no_round_after_the_one_that_took_its_work(monk
     monkeypatch.setattr("atoll.node.runtime.rest.LOOK_EVERY", 2.0)  # The next call comes between two looks.
     swarm = elastic_swarm([0.1] * 4, rests=True, **LONG_ROUNDS)
 
+    paused_at = []
+
     async def main():
         await until(lambda: swarm.best.outer_step >= 2)
         swarm.pause("p3", "its owner needs it")
+        paused_at.append(swarm.best.height)
         await until(lambda: swarm.best.height >= 9)
 
-    entries = [entry(seal, "p3") for seal in play(swarm, main()) if seal.parts]
-    assert entries[-1] is None
-    assert all(member.weight for member in entries if member is not None)
+    last, *later = [entry(seal, "p3") for seal in play(swarm, main())[paused_at[0] :]]
+    assert last.weight > 0, "although the commit in progress has skipped outer steps"
+    assert set(later) == {None}

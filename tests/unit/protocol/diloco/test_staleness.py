@@ -124,7 +124,9 @@ def test_a_member_that_a_round_has_left_out_keeps_the_steps_since_its_freeze_lik
     assert share == pytest.approx(kept / 100)
 
 
-@pytest.mark.parametrize(("usual", "fresh"), [(30, 70), (80, 50)], ids=["the round took a while", "a slow peer"])
+@pytest.mark.parametrize(
+    ("usual", "fresh"), [(30, 70), (80, 50), (5, 55)], ids=["the round took a while", "a slow peer", "much older work"]
+)
 def test_a_peer_that_has_missed_a_round_keeps_the_steps_that_the_members_took_during_it(usual, fresh):
     accounts = Accounts(ChunkLayout(64, 16), inner_steps=20)
     accounts.note_missed(0, usual)
@@ -132,12 +134,3 @@ def test_a_peer_that_has_missed_a_round_keeps_the_steps_that_the_members_took_du
     assert accounts.length(100, 0) == (100, fresh)
     accounts.commit(0, 0.0, Snapshot(100, 1000, 100, 0), None)
     assert accounts.length(110, 0) == (110, 10)
-
-
-def test_a_leap_over_missed_rounds_keeps_as_many_steps_as_following_them():
-    accounts = Accounts(ChunkLayout(64, 16), inner_steps=20)
-    for _ in range(2):
-        accounts.note_missed(0, 20)
-    for _ in range(2):
-        accounts.commit(0, 0.0, Snapshot(100, 1000, 100, 0), None)
-    assert accounts.length(100, 0) == (100, 60)
