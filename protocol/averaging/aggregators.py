@@ -220,7 +220,7 @@ class ClippedRadial(ClippedNorms):
                 self._codec.decode(payload, size, values)
                 measured[number] = robust.norm_of(values[is_plain])
         trim = sizes.trim(measured)
-        plain_factors = robust.norm_factors(trim * measured, sizes.lengths, sizes.leeway)
+        plain_factors = sizes.norm_factors(trim * measured)
 
         # Take the weighted mean of the directions and of the clipped plain values.
         total = np.zeros(size, np.float32)
@@ -235,7 +235,7 @@ class ClippedRadial(ClippedNorms):
         kept = plain_factors * is_plain.mean()
         for piece, row in zip(pieces, norms, strict=True):
             row *= sizes.trim(row)
-            factors = robust.norm_factors(row, sizes.lengths, sizes.leeway)
+            factors = sizes.norm_factors(row)
             row *= factors
             kept += factors * (piece.place.stop - piece.place.start) / size
         norms[norms < LEAST] = 0

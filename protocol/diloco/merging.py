@@ -45,7 +45,7 @@ class Merging:
         checked: Whether reducers attest their averages (:mod:`atoll.protocol.rules.attestation`).
         is_divided: Whether the nodes divide one batch. In a run with allowances, a weight is at most the allowance
             times the median, and without a divided batch also at most twice the median.
-        has_leeway: Whether clipping allows for the noise of a contribution that weighs less than the median one.
+        has_leeway: Whether clipping spares honest contributions that are light, have unusual steps or face a copy.
     """
 
     weights: Weights
@@ -130,5 +130,5 @@ class Merging:
             sizes = Sizes.allowed(weights, uncapped, steps, list(map(self.speed_of, stated)))
             sizes = replace(sizes, is_divided=self.is_divided)
         if self.has_leeway:
-            return replace(sizes, leeway=leeway_of(weights))
+            return replace(sizes, leeway=leeway_of(weights), is_lenient=True)
         return sizes

@@ -37,6 +37,9 @@ TAPER = 2.0
 """Beyond this multiple of the limit, what clipping leaves of a vector falls with the square of its length."""
 LEAST_RADIUS = 0.01
 """The smallest τ, as a multiple of the median norm. Distances below it drown in the Gram matrix's rounding errors."""
+LEAST_RADIUS_OF_THREE = 0.75
+"""The same among three contributions. One that copies another sets their median distance to nearly 0, which would make
+the third an outlier. Honest updates of a real model are about this far from their mean."""
 MAX_LEEWAY = 4.0
 """The largest factor by which a small weight widens a contribution's limit. A sixteenth of the median reaches it."""
 SPREAD = 4.0
@@ -95,6 +98,8 @@ class Sizes:
     """Whether the run divides a batch. If so, each contribution is tested for opposing the others, not the centre."""
     leeway: Doubles | float = 1.0
     """The factor, at least 1, by which each contribution may exceed the common limit (:func:`leeway_of`)."""
+    is_lenient: bool = False
+    """Whether :meth:`lengths_for` and :data:`LEAST_RADIUS_OF_THREE` apply, as they do from protocol 6."""
 
     @classmethod
     def of(cls, weights: Sequence[int], uncapped: Sequence[int], steps: Sequence[int], inner_steps: int) -> Sizes:
@@ -135,6 +140,22 @@ class Sizes:
         limit = float(np.median(norms / self.lengths)) * self.lengths
         factors: Doubles = np.divide(limit, norms, out=np.ones(len(norms)), where=norms > limit)
         return np.maximum(factors, 1 / self.surplus)
+
+    def lengths_for(self, norms: Doubles) -> Doubles:
+        """Return the lengths by which clipping divides contributions with these trimmed norms.
+
+        An update does not grow in proportion to its steps, so an honest member with unusual steps would be an outlier.
+        Each contribution therefore gets the length that explains its norm best, among those that its member could have
+        stated anyway: from the shortest to the median, or to its own if that is longer.
+        """
+        usual = float(np.median(norms / self.lengths))
+        if not (self.is_lenient and usual):
+            return self.lengths
+        return np.clip(norms / usual, 1 / LENGTH_LIMIT, np.maximum(self.lengths, 1))
+
+    def norm_factors(self, norms: Doubles) -> Doubles:
+        """Return :func:`norm_factors` for contributions with these trimmed norms."""
+        return norm_factors(norms, self.lengths_for(norms), self.leeway)
 
 
 def cap_weights(weights: Sequence[int]) -> list[int]:
@@ -181,7 +202,7 @@ def norm_factors(norms: Doubles, lengths: Doubles, leeway: Doubles | float = 1.0
 def clip_norms(norms: Doubles, sizes: Sizes) -> Clipping:
     """Return the weighted mean of the contributions after :func:`norm_factors` has shortened them."""
     trim = sizes.trim(norms)
-    kept = norm_factors(trim * norms, sizes.lengths, sizes.leeway)
+    kept = sizes.norm_factors(trim * norms)
     return Clipping(trim * kept * sizes.shares, kept)
 
 
@@ -196,10 +217,11 @@ def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
         gram: The inner products of the contributions.
         sizes: Their weights and lengths.
     """
-    shares, lengths = sizes.shares, sizes.lengths
+    shares = sizes.shares
     norms = np.sqrt(gram.diagonal())
     start = clip_norms(norms, sizes)
     trim = sizes.trim(norms)
+    lengths = sizes.lengths_for(trim * norms)
     if len(shares) < FEWEST:
         return start
     scale = trim / lengths
@@ -209,6 +231,7 @@ def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
         scale = np.ones(len(scale))
     squares = scale * scale * gram.diagonal()
     median_norm = float(np.median(np.sqrt(squares)))
+    least_radius = LEAST_RADIUS_OF_THREE if sizes.is_lenient and len(shares) == FEWEST else LEAST_RADIUS
     is_delicate = False
 
     def factors(centre: Doubles) -> Doubles:
@@ -216,7 +239,7 @@ def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
         nonlocal is_delicate
         products = scale * (gram @ (scale * centre))
         distances = np.sqrt(np.maximum(squares - 2 * products + centre @ products, 0))
-        radius = max(RADIUS * median(distances.tolist()), LEAST_RADIUS * median_norm)
+        radius = max(RADIUS * median(distances.tolist()), least_radius * median_norm)
         if sizes.is_divided:
             # The centre contains each contribution, whose product with itself is positive even if it opposes all
             # others. Subtract that term, except for a small part: a quarter of it for one of four equal members. That

@@ -51,6 +51,14 @@ def trim_of(norms: np.ndarray, lengths: np.ndarray, surplus: np.ndarray) -> np.n
     return np.clip(np.median(norms / lengths) * lengths / np.maximum(norms, 1e-300), 1 / surplus, 1)
 
 
+def fitted(norms: np.ndarray, lengths: np.ndarray, manifest: Manifest) -> np.ndarray:
+    """The lengths by which contributions with these trimmed norms are clipped."""
+    usual = np.median(norms / lengths)
+    if manifest.protocol < 6 or not usual:
+        return lengths
+    return np.array([min(max(norm / usual, 1 / 4), max(most, 1)) for norm, most in zip(norms, lengths, strict=True)])
+
+
 def kept_of(length: float, limit: float) -> float:
     return 1.0 if length <= limit else limit / length if length <= 2 * limit else 4 * (limit / length) ** 3
 
@@ -72,7 +80,7 @@ def centered(x, weight, uncapped, lengths, guarded=False, divided=False, leeway=
     return clipped(x, weight, uncapped, lengths, guarded, divided, leeway)[0]
 
 
-def clipped(x, weight, uncapped, lengths, guarded, divided, leeway=1.0):
+def clipped(x, weight, uncapped, lengths, guarded, divided, leeway=1.0, stated=None, least=0.01):
     """Return the result of :func:`centered`, and the factor by which it magnifies rounding errors in float32.
 
     A reducer takes each squared distance from inner products, so its error is a share of the squared norm. What
@@ -86,7 +94,7 @@ def clipped(x, weight, uncapped, lengths, guarded, divided, leeway=1.0):
     parts = np.array(weight) / sum(weight) * norm_factors(norms * lengths, lengths, leeway)
 
     def radius():
-        return max(1.25 * np.median(np.linalg.norm(y - parts @ y, axis=1)), 0.01 * np.median(norms))
+        return max(1.25 * np.median(np.linalg.norm(y - parts @ y, axis=1)), least * np.median(norms))
 
     def kept():
         distances, r = np.linalg.norm(y - parts @ y, axis=1), radius()
@@ -104,8 +112,9 @@ def clipped(x, weight, uncapped, lengths, guarded, divided, leeway=1.0):
     for _ in range(10):
         parts = np.average(parts + kept() * (np.eye(len(y)) - parts), axis=0, weights=weight)
     centre = parts @ y
-    fair = [min(u, w * max(length / 2, 1)) for u, w, length in zip(uncapped, weight, lengths, strict=True)]
-    shortfall = max(np.average(lengths, weights=fair) - np.average(lengths, weights=weight), 0)
+    stated = lengths if stated is None else stated
+    fair = [min(u, w * max(length / 2, 1)) for u, w, length in zip(uncapped, weight, stated, strict=True)]
+    shortfall = max(np.average(stated, weights=fair) - np.average(stated, weights=weight), 0)
     closeness = np.median(norms) / radius() if radius() else 1.0
     rows = (centre + kept() * (y - centre)) * lengths[:, None] + shortfall * centre
     return rows, CANCELLATION * max(closeness / 5, 1.0)
@@ -184,7 +193,9 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
             rows = np.array(list(values.values()))
             rows *= trim_of(np.linalg.norm(rows, axis=1), lengths, surplus)[:, None]
             both = np.array([weight, weights(body, manifest, cap=False)])[:, inside]
-            pulled, magnified = clipped(rows, *both, lengths, guarded, manifest.round.nodes > 0, leeway)
+            used = fitted(np.linalg.norm(rows, axis=1), lengths, manifest)
+            least = 0.75 if manifest.protocol >= 6 and len(inside) == 3 else 0.01
+            pulled, magnified = clipped(rows, *both, used, guarded, manifest.round.nodes > 0, leeway, lengths, least)
             values = dict(zip(inside, pulled, strict=True))
         elif robust:
             rest = np.ones(len(sums), bool)
@@ -192,7 +203,7 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
                 rest[max(starts[tensor] - span.start, 0) : max(starts[tensor + 1] - span.start, 0)] = False
             measured = np.array([np.linalg.norm(values[i][rest]) for i in inside])
             trim = trim_of(measured, lengths, surplus)
-            factors = trim * norm_factors(trim * measured, lengths, leeway)
+            factors = trim * norm_factors(trim * measured, fitted(trim * measured, lengths, manifest), leeway)
             for i, factor in zip(inside, factors, strict=True):
                 values[i][rest] *= factor
         for tensor, size in enumerate(sizes):
@@ -205,7 +216,8 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
             if robust:
                 stated = np.array(list(norms.values()))
                 stated *= trim_of(stated, lengths, surplus)
-                norms = dict(zip(inside, stated * norm_factors(stated, lengths, leeway), strict=True))
+                factors = norm_factors(stated, fitted(stated, lengths, manifest), leeway)
+                norms = dict(zip(inside, stated * factors, strict=True))
             others = {i: max((norms[j] for j in inside if j != i), default=0.0) for i in inside}
             bound = {i: min(norms[i], 100 * others[i]) if others[i] else norms[i] for i in inside}
             radii[index, tensor] = sum(weight[i] * bound[i] for i in inside) / whole

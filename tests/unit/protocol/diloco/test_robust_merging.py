@@ -227,4 +227,40 @@ def test_a_quarter_that_claims_few_tokens_pulls_less_than_with_the_median_and_no
             pulls.append(np.linalg.norm(merged - x[2:].mean(axis=0)))
         return max(pulls)
 
-    assert furthest(tokens, False) < furthest(tokens, True) < furthest(1000, False) == furthest(1000, True)
+    assert furthest(tokens, False) < furthest(tokens, True) < furthest(1000, False)
+    assert furthest(1000, True) < 1.03 * furthest(1000, False)
+
+
+def kept_in_new_run(x, steps):
+    rule = replace(ALLOWED, is_divided=True, has_leeway=True)
+    roster = [Member(str(n), bytes(16), 1000, count, 0, 0.0, 0.0, True) for n, count in enumerate(steps)]
+    x = x.astype(np.float64)
+    return clip_centered(x @ x.T, rule.sizes(roster, range(len(x)))).kept
+
+
+@pytest.mark.parametrize(("steps", "norm"), [(STEPS // 3, 0.8), (STEPS, 0.4)])
+def test_an_update_whose_norm_is_out_of_proportion_to_its_steps_is_not_clipped(steps, norm):
+    rng = np.random.default_rng(0)
+    x = rng.standard_normal(SIZE) + 0.1 * rng.standard_normal((5, SIZE))
+    x[0] *= norm
+    assert kept_in_new_run(x, [steps] + [STEPS] * 4).min() > 0.95
+
+
+def test_few_stated_steps_allow_no_longer_update_than_the_median_steps_do():
+    x = honest(8)
+    x[0] *= 10
+    assert kept_in_new_run(x, [1] + [STEPS] * 7)[0] == pytest.approx(kept_in_new_run(x, [STEPS] * 8)[0], rel=0.1)
+
+
+@pytest.mark.parametrize("disguise", [0.0, 0.1])
+def test_a_copy_among_three_does_not_make_the_third_an_outlier(disguise):
+    x = honest(3)
+    x[0] = x[1] + disguise * x[0]
+    assert kept_in_new_run(x, [STEPS] * 3)[2] > 0.95
+
+
+@pytest.mark.parametrize("factor", [-1, 10])
+def test_a_poisoned_update_among_three_is_still_removed(factor):
+    x = honest(3)
+    x[0] = factor * x[1:].mean(axis=0)
+    assert kept_in_new_run(x, [STEPS] * 3)[0] < 0.1
