@@ -31,6 +31,8 @@ from atoll.protocol.membership.bandwidth_probe import Prober
 from atoll.protocol.membership.clock_skew import ClockWatch
 from atoll.protocol.membership.directory import Directory
 from atoll.protocol.membership.messenger import Messenger, message_limit
+from atoll.protocol.membership.uplink_probe import PROTOCOL as UPLINK
+from atoll.protocol.membership.uplink_probe import UplinkProbe
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.store import LOST, Store
@@ -199,9 +201,12 @@ class Peer:
             rates,
             room=self._seconds_free,
             partners=self._partners,
-            known=lambda peer: self._admits(peer) and peer in self.directory.known,
+            known=self._is_known,
             refused=self._refuse,
             events=self._events,
+        )
+        self._uplink_probe = UplinkProbe(
+            transport, rates, is_idle=self._is_link_idle, partners=self._partners, known=self._is_known
         )
         self._hold_ups = HoldUps(
             transport.now, self._on_stall, every=waits.POLL(self._silence), most=waits.STALL(self._silence)
@@ -425,8 +430,11 @@ class Peer:
             await self.guide.anchors.start()
             await self.clock.start()
             await self._prober.start()
+            await self.transport.serve(UPLINK, self._uplink_probe.answer)
             if self.island is not None:
                 spawn(self._prober.run())
+                if self.manifest.trains_through:
+                    spawn(self._uplink_probe.run())
                 await self._island_control.begin(await self._progress_saver.restore())
             spawn(self.directory.publish())
             spawn(self.directory.read())
@@ -692,6 +700,9 @@ class Peer:
         """Return whether a peer may take part. A valid roster vouches for a node whose record we have not yet read."""
         return self.manifest.admits(peer, self.transport.passes) or self._is_member(peer)
 
+    def _is_known(self, peer: PeerId) -> bool:
+        return self._admits(peer) and peer in self.directory.known
+
     def _is_member(self, peer: PeerId) -> bool:
         return self._flights.has(peer) or self._recent_commits.has(peer)
 
@@ -712,6 +723,10 @@ class Peer:
         if self.state not in ("training", "waiting", "observing"):
             return 0.0
         return self._peer_progress.own().eta if self.island is not None else float("inf")
+
+    def _is_link_idle(self) -> bool:
+        """Return whether neither a round nor a download uses this peer's link."""
+        return self.state != "joining" and not any(flight.round.seal.parts for flight in self._flights)
 
     def _partners(self) -> list[PeerId]:
         """Return peers for a bandwidth probe in random order, with reachable and recently heard peers first."""

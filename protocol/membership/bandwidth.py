@@ -157,6 +157,13 @@ class _Direction:
         """How many of the :data:`CAREFUL_ROUNDS` are left."""
         self._reached: deque[float] = deque(maxlen=MEMORY)
         """The rates of the latest rounds."""
+        self._plausible = 0.0
+        """A rate that the link may well carry, so that one portion can show it in spite of :data:`GROWTH`."""
+
+    def begin(self, rate: float) -> None:
+        """Take a first, rough measurement. Its partners may have been the bottleneck."""
+        self.read(Reading(rate, is_sure=True, is_limit=False))
+        self._plausible = math.inf
 
     def round(self, rate: float, bottleneck: bool) -> None:
         """Take the rate of a whole round. It is only a lower bound, unless this direction was the ``bottleneck``."""
@@ -184,13 +191,19 @@ class _Direction:
             # A portion that has arrived is only a lower bound. A smaller one would show less still, since more of its
             # time is latency.
             growth = CAREFUL_GROWTH if self._careful_rounds > 0 else GROWTH
-            rate = min(max(rate, self.stated), growth * self.stated)
+            most = growth * self.stated
+            if min(rate, self._plausible) > GROWTH * self.stated:
+                most = self._plausible
+                self._plausible = 0.0  # If this was only a burst, it must not hold up a second round.
+            rate = min(max(rate, self.stated), most)
             self._careful_rounds = max(self._careful_rounds - 1, 0)
         elif reading.is_limit:
             # One bad round may be an accident, so the reading before it still counts.
             while len(self._reached) > 1:
                 self._reached.popleft()
             self._probed = 0.0
+        else:
+            self._plausible = max(self._plausible, rate)
         self._reached.append(rate)
         if reading.is_sure or len(self._reached) > 1:
             self.stated = max(self._probed, *self._reached)
@@ -242,6 +255,8 @@ class Rates:
         self._failures = 0
         """Number of consecutive probes that found no partner."""
         self._transfer: _Transfer | None = None
+        self.has_read = False
+        """Whether a round has measured the uplink of this process."""
 
     @property
     def upload(self) -> float:
@@ -257,6 +272,10 @@ class Rates:
         self._up.read(Reading(upload, is_sure=True, is_limit=False))
         self._down.read(Reading(download, is_sure=True, is_limit=False))
 
+    def begin(self, upload: float) -> None:
+        """Record the upload rate that a probe has shown before any round."""
+        self._up.begin(upload)
+
     def round(self, account: Account, ended: float, readings: tuple[Reading, Reading] | None = None) -> None:
         """Update the estimate from a round that has just ended, at time ``ended``.
 
@@ -265,6 +284,7 @@ class Rates:
         if readings is not None:
             upload_reading, download_reading = readings
             self._up.read(upload_reading)
+            self.has_read |= upload_reading.rate > 0
             if not self._is_paced_by_others(download_reading):
                 self._down.read(download_reading)
         began = ended - account.seconds

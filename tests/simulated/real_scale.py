@@ -12,6 +12,7 @@ from unittest.mock import patch
 from atoll.protocol.averaging import all_reduce, evidence
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.base.rates import Caps
+from atoll.protocol.membership.bandwidth import Rates
 from atoll.protocol.membership.bandwidth_probe import Meter
 from atoll.protocol.rules.averaged_chunk import unpack
 from atoll.protocol.rules.manifest import Manifest
@@ -70,10 +71,11 @@ class RealScale:
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Convert the protocol's constants in bytes, and what it measures without the model, to the peers' unit."""
-        measure = Meter.rate
+        measure, begin = Meter.rate, Rates.begin
         with (
             sizes.scaled(self.factor, {"size_of": lambda value: real_size(encode(value)) / self.factor}),
             patch.object(Meter, "rate", lambda meter: measure(meter) / self.factor),
+            patch.object(Rates, "begin", lambda rates, upload: begin(rates, upload / self.factor)),
         ):
             yield
 

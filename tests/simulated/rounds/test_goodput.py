@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from atoll.protocol.membership import seats
+from atoll.protocol.membership import seats, uplink_probe
 from atoll.protocol.rules.commits import contributed
 from atoll.protocol.wire.messages import hash_of
 
@@ -117,7 +117,7 @@ def test_a_seat_that_was_yielded_is_taken_at_once(monkeypatch):
 
 
 def first_round_seconds(cards, *, has_helper):
-    """Return how long the first round that averages takes, in which no link has been measured."""
+    """Return how long the first round that averages takes, with or without a helper."""
     trial = trial_of(cards, rounds=3)
     swarm = trial.swarm
     trial.server.caps = replace(trial.server.caps, is_helper=has_helper)
@@ -128,12 +128,22 @@ def first_round_seconds(cards, *, has_helper):
 
 
 @pytest.mark.parametrize(("has_helper", "most"), [(True, 75), (False, 90)], ids=["it contributes", "it also reduces"])
-def test_a_link_that_proves_slow_does_not_set_the_length_of_the_first_round(has_helper, most):
+def test_a_link_that_proves_slow_does_not_set_the_length_of_the_first_round(has_helper, most, monkeypatch):
+    monkeypatch.setattr(uplink_probe, "TRIES", 0)
     slow = replace(USUAL, up=4 * MBIT)  # It needs two minutes for an update.
     assert first_round_seconds([USUAL] * 5 + [slow], has_helper=has_helper) < most
 
 
-def test_a_link_that_is_little_slower_than_the_others_delivers_all_of_its_first_round():
+def test_the_first_roster_knows_a_slow_uplink():
+    trial = trial_of([USUAL] * 5 + [replace(USUAL, up=4 * MBIT)], rounds=2)
+    trial.run()
+    first = next(commit.body.seal for commit in trial.swarm.chain(trial.swarm.best.id) if commit.body.chunks)
+    assert [first.peers[number] for number in first.slow] == ["sim-p5"]
+
+
+@pytest.mark.parametrize("tries", [0, uplink_probe.TRIES], ids=["unmeasured", "measured"])
+def test_a_link_that_is_little_slower_than_the_others_delivers_all_of_its_first_round(tries, monkeypatch):
+    monkeypatch.setattr(uplink_probe, "TRIES", tries)
     trial = trial_of([replace(USUAL, up=6 * MBIT)] * 3 + [replace(USUAL, up=4 * MBIT)], rounds=3)
     trial.run()
     first = next(commit.body for commit in trial.swarm.chain(trial.swarm.best.id) if commit.body.chunks)

@@ -247,3 +247,25 @@ def test_which_download_is_stated_beside_an_upload_of_10_mb(before, reached, is_
     download = Reading(reached, is_sure=True, is_limit=is_limit)
     rates.round(account([0, 0, 0], 10.0, reached), 100.0, (upload, download))
     assert rates.download == after
+
+
+def upload_after(rates, readings):
+    """Return the stated upload after rounds with these kinds and rates."""
+    whole = account([1e6, 1e6], 1.0, 1e6)
+    for kind, rate in readings:
+        upload = Reading(rate, is_sure=True, is_limit=kind == "late", is_portion=kind == "portion")
+        rates.round(whole, 10.0, (upload, Reading(0.0, is_sure=True, is_limit=False)))
+    return rates.upload
+
+
+def test_one_portion_restores_a_rate_that_the_link_has_had_but_not_again():
+    rates, collapse = Rates(0.0), [("late", 1e5)] * 2
+    assert upload_after(rates, [("whole", 8e6), *collapse]) == 1e5
+    assert upload_after(rates, [("portion", 20e6)]) == 8e6
+    assert upload_after(rates, [*collapse, ("portion", 20e6)]) == 2e5
+
+
+def test_one_portion_corrects_a_first_measurement_that_was_too_low():
+    rates = Rates(0.0)
+    rates.begin(1e5)
+    assert upload_after(rates, [("portion", 5e6)]) == 5e6

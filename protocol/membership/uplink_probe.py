@@ -1,0 +1,184 @@
+"""Measures the uplink of a new process before its first contribution (docs/spec/protocol.md, Measuring a link).
+
+A round waits for a link of unknown speed, so a slow one would hold up everybody. Unlike :mod:`.bandwidth_probe`, this
+needs no pause between rounds, because it uses only the partners' downlinks. It sends ever larger trains of frames until
+one keeps the link busy for long enough to be timed, which takes a few round trips however long those are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import NamedTuple
+
+from atoll.protocol.base.errors import TransportError
+from atoll.protocol.wire.transport import PeerId, Stream, Transport
+
+from .bandwidth import Rates
+from .bandwidth_probe import ASKING, BYTES, LARGEST, LIMIT, PARTNERS, PHASE, SMALLEST, Quota
+
+PROTOCOL = "uplink/1"
+FRAMES = 8
+"""The fewest frames of a train."""
+FIRST_TRAIN, LONGEST_TRAIN = 1 << 12, BYTES // 2
+"""The bytes of a train to one partner."""
+GROWTH = 16
+"""The largest factor from one train to the next."""
+TRAINS = 5
+PLANNED = 0.5
+"""The seconds that a train should take at the rate of the last one. A longer one would delay a partner's round."""
+LONG_ENOUGH = 0.25
+"""The seconds for which the last train must keep the link busy. A shorter time is mostly jitter."""
+LONGEST_DELAY = 1.0
+"""The same for the first train."""
+TRIES = 6
+PAUSE = 0.5
+"""The seconds between two looks for partners, and after the first failed attempt. Each further one doubles them."""
+
+
+class Arrival(NamedTuple):
+    """A frame that a partner has acknowledged."""
+
+    seconds: float
+    """The time since its train began, without the round trip to that partner."""
+    size: int
+
+
+@dataclass
+class _Partner:
+    stream: Stream
+    round_trip: float
+    size: int = FIRST_TRAIN
+    """The bytes of its next train, or 0 if it has failed."""
+
+
+def rate_of(arrivals: Sequence[Arrival]) -> float:
+    """Return the best mean rate of a train in its second half. The last frames may have waited for a slow partner."""
+    ordered = sorted(arrivals)
+    totals = list(accumulate(arrival.size for arrival in ordered))
+    means = [total / max(arrival.seconds, 1e-3) for arrival, total in zip(ordered, totals, strict=True)]
+    return max(means[len(means) // 2 :], default=0.0)
+
+
+class UplinkProbe:
+    """Measures this peer's uplink once, and acknowledges the frames of others that do so.
+
+    Args:
+        transport: The network.
+        rates: Receives the result.
+        is_idle: Returns whether neither a round nor a download uses this peer's link.
+        partners: Returns the peers to send to, best first.
+        known: Returns whether we have a record or a message from a peer of this run.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        rates: Rates,
+        *,
+        is_idle: Callable[[], bool],
+        partners: Callable[[], Sequence[PeerId]],
+        known: Callable[[PeerId], bool],
+    ) -> None:
+        self._transport = transport
+        self._rates = rates
+        self._is_idle = is_idle
+        self._partners = partners
+        self._known = known
+        self._quota = Quota(transport.now())
+
+    async def answer(self, stream: Stream) -> None:
+        """Acknowledge each frame, within the limits of a probe."""
+        peer, now = stream.peer, self._transport.now()
+        if not (self._known(peer) and self._quota.ask(peer, now)):
+            return
+        self._quota.take(peer, now)
+        bytes_left = BYTES
+        with contextlib.suppress(TransportError, TimeoutError):
+            async with asyncio.timeout(LIMIT):
+                while bytes_left > 0:
+                    bytes_left -= max(len(await stream.receive_view(LARGEST)), SMALLEST)
+                    await stream.send(b"\0")
+
+    async def run(self) -> None:
+        """Measure the uplink as soon as that is possible, unless a round does so first.
+
+        A few partners may have slower links than ours, so further attempts follow until enough have taken part.
+        """
+        tries = 0
+        used: set[PeerId] = set()
+        # The nodes of a box share one link, so none of them could tell its own part.
+        while tries < TRIES and len(used) < PARTNERS and not self._rates.has_read and self._rates.link.nodes == 1:
+            partners = [peer for peer in self._partners() if peer not in used]
+            if not (partners and self._is_idle()):
+                await asyncio.sleep(PAUSE)
+                continue
+            rate, answered = await self._measure(partners[:PARTNERS])
+            if rate and self._is_idle() and not self._rates.has_read:
+                self._rates.begin(rate)
+            used.update(answered)
+            await asyncio.sleep(PAUSE * 2**tries)
+            tries += 1
+
+    async def _measure(self, peers: Sequence[PeerId]) -> tuple[float, list[PeerId]]:
+        """Return the bytes per second that the partners acknowledge together, or 0, and those that have done so."""
+        opened: list[Stream] = []
+        rate = 0.0
+        try:
+            greeted = await asyncio.gather(*(self._greet(peer, opened) for peer in peers))
+            partners = [partner for partner in greeted if partner is not None]
+            for number in range(TRAINS):
+                if not (partners and self._is_idle()):
+                    return 0.0, []
+                total = sum(partner.size for partner in partners)
+                trains = await asyncio.gather(*map(self._time_train, partners))
+                rate = rate_of([arrival for train in trains for arrival in train])
+                partners = [partner for partner in partners if partner.size]
+                # A single delay can make the first train look long.
+                is_timed = total >= LONG_ENOUGH * rate and (number > 0 or total >= LONGEST_DELAY * rate)
+                if is_timed or total >= LONGEST_TRAIN * len(trains):
+                    break
+        finally:
+            await asyncio.gather(*(stream.close() for stream in opened), return_exceptions=True)
+        return rate, [partner.stream.peer for partner in partners]
+
+    async def _greet(self, peer: PeerId, opened: list[Stream]) -> _Partner | None:
+        """Open a stream, and time a round trip. Return None if the peer does not answer."""
+        try:
+            async with asyncio.timeout(ASKING):
+                stream = await self._transport.open(peer, PROTOCOL, timeout=ASKING)
+                opened.append(stream)
+                began = self._transport.now()
+                await stream.send(b"\0")
+                await stream.receive(1)
+        except (TransportError, TimeoutError):
+            return None
+        return _Partner(stream, self._transport.now() - began)
+
+    async def _time_train(self, partner: _Partner) -> list[Arrival]:
+        """Send a partner its train, and size the next one."""
+        frame_size = min(partner.size // FRAMES, LARGEST)
+        count = partner.size // frame_size
+        arrivals: list[Arrival] = []
+        began = self._transport.now() + partner.round_trip
+        sending = asyncio.get_running_loop().create_task(self._send(partner.stream, frame_size, count))
+        try:
+            async with asyncio.timeout(PHASE):
+                while len(arrivals) < count:
+                    await partner.stream.receive(1)
+                    arrivals.append(Arrival(self._transport.now() - began, frame_size))
+            planned = max(round(PLANNED * rate_of(arrivals)), FIRST_TRAIN)
+            partner.size = min(planned, GROWTH * partner.size, LONGEST_TRAIN)
+        except (TransportError, TimeoutError):
+            partner.size = 0
+        finally:
+            sending.cancel()
+            await asyncio.gather(sending, return_exceptions=True)
+        return arrivals
+
+    async def _send(self, stream: Stream, frame_size: int, count: int) -> None:
+        for _ in range(count):
+            await stream.send(self._transport.random.randbytes(frame_size))  # Random data cannot be compressed.
