@@ -198,13 +198,18 @@ class Context:
         return self.reachable or not self.directory.hidden(peer)
 
     def relay_of(self, members: Iterable[Member]) -> Relay:
-        """Return the relay that the members of a roster use."""
-        return self.directory.relay_of([member.peer for member in members if not member.reachable])
+        """Return the relay that the members of a roster use. It has failed if we cannot reach most of them."""
+        relay = self.directory.relay_of([member.peer for member in members if not member.reachable])
+        others = [PeerId(peer) for peer in relay.reserved if peer != self.me]
+        if 2 * sum(map(self.messenger.failing, others)) > len(others):
+            return relay._replace(reserved=frozenset())  # Their records outlast the relay.
+        return relay
 
     def new_head(self) -> None:
         """Reset the per-head state after the head has changed."""
         self.base_since = self.transport.now()
         self.penalties.new_head()
+        self.fetcher.unfinished = {}
         self.period.note(self.head.outer_step)
         self.last_round = max([self.head.round, *(flight.round.seal.round for flight in self.flights)])
         self.elsewhere_until = float("-inf")

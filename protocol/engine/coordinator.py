@@ -112,6 +112,9 @@ class Coordinator:
                 self._election.note_unwanted()
                 self._take_back(calling)
                 return
+            if self._election.has_lost_relay(calling):
+                self._take_back(calling)
+                return
             # Blame the candidates ahead of us only now: had we yielded, another peer would have called after all.
             self._election.pass_over(idle_candidates)
             if await self._may_seal(calling, call, own_entry, chosen):

@@ -9,8 +9,8 @@ Who leads.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Iterable
+from collections import Counter, deque
+from collections.abc import Collection, Iterable, Sequence
 from itertools import takewhile
 from statistics import median_high, median_low
 from typing import NamedTuple
@@ -21,7 +21,7 @@ from atoll.protocol.averaging.roster_builder import Calling
 from atoll.protocol.base import waits
 from atoll.protocol.rules.cost import links_of, slow_uplinks
 from atoll.protocol.rules.deadline import deadline_seconds
-from atoll.protocol.rules.leader_order import put_back, rank
+from atoll.protocol.rules.leader_order import keeps_peers_out, put_back, rank
 from atoll.protocol.wire.control_messages import Refuse
 from atoll.protocol.wire.messages import Head, Seal
 from atoll.protocol.wire.transport import PeerId
@@ -29,6 +29,7 @@ from atoll.protocol.wire.transport import PeerId
 from .conduct.penalties import Role
 from .context import Context
 from .head_tracker import HeadTracker
+from .past_rosters import RECENT
 
 BUSY = "it has claimed to be busy with a round that never came"
 SLOWER = 0.8
@@ -88,6 +89,9 @@ class LeaderElection:
         """The slow peers that come after the other candidates in the order (:data:`SLOWER`)."""
         self._last_roster: dict[str, bool] = {}
         """The members of the last committed roster, and whether each is reachable."""
+        self._recent_seals: deque[Seal] = deque(maxlen=RECENT)
+        self._prefers_open_ports = True
+        """Whether reachable candidates come before those behind NAT."""
         self._last_deadline = 0.0
         """The seconds that were allowed for the last committed round that averaged, or an estimate before the first."""
 
@@ -154,10 +158,12 @@ class LeaderElection:
 
         1. It has led too many lease-only rounds (:data:`LEASE_ROUNDS`).
         2. Its link is slow, so it would need long to send the roster to everybody.
-        3. It is behind NAT, so it needs a relay to reach others behind NAT.
+        3. It is behind NAT, so it needs a relay to reach others behind NAT. This is ignored while the reachable
+           coordinators miss peers, because the only one would otherwise keep them out of every round.
         """
         turns_used = self._lease_rounds_led[peer] // LEASE_ROUNDS
-        return turns_used, peer in self._demoted, not self._can_be_dialled(peer), self._rank(peer)
+        needs_relay = self._prefers_open_ports and not self._can_be_dialled(peer)
+        return turns_used, peer in self._demoted, needs_relay, self._rank(peer)
 
     def _can_be_dialled(self, peer: PeerId) -> bool:
         # Prefer the last roster, which is the same for all peers. Their copies of a peer's record differ in age.
@@ -470,6 +476,7 @@ class LeaderElection:
         """Remember which members of a committed roster are reachable or slow, and pass it on to :attr:`rosters`."""
         self.rosters.note(seal)
         self._last_roster = {member.peer: member.reachable for member in seal.members}
+        self._note_reach([seal])
         if not seal.parts:
             self._lease_rounds_led[PeerId(seal.coordinator)] += 1
             self._last_deadline = self._last_deadline or self._deadline_with_work(seal)
@@ -478,17 +485,50 @@ class LeaderElection:
         self._last_deadline = seal.deadline
         self._note_links(seal)
 
+    def _note_reach(self, seals: Sequence[Seal]) -> None:
+        """Decide from the latest rosters whether reachable candidates keep their priority."""
+        if not (seals and self._context.manifest.trains_through):
+            return
+        self._recent_seals.extend(seals)
+        max_group = self._context.manifest.round.max_group
+        # A newcomer that they cannot reach is in none of their rosters, so the others get a regular chance.
+        is_open_turn = len(seals[-1].members) < max_group and self._context.head.height % RECENT == 1
+        is_doubted = is_open_turn or keeps_peers_out(self._recent_seals, max_group)
+        self._prefers_open_ports = not (is_doubted and self._has_working_relay())
+
+    def _has_working_relay(self) -> bool:
+        """Return whether the last roster that averaged gave a partition to the relay, or to a member behind it."""
+        seal = next((seal for seal in reversed(self._recent_seals) if seal.parts), None)
+        if seal is None:
+            return False
+        relay = self._context.relay_of(seal.members)
+        return any(seal.peers[part.reducer] in {relay.peer, *relay.reserved} for part in seal.parts)
+
+    def has_lost_relay(self, calling: Calling) -> bool:
+        """Return whether our first call from behind NAT lacks a third of the last roster, and has a reachable peer.
+
+        That peer could call the others even if the relay has failed.
+        """
+        if self._context.reachable or self._me in self.voids or not self._context.manifest.trains_through:
+            return False
+        missed = self._last_roster.keys() - {self._me, *calling.entered, *calling.busy, *calling.refused}
+        hidden = [peer for peer in missed if not self._last_roster[peer]]
+        has_open_port = any(member.reachable for member in calling.entered.values())
+        return has_open_port and 3 * len(hidden) >= max(len(self._last_roster), 1)
+
     def _deadline_with_work(self, seal: Seal) -> float:
         """Return the deadline that a lease-only roster would have had if all its members had contributed."""
         members = [msgspec.structs.replace(member, weight=1) for member in seal.members]
         wire = self._context.layout.wire(seal.fragment, seal.rank)
         return deadline_seconds(members, wire, self._context.manifest.codec.format, self._silence)
 
-    def recall_links(self, seals: Iterable[Seal]) -> None:
+    def recall_links(self, seals: Sequence[Seal]) -> None:
         """Judge the links by these rosters alone, so that a fork that we have left does not change our order."""
         self.slow = set()
         self._demoted = set()
         self._sorted_candidates = None
+        self._recent_seals.clear()
+        self._note_reach(seals)
         for seal in seals:
             if seal.parts:
                 self._note_links(seal)

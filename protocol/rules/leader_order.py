@@ -6,10 +6,11 @@ whoever has called it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from blake3 import blake3
 
+from atoll.protocol.wire.messages import Seal
 from atoll.protocol.wire.transport import PeerId
 
 
@@ -20,6 +21,20 @@ def rank(run: bytes, base: bytes, peer: PeerId) -> bytes:
     several rounds in flight use the head's id.
     """
     return blake3(b"atoll candidate 1\0" + run + base + peer.encode()).digest()
+
+
+def keeps_peers_out(seals: Collection[Seal], max_group: int) -> bool:
+    """Return whether a reachable coordinator of these rosters has missed peers, and none behind NAT has missed more.
+
+    A roster misses the members of the others, unless it is full.
+    """
+    everyone = {member.peer for seal in seals for member in seal.members}
+    most_missed = {True: 0, False: 0}
+    for seal in seals:
+        is_reachable = any(member.reachable for member in seal.members if member.peer == seal.coordinator)
+        if len(seal.members) < max_group:
+            most_missed[is_reachable] = max(most_missed[is_reachable], len(everyone) - len(seal.members))
+    return most_missed[True] >= max(most_missed[False], 1)
 
 
 def put_back(ranked: list[PeerId], voids: Mapping[PeerId, int], unreachable: Iterable[PeerId]) -> list[PeerId]:

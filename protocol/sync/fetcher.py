@@ -95,6 +95,8 @@ class Fetcher(Planner):
         joins: Callable[[], bool] = lambda: False,
     ) -> None:
         super().__init__(transport, manifest, layout, signer, report=report, guide=guide, joins=joins)
+        self.unfinished: dict[bytes, bytes] = {}
+        """The averages that the last download got before it failed, by hash. Slow donors must not send them twice."""
         self._downloader = Downloader(
             transport, silence=self._silence, patience=self._patience, parallel=parallel, window=window,
             progress=progress, joins=joins, trusted=self._trusted, drop=self._drop,
@@ -150,7 +152,7 @@ class Fetcher(Planner):
         pieces = []
         part = self._layout.wire(body.fragment, body.seal.rank)
         for index, entry in enumerate(body.chunks):
-            here = await self._transport.offload(have, entry.hash)
+            here = self.unfinished.get(entry.hash) or await self._transport.offload(have, entry.hash)
             if here is not None:
                 found[index] = here
             else:
@@ -159,7 +161,12 @@ class Fetcher(Planner):
         if delays is None:
             delays = self._sparing_slow_uplinks(body, sum(piece.limit for piece in pieces))
             is_new = False  # The commit may be old, and then a donor that lacks a chunk will never get it.
-        await self._downloader.collect(pieces, donors, found.__setitem__, delays, is_new=is_new)
+        try:
+            await self._downloader.collect(pieces, donors, found.__setitem__, delays, is_new=is_new)
+        except BaseException:
+            self.unfinished = {body.chunks[index].hash: data for index, data in found.copy().items()}
+            raise
+        self.unfinished = {}
         return [found[index] for index in range(len(body.chunks))]
 
     def _sparing_slow_uplinks(self, body: Body, size: int) -> dict[PeerId, float]:

@@ -24,7 +24,7 @@ def homes(peers=6, ports=0, *, relay=50.0, punches=0.0, helps=False, conduct=Non
     """Return a swarm whose last peers have the open ports. ``relay`` is the server's rate in uplinks."""
     rules = {**NEW_RUN, "quorum": peers // 2 + 1, "inner_steps": 10, **(rules or {})}
     sections = {"codec": {"name": "float32"}, "state": {"chunk": PARAMETERS // CHUNKS}, **sections}
-    run = manifest(parameters=PARAMETERS, round=rules, budget={"rounds": 1000}, **sections)
+    run = manifest(parameters=PARAMETERS, round=rules, **{"budget": {"rounds": 1000}, **sections})
     names = [f"p{number}" for number in range(peers)]
     caps = dict.fromkeys(names, Caps(UPLINK, 5 * UPLINK))
     swarm = Dishonest(run, conduct=conduct or {}, caps=caps, steps=dict.fromkeys(names, 0.5), window=1 << 14, log=False)

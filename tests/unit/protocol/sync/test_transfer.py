@@ -291,6 +291,22 @@ def test_chunks_of_a_round_come_by_hash_from_whoever_has_them() -> None:
     World(a=filled(5), b=lambda transport: Donor(transport, empty(), recent=recent.get)).run(program)
 
 
+def test_a_second_attempt_fetches_only_the_averages_that_the_first_did_not_get() -> None:
+    commit, chunks, _ = CHAIN[11]
+    *first, last = ((entry.hash, chunk) for entry, chunk in zip(commit.body.chunks, chunks, strict=True))
+    served = dict(first)
+
+    async def program(transport: Transport, fetcher: Fetcher, donors: list[PeerId]) -> None:
+        with pytest.raises(TransportError):
+            await fetcher.chunks(commit.body, donors)
+        served.clear()
+        served.update([last])
+        assert await fetcher.chunks(commit.body, donors) == chunks
+        assert fetcher.unfinished == {}
+
+    World(a=lambda transport: Donor(transport, empty(), recent=served.get)).run(program)
+
+
 def test_nobody_answers() -> None:
     async def program(transport: Transport, fetcher: Fetcher, donors: list[PeerId]) -> None:
         with pytest.raises(PeerUnreachable):

@@ -1,0 +1,61 @@
+"""A run whose nodes train through rounds does not depend on the one node with an open port, nor on its relay."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from ..support.elastic_swarms import BATCH, STEPS, TOKENS, contributors, play, until
+from ..support.home_links import homes
+
+pytestmark = pytest.mark.slow
+
+EACH = STEPS * BATCH * TOKENS
+RULES = {
+    "nodes": 3, "quorum": 2, "max_group": 8, "by": "tokens", "every": 3 * EACH, "grace": 0.0, "stale": "shorten",
+    "weight_cap": 32 * EACH, "inner_steps": STEPS, "overlap": STEPS,
+}  # fmt: skip
+
+
+def swarm_with_one_port():
+    """Return five peers, of which p4 has the open port."""
+    budget = {"rounds": 1000, "by": "tokens"}
+    return homes(5, 1, rules=RULES, budget=budget, model={"context": TOKENS}, inner={"batch": BATCH})
+
+
+def rosters_with_work(swarm, count):
+    def so_far():
+        return [commit.body.seal for commit in swarm.chain(swarm.best.id) if commit.body.chunks]
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= count and len(so_far()) >= count)
+
+    play(swarm, main())
+    return so_far()
+
+
+def test_a_newcomer_that_cannot_reach_it_contributes_to_most_rounds():
+    swarm = swarm_with_one_port()
+    swarm.network.cut("p4", ["p0"])
+    seals = rosters_with_work(swarm, 16)[8:]
+    assert 2 * sum("p0" in contributors(swarm, seal) for seal in seals) > len(seals)
+
+
+def test_it_coordinates_most_rounds_if_it_reaches_everybody():
+    seals = rosters_with_work(swarm_with_one_port(), 8)
+    assert 2 * sum(seal.coordinator == "sim-p4" for seal in seals) > len(seals)
+
+
+@pytest.mark.parametrize("height", [5, 9], ids=["in its turn", "in the turn of another"])
+def test_nobody_is_left_out_after_the_relay_has_died(height):
+    swarm = swarm_with_one_port()
+
+    async def main():
+        await until(lambda: swarm.best.height == height)
+        await asyncio.sleep(0.1)
+        swarm.server.host.crash()
+        await until(lambda: swarm.best.height >= height + 5)
+
+    seals = [seal for seal in play(swarm, main()) if seal.parts]
+    assert {len(contributors(swarm, seal)) for seal in seals} == {5}
