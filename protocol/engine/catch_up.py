@@ -257,6 +257,7 @@ class CatchUp:
         self._were_donors_busy = False
         self._trigger.in_company()  # Other peers are at the new head.
         if self._context.head == plan.head:
+            self._head_tracker.hurry()
             for peer in _having(plan, plan.base):
                 if peer not in self._fetcher.vain:
                     self._head_tracker.believe(peer)

@@ -194,6 +194,10 @@ class HeadTracker:
         self.better_since = None
         self.plan = None
 
+    def hurry(self) -> None:
+        """Verify the better heads at once. Their commits were announced while this peer was catching up."""
+        self.better_since = -math.inf
+
     def new_head(self) -> None:
         """Reset the catch-up timer after our head has changed."""
         self.better_since = None

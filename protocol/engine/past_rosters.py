@@ -306,9 +306,19 @@ class PastRosters:
         self.share = share_of(me, speeds, delivered)
         # To return to the budget, rounds by steps scale the batch. Rounds by tokens scale `schedule` instead.
         stretch = self.stretch() if self._rules.by == "steps" else 1.0
-        wanted = max(self.share * stretch * self._manifest.batch, 1)
+        wanted = max(self.share * stretch * self._manifest.batch, self._smallest_batch(speeds))
         self.batch = min(wanted, GROWTH * self.batch)
         island.set_batch(self.batch)
+
+    def _smallest_batch(self, speeds: dict[str, float]) -> float:
+        """Return the batch with which this peer steps as fast as the median one does with a single sample unit.
+
+        No node takes less than one unit. If that slows the median node down, our surplus steps would be trimmed.
+        """
+        own = speeds[self._context.me]
+        if not (own and self._manifest.is_elastic):
+            return 1.0
+        return max(own / median_low(speed for speed in speeds.values() if speed), 1.0)
 
     def _note_work(self, body: Body) -> None:
         """Record what each member's work has counted for in a commit that averaged."""

@@ -179,10 +179,12 @@ class RoundTrigger:
             return Due.LEASES
 
         # 3. Nobody may be missing who is worth waiting for.
-        if trainers and self._awaits_majority(everyone):
+        is_narrow = bool(trainers) and self._is_narrow(everyone)
+        if is_narrow and not self.have_objections_expired():
+            self._reached(now + waits.QUICK_POLL(self._silence))
             self.quorum_since = None
             return None
-        if trainers and self._late_peers.should_wait(everyone):
+        if trainers and not is_narrow and self._late_peers.should_wait(everyone):
             self.quorum_since = None
             # The others train during that wait, so a peer without samples need not idle through it either.
             return Due.LEASES if not self._failed_calls and self._lease_rounds.is_needed_before_round(live) else None
@@ -198,7 +200,8 @@ class RoundTrigger:
             return None  # Nobody has samples yet. Wait briefly for peers that are just starting.
 
         # A round for leases comes first. After a failed call of ours it is skipped, so that the regular one can start.
-        if not self._failed_calls and self._lease_rounds.is_needed_before_round(live):
+        # So it is before a narrow round, to which members would object anew after any commit.
+        if not (self._failed_calls or is_narrow) and self._lease_rounds.is_needed_before_round(live):
             return Due.LEASES
         return Due.ROUND
 
@@ -249,13 +252,10 @@ class RoundTrigger:
         """Return whether a round needs a quorum of peers with tokens. With too few trainers, none then becomes due."""
         return isinstance(self._schedule, StageSchedule) or self._rules.contributors > 1
 
-    def _awaits_majority(self, live: dict[PeerId, Report]) -> bool:
-        """Return whether to hold back a due round that omits half of the recent contributors. Members would object."""
+    def _is_narrow(self, live: dict[PeerId, Report]) -> bool:
+        """Return whether a round of these peers would omit half of the recent contributors. Members would object."""
         contributors = {peer for peer, report in live.items() if report.tokens}
-        if not omits_most(self._context, contributors, live.keys() - contributors):
-            return False
-        self._reached(self._transport.now() + waits.QUICK_POLL(self._silence))
-        return not self.have_objections_expired()
+        return omits_most(self._context, contributors, live.keys() - contributors)
 
     def have_objections_expired(self) -> bool:
         """Return whether every ready peer has waited so long on this base that it accepts any roster.

@@ -276,3 +276,9 @@ def test_a_coordinator_that_the_others_have_penalised_does_not_keep_refusing_the
 
     seals = [seal for seal in play(swarm, main()) if seal.parts]
     assert sum("p0" not in contributors(swarm, seal) for seal in seals) <= 1
+
+
+def test_a_fast_node_takes_no_more_steps_than_slow_ones_whose_batch_cannot_shrink():
+    swarm = elastic_swarm([0.1] + [1.0] * 7)
+    last = [seal for seal in play(swarm, until(lambda: swarm.best.height >= 6)) if seal.parts][-1]
+    assert entry(last, "p0").steps < 1.3 * entry(last, "p1").steps

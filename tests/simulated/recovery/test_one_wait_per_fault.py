@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from atoll.protocol.membership.messenger import Messenger
 from atoll.protocol.wire.messages import hash_of
 
 from ..island import SimulatedIsland
@@ -162,3 +163,24 @@ def test_a_node_that_pauses_joins_no_round_after_the_one_that_took_its_work(monk
     last, *later = [entry(seal, "p3") for seal in play(swarm, main())[paused_at[0] :]]
     assert last.weight > 0, "although the commit in progress has skipped outer steps"
     assert set(later) == {None}
+
+
+def test_a_round_that_has_outwaited_the_objections_is_not_preceded_by_one_for_leases(monkeypatch):
+    swarm = elastic_swarm([0.1] * 6, nodes=4, rules={"quorum": 2})
+    # The lost peers still seem present, as those behind NAT do.
+    monkeypatch.setattr(Messenger, "has_failed", lambda messenger, peer: False)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        await all_at(swarm, 3)
+        swarm.network.cut(["p0", "p1", "p2"], ["p3", "p4", "p5"])
+        for name in ("p3", "p4", "p5"):
+            swarm.life(name).island.park()
+        await asyncio.sleep(3 * SILENCE)
+        swarm.crash("p2")
+        swarm.restart("p2")
+        height = swarm.life("p0").peer.head.height
+        await until(lambda: swarm.life("p0").peer.head.height > height)
+        assert swarm.commits[swarm.life("p0").peer.head.id].body.chunks
+
+    play(swarm, main())
