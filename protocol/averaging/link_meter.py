@@ -163,9 +163,12 @@ class LinkMeter:
             download = max(download, round_rate)
             if due:
                 # Without receipts, as for a sole reducer, a round that was on time says nothing against its rate.
+                # Nor do the receipts of far slower members, which have small partitions and long queues.
                 is_on_time = self.committed_at <= LONGEST_ON_TIME * self._allowed
                 kept_rate = self._seal.members[self._me].upload / account.load if is_on_time else 0.0
-                upload = max(upload or kept_rate, round_rate)
+                if self._are_reducers_slower():
+                    upload = max(upload, kept_rate)
+                upload = max(upload, round_rate)
 
         # A short round is easily distorted, for example by a new connection.
         is_sure = is_slow or account.seconds > waits.COLD_START(self._silence)
@@ -174,6 +177,12 @@ class LinkMeter:
             Reading(upload * account.load, is_sure, is_limit=is_upload_late, is_portion=is_portion),
             Reading(download * account.load, is_sure, is_limit=is_download_late),
         )
+
+    def _are_reducers_slower(self) -> bool:
+        """Return whether all receipts, if there are any, come from members that state under half of our upload."""
+        members = self._seal.members
+        half = members[self._me].upload / 2
+        return all(reducer < len(members) and 0 < members[reducer].upload < half for reducer in self._receipts)
 
     def _chunks_due(self) -> int:
         """Return how many chunks this member had to contribute: none, its portion, or all."""

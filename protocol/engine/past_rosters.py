@@ -171,8 +171,9 @@ class PastRosters:
         usual_steps = median_low([member.steps for member in others] or [0])
         if len(others) < rules.contributors:
             return 0.0  # The round needs our contribution.
-        if usual_steps <= rules.inner_steps:
-            return 0.0  # The rounds are short, so trimming loses at most one planned round of each member's work.
+        beginners = sum(2 * member.steps < usual_steps for member in seal.members)
+        if usual_steps <= rules.inner_steps and 2 * beginners <= len(seal.members):
+            return 0.0  # The rounds are short, and the median member will have trained for much of one.
         if not self._work:
             return rules.inner_steps / 2  # Before the first average, use the planned steps instead of claimed ones.
         return usual_steps / 2  # The others will bring about `usual_steps` to the next round too.

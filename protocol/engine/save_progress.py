@@ -86,6 +86,9 @@ class ProgressSaver:
         is_still_saving = self.saving is not None and not self.saving.done()
         if self._island_control.frozen or self._island_control.ahead or is_still_saving:
             return
+        progress = self._island.progress()
+        if not (progress.steps or progress.leased):
+            return  # There is nothing to save, and a hung island would keep this peer from its first round.
         try:
             snapshot = await self._island_control.freeze()
         except ResourceError as error:

@@ -184,3 +184,16 @@ def test_a_round_that_has_outwaited_the_objections_is_not_preceded_by_one_for_le
         assert swarm.commits[swarm.life("p0").peer.head.id].body.chunks
 
     play(swarm, main())
+
+
+def test_trainers_that_hang_before_their_first_samples_do_not_delay_the_leases():
+    swarm = elastic_swarm([0.1] * 3, keep_every=0.5)
+
+    async def main():
+        await asyncio.sleep(0.2)
+        for name in swarm.steps:
+            swarm.life(name).island.hang()
+        await until(lambda: swarm.best.height)
+        assert now(swarm) < 2 * SILENCE
+
+    play(swarm, main())

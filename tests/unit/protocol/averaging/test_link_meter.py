@@ -27,6 +27,7 @@ def readings(
     *,
     weight=1,
     stated=0.0,
+    others=None,
     receipts=(),
     sent=12_000,
     received=(),
@@ -40,7 +41,8 @@ def readings(
 
     The commit includes the member in ``delivered`` chunks. With ``committed_at=None``, the round is aborted.
     """
-    members = [Member(str(number), bytes(16), weight, 1, 0, stated, 0.0, True) for number in range(5)]
+    uploads = [stated if number == me or others is None else others for number in range(5)]
+    members = [Member(str(n), bytes(16), weight, 1, 0, upload, 0.0, True) for n, upload in enumerate(uploads)]
     parts = [Part(reducer, 4 * reducer, 4) for reducer in range(3)]
     limit = Limit(Pace(60.0, 2.0, [Portion(SLOW, 4)]), 0)
     seal = Seal(bytes(32), 1, 0, GENESIS, "0", bytes(16), members, parts, False, limit)
@@ -69,6 +71,7 @@ RECEIPTS = [(0.1, 4000), (1.0, 4000), (6.0, 4000)]
         pytest.param({"me": 0}, 18_000 / 6, False, id="a partition does not raise the rate"),
         pytest.param({"stated": 50_000.0}, 50_000, False, id="a round on time does not lower the stated rate"),
         pytest.param({"stated": 50_000.0, "seconds": 18.0, "committed_at": 18.0}, 1000, False, id="a late one does"),
+        pytest.param({"stated": 50_000.0, "others": 9e3, "receipts": RECEIPTS}, 50_000, False, id="slow reducers"),
         pytest.param({"load": 2.0}, 2 * 18_000 / 6, False, id="another round shared the link"),
         pytest.param({"weight": 0, "delivered": 0}, 0, False, id="it had nothing to send"),
         pytest.param({"receipts": RECEIPTS}, 8000, False, id="the best receipt from the median on"),

@@ -120,12 +120,13 @@ def test_later_it_holds_back_by_the_steps_of_those_that_have_contributed(rosters
     assert rosters.fewest_steps == fewest
 
 
-def test_it_holds_back_for_a_single_member_if_one_contribution_makes_a_round():
+@pytest.mark.parametrize("steps", [140, 40], ids=["a long round", "a short one, of which most have just begun"])
+def test_it_holds_back_for_a_single_member_if_one_contribution_makes_a_round(steps):
     run = run_of(batch=16, rules={"inner_steps": 50, "overlap": 50, "nodes": 2, "quorum": 2})
     rosters = PastRosters(Mock(manifest=run, me="3"))
     apply(rosters, commit(run, [100] * 4))
-    join(rosters, lease_commit([140, 0, 0, 0]))
-    assert rosters.fewest_steps == 70
+    join(rosters, lease_commit([steps, 0, 0, 0]))
+    assert rosters.fewest_steps == steps / 2
 
 
 def test_the_round_after_it_has_held_back_its_steps_shows_its_speed(rosters):
