@@ -198,8 +198,12 @@ class Context:
         return self.reachable or not self.directory.hidden(peer)
 
     def relay_of(self, members: Iterable[Member]) -> Relay:
-        """Return the relay that the members of a roster use. It has failed if we cannot reach most of them."""
-        relay = self.directory.relay_of([member.peer for member in members if not member.reachable])
+        """Return the relay that the members of a roster use."""
+        return self.directory.relay_of([member.peer for member in members if not member.reachable])
+
+    def usable_relay_of(self, members: Iterable[Member]) -> Relay:
+        """Return :meth:`relay_of`, with nobody behind it if we cannot reach most of those that should be."""
+        relay = self.relay_of(members)
         others = [PeerId(peer) for peer in relay.reserved if peer != self.me]
         if 2 * sum(map(self.messenger.failing, others)) > len(others):
             return relay._replace(reserved=frozenset())  # Their records outlast the relay.

@@ -40,6 +40,8 @@ Otherwise a peer that always calls first could choose the members of every round
 LEASE_ROUNDS = 4
 """The lease-only rounds that a peer may lead between two outer steps before it moves back. Each such commit resets the
 timer after which others take over a due round, so the first candidate could otherwise hold up the run for ever."""
+MOST_PASSES = 3
+"""A peer that has failed more often on a base no longer makes way for a reachable one, which may be lying."""
 TOLD_OF_PASS = 4
 """In a crowd, the number of candidates that are told when this peer passes its turn. One of them calls next."""
 
@@ -505,16 +507,16 @@ class LeaderElection:
         return any(seal.peers[part.reducer] in {relay.peer, *relay.reserved} for part in seal.parts)
 
     def has_lost_relay(self, calling: Calling) -> bool:
-        """Return whether our first call from behind NAT lacks a third of the last roster, and has a reachable peer.
-
-        That peer could call the others even if the relay has failed.
-        """
-        if self._context.reachable or self._me in self.voids or not self._context.manifest.trains_through:
+        """Return whether our call from behind NAT lacks most such peers, and a reachable one should try instead."""
+        open_ports = [peer for peer, member in calling.entered.items() if member.reachable]
+        if self._context.reachable or not (open_ports and self._context.manifest.trains_through):
             return False
+        if self.voids.get(self._me, 0) > min(MOST_PASSES, *(self.voids.get(peer, 0) for peer in open_ports)):
+            return False  # That peer comes before us already, and has not called.
         missed = self._last_roster.keys() - {self._me, *calling.entered, *calling.busy, *calling.refused}
-        hidden = [peer for peer in missed if not self._last_roster[peer]]
-        has_open_port = any(member.reachable for member in calling.entered.values())
-        return has_open_port and 3 * len(hidden) >= max(len(self._last_roster), 1)
+        hidden_missed = sum(not self._last_roster[peer] for peer in missed)
+        hidden_entered = len(calling.entered) - len(open_ports)
+        return hidden_missed > hidden_entered and 3 * hidden_missed >= len(self._last_roster)
 
     def _deadline_with_work(self, seal: Seal) -> float:
         """Return the deadline that a lease-only roster would have had if all its members had contributed."""

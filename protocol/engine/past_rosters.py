@@ -319,7 +319,8 @@ class PastRosters:
         own = speeds[self._context.me]
         if not (own and self._manifest.is_elastic):
             return 1.0
-        return max(own / median_low(speed for speed in speeds.values() if speed), 1.0)
+        usual = median_high(speed for speed in speeds.values() if speed)
+        return min(max(own / usual, 1.0), self._manifest.batch)
 
     def _note_work(self, body: Body) -> None:
         """Record what each member's work has counted for in a commit that averaged."""

@@ -421,7 +421,7 @@ class RoundRunner:
             carried=self._flights.carried if self._flights.several else None,
             checks=self.checks,
             previous=partial(self._previous_average, context.head, seal.fragment),
-            relay=context.relay_of(seal.members),
+            relay=context.usable_relay_of(seal.members),
             window=context.window(),
         )
 

@@ -184,10 +184,12 @@ class RoundTrigger:
             self._reached(now + waits.QUICK_POLL(self._silence))
             self.quorum_since = None
             return None
-        if trainers and not is_narrow and self._late_peers.should_wait(everyone):
+        # A failed call of ours skips the round for leases. So does a narrow round, since any commit renews objections.
+        may_lease = not (self._failed_calls or is_narrow)
+        if trainers and self._late_peers.should_wait(everyone):
             self.quorum_since = None
             # The others train during that wait, so a peer without samples need not idle through it either.
-            return Due.LEASES if not self._failed_calls and self._lease_rounds.is_needed_before_round(live) else None
+            return Due.LEASES if may_lease and self._lease_rounds.is_needed_before_round(live) else None
 
         # 4. Peers that are almost ready get a little more time.
         if self.quorum_since is None:
@@ -199,9 +201,7 @@ class RoundTrigger:
         elif self._flights or not self._reached(self.quorum_since + waits.BRIEF(self._silence)):
             return None  # Nobody has samples yet. Wait briefly for peers that are just starting.
 
-        # A round for leases comes first. After a failed call of ours it is skipped, so that the regular one can start.
-        # So it is before a narrow round, to which members would object anew after any commit.
-        if not (self._failed_calls or is_narrow) and self._lease_rounds.is_needed_before_round(live):
+        if may_lease and self._lease_rounds.is_needed_before_round(live):
             return Due.LEASES
         return Due.ROUND
 

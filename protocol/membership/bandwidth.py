@@ -203,7 +203,7 @@ class _Direction:
                 self._reached.popleft()
             self._probed = 0.0
         else:
-            self._plausible = max(self._plausible, rate)
+            self._plausible = rate if self._plausible == math.inf else max(self._plausible, rate)
         self._reached.append(rate)
         if reading.is_sure or len(self._reached) > 1:
             self.stated = max(self._probed, *self._reached)

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import NamedTuple
 
-from atoll.protocol.base.errors import TransportError
+from atoll.protocol.base.errors import PeerMisbehaved, TransportError
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
 
 from .bandwidth import Rates
@@ -27,6 +28,8 @@ FIRST_TRAIN, LONGEST_TRAIN = 1 << 12, BYTES // 2
 """The bytes of a train to one partner."""
 GROWTH = 16
 """The largest factor from one train to the next."""
+ECHO = 8
+"""The last bytes of a frame, which its acknowledgement repeats. A partner thus cannot acknowledge it early."""
 TRAINS = 5
 PLANNED = 0.5
 """The seconds that a train should take at the rate of the last one. A longer one would delay a partner's round."""
@@ -43,7 +46,7 @@ class Arrival(NamedTuple):
     """A frame that a partner has acknowledged."""
 
     seconds: float
-    """The time since its train began, without the round trip to that partner."""
+    """The time since its train began, without the shortest round trip to a partner."""
     size: int
 
 
@@ -53,14 +56,16 @@ class _Partner:
     round_trip: float
     size: int = FIRST_TRAIN
     """The bytes of its next train, or 0 if it has failed."""
+    bytes_left: int = BYTES - 2 * FRAMES * SMALLEST
+    """What it will still accept. It counts the small frames of the greeting and the first trains as larger ones."""
 
 
 def rate_of(arrivals: Sequence[Arrival]) -> float:
     """Return the best mean rate of a train in its second half. The last frames may have waited for a slow partner."""
     ordered = sorted(arrivals)
     totals = list(accumulate(arrival.size for arrival in ordered))
-    means = [total / max(arrival.seconds, 1e-3) for arrival, total in zip(ordered, totals, strict=True)]
-    return max(means[len(means) // 2 :], default=0.0)
+    later = [(arrival, total) for arrival, total in zip(ordered, totals, strict=True) if 2 * total > totals[-1]]
+    return max((total / max(arrival.seconds, 1e-3) for arrival, total in later), default=0.0)
 
 
 class UplinkProbe:
@@ -100,8 +105,9 @@ class UplinkProbe:
         with contextlib.suppress(TransportError, TimeoutError):
             async with asyncio.timeout(LIMIT):
                 while bytes_left > 0:
-                    bytes_left -= max(len(await stream.receive_view(LARGEST)), SMALLEST)
-                    await stream.send(b"\0")
+                    frame = await stream.receive_view(LARGEST)
+                    bytes_left -= max(len(frame), SMALLEST)
+                    await stream.send(bytes(frame[-ECHO:]))
 
     async def run(self) -> None:
         """Measure the uplink as soon as that is possible, unless a round does so first.
@@ -110,15 +116,18 @@ class UplinkProbe:
         """
         tries = 0
         used: set[PeerId] = set()
+        asked: Counter[PeerId] = Counter()
         # The nodes of a box share one link, so none of them could tell its own part.
         while tries < TRIES and len(used) < PARTNERS and not self._rates.has_read and self._rates.link.nodes == 1:
-            partners = [peer for peer in self._partners() if peer not in used]
+            unused = [peer for peer in self._partners() if peer not in used]
+            partners = sorted(unused, key=asked.__getitem__)[:PARTNERS]
             if not (partners and self._is_idle()):
                 await asyncio.sleep(PAUSE)
                 continue
-            rate, answered = await self._measure(partners[:PARTNERS])
+            rate, answered = await self._measure(partners)
             if rate and self._is_idle() and not self._rates.has_read:
                 self._rates.begin(rate)
+            asked.update(partners)
             used.update(answered)
             await asyncio.sleep(PAUSE * 2**tries)
             tries += 1
@@ -133,13 +142,15 @@ class UplinkProbe:
             for number in range(TRAINS):
                 if not (partners and self._is_idle()):
                     return 0.0, []
-                total = sum(partner.size for partner in partners)
-                trains = await asyncio.gather(*map(self._time_train, partners))
+                sizes = [partner.size for partner in partners]
+                # A partner could delay its greeting to make the train look short.
+                began = self._transport.now() + min(partner.round_trip for partner in partners)
+                trains = await asyncio.gather(*(self._time_train(partner, began) for partner in partners))
                 rate = rate_of([arrival for train in trains for arrival in train])
                 partners = [partner for partner in partners if partner.size]
                 # A single delay can make the first train look long.
-                is_timed = total >= LONG_ENOUGH * rate and (number > 0 or total >= LONGEST_DELAY * rate)
-                if is_timed or total >= LONGEST_TRAIN * len(trains):
+                is_timed = sum(sizes) >= (LONG_ENOUGH if number else LONGEST_DELAY) * rate
+                if is_timed or LONGEST_TRAIN in sizes or any(each.size > each.bytes_left for each in partners):
                     break
         finally:
             await asyncio.gather(*(stream.close() for stream in opened), return_exceptions=True)
@@ -152,23 +163,25 @@ class UplinkProbe:
                 stream = await self._transport.open(peer, PROTOCOL, timeout=ASKING)
                 opened.append(stream)
                 began = self._transport.now()
-                await stream.send(b"\0")
-                await stream.receive(1)
+                await stream.send(bytes(ECHO))
+                await stream.receive(ECHO)
         except (TransportError, TimeoutError):
             return None
         return _Partner(stream, self._transport.now() - began)
 
-    async def _time_train(self, partner: _Partner) -> list[Arrival]:
-        """Send a partner its train, and size the next one."""
+    async def _time_train(self, partner: _Partner, began: float) -> list[Arrival]:
+        """Send a partner its train, time the acknowledgements from ``began``, and size the next train."""
         frame_size = min(partner.size // FRAMES, LARGEST)
-        count = partner.size // frame_size
+        # Random data can be neither compressed nor guessed.
+        frames = [self._transport.random.randbytes(frame_size) for _ in range(partner.size // frame_size)]
+        partner.bytes_left -= partner.size
         arrivals: list[Arrival] = []
-        began = self._transport.now() + partner.round_trip
-        sending = asyncio.get_running_loop().create_task(self._send(partner.stream, frame_size, count))
+        sending = asyncio.get_running_loop().create_task(_send_all(partner.stream, frames))
         try:
             async with asyncio.timeout(PHASE):
-                while len(arrivals) < count:
-                    await partner.stream.receive(1)
+                for frame in frames:
+                    if await partner.stream.receive(ECHO) != frame[-ECHO:]:
+                        raise PeerMisbehaved("an acknowledgement of another frame")
                     arrivals.append(Arrival(self._transport.now() - began, frame_size))
             planned = max(round(PLANNED * rate_of(arrivals)), FIRST_TRAIN)
             partner.size = min(planned, GROWTH * partner.size, LONGEST_TRAIN)
@@ -179,6 +192,7 @@ class UplinkProbe:
             await asyncio.gather(sending, return_exceptions=True)
         return arrivals
 
-    async def _send(self, stream: Stream, frame_size: int, count: int) -> None:
-        for _ in range(count):
-            await stream.send(self._transport.random.randbytes(frame_size))  # Random data cannot be compressed.
+
+async def _send_all(stream: Stream, frames: Sequence[bytes]) -> None:
+    for frame in frames:
+        await stream.send(frame)

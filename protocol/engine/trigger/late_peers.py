@@ -66,6 +66,9 @@ class LatePeers:
         """Compare the others' progress with the run's, once for each outer step."""
         head = self._context.head
         if head.outer_step == self._noted_head.outer_step:
+            # A round for leases can precede a due round, and its members do not all apply it at the same moment.
+            members = [PeerId(member.peer) for member in self._context.rosters.members]
+            self._awaited = list(dict.fromkeys([*self._awaited, *members]))
             return
         heights = {peer: claimed.height for peer, claimed in self._head_tracker.claimed.items()}
         new_commits = head.height - self._noted_head.height
@@ -108,7 +111,8 @@ class LatePeers:
         # The wait counts from the last outer step. A later lease-only commit takes no time to fetch, so it only
         # ensures a brief wait.
         last_outer_step_at = now - context.elapsed()
-        ends = max(last_outer_step_at + self._longest_wait(), context.base_since + waits.BRIEF(self._silence))
+        brief = waits.SLOW_ANSWER if context.manifest.trains_through else waits.BRIEF
+        ends = max(last_outer_step_at + self._longest_wait(), context.base_since + brief(self._silence))
         return not self._reached(ends)
 
     def _is_silent(self, peer: PeerId) -> bool:

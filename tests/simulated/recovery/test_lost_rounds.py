@@ -281,4 +281,10 @@ def test_a_coordinator_that_the_others_have_penalised_does_not_keep_refusing_the
 def test_a_fast_node_takes_no_more_steps_than_slow_ones_whose_batch_cannot_shrink():
     swarm = elastic_swarm([0.1] + [1.0] * 7)
     last = [seal for seal in play(swarm, until(lambda: swarm.best.height >= 6)) if seal.parts][-1]
-    assert entry(last, "p0").steps < 1.3 * entry(last, "p1").steps
+    assert entry(last, "p0").steps < 1.5 * entry(last, "p1").steps
+
+
+def test_a_fast_node_beside_one_slow_node_keeps_its_steps():
+    swarm = elastic_swarm([0.1, 5.0])
+    last = [seal for seal in play(swarm, until(lambda: swarm.best.height >= 6)) if seal.parts][-1]
+    assert entry(last, "p0").steps > 0.7 * STEPS

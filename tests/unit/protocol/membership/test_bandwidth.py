@@ -269,3 +269,9 @@ def test_one_portion_corrects_a_first_measurement_that_was_too_low():
     rates = Rates(0.0)
     rates.begin(1e5)
     assert upload_after(rates, [("portion", 5e6)]) == 5e6
+
+
+def test_a_whole_contribution_ends_the_doubt_in_a_first_measurement():
+    rates = Rates(0.0)
+    rates.begin(1e6)
+    assert upload_after(rates, [("whole", 1e6), ("late", 1e5), ("late", 1e5), ("portion", 1e8)]) == 1e6

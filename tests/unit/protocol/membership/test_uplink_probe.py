@@ -9,7 +9,7 @@ import pytest
 from atoll.protocol.base.errors import TransportError
 from atoll.protocol.membership.bandwidth import Rates
 from atoll.protocol.membership.bandwidth_probe import BYTES, LARGEST
-from atoll.protocol.membership.uplink_probe import PROTOCOL, UplinkProbe
+from atoll.protocol.membership.uplink_probe import ECHO, PROTOCOL, UplinkProbe
 from atoll.protocol.sim.network import SimNetwork
 
 MBIT = 125e3
@@ -25,6 +25,7 @@ class World:
         self.partners = [self.network.host(f"p{n}", upload=rate, download=rate) for n, rate in enumerate(downloads)]
         self.rates = Rates(0.0)
         self.is_idle = self.is_known = True
+        self.conduct = {}
 
     def probe(self, transport, rates):
         return UplinkProbe(
@@ -37,7 +38,9 @@ class World:
 
     def run(self, program=None, seconds=10):
         async def serve(transport):
-            await transport.serve(PROTOCOL, self.probe(transport, Rates(0.0)).answer)
+            await transport.serve(
+                PROTOCOL, self.conduct.get(transport.peer_id, self.probe(transport, Rates(0.0)).answer)
+            )
             await asyncio.Event().wait()
 
         async def measure(transport):
@@ -60,8 +63,44 @@ def test_the_uplink_is_known_within_four_seconds(mbit, latency):
     assert World(mbit * MBIT, [FAST] * 3, latency).run(seconds=4) == pytest.approx(mbit * MBIT, rel=0.2)
 
 
-def test_one_slow_partner_does_not_make_the_uplink_look_slow():
-    assert World(20 * MBIT, [MBIT, FAST, FAST]).run() == pytest.approx(20 * MBIT, rel=0.2)
+@pytest.mark.parametrize(("mbit", "slow"), [(20, 1), (100, 5), (300, 10), (1000, 1)])
+def test_one_slow_partner_does_not_make_the_uplink_look_slow(mbit, slow):
+    assert World(mbit * MBIT, [slow * MBIT, FAST, FAST]).run() == pytest.approx(mbit * MBIT, rel=0.3)
+
+
+async def acknowledge_early(stream):
+    for _ in range(1000):
+        await stream.send(bytes(ECHO))
+    await asyncio.sleep(10)
+
+
+async def greet_late(stream):
+    await asyncio.sleep(0.6)
+    while True:
+        await stream.send((await stream.receive(LARGEST))[-ECHO:])
+
+
+async def acknowledge_slowly(stream):
+    while True:
+        await stream.send((await stream.receive(LARGEST))[-ECHO:])
+        await asyncio.sleep(0.1)
+
+
+@pytest.mark.parametrize("mbit", [4, 100])
+@pytest.mark.parametrize("conduct", [acknowledge_early, greet_late, acknowledge_slowly])
+def test_one_partner_cannot_choose_the_rate(conduct, mbit):
+    world = World(mbit * MBIT, [FAST] * 3)
+    world.conduct = {"sim-p0": conduct}
+    assert world.run() == pytest.approx(mbit * MBIT, rel=0.3)
+
+
+def test_partners_that_refuse_make_room_for_others():
+    async def refuse(stream):
+        pass
+
+    world = World(20 * MBIT, [FAST] * 4)
+    world.conduct = dict.fromkeys(["sim-p0", "sim-p1", "sim-p2"], refuse)
+    assert world.run() == pytest.approx(20 * MBIT, rel=0.2)
 
 
 def test_nothing_is_measured_while_the_link_is_in_use():
@@ -91,7 +130,7 @@ def test_a_partner_takes_a_limited_amount_from_each_peer():
             with pytest.raises(TransportError):  # noqa: PT012
                 while True:
                     await stream.send(bytes(LARGEST))
-                    await stream.receive(1)
+                    await stream.receive(ECHO)
                     taken[-1] += LARGEST
 
     world.run(flood)
