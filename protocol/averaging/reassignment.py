@@ -289,9 +289,13 @@ class Reassignment(RoundState, ABC):
             self._refused(leader, str(error))
 
     def _absent_from_reassigned(self, member: int) -> float:
-        """Return :meth:`_absent`, or infinity for a displaced leader. It follows nobody, so it will send nothing."""
+        """Return :meth:`_absent`, or infinity for a member that is not worth a second wait.
+
+        A displaced leader follows nobody, so it will send nothing. Nor will one that this peer has already left out.
+        """
         is_displaced = self._leader_order.index(member) < self._leader_order.index(self.leader())
-        return math.inf if is_displaced and not self._is_fit_to_lead(member) else self._absent(member)
+        was_left_out = any(reducer.was_late(member) for reducer in self._serving.values())
+        return math.inf if was_left_out or (is_displaced and not self._is_fit_to_lead(member)) else self._absent(member)
 
     def _reassigned(self, message: Reassign) -> None:
         """Apply a leader's reassignment. Raises :class:`PeerMisbehaved` if it is invalid or asks for too much work."""

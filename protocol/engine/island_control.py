@@ -103,6 +103,13 @@ class IslandControl:
             self.is_overdue = False
         self._last_seconds[order] = self._transport.now() - began
 
+    @property
+    def is_at_first_step(self) -> bool:
+        """Whether the island has samples, and has yet to show that it works. A first step can take minutes."""
+        assert self._island is not None
+        progress = self._island.progress()
+        return progress.leased > 0 and not progress.steps and not self._last_seconds
+
     def _note_overdue(self) -> None:
         self.is_overdue = True
         self.on_overdue()

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
+from statistics import median_high
 from typing import NamedTuple
 
 from atoll.protocol.base.errors import PeerMisbehaved, TransportError
@@ -31,12 +32,11 @@ GROWTH = 16
 ECHO = 8
 """The last bytes of a frame, which its acknowledgement repeats. A partner thus cannot acknowledge it early."""
 TRAINS = 5
-PLANNED = 0.5
-"""The seconds that a train should take at the rate of the last one. A longer one would delay a partner's round."""
-LONG_ENOUGH = 0.25
-"""The seconds for which the last train must keep the link busy. A shorter time is mostly jitter."""
+LONG_ENOUGH = 0.25, 0.75
+"""The range of the seconds for which the last train must keep the link busy. Within it, that is two round trips,
+because a shorter time is mostly jitter. A train is planned to take twice as long."""
 LONGEST_DELAY = 1.0
-"""The same for the first train."""
+"""The same for the first train, which a single delay can make look long."""
 TRIES = 6
 PAUSE = 0.5
 """The seconds between two looks for partners, and after the first failed attempt. Each further one doubles them."""
@@ -115,6 +115,7 @@ class UplinkProbe:
         A few partners may have slower links than ours, so further attempts follow until enough have taken part.
         """
         tries = 0
+        best = 0.0
         used: set[PeerId] = set()
         asked: Counter[PeerId] = Counter()
         # The nodes of a box share one link, so none of them could tell its own part.
@@ -125,10 +126,14 @@ class UplinkProbe:
                 await asyncio.sleep(PAUSE)
                 continue
             rate, answered = await self._measure(partners)
-            if rate and self._is_idle() and not self._rates.has_read:
-                self._rates.begin(rate)
             asked.update(partners)
             used.update(answered)
+            if self._is_idle():
+                best = max(best, rate)
+            # A rate that is far too low does more harm than none, so a single partner counts only for want of others.
+            is_credible = len(used) > 1 or asked.keys() >= set(self._partners())
+            if best and is_credible and not self._rates.has_read:
+                self._rates.begin(best)
             await asyncio.sleep(PAUSE * 2**tries)
             tries += 1
 
@@ -139,17 +144,18 @@ class UplinkProbe:
         try:
             greeted = await asyncio.gather(*(self._greet(peer, opened) for peer in peers))
             partners = [partner for partner in greeted if partner is not None]
+            least, most = LONG_ENOUGH
+            enough = min(max(2 * median_high([partner.round_trip for partner in partners] or [0.0]), least), most)
             for number in range(TRAINS):
                 if not (partners and self._is_idle()):
                     return 0.0, []
                 sizes = [partner.size for partner in partners]
                 # A partner could delay its greeting to make the train look short.
                 began = self._transport.now() + min(partner.round_trip for partner in partners)
-                trains = await asyncio.gather(*(self._time_train(partner, began) for partner in partners))
+                trains = await asyncio.gather(*(self._time_train(partner, began, 2 * enough) for partner in partners))
                 rate = rate_of([arrival for train in trains for arrival in train])
                 partners = [partner for partner in partners if partner.size]
-                # A single delay can make the first train look long.
-                is_timed = sum(sizes) >= (LONG_ENOUGH if number else LONGEST_DELAY) * rate
+                is_timed = sum(sizes) >= (enough if number else LONGEST_DELAY) * rate
                 if is_timed or LONGEST_TRAIN in sizes or any(each.size > each.bytes_left for each in partners):
                     break
         finally:
@@ -169,7 +175,7 @@ class UplinkProbe:
             return None
         return _Partner(stream, self._transport.now() - began)
 
-    async def _time_train(self, partner: _Partner, began: float) -> list[Arrival]:
+    async def _time_train(self, partner: _Partner, began: float, planned_seconds: float) -> list[Arrival]:
         """Send a partner its train, time the acknowledgements from ``began``, and size the next train."""
         frame_size = min(partner.size // FRAMES, LARGEST)
         # Random data can be neither compressed nor guessed.
@@ -183,7 +189,7 @@ class UplinkProbe:
                     if await partner.stream.receive(ECHO) != frame[-ECHO:]:
                         raise PeerMisbehaved("an acknowledgement of another frame")
                     arrivals.append(Arrival(self._transport.now() - began, frame_size))
-            planned = max(round(PLANNED * rate_of(arrivals)), FIRST_TRAIN)
+            planned = max(round(planned_seconds * rate_of(arrivals)), FIRST_TRAIN)
             partner.size = min(planned, GROWTH * partner.size, LONGEST_TRAIN)
         except (TransportError, TimeoutError):
             partner.size = 0

@@ -29,6 +29,11 @@ class Waiting(PartitionState):
         together get half the spare time before the cut-off, which is twice the partition's ideal transfer time."""
         self._total_delay = 0.0
         """The total seconds for which a minority has delayed the others."""
+        self._late: set[int] = set()
+
+    def was_late(self, member: int) -> bool:
+        """Return whether a member was connected, and was left out after it had had its time."""
+        return member in self._late
 
     def _missing(self, index: int) -> list[int]:
         """Return the members that still owe their contribution to a chunk."""
@@ -140,5 +145,7 @@ class Waiting(PartitionState):
         seconds_given = self._transport.now() - max(self._began, self._floor())
         if max(seconds_given, self._silent(member)) < self._silence:
             fault = Fault.LOCAL
+        if fault is Fault.SLOW:
+            self._late.add(member)
         self._refused(member, reason, fault)
         self._drop(member)

@@ -197,3 +197,15 @@ def test_trainers_that_hang_before_their_first_samples_do_not_delay_the_leases()
         assert now(swarm) < 2 * SILENCE
 
     play(swarm, main())
+
+
+def test_a_first_candidate_that_has_taken_no_step_lets_the_next_one_call():
+    swarm = elastic_swarm([0.1] * 4)
+
+    async def main():
+        await asyncio.sleep(0.2)
+        await until(lambda: all(swarm.life(name).peer.head.height for name in swarm.steps))
+        swarm.life(candidates(swarm)[0]).island.hang()
+        assert await seconds_to_next_step(swarm) < 2.0 + 1.5 * SILENCE
+
+    play(swarm, main())

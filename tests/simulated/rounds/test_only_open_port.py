@@ -42,12 +42,14 @@ def test_a_newcomer_that_cannot_reach_it_contributes_to_most_rounds():
     assert 2 * sum("p0" in contributors(swarm, seal) for seal in seals) > len(seals)
 
 
+@pytest.mark.long
 def test_it_coordinates_most_rounds_if_it_reaches_everybody():
     seals = rosters_with_work(swarm_with_one_port(), 8)
     assert 2 * sum(seal.coordinator == "sim-p4" for seal in seals) > len(seals)
 
 
-@pytest.mark.parametrize("height", [5, 9], ids=["in its turn", "in the turn of another"])
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize("height", [9, 5], ids=["in the turn of another", "in its turn"])
 def test_nobody_is_left_out_after_the_relay_has_died(height):
     swarm = swarm_with_one_port()
 

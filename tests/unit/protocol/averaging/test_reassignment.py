@@ -74,7 +74,7 @@ def test_when_members_stop_following_a_leader_that_is_missing_from_the_averages(
 
 
 def idle_reducer(*_, silent, **__):
-    return Mock(run=AsyncMock(), silent=silent)
+    return Mock(run=AsyncMock(), silent=silent, was_late=lambda member: False)
 
 
 def in_loop(test):
@@ -150,3 +150,11 @@ async def test_a_new_reducer_does_not_wait_for_a_displaced_leader(doubted, absen
     sealed, reassigned = current._serving[2, 2], current._serving[0, 2]
     assert [member for member in range(4) if reassigned.silent(member) == math.inf] == absent
     assert sealed.silent(0) == 0
+
+
+@in_loop
+async def test_a_new_reducer_does_not_wait_again_for_a_member_that_it_has_left_out():
+    current = round_behind_nat("1")
+    current._serving[2, 2].was_late = lambda member: member == 3
+    current._take(Part(1, 0, 2))
+    assert [member for member in range(4) if current._serving[0, 2].silent(member) == math.inf] == [3]
