@@ -479,13 +479,13 @@ class LeaderElection:
         self.rosters.note(seal)
         self._last_roster = {member.peer: member.reachable for member in seal.members}
         self._note_reach([seal])
+        self._note_links(seal)
         if not seal.parts:
             self._lease_rounds_led[PeerId(seal.coordinator)] += 1
             self._last_deadline = self._last_deadline or self._deadline_with_work(seal)
             return
         self._lease_rounds_led.clear()
         self._last_deadline = seal.deadline
-        self._note_links(seal)
 
     def _note_reach(self, seals: Sequence[Seal]) -> None:
         """Decide from the latest rosters whether reachable candidates keep their priority."""
@@ -532,14 +532,16 @@ class LeaderElection:
         self._recent_seals.clear()
         self._note_reach(seals)
         for seal in seals:
-            if seal.parts:
-                self._note_links(seal)
+            self._note_links(seal)
 
     def _note_links(self, seal: Seal) -> None:
-        """Remember who is slow in a roster that averages. One that only grants leases shows nothing about links."""
+        """Remember who is slow in a roster. One that only grants leases lists nobody as slow, but states rates."""
+        if not (seal.parts or self._context.manifest.trains_through):
+            return
         # The roster replaces what we knew about its members. Other peers stay as they were.
         peers = [PeerId(member.peer) for member in seal.members]
-        self.slow = self.slow.difference(peers) | {peers[number] for number in seal.slow}
+        if seal.parts:
+            self.slow = self.slow.difference(peers) | {peers[number] for number in seal.slow}
         self._demoted = self._demoted.difference(peers) | self._slow_by_own_word(seal)
         if not self._has_other_coordinator(seal):
             self._demoted = set()
