@@ -155,5 +155,8 @@ def test_an_open_port_whose_uplink_just_fits_into_a_round_does_not_coordinate():
     assert violations(trial, "penalised") == []
     seals = list(trial.swarm.seals.values())[3:]
     assert not any(seal.slow for seal in seals)
-    assert trial.result.progress.peers["p4"] > 0.95
+    # Near its target, the toy model's updates are a few shared noises, so any peer may be an outlier in some round.
+    time = trial.result.progress.peer_time["p4"]
+    assert time["merged"] > 0.85
+    assert time["merged"] + time["clipped"] > 0.99
     assert "sim-p4" not in {seal.coordinator for seal in seals}
