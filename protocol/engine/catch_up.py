@@ -22,7 +22,8 @@ from atoll.protocol.base.errors import Fault, PeerMisbehaved, ResourceError, Sta
 from atoll.protocol.rules.commits import check_child, number_of
 from atoll.protocol.rules.deadline import ASSUMED, encoded_size
 from atoll.protocol.rules.position import Position
-from atoll.protocol.sync.fetcher import Plan, Step
+from atoll.protocol.storage.checkpoints import split
+from atoll.protocol.sync.fetcher import Plan, Start, Step
 from atoll.protocol.sync.forks import averages, last_with_effect, lost_between, place_in, way_down
 from atoll.protocol.sync.server import Declined
 from atoll.protocol.wire.messages import Body, Head, better, hash_of
@@ -47,6 +48,8 @@ T = TypeVar("T")
 
 MAX_DONORS = 8
 """The most peers that are asked at once for missing state."""
+TRICKLE = 0.2
+"""A checkpoint trickles in if it arrives at less than this share of our download rate."""
 
 
 class CatchUp:
@@ -104,6 +107,8 @@ class CatchUp:
         attempt, because the next sync plan may start further along the chain."""
         self._were_donors_busy = False
         """Whether the last attempt found all serving peers busy, and that has already been logged."""
+        self._trickles = 0
+        """How often a slow checkpoint was given up. Each time doubles the patience, since all donors may be slow."""
         self._download_timeout: asyncio.Timeout | None = None
         """The timeout around the current download, which :meth:`stop` uses to interrupt it."""
 
@@ -482,7 +487,7 @@ class CatchUp:
         if plan.checkpoint is not None:
             delays = self._donors(plan.checkpoint.donors, plan.base, STATE_BYTES * self._layout.parameters)
             start = replace(plan.checkpoint, donors=list(delays))
-            await self._download(plan.checkpoint.donors, self._fetcher.download(start, self._store, delays))
+            await self._download(plan.checkpoint.donors, self._fetch_checkpoint(plan, start, delays))
         replica = await self._restorer.rebuild(plan.base)
         if replica is None or replica.position.head != plan.base:
             raise StateError(f"the state of round {plan.base.round} could not be loaded; fetching it again")
@@ -490,6 +495,28 @@ class CatchUp:
             async for step, chunks in fetched:
                 await self._extend(replica, plan, step, chunks)
         return replica
+
+    async def _fetch_checkpoint(self, plan: Plan, start: Start, delays: dict[PeerId, float]) -> None:
+        """Download a checkpoint. Give up if it trickles in while peers are ahead that the plan did not know."""
+        seconds = waits.TRICKLE(self._silence) * 2**self._trickles
+        blob_bytes = STATE_BYTES * self._layout.parameters / len(split(start.hashes))
+        download = asyncio.get_running_loop().create_task(self._fetcher.download(start, self._store, delays))
+        try:
+            while not download.done():
+                blobs_before = self._fetcher.blobs
+                await asyncio.wait([download], timeout=seconds)
+                # One more blob may be nearly complete.
+                rate = (self._fetcher.blobs - blobs_before + 1) * blob_bytes / seconds
+                others = [peer for peer in self._head_tracker.ahead if peer not in plan.offered]
+                has_others = not all(map(self._messenger.failing, others))
+                if has_others and not download.done() and rate < TRICKLE * self._context.rates.download:
+                    self._trickles += 1
+                    raise TransportError("the checkpoint arrives too slowly; looking for other peers that have one")
+            download.result()
+            self._trickles = 0
+        finally:
+            download.cancel()
+            await asyncio.gather(download, return_exceptions=True)
 
     async def _save_head(self, head: Head) -> None:
         try:
