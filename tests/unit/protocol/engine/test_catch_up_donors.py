@@ -60,7 +60,7 @@ def test_a_checkpoint_comes_from_latecomers_too():
     catch_up, context = catch_up_with({"fast": 12}, uploads={"planned": 4e5, "fast": 2e6})
     context.fetcher.download = AsyncMock()
     catch_up._restorer.rebuild = AsyncMock(return_value=Mock(position=Mock(head=head_at(12))))
-    checkpoint = Start(Mock(), b"", b"", ["planned"])
+    checkpoint = Start(Mock(), bytes(32), bytes(32), ["planned"])
 
     asyncio.run(catch_up._build_state(Plan(head_at(12), head_at(12), checkpoint, [], ["planned"])))
     start, _, delays = context.fetcher.download.call_args.args
