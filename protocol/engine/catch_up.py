@@ -502,14 +502,16 @@ class CatchUp:
         blob_bytes = STATE_BYTES * self._layout.parameters / len(split(start.hashes))
         download = asyncio.get_running_loop().create_task(self._fetcher.download(start, self._store, delays))
         try:
-            while not download.done():
+            while True:
                 blobs_before = self._fetcher.blobs
                 await asyncio.wait([download], timeout=seconds)
+                if download.done():
+                    break
                 # One more blob may be nearly complete.
                 rate = (self._fetcher.blobs - blobs_before + 1) * blob_bytes / seconds
                 others = [peer for peer in self._head_tracker.ahead if peer not in plan.offered]
                 has_others = not all(map(self._messenger.failing, others))
-                if has_others and not download.done() and rate < TRICKLE * self._context.rates.download:
+                if has_others and rate < TRICKLE * self._context.rates.download:
                     self._trickles += 1
                     raise TransportError("the checkpoint arrives too slowly; looking for other peers that have one")
             download.result()
