@@ -291,7 +291,7 @@ class Reassignment(RoundState, ABC):
     def _absent_from_reassigned(self, member: int) -> float:
         """Return :meth:`_absent`, or infinity for a member that is not worth a second wait.
 
-        A displaced leader follows nobody, so it will send nothing. Nor will one that this peer has already left out.
+        A displaced leader follows nobody, so it will send nothing. One that this peer has left out has had its wait.
         """
         is_displaced = self._leader_order.index(member) < self._leader_order.index(self.leader())
         was_left_out = any(reducer.was_late(member) for reducer in self._serving.values())

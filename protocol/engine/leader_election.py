@@ -160,8 +160,8 @@ class LeaderElection:
 
         1. It has led too many lease-only rounds (:data:`LEASE_ROUNDS`).
         2. Its link is slow, so it would need long to send the roster to everybody.
-        3. It is behind NAT, so it needs a relay to reach others behind NAT. This is ignored while the reachable
-           coordinators miss peers, because the only one would otherwise keep them out of every round.
+        3. It is behind NAT, so it needs a relay to reach others behind NAT. This is ignored at every fourth
+           height, and while reachable coordinators miss peers. The only one would otherwise keep them out for good.
         """
         turns_used = self._lease_rounds_led[peer] // LEASE_ROUNDS
         needs_relay = self._prefers_open_ports and not self._can_be_dialled(peer)
