@@ -344,6 +344,36 @@ def test_ci_reports_each_step_and_stops_on_a_signal(sent: signal.Signals, tmp_pa
     assert [path.name for path in tmp_path.iterdir()] == [".ci"], "the temporary folder was removed"
 
 
+REPORT = """<testsuites><testsuite>
+<testcase classname="tests.a" name="test_good"/>
+<testcase classname="tests.a" name="{name}"><failure message="assert 1 == 2&#10;details">trace</failure></testcase>
+</testsuite></testsuites>"""
+
+
+@checkout
+def test_ci_ends_with_the_tests_that_failed_in_this_run(tmp_path: Path) -> None:
+    whole = (TREE / ".ci" / "run").read_text(encoding="utf-8")
+    head, end = whole.partition("\nstep ")[0], whole[whole.rindex("\necho\n") :]
+    for folder in (".ci", ".reports", ".venv/bin"):
+        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / ".venv" / "bin" / "python").symlink_to(sys.executable)
+    shutil.copy(TREE / ".ci" / "failed_tests.py", tmp_path / ".ci")
+    (tmp_path / ".reports" / "earlier.xml").write_text(REPORT.format(name="test_earlier"))
+    (tmp_path / "report").write_text(REPORT.format(name="test_bad"))
+    step = "step 60 tests sh -c 'sleep 0.1; cp report .reports/test.xml; exit 1' || true"
+    (tmp_path / ".ci" / "run").write_text(f"{head}\n{step}{end}")
+
+    done = subprocess.run(["bash", tmp_path / ".ci" / "run"], capture_output=True, text=True, check=False)
+
+    assert done.returncode == 1
+    assert done.stdout.splitlines()[-4:] == [
+        "",
+        "tests.a::test_bad: assert 1 == 2",
+        "failed: tests (exit code 1)",
+        "steps: 0 passed, 1 failed",
+    ]
+
+
 HASTY = f"""#!{sys.executable}
 import os, signal, sys
 os.setpgid(0, 0)
