@@ -6,9 +6,9 @@ import asyncio
 import contextlib
 import os
 import random
+import selectors
 import socket
 import struct
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from itertools import pairwise
@@ -33,13 +33,17 @@ from atoll.protocol.libp2p.streams.segments import (
 from atoll.protocol.wire.transport import PeerId
 
 
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
 def pair() -> tuple[FrameStream, FrameStream]:
     near, far = socket.socketpair()
     return stream(near), stream(far)
 
 
 def stream(sock: socket.socket) -> FrameStream:
-    return FrameStream(Pipe(sock), PeerId("other"), clock=time.monotonic)
+    return FrameStream(Pipe(sock), PeerId("other"), clock=now)
 
 
 def head(kind: int, value: int) -> bytes:
@@ -77,12 +81,33 @@ async def segment(sock: socket.socket) -> tuple[int, int]:
     return kind, value
 
 
+class SkippingSelector(selectors.DefaultSelector):
+    """Advances a clock instead of waiting. A socket pair delivers at once, so nothing could arrive meanwhile."""
+
+    now = 1000.0
+
+    def select(self, timeout=None):
+        ready = super().select(0)
+        if not ready:
+            self.now += timeout
+        return ready
+
+
+def virtual_loop() -> asyncio.AbstractEventLoop:
+    """Return a loop whose clock does not depend on how busy the machine is."""
+    selector = SkippingSelector()
+    loop = asyncio.SelectorEventLoop(selector)
+    loop.time = lambda: selector.now
+    return loop
+
+
 def play(test: Callable[[], Awaitable[None]]) -> None:
     async def bounded() -> None:
         async with asyncio.timeout(30):
             await test()
 
-    asyncio.run(bounded())
+    with asyncio.Runner(loop_factory=virtual_loop) as runner:
+        runner.run(bounded())
 
 
 async def end(*streams: FrameStream) -> None:
@@ -142,7 +167,7 @@ def test_what_falls_due_during_a_segment_is_told_before_the_writer_waits_for_roo
     async def test() -> None:
         near, far = socket.socketpair()
         far.setblocking(False)
-        segments = Segments(Pipe(near), PeerId("other"), time.monotonic)
+        segments = Segments(Pipe(near), PeerId("other"), now)
         segments._window = 1
         data = memoryview(bytes((1 << 14) + 1))  # two segments
 
@@ -258,9 +283,9 @@ def test_queues_on_a_slow_link_stay_short_and_the_link_full() -> None:
             for _ in range(size // 250_000):
                 await one.receive()
 
-        began = time.monotonic()
+        began = now()
         await asyncio.gather(send(a), receive(a), send(b), receive(b))
-        took = time.monotonic() - began
+        took = now() - began
         for link in links:
             # The first window, and a segment; 3 s would be all that was to be sent.
             assert link.longest < (_FIRST_WINDOW + (1 << 18)) / rate + 3 * QUEUE
@@ -279,7 +304,7 @@ def test_what_asks_is_acknowledged_when_all_of_it_is_taken_and_nothing_else_is()
     async def test() -> None:
         near, far = socket.socketpair()
         far.setblocking(False)
-        segments = Segments(Pipe(near), PeerId("other"), time.monotonic)
+        segments = Segments(Pipe(near), PeerId("other"), now)
         into = memoryview(bytearray(1 << 20))
 
         async def take(data: bytes, count: int) -> bytes:
@@ -309,7 +334,7 @@ def test_acknowledgements_that_cannot_be_written_become_one() -> None:
     async def test() -> None:
         near, far = socket.socketpair()
         far.setblocking(False)
-        segments = Segments(Pipe(near), PeerId("other"), time.monotonic)
+        segments = Segments(Pipe(near), PeerId("other"), now)
         stuffed = 0
         with contextlib.suppress(BlockingIOError):
             while True:
@@ -337,7 +362,7 @@ def test_a_sender_asks_four_times_in_a_window_whatever_it_writes(window: int) ->
     async def test() -> None:
         near, far = socket.socketpair()
         far.setblocking(False)
-        segments = Segments(Pipe(near), PeerId("other"), time.monotonic)
+        segments = Segments(Pipe(near), PeerId("other"), now)
         segments._window = window
 
         async def write() -> None:
@@ -373,7 +398,7 @@ def test_only_a_large_window_enlarges_the_send_buffer(window, is_enlarged):
         near, far = socket.socketpair()
         with near, far:
             near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 14)
-            segments = Segments(Pipe(near), PeerId("other"), time.monotonic)
+            segments = Segments(Pipe(near), PeerId("other"), now)
             segments._window = window
             await segments.write(memoryview(b"data"))
             assert (near.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) > 1 << 15) == is_enlarged
@@ -390,7 +415,7 @@ def test_a_window_that_shrinks_below_what_is_under_way_stops_nobody() -> None:
         far.setblocking(False)
         for sock in (near, far):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8 << 20)
-        segments = Segments(Pipe(near), PeerId("other"), time.monotonic)
+        segments = Segments(Pipe(near), PeerId("other"), now)
         segments._window = _MOST_WINDOW
         for _ in range(4):
             await segments.write(memoryview(bytes(1 << 18)))
@@ -459,7 +484,7 @@ def unbegun() -> tuple[Segments, socket.socket, asyncio.Task[None]]:
     """A stream on which a segment that asks waits to be written, and nothing of it is."""
     near, far = socket.socketpair()
     far.setblocking(False)
-    segments = Segments(Pipe(near), PeerId("other"), time.monotonic)
+    segments = Segments(Pipe(near), PeerId("other"), now)
     segments._pipe._moved = 1 << 30  # so that the pipe lets others go first
     return segments, far, asyncio.create_task(segments.write(memoryview(bytes(1 << 16))))
 
