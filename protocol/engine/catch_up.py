@@ -8,22 +8,16 @@ peer switches to the plan's chain. See docs/spec/protocol.md, Following, catchin
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
-from dataclasses import replace
-from statistics import median_high
-from typing import Any, TypeVar
 
 from atoll.protocol.averaging.island import Progress
 from atoll.protocol.averaging.replica import Replica
-from atoll.protocol.base import waits
 from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.errors import Fault, PeerMisbehaved, ResourceError, StateError, TransportError
 from atoll.protocol.rules.commits import check_child, number_of
-from atoll.protocol.rules.deadline import ASSUMED, encoded_size
 from atoll.protocol.rules.position import Position
-from atoll.protocol.storage.checkpoints import split
-from atoll.protocol.sync.fetcher import Plan, Start, Step
+from atoll.protocol.sync.fetcher import Plan, Step
 from atoll.protocol.sync.forks import averages, last_with_effect, lost_between, place_in, way_down
 from atoll.protocol.sync.server import Declined
 from atoll.protocol.wire.messages import Body, Head, better, hash_of
@@ -35,21 +29,16 @@ from .context import Context
 from .head_tracker import HeadTracker
 from .island_control import IslandControl
 from .island_update import IslandUpdate
-from .link_report import STATE_BYTES
 from .past_rosters import RECENT
+from .plan_download import MAX_DONORS as MAX_DONORS
+from .plan_download import Overruled, PlanDownload, having
+from .plan_download import T as T  # a released name
 from .recent_commits import RecentCommits
 from .restore_state import StateRestorer
 from .round_runner import RoundRunner
 from .round_trigger import RoundTrigger
 from .save_checkpoint import CheckpointSaver
 from .save_progress import ProgressSaver
-
-T = TypeVar("T")
-
-MAX_DONORS = 8
-"""The most peers that are asked at once for missing state."""
-TRICKLE = 0.2
-"""A checkpoint trickles in if it arrives at less than this share of our download rate."""
 
 
 class CatchUp:
@@ -107,17 +96,11 @@ class CatchUp:
         attempt, because the next sync plan may start further along the chain."""
         self._were_donors_busy = False
         """Whether the last attempt found all serving peers busy, and that has already been logged."""
-        self._trickles = 0
-        """How often a slow checkpoint was given up. Each time doubles the patience, since all donors may be slow."""
-        self._download_timeout: asyncio.Timeout | None = None
-        """The timeout around the current download, which :meth:`stop` uses to interrupt it."""
+        self._download = PlanDownload(core, heads)
 
     def stop(self) -> None:
         """Interrupt the current download because this peer is leaving. Data already received stays on disk."""
-        if (
-            self._download_timeout is not None and not self._download_timeout.expired()
-        ):  # This method may be called twice.
-            self._download_timeout.reschedule(asyncio.get_running_loop().time())
+        self._download.stop()
 
     # --- verifying claims
 
@@ -147,7 +130,7 @@ class CatchUp:
             donors = list(dict.fromkeys([*claimants, *self._servers_to_ask()]))
             plan = await self._fetcher.plan(donors, self._context.head, starts, self._store.download_cost)
             if plan is not None:
-                holders = _having(plan, plan.base)
+                holders = having(plan, plan.base)
                 if self._head_tracker.split.postpones(plan, holders):
                     self._disbelieve(holders, longer=False)
                     plan = None
@@ -213,7 +196,7 @@ class CatchUp:
         invalid = self._invalid_step(plan)
         if invalid is not None:
             self._refute(plan, invalid)
-            self._disbelieve(_having(plan, invalid.position.head))
+            self._disbelieve(having(plan, invalid.position.head))
             return
         steps = await self._transport.offload(self._steps_from_our_head, plan) or self._own_round(plan)
         if steps is None:
@@ -226,6 +209,8 @@ class CatchUp:
             else:
                 await self._guide.take(plan.lineage)
                 await self._apply_in_order(plan, steps)
+        except Overruled:
+            self._head_tracker.look_again()
         except (TransportError, *REFUSED) as error:
             if self._context.stopping:
                 return
@@ -263,7 +248,7 @@ class CatchUp:
         self._trigger.in_company()  # Other peers are at the new head.
         if self._context.head == plan.head:
             self._head_tracker.hurry()
-            for peer in _having(plan, plan.base):
+            for peer in having(plan, plan.base):
                 if peer not in self._fetcher.vain:
                     self._head_tracker.believe(peer)
 
@@ -316,99 +301,22 @@ class CatchUp:
         self._tried_commit_id = step.position.head.id
         return [step]
 
-    async def _download(self, donors: Sequence[PeerId], work: Coroutine[Any, Any, T]) -> T:
-        """Run one download of a sync plan, unless this peer is leaving.
-
-        If it fails, back off from ``donors``, the peers that claimed to have the data. The backoff grows each time,
-        unless more of a checkpoint arrived, since a bad link delivers it piece by piece. A peer that waits for its
-        first state does not back off from busy peers if it has no other source, because it has nothing else to do.
-        """
-        blobs_before = self._fetcher.blobs
-        try:
-            async with asyncio.timeout(0 if self._context.stopping else None) as self._download_timeout:
-                return await work
-        except TimeoutError:
-            if not self._context.stopping:
-                raise
-            raise TransportError("this peer is leaving") from None
-        except TransportError as error:
-            are_busy = isinstance(error, Declined) and error.retry
-            awaits_first_state = self._context.head == self._context.genesis and self._head_tracker.owes()
-            other_sources = self._head_tracker.ahead.keys() - set(donors)
-            keeps_asking = are_busy and awaits_first_state and not other_sources
-            if error.fault is not Fault.LOCAL and not keeps_asking:
-                self._disbelieve(donors, longer=self._fetcher.blobs == blobs_before)
-            raise
-        finally:
-            self._download_timeout = None
-
     def _disbelieve(self, peers: Sequence[PeerId], *, longer: bool = True) -> None:
         for peer in peers:
             self._head_tracker.disbelieve(peer, longer=longer)
-
-    async def _fetch(self, plan: Plan, step: Step) -> list[bytes]:
-        """Get the chunks of one commit, from the disk or from other peers."""
-        body = step.commit.body
-        head = step.position.head
-        wire = self._layout.wire(body.fragment, body.seal.rank)
-        size = encoded_size(wire, self._context.manifest.codec.format, body.seal.members)
-        delays = self._donors(plan.donors, head, size)
-        work = self._fetcher.chunks(body, list(delays), self._store.chunk, delays, is_new=False)
-        return await self._download(_having(plan, head), work)
-
-    def _donors(self, planned: Sequence[PeerId], head: Head, size: int) -> dict[PeerId, float]:
-        """Return the peers to ask for ``size`` bytes of ``head``, each with the seconds to wait before that.
-
-        Peers that were out of reach when the plan was made are asked too, because they may have faster links. A slow
-        uplink is asked last: it would hold up the last piece, and its peer needs it for its own contribution.
-        """
-        latecomers = [
-            peer
-            for peer, claimed in self._head_tracker.claimed.items()
-            if peer not in planned and not better(head, claimed) and not self._messenger.failing(peer)
-        ]
-        donors = [*planned, *latecomers][: max(len(planned), MAX_DONORS)]
-        uploads = {peer: self._stated_upload(peer) or ASSUMED for peer in donors}
-        usual = median_high(uploads.values() or [ASSUMED])
-        delay = 2 * size / (self._context.rates.download or ASSUMED) + waits.LATENCY(self._silence)
-        return {peer: delay if 2 * upload < usual else 0.0 for peer, upload in uploads.items()}
-
-    def _stated_upload(self, peer: PeerId) -> float:
-        known = self._context.directory.known.get(peer)
-        return known.record.upload if known is not None and known.record is not None else 0.0
-
-    async def _fetched(self, plan: Plan, steps: Sequence[Step]) -> AsyncGenerator[tuple[Step, list[bytes]]]:
-        """Yield each commit with its chunks, prefetching the next while one is applied.
-
-        Fetching and applying in sequence could take as long as a round, and the peer would never catch up.
-        """
-        loop = asyncio.get_running_loop()
-        prefetch: asyncio.Task[list[bytes]] | None = None
-        try:
-            for index, step in enumerate(steps):
-                chunks = await (prefetch or self._fetch(plan, step))
-                is_last = index + 1 == len(steps)
-                prefetch = None if is_last else loop.create_task(self._fetch(plan, steps[index + 1]))
-                yield step, chunks
-        finally:
-            if prefetch is not None:
-                prefetch.cancel()
-                await asyncio.gather(prefetch, return_exceptions=True)
-                # A failed task's traceback refers to this frame and its callers, which may hold a whole replica.
-                prefetch = None
 
     async def _apply_in_order(self, plan: Plan, steps: list[Step]) -> None:
         """Fetch and apply commits in order while they build on our head.
 
         Each is logged only when it is applied, because only then is it known to match the state.
         """
-        async with aclosing(self._fetched(plan, steps)) as fetched:
+        async with aclosing(self._download.commits(plan, steps)) as fetched:
             async for step, chunks in fetched:
                 if step.commit.body.parent != self._context.head.id:
                     return
                 await self._apply_step(step, chunks)
                 if self._inbox.spurned(step.position.head.id):
-                    self._disbelieve(_having(plan, step.position.head))
+                    self._disbelieve(having(plan, step.position.head))
                     raise PeerMisbehaved(f"the commit of round {step.commit.body.round} is invalid")
                 if self._context.head.id != step.position.head.id:
                     return  # The commit was not applied, so the prefetched one does not build on our head.
@@ -448,8 +356,7 @@ class CatchUp:
         await self._guide.take(plan.lineage)
         own = self._context.head
         if self._guide.holds(own.id) and not self._guide.surpasses(plan.head, plan.anchored, own):
-            self._head_tracker.look_again()  # Our own chain has been anchored during the download.
-            return
+            raise Overruled
         progress = Progress()
         if self._island is not None:
             progress = self._island.progress()
@@ -485,40 +392,14 @@ class CatchUp:
     async def _build_state(self, plan: Plan) -> Replica:
         """Return a separate replica at the plan's head, from its checkpoint or our disk and its commits."""
         if plan.checkpoint is not None:
-            delays = self._donors(plan.checkpoint.donors, plan.base, STATE_BYTES * self._layout.parameters)
-            start = replace(plan.checkpoint, donors=list(delays))
-            await self._download(plan.checkpoint.donors, self._fetch_checkpoint(plan, start, delays))
+            await self._download.checkpoint(plan, plan.checkpoint)
         replica = await self._restorer.rebuild(plan.base)
         if replica is None or replica.position.head != plan.base:
             raise StateError(f"the state of round {plan.base.round} could not be loaded; fetching it again")
-        async with aclosing(self._fetched(plan, plan.steps)) as fetched:
+        async with aclosing(self._download.commits(plan, plan.steps)) as fetched:
             async for step, chunks in fetched:
                 await self._extend(replica, plan, step, chunks)
         return replica
-
-    async def _fetch_checkpoint(self, plan: Plan, start: Start, delays: dict[PeerId, float]) -> None:
-        """Download a checkpoint. Give up if it trickles in while peers are ahead that the plan did not know."""
-        seconds = waits.TRICKLE(self._silence) * 2**self._trickles
-        blob_bytes = STATE_BYTES * self._layout.parameters / len(split(start.hashes))
-        download = asyncio.get_running_loop().create_task(self._fetcher.download(start, self._store, delays))
-        try:
-            while True:
-                blobs_before = self._fetcher.blobs
-                await asyncio.wait([download], timeout=seconds)
-                if download.done():
-                    break
-                # One more blob may be nearly complete.
-                rate = (self._fetcher.blobs - blobs_before + 1) * blob_bytes / seconds
-                others = [peer for peer in self._head_tracker.ahead if peer not in plan.offered]
-                has_others = not all(map(self._messenger.failing, others))
-                if has_others and rate < TRICKLE * self._context.rates.download:
-                    self._trickles += 1
-                    raise TransportError("the checkpoint arrives too slowly; looking for other peers that have one")
-            download.result()
-            self._trickles = 0
-        finally:
-            download.cancel()
-            await asyncio.gather(download, return_exceptions=True)
 
     async def _save_head(self, head: Head) -> None:
         try:
@@ -560,7 +441,7 @@ class CatchUp:
             body = step.commit.body
             self._context.refuse(PeerId(body.seal.coordinator), f"the commit of round {body.round}: {error}")
             self._inbox.spurn(commit_id)
-            self._disbelieve(_having(plan, step.position.head))
+            self._disbelieve(having(plan, step.position.head))
             raise
 
     def _last_with_effect(self) -> Position:
@@ -612,9 +493,3 @@ class CatchUp:
             reason = "a later commit attests another state for this checkpoint"
             await self._transport.offload(self._store.checkpoints.drop, checkpoint, reason)
         raise StateError(f"the state of round {base.round} differs on the better chain; fetching it again")
-
-
-def _having(plan: Plan, head: Head) -> list[PeerId]:
-    """Return the serving peers that claim ``head`` or a later head of the plan."""
-    heads = {head.id, plan.head.id, *(other.id for other in plan.path if other.height >= head.height)}
-    return [peer for peer, best in plan.offered.items() if best.id in heads]

@@ -5,8 +5,10 @@ import contextlib
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from atoll.protocol.engine.catch_up import MAX_DONORS, CatchUp
+from atoll.protocol.engine.plan_download import Overruled
 from atoll.protocol.sync.plan import Plan, Start
 
 from ..rules.counted_runs import commit
@@ -19,6 +21,7 @@ def catch_up_with(heights, uploads):
     """Return a peer's parts that see others at these heights, and ``planned`` at 12."""
     context = context_at(0.0)
     context.stopping = False
+    context.guide.newest = None
     context.rates.download = 1e6
     context.messenger.failing = lambda peer: peer == "unreachable"
     context.directory.known = {peer: Mock(record=Mock(upload=upload)) for peer, upload in uploads.items()}
@@ -33,7 +36,7 @@ def delays_for(heights, uploads=None):
     context.fetcher.chunks = AsyncMock()
     plan = Mock(donors=["planned"], head=head_at(12), path=[], offered={"planned": head_at(12)})
     step = Mock(position=Mock(head=head_at(12)), commit=Mock(body=commit(context.manifest, [100] * 4)))
-    asyncio.run(catch_up._fetch(plan, step))
+    asyncio.run(catch_up._download._fetch(plan, step))
     _, asked, _, delays = context.fetcher.chunks.call_args.args
     return {peer: delays[peer] for peer in asked}
 
@@ -86,6 +89,30 @@ def test_whether_a_peer_switches_after_a_new_anchor_came_during_the_download(
     context.replica.adopt.side_effect = InterruptedError
     catch_up._island = None
     catch_up._build_state = AsyncMock()
-    with contextlib.suppress(InterruptedError):
+    with contextlib.suppress(InterruptedError, Overruled):
         asyncio.run(catch_up._switch_chain(Plan(head_at(12), head_at(12), None, [], ["planned"])))
     assert context.replica.adopt.called == switches
+
+
+@pytest.mark.parametrize(
+    ("anchored", "is_own_anchored", "is_fetched"),
+    [
+        pytest.param(replace(head_at(11), id=b"ours"), True, False, id="the plan has another commit at that height"),
+        pytest.param(head_at(13), True, False, id="the plan ends below the anchor"),
+        pytest.param(head_at(11), True, True, id="both chains have the anchored commit"),
+        pytest.param(head_at(5), True, True, id="the plan starts above the anchor"),
+        pytest.param(head_at(13), False, True, id="a third chain is anchored"),
+    ],
+)
+def test_a_download_ends_as_soon_as_an_anchor_has_overruled_the_plan(anchored, is_own_anchored, is_fetched):
+    catch_up, context = catch_up_with({}, uploads={})
+    context.fetcher.chunks = AsyncMock()
+    context.guide.newest = Mock(head=anchored)
+    context.guide.holds.return_value = is_own_anchored
+    step = Mock(position=Mock(head=head_at(11)), commit=Mock(body=commit(context.manifest, [100] * 4)))
+    plan = Plan(head_at(12), head_at(10), None, [step], ["planned"], path=[head_at(11), head_at(12)])
+
+    with contextlib.suppress(Overruled):
+        asyncio.run(catch_up._download._fetch(plan, step))
+
+    assert context.fetcher.chunks.called == is_fetched

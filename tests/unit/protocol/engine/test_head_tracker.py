@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from atoll.protocol.engine.catch_up import _having
 from atoll.protocol.engine.head_tracker import HeadTracker
+from atoll.protocol.engine.plan_download import having
 from atoll.protocol.membership.backoff import Backoff
 from atoll.protocol.sync.fetcher import Plan
 from atoll.protocol.wire.messages import Head
@@ -77,5 +77,5 @@ def test_only_those_who_say_that_they_have_a_part_of_the_way_answer_for_it() -> 
     other = Head(bytes([9]) * 32, 4, 4, 4, 4)
     offered = {PeerId("far"): path[0], PeerId("there"): path[1], PeerId("before"): path[2], PeerId("beside"): other}
     plan = Plan(path[0], path[2], None, [], list(offered), path=path, offered=offered)
-    assert _having(plan, path[1]) == ["far", "there"]
-    assert _having(plan, path[0]) == ["far"]
+    assert having(plan, path[1]) == ["far", "there"]
+    assert having(plan, path[0]) == ["far"]

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from atoll.protocol.base.errors import TransportError
-from atoll.protocol.engine.catch_up import CatchUp
+from atoll.protocol.engine.plan_download import PlanDownload
 from atoll.protocol.sim.loop import run
 
 
@@ -22,14 +22,15 @@ def seconds_of_attempts(download_rate, ahead):
     fetcher.download = download
     context = Mock(fetcher=fetcher, silence=5.0, layout=Mock(parameters=10_000), rates=Mock(download=download_rate))
     context.messenger.failing = lambda peer: peer == "gone"
-    catch_up = CatchUp(context, Mock(ahead=dict.fromkeys(ahead)), *(Mock() for _ in range(10)), arrived=Mock())
+    context.guide.newest = None
+    downloads = PlanDownload(context, Mock(ahead=dict.fromkeys(ahead)))
 
     async def main():
         now, seconds = asyncio.get_running_loop().time, []
         while fetcher.blobs < 10:
             began = now()
             with contextlib.suppress(TransportError):
-                await catch_up._fetch_checkpoint(Mock(offered={"donor": None}), Mock(hashes=bytes(320)), {})
+                await downloads._fetch_checkpoint(Mock(offered={"donor": None}), Mock(hashes=bytes(320)), {})
             seconds.append(now() - began)
         return seconds
 
