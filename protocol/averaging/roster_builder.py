@@ -14,7 +14,7 @@ from atoll.protocol.rules.commits import check_body, new_votes, within_allowance
 from atoll.protocol.rules.cost import Link, Load, Relay, Routes, cut, divide
 from atoll.protocol.rules.deadline import ASSUMED, deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.pace import Pacing, Slack, choose_pace
+from atoll.protocol.rules.pace import Pacing, Slack, choose_pace, most_slow
 from atoll.protocol.rules.versions import MERGING_PROTOCOL
 from atoll.protocol.wire.control_messages import Ballot, Enter
 from atoll.protocol.wire.identity import Signer
@@ -157,6 +157,7 @@ def make_seal(
     slack: Slack | None = None,
     relay: Relay | None = None,
     helpers: Sequence[Helper] = (),
+    swarm_size: int = 0,
 ) -> Seal:
     """Build the roster from the coordinator's entry ``own`` and the peers that joined.
 
@@ -175,6 +176,7 @@ def make_seal(
         slack: How long the round may wait for slow members.
         relay: The relay that the members behind NAT use.
         helpers: The helpers that may get a partition.
+        swarm_size: The number of known peers that could be members.
     """
     fragment = layout.due(calling.base.outer_step) if calling.fragment is None else calling.fragment
     wire = layout.wire(fragment, rank)
@@ -193,7 +195,9 @@ def make_seal(
         awaited = list(range(len(members)))
         if rules.pace == "majority" and (select_reducers(awaited) or helpers):
             turn = calling.base.outer_step // layout.fragments
-            pacing = _find_slow_members(members, manifest, wire, slack or Slack(), select_reducers, routes, turn)
+            pacing = _find_slow_members(
+                members, manifest, wire, slack or Slack(), select_reducers, routes, turn, swarm_size
+            )
             awaited = [number for number in awaited if number not in pacing.slow]
             if pacing.slow:
                 limit = Limit(_make_pace(pacing, members, manifest, wire, deadline), rank)
@@ -308,11 +312,15 @@ def _find_slow_members(
     select_reducers: _SelectReducers,
     routes: Routes,
     turn: int,
+    swarm_size: int,
 ) -> Pacing:
     """Return the slow members and their portions. ``turn`` counts the fragment's earlier outer steps."""
     rules = manifest.round
+    # Two peers on their own wait for each other, so that all of their work counts. What a fault has left of a larger
+    # swarm keeps its rounds short, because the others miss a long round when they return, or overtake it.
+    is_remnant = len(members) == 2 < swarm_size and most_slow(2, manifest) > 0
     without_work: list[int] = []
-    if rules.contributors > 1:
+    if rules.contributors > 1 or is_remnant:
         # The round needs a quorum of whole contributions, so tell `choose_pace` which members have none to send.
         without_work = [number for number, member in enumerate(members) if not member.weight]
     return choose_pace(
@@ -326,6 +334,7 @@ def _find_slow_members(
         idle=without_work,
         routes=routes,
         roster=size_of(members) + SEAL_BYTES,
+        is_remnant=is_remnant,
     )
 
 

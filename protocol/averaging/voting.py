@@ -7,6 +7,7 @@ whoever holds enough votes has the commit (``_count``). See docs/spec/protocol.m
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Set
 from dataclasses import dataclass, field
 
 from atoll.protocol.base import waits
@@ -361,7 +362,8 @@ class Voting(EmptyAverages, Gathering):
             return
         count = len(self.members)
         needed = self._votes_needed
-        lost = self._lost_members() | self._overdue_voters()
+        lost = self._lost_members()
+        lost |= self._overdue_voters(lost)
         if self.signed is None and not self._excessive.isdisjoint(self.chunks):
             lost.add(self.me)  # This member abstains. If its vote is needed, leaving tells the others.
         undecided = set(range(count)) - self._voters() - lost
@@ -402,10 +404,11 @@ class Voting(EmptyAverages, Gathering):
             lost -= hidden - self._gone
         return lost
 
-    def _overdue_voters(self) -> set[int]:
+    def _overdue_voters(self, lost: Set[int] = frozenset()) -> set[int]:
         """Return the members whose votes are overdue.
 
-        Votes are due two failure timeouts after our own, plus four times the duration of the all-reduce.
+        Votes are due two failure timeouts after our own, plus four times the duration of the all-reduce. If they are
+        needed only because other members are ``lost``, they are due in the time that a new round would take.
         """
         transfer = 4 * self._all_reduce_seconds
         if self._is_paced:
@@ -414,10 +417,19 @@ class Voting(EmptyAverages, Gathering):
             transfer = max(transfer, self.times.ideal)
             if not all(member.download for member in self.seal.members):  # The ideal time is then only a guess.
                 transfer = max(transfer, self.around.window)
-        waited = self.around.transport.now() - max(self._signed_at, self.around.messenger.epoch)
-        if waited <= waits.VOTE(self.silence) + transfer:
+        patience = waits.VOTE(self.silence) + transfer
+        if self._could_commit_anew(lost):
+            patience = min(patience, self.silence + self.times.ideal)
+        if self.around.transport.now() - max(self._signed_at, self.around.messenger.epoch) <= patience:
             return set()
         return set(range(len(self.members))) - self._voters() - {self.me}
+
+    def _could_commit_anew(self, lost: Set[int]) -> bool:
+        """Return whether a round without the ``lost`` members would need no more votes, and would cost no training."""
+        if not lost or self.signed is None or not self.around.manifest.trains_through:
+            return False
+        voters = len(self.proposals[self.signed].votes.keys() - lost)
+        return voters >= self.around.manifest.round.quorum and 2 * voters > len(self.members) - len(lost)
 
     # --- judging the coordinator of a finished round (docs/spec/protocol.md, Penalties)
 

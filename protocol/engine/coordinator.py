@@ -297,7 +297,7 @@ class Coordinator:
                 # Give up on a silent peer only if it should be sending to us: it reports to us, it acknowledges our
                 # reports as an earlier candidate, or its answer to this call is overdue.
                 should_have_heard = peer in live or self._election.earlier(peer, self._me) or is_late
-                if self._messenger.failing(peer) or (should_have_heard and self._is_silent(peer)):
+                if self._is_unreachable(peer, began) or (should_have_heard and self._is_silent(peer)):
                     calling.answer(peer)
                 may_never_answer = self._may_never_answer(peer, live)
                 if is_late and may_never_answer and self._is_quorum(calling, own_entry):
@@ -329,6 +329,12 @@ class Coordinator:
         deadline = began + min(self._silence + 2 * slowest_step, waits.LONGEST_CALL(self._silence))
         # Freezing a large model can use up that time, here and at the invited peers, so allow some after our freeze.
         return max(deadline, frozen_at + waits.REPEAT(self._silence))
+
+    def _is_unreachable(self, peer: PeerId, began: float) -> bool:
+        """Return whether an invitation cannot have arrived. A peer that has just restarted gets it on a new stream."""
+        may_be_back = self._manifest.trains_through and not self._is_silent(peer)
+        is_redialling = may_be_back and self._transport.now() - began < waits.BRIEF(self._silence)
+        return self._messenger.failing(peer) and not is_redialling
 
     def _is_silent(self, peer: PeerId) -> bool:
         # Silence counts from the peer's last message, which may predate the invitation.
@@ -533,6 +539,7 @@ class Coordinator:
             slack=self._trigger.slack(),
             relay=self._context.relay_of(members),
             helpers=self._runner.ratings.believe(calling.helpers, members),
+            swarm_size=len(self._directory.candidates()) + 1,
         )
         sealed = Sealed(seal, self._signer.sign(seal_bytes(hash_of(seal))))
         included = [PeerId(peer) for peer in seal.peers]

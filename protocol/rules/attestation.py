@@ -90,7 +90,8 @@ def expected_members(seal: Seal) -> frozenset[int]:
     if seal.pace is None:
         return with_weight
     uploads = [link.upload for link in links_of(seal.members)]
-    majority_upload = sorted(uploads, reverse=True)[len(uploads) // 2]
+    # The slower of two members is compared with the other one, and not with itself.
+    majority_upload = sorted(uploads, reverse=True)[len(uploads) // 2 if len(uploads) > 2 else 0]
     chunks = sum(part.count for part in seal.parts)
     excused: set[int] = set()
     for member, portion in seal.slow.items():

@@ -1,7 +1,7 @@
 """Lets a round run at the pace of its faster majority (docs/spec/protocol.md, Slow members).
 
-Who is slow, and the advised rates, are local policy. Only :func:`check_pace`, :func:`course_of` and :class:`Course` are
-consensus.
+Who is slow, and the advised rates, are local policy. Only :func:`check_pace` with :func:`most_slow`,
+:func:`course_of` and :class:`Course` are consensus.
 
 The coordinator lists the members whose links would delay the round as *slow*, and allots each as many chunks as its
 uplink carries while the others average. A slow member's chunks are the last that each reducer averages, so they have
@@ -26,6 +26,7 @@ from .cost import Load as Load
 from .cost import completed as completed
 from .cost import ideal_time as ideal_time
 from .deadline import SLOWEST
+from .manifest import Manifest
 
 SPARE = 0.03
 """A round may always wait for slow members for this share of the training time between two rounds.
@@ -116,8 +117,9 @@ def choose_pace(
     idle: Container[int] = (),
     routes: Routes = DIRECT,
     roster: float = 0.0,
+    is_remnant: bool = False,
 ) -> Pacing:
-    """Find the slow members of a roster, who are always a minority, and allot them their chunks.
+    """Find the slow members of a roster, who are a minority or one of a remnant, and allot them their chunks.
 
     Args:
         links: The stated rates of each member.
@@ -131,11 +133,16 @@ def choose_pace(
         idle: The members without a contribution.
         routes: The relay and the helpers.
         roster: The bytes of the roster, with which each stream to a reducer begins.
+        is_remnant: Whether the roster is two peers of a larger swarm, and one of them :func:`may be slow <most_slow>`.
     """
     links = completed(links)
     own_seconds = [link_seconds(link, load) for link in links]  # to send one contribution, or receive one average
     everyone = sorted(range(len(links)), key=lambda member: own_seconds[member])
-    majority = _faster_majority(everyone, contributors, idle)
+    majority = _faster_members(everyone, 1 if is_remnant else len(links) // 2 + 1, contributors, idle)
+    if is_remnant:
+        # The round needs both votes, so it lasts until the slower member has the averages.
+        downloading = load.average / links[everyone[-1]].download
+        slack = slack._replace(window=max(slack.window, downloading))
 
     # The round waits for the majority, and for each other member that would hardly delay it.
     majority_seconds = _majority_seconds(links, load, majority, everyone, reducers, routes)
@@ -174,10 +181,10 @@ def choose_pace(
     return Pacing(seconds, spare, portions)
 
 
-def _faster_majority(everyone: list[int], contributors: int, idle: Container[int]) -> list[int]:
-    """Return the shortest start of ``everyone`` that is a majority and has ``contributors`` members with work."""
+def _faster_members(everyone: list[int], count: int, contributors: int, idle: Container[int]) -> list[int]:
+    """Return the shortest start of ``everyone`` that has ``count`` members, and ``contributors`` with work."""
     contributor_places = [place for place, member in enumerate(everyone) if member not in idle]
-    last_place = max([len(everyone) // 2, *contributor_places[:contributors]])
+    last_place = max([count - 1, *contributor_places[:contributors]])
     return everyone[: last_place + 1]
 
 
@@ -214,7 +221,18 @@ def _portion(carried_bytes: float, load: Load, roster_bytes: float, streams: int
     return max(int(min(chunks, load.chunks)), 1)
 
 
-def check_pace(seal: Seal, longest: float) -> None:
+def most_slow(members: int, manifest: Manifest) -> int:
+    """Return how many members of a roster may be slow.
+
+    A minority without partitions cannot keep the others from committing, nor leave most chunks to a dishonest quarter.
+    Two members need each other anyway and are not clipped, so one may be slow if a single contributor is enough.
+    """
+    if members == 2 and manifest.trains_through and manifest.round.contributors == 1:
+        return 1
+    return (members - 1) // 2
+
+
+def check_pace(seal: Seal, manifest: Manifest, longest: float) -> None:
     """Raise :class:`PeerMisbehaved` if the slow members of a roster break the rules.
 
     ``longest`` is the deadline that the roster would have if it waited for them.
@@ -223,9 +241,8 @@ def check_pace(seal: Seal, longest: float) -> None:
         return
     slow = [portion.member for portion in seal.pace.slow]
     chunks = sum(part.count for part in seal.parts)
-    # As a minority without partitions, slow members cannot keep the others from committing.
     is_ascending = slow == sorted(set(slow))
-    if not is_ascending or slow[-1] >= len(seal.members) or 2 * len(slow) >= len(seal.members):
+    if not is_ascending or slow[-1] >= len(seal.members) or len(slow) > most_slow(len(seal.members), manifest):
         raise PeerMisbehaved("slow members that are no minority of the roster, in order", seal.coordinator)
     if any(part.reducer in slow for part in seal.parts):
         raise PeerMisbehaved("a slow member that reduces", seal.coordinator)

@@ -9,6 +9,7 @@ import pytest
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.engine.coordinator import Coordinator
 from atoll.protocol.engine.round_runner import RoundRunner
+from atoll.protocol.rules.commits import contributed
 from atoll.protocol.wire.control_messages import Ping, Voided
 from atoll.protocol.wire.messages import hash_of
 
@@ -86,3 +87,22 @@ def test_a_restarted_peer_leaves_its_earlier_roster_even_while_it_is_calling(mon
 
     play(swarm, main())
     assert [(peer, type(message), message.roster) for peer, message in sent] == [("sim-other", Voided, bytes(32))]
+
+
+def test_two_peers_that_a_fault_has_left_do_not_wait_for_the_slower_uplink():
+    swarm = elastic_swarm([0.2] * 4, rules={"check": True}, parameters=1 << 17, bandwidth=160_000)
+    swarm.hosts["p1"].bandwidth(upload=16_000, download=160_000)
+
+    async def main():
+        await until(lambda: any(seal.slow for seal in swarm.seals.values()))
+        await until(lambda: swarm.best.outer_step >= 2)
+        swarm.crash("p2", power_cut=True)
+        swarm.crash("p3", power_cut=True)
+        height = swarm.best.height
+        await until(lambda: swarm.best.height >= height + 2)
+
+    play(swarm, main())
+    body = swarm.commits[swarm.best.id].body
+    fast, slow = contributed(body.seal, body.chunks, swarm.layout)
+    assert fast == 1
+    assert 0 < slow < 0.7

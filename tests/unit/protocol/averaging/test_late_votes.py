@@ -7,6 +7,7 @@ import pytest
 
 from atoll.protocol.wire.messages import GENESIS, Member, Part, Seal
 
+from ..rules.counted_runs import run_of
 from .bare_round import RUN, round_of
 
 SILENCE = RUN.round.silence
@@ -37,6 +38,27 @@ def test_when_votes_are_given_up(download, timeouts, is_overdue):
         return signed_round(download, timeouts * SILENCE)._overdue_voters()
 
     assert bool(asyncio.run(overdue())) == is_overdue
+
+
+@pytest.mark.parametrize(
+    ("voters", "lost", "overlap", "is_overdue"),
+    [
+        pytest.param([0, 1], {2}, 50, True, id="two of the three that remain have voted"),
+        pytest.param([0, 1], set(), 50, False, id="a new round would need a third vote too"),
+        pytest.param([1], {2}, 50, False, id="or a second"),
+        pytest.param([0, 1], {0}, 50, False, id="a voter is lost"),
+        pytest.param([0, 1], {2}, 0, False, id="the members stand still during a new round"),
+    ],
+)
+def test_a_vote_is_given_up_sooner_if_a_new_round_could_do_without_it(voters, lost, overlap, is_overdue):
+    async def overdue():
+        current = signed_round(1e6, 1.5 * SILENCE)
+        current.around.manifest = run_of(rules={"inner_steps": 50, "overlap": overlap})
+        current.signed = b"body"
+        current.proposals[b"body"] = Mock(votes=dict.fromkeys(voters, b"signature"))
+        return current._overdue_voters(lost)
+
+    assert (3 in asyncio.run(overdue())) == is_overdue
 
 
 @pytest.mark.parametrize(("signed", "is_blamed"), [(4.9, True), (2, False)], ids=["at once", "long after"])

@@ -494,3 +494,18 @@ def test_a_candidate_whose_call_has_failed_is_not_blamed_for_not_calling(has_pas
     for peer in PEERS if has_passed else ():
         election.passed(peer, 1)
     assert election.idle_before(SECOND) == idle
+
+
+@pytest.mark.parametrize(
+    ("overlap", "joins_after", "is_member"),
+    [
+        pytest.param(50, 0.7, True, id="it has restarted, and answers over a new stream"),
+        pytest.param(50, 1.5, False, id="which is worth a fifth of a failure timeout"),
+        pytest.param(0, 0.7, False, id="unless the others stand still"),
+    ],
+)
+def test_how_long_a_peer_whose_stream_has_broken_has_to_answer(overlap, joins_after, is_member):
+    leader = Candidate(LEADER, overlap=overlap)
+    leader.context.messenger.failing = lambda peer: peer == LAST
+    leader.joins_after[LAST] = joins_after
+    assert (LAST in leader.call().peers) == is_member

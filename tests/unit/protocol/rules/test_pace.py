@@ -10,6 +10,7 @@ from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.engine.link_report import LinkReport
 from atoll.protocol.membership.bandwidth import Account, Rates, Reading
+from atoll.protocol.rules.attestation import expected_members
 from atoll.protocol.rules.commits import check_seal
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.pace import Slack, course_of
@@ -20,16 +21,15 @@ RUN = Manifest.make("pace", parameters=100 << 16, theta0="0" * 64, state={"chunk
 FAST = 1e6
 
 
-def sealed(*links, hidden=(), is_relayed=False, slack=None, run=RUN):
+def sealed(*links, hidden=(), is_relayed=False, slack=None, run=RUN, swarm_size=0):
     """Seal members with these upload rates, or pairs of upload and download."""
     pairs = [link if isinstance(link, tuple) else (link, FAST) for link in links]
     own, *others = (Member(str(n), bytes(16), 1, 1, 0, *pair, n not in hidden) for n, pair in enumerate(pairs))
     calling = Calling(
         bytes(16), 1, GENESIS, set(), entered={m.peer: m for m in others}, seen=Shown(run, run.layout, None)
     )
-    seal = make_seal(
-        calling, own, coordinator="0", manifest=run, layout=run.layout, is_relayed=lambda _: is_relayed, slack=slack
-    )
+    options = {"is_relayed": lambda _: is_relayed, "slack": slack, "swarm_size": swarm_size}
+    seal = make_seal(calling, own, coordinator="0", manifest=run, layout=run.layout, **options)
     check_seal(decode(encode(seal), Seal), run, run.layout)
     return seal
 
@@ -54,6 +54,43 @@ def test_only_a_minority_whose_links_would_delay_the_round_is_slow(links, slow):
     seal = sealed(*links)
     assert seal.slow == slow
     assert not set(reducers(seal)) & slow.keys()
+
+
+def new_run(nodes=2, overlap=50):
+    """Return a run whose update has 6.6 MB. With this overlap, its nodes train through rounds."""
+    rules = {"nodes": nodes, "by": "tokens", "every": 400, "grace": 0.0, "robust": True, "allowance": 1}
+    rules |= {"inner_steps": 50, "overlap": overlap}
+    return RUN.replace(round=rules, inner={"batch": 1}, budget={"rounds": 20, "by": "tokens"})
+
+
+@pytest.mark.parametrize(
+    ("run", "swarm_size", "slow"),
+    [
+        pytest.param(new_run(), 4, [1], id="a fault has left two of four"),
+        pytest.param(new_run(), 2, [], id="they are the whole swarm"),
+        pytest.param(new_run(nodes=4), 4, [], id="the run needs two contributors"),
+        pytest.param(new_run(overlap=0), 4, [], id="the nodes pause for rounds"),
+    ],
+)
+def test_when_one_of_two_members_is_slow(run, swarm_size, slow):
+    seal = sealed(FAST, FAST / 20, slack=Slack(30, 30, 30), run=run, swarm_size=swarm_size)
+    assert list(seal.slow) == slow
+    assert expected_members(seal) == {0, 1} - set(slow)
+
+
+@pytest.mark.parametrize("run", [new_run(nodes=4), new_run(overlap=0)])
+def test_other_runs_refuse_a_slow_member_among_two(run):
+    run = run.replace(name="other")
+    seal = sealed(FAST, FAST / 20, slack=Slack(30, 30, 30), run=new_run(), swarm_size=4)
+    with pytest.raises(PeerMisbehaved, match=r"no minority|fewer than a quorum"):
+        check_seal(change(seal, run=run.run_id), run, run.layout)
+
+
+def test_a_round_of_two_lasts_until_the_slow_member_has_the_averages():
+    links = FAST, (FAST / 20, FAST / 10)
+    seal = sealed(*links, slack=Slack(10, 10, 10), run=new_run(), swarm_size=4)
+    assert seal.spare == pytest.approx(66, rel=0.05)
+    assert 40 < seal.slow[1] < 50
 
 
 def test_a_slow_link_does_not_extend_the_deadline():
