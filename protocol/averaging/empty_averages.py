@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.errors import Fault, RoundVoid
 from atoll.protocol.rules.attestation import expected_members
 from atoll.protocol.wire.transport import PeerId
@@ -68,7 +69,9 @@ class EmptyAverages(Checking):
         return sorted(reducers - {self.me})
 
     def _are_enough_contributors_alive(self) -> bool:
-        alive = [member for member in expected_members(self.seal) if self._alive(member)]
+        # A reducer gives a member up before this peer does, if it has waited for longer or was told of the crash.
+        suspicious = waits.SUSPICIOUS(self.silence)
+        alive = [member for member in expected_members(self.seal) if self._absent(member) <= suspicious]
         if not alive:
             return False
         return self._notary is None or self._notary.is_enough(alive)

@@ -142,6 +142,9 @@ class LinkMeter:
         due = self._chunks_due()
         delivered = self._chunks_delivered(commit)
         is_portion = 0 < due < self._chunk_count
+        if is_portion and commit is not None:
+            # No chunk depends on a portion, so an empty one is the fault of others and says nothing about this link.
+            delivered += sum(not any(entry.contributors) for entry in commit.body.chunks)
 
         is_upload_late = delivered < due
         is_download_late = not account.whole or account.seconds > self.committed_at + waits.LATENCY(self._silence)

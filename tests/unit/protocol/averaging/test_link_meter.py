@@ -32,6 +32,7 @@ def readings(
     sent=12_000,
     received=(),
     delivered=12,
+    empty=0,
     seconds=6.0,
     committed_at=6.0,
     load=1.0,
@@ -39,7 +40,8 @@ def readings(
 ):
     """Return the readings after ``receipts`` of (seconds, bytes), and ``received`` totals of (seconds, bytes).
 
-    The commit includes the member in ``delivered`` chunks. With ``committed_at=None``, the round is aborted.
+    The commit includes the member in ``delivered`` chunks, and has ``empty`` ones without anybody. With
+    ``committed_at=None``, the round is aborted.
     """
     uploads = [stated if number == me or others is None else others for number in range(5)]
     members = [Member(str(n), bytes(16), weight, 1, 0, upload, 0.0, True) for n, upload in enumerate(uploads)]
@@ -54,7 +56,8 @@ def readings(
     commit = None
     if committed_at is not None:
         meter.committed_at = committed_at
-        chunks = [ChunkEntry(bytes(32), bitmap([me] if index < delivered else [], 5)) for index in range(12)]
+        contributors = [[me]] * delivered + [[]] * empty + [[(me + 1) % 5]] * (12 - delivered - empty)
+        chunks = [ChunkEntry(bytes(32), bitmap(members, 5)) for members in contributors]
         commit = SimpleNamespace(body=SimpleNamespace(chunks=chunks))
     account = Account(seal, me, 1000.0, 1000.0, seconds, 0, 0, whole=commit is not None, load=load)
     return meter.readings(account, commit, is_fruitless=is_fruitless)
@@ -137,3 +140,9 @@ def test_slow_helpers_do_not_lower_a_stated_upload_and_one_member_cannot_raise_i
     for part, (at, size) in zip(parts, RECEIPTS, strict=True):
         meter.acknowledged(part.reducer, size, at, sent=12_000)
     assert meter._acknowledged_rate(is_portion=False) == rate
+
+
+@pytest.mark.parametrize(("empty", "is_limit"), [(2, False), (1, True)])
+def test_a_portion_is_not_late_for_the_chunks_that_nobody_is_in(empty, is_limit):
+    upload, _ = readings(SLOW, stated=600.0, delivered=2, empty=empty)
+    assert upload.is_limit == is_limit
