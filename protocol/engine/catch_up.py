@@ -30,9 +30,9 @@ from .head_tracker import HeadTracker
 from .island_control import IslandControl
 from .island_update import IslandUpdate
 from .past_rosters import RECENT
-from .plan_download import MAX_DONORS as MAX_DONORS
-from .plan_download import Overruled, PlanDownload, having
-from .plan_download import T as T  # a released name
+from .peer_parts.plan_download import MAX_DONORS as MAX_DONORS
+from .peer_parts.plan_download import Overruled, PlanDownload, having
+from .peer_parts.plan_download import T as T  # a released name
 from .recent_commits import RecentCommits
 from .restore_state import StateRestorer
 from .round_runner import RoundRunner

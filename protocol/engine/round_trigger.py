@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import math
 from enum import Enum
+from itertools import takewhile
 from statistics import median_low
 from typing import NamedTuple
 
@@ -114,6 +115,8 @@ class RoundTrigger:
             return None
         live = self._peer_progress.live()
         due = self._due_round(live)
+        if due is None and self._may_be_cut_off(live):
+            self._election.pass_turn()
         if due is None or not self._leads(live):
             return None
         return due
@@ -306,6 +309,21 @@ class RoundTrigger:
             if not self._reached(due_since + waits.LATENCY(self._silence)):
                 return False
         return True
+
+    def _may_be_cut_off(self, live: dict[PeerId, Report]) -> bool:
+        """Return whether it is our turn, but we do not hear half of the last roster, and another candidate may.
+
+        Without their tokens, the round would become due for us long after the others have begun to wait for our call.
+        """
+        if not self._manifest.trains_through or self._me in self._election.voids or len(live) < 2:
+            return False
+        members = [PeerId(member.peer) for member in self._rosters.members]
+        others = [peer for peer in members if peer != self._me]
+        silent = sum(self._messenger.silent_for(peer, float("-inf")) > self._silence for peer in others)
+        if self._me not in members or 2 * silent < len(members):
+            return False
+        ahead = takewhile(lambda peer: peer != self._me, self._election.ordered())
+        return not any(map(self._may_still_call, ahead))
 
     def _may_still_call(self, peer: PeerId) -> bool:
         """Return whether a candidate is alive at our head, or is still within its failure timeout for showing that."""

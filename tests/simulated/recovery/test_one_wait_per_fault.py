@@ -53,6 +53,21 @@ def test_a_first_candidate_whose_trainer_hangs_lets_the_next_one_call():
     play(swarm, main())
 
 
+def test_a_first_candidate_that_hears_only_half_of_the_roster_lets_the_next_one_call():
+    swarm, sealed = elastic_swarm([0.3] * 4, rules={"every": 8000}), []
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        await all_at(swarm, 2)
+        await asyncio.sleep(0.1)
+        first, _, *cut_off = candidates(swarm)
+        swarm.network.cut(first, cut_off)
+        sealed.append(await next_seal(swarm))
+
+    play(swarm, main())
+    assert len(sealed[0].members) == 4
+
+
 def test_a_first_candidate_that_hears_nobody_is_not_waited_for():
     swarm = elastic_swarm([0.1] * 5)
 

@@ -87,8 +87,8 @@ def test_a_failed_catch_up_frees_the_state_that_it_built(monkeypatch):
             await asyncio.sleep(0.1)
         swarm.add("late")
         await asyncio.sleep(0.01)
-        catching_up = swarm.life("late").peer._catch_up
-        fetch = catching_up._fetch
+        download = swarm.life("late").peer._catch_up._download
+        fetch = download._fetch
 
         async def fail_once(plan, step):
             if not failures and plan.checkpoint is not None and step is not plan.steps[0]:
@@ -96,7 +96,7 @@ def test_a_failed_catch_up_frees_the_state_that_it_built(monkeypatch):
                 raise TransportError("the link broke")
             return await fetch(plan, step)
 
-        catching_up._fetch = fail_once
+        download._fetch = fail_once
         await asyncio.sleep(15)
         return len(alive(replicas))
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from atoll.protocol.engine.catch_up import MAX_DONORS, CatchUp
-from atoll.protocol.engine.plan_download import Overruled
+from atoll.protocol.engine.peer_parts.plan_download import Overruled
 from atoll.protocol.sync.plan import Plan, Start
 
 from ..rules.counted_runs import commit

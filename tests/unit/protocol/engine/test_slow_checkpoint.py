@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from atoll.protocol.base.errors import TransportError
-from atoll.protocol.engine.plan_download import PlanDownload
+from atoll.protocol.engine.peer_parts.plan_download import PlanDownload
 from atoll.protocol.sim.loop import run
 
 

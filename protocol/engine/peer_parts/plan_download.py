@@ -1,4 +1,4 @@
-"""Downloads the checkpoint and the averages of a sync plan, for :mod:`.catch_up`.
+"""Downloads the checkpoint and the averages of a sync plan, for :mod:`..catch_up`.
 
 It chooses whom to ask, and gives a download up once that has become pointless.
 """
@@ -13,16 +13,15 @@ from typing import Any, TypeVar
 
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import Fault, TransportError
+from atoll.protocol.engine.context import Context
+from atoll.protocol.engine.head_tracker import HeadTracker
+from atoll.protocol.engine.link_report import STATE_BYTES
 from atoll.protocol.rules.deadline import ASSUMED, encoded_size
 from atoll.protocol.storage.checkpoints import split
 from atoll.protocol.sync.fetcher import Plan, Start, Step
 from atoll.protocol.sync.server import Declined
 from atoll.protocol.wire.messages import Head, better
 from atoll.protocol.wire.transport import PeerId
-
-from .context import Context
-from .head_tracker import HeadTracker
-from .link_report import STATE_BYTES
 
 T = TypeVar("T")
 
