@@ -142,9 +142,8 @@ class LinkMeter:
         due = self._chunks_due()
         delivered = self._chunks_delivered(commit)
         is_portion = 0 < due < self._chunk_count
-        if is_portion and commit is not None:
-            # No chunk depends on a portion, so an empty one is the fault of others and says nothing about this link.
-            delivered += sum(not any(entry.contributors) for entry in commit.body.chunks)
+        if commit is not None:
+            delivered += self._chunks_emptied_by_others(commit, is_portion)
 
         is_upload_late = delivered < due
         is_download_late = not account.whole or account.seconds > self.committed_at + waits.LATENCY(self._silence)
@@ -199,6 +198,17 @@ class LinkMeter:
             return 0
         member_count = len(self._seal.members)
         return sum(self._me in members_in(entry.contributors, member_count) for entry in commit.body.chunks)
+
+    def _chunks_emptied_by_others(self, commit: Commit, is_portion: bool) -> int:
+        """Return how many empty chunks cannot be due to this member's uplink.
+
+        No chunk depends on a portion, and a reducer does not send its contribution to its own partition.
+        """
+        chunks = commit.body.chunks
+        if not is_portion:
+            own_parts = [part for part in self._seal.parts if part.reducer == self._me]
+            chunks = [entry for part in own_parts for entry in chunks[part.first : part.first + part.count]]
+        return sum(not any(entry.contributors) for entry in chunks)
 
     def _acknowledged_rate(self, is_portion: bool) -> float:
         """Return the upload rate that the receipts show, or 0 if there is none."""

@@ -270,6 +270,10 @@ def busy_seconds(
     """Like :func:`shared_seconds`, with the links of the members ``awaited`` too. The longest is the round's time."""
     others = len(awaited) - 1
     busy = {member: link_seconds(links[member], load, shares.get(member, 0.0), others) for member in awaited}
+    if len(links) == 2 and not others:
+        # Two members need both votes, so the round lasts until the slow one has the averages.
+        (fast,) = awaited
+        busy[1 - fast] = load.average / min(links[fast].upload, links[1 - fast].download)
     return busy | shared_seconds(load, awaited, shares, routes)
 
 

@@ -138,11 +138,8 @@ def choose_pace(
     links = completed(links)
     own_seconds = [link_seconds(link, load) for link in links]  # to send one contribution, or receive one average
     everyone = sorted(range(len(links)), key=lambda member: own_seconds[member])
-    majority = _faster_members(everyone, 1 if is_remnant else len(links) // 2 + 1, contributors, idle)
-    if is_remnant:
-        # The round needs both votes, so it lasts until the slower member has the averages.
-        downloading = load.average / links[everyone[-1]].download
-        slack = slack._replace(window=max(slack.window, downloading))
+    needs_one = is_remnant and _can_send_portion(links[everyone[-1]], links[everyone[0]])
+    majority = _faster_members(everyone, 1 if needs_one else len(links) // 2 + 1, contributors, idle)
 
     # The round waits for the majority, and for each other member that would hardly delay it.
     majority_seconds = _majority_seconds(links, load, majority, everyone, reducers, routes)
@@ -179,6 +176,11 @@ def choose_pace(
         carried_bytes = MARGIN * upload * (seconds + spare)
         portions[member] = _portion(carried_bytes, load, roster, streams)
     return Pacing(seconds, spare, portions)
+
+
+def _can_send_portion(slower: Link, faster: Link) -> bool:
+    """Return whether one of two members has a far slower uplink, and it is known when it can vote."""
+    return 2 * slower.upload < faster.upload and slower.download < math.inf
 
 
 def _faster_members(everyone: list[int], count: int, contributors: int, idle: Container[int]) -> list[int]:
@@ -243,7 +245,7 @@ def check_pace(seal: Seal, manifest: Manifest, longest: float) -> None:
     chunks = sum(part.count for part in seal.parts)
     is_ascending = slow == sorted(set(slow))
     if not is_ascending or slow[-1] >= len(seal.members) or len(slow) > most_slow(len(seal.members), manifest):
-        raise PeerMisbehaved("slow members that are no minority of the roster, in order", seal.coordinator)
+        raise PeerMisbehaved("slow members that are no minority or one of two, in order", seal.coordinator)
     if any(part.reducer in slow for part in seal.parts):
         raise PeerMisbehaved("a slow member that reduces", seal.coordinator)
     if not all(0 < portion.chunks <= chunks for portion in seal.pace.slow):

@@ -1,1 +1,1 @@
-"""Two parts of ``Peer``: the routing of control messages, and the wait at the end of the run."""
+"""Parts of ``Peer``: the routing of control messages, the downloads of a sync plan, and the wait at the run's end."""

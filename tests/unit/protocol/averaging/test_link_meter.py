@@ -146,3 +146,9 @@ def test_slow_helpers_do_not_lower_a_stated_upload_and_one_member_cannot_raise_i
 def test_a_portion_is_not_late_for_the_chunks_that_nobody_is_in(empty, is_limit):
     upload, _ = readings(SLOW, stated=600.0, delivered=2, empty=empty)
     assert upload.is_limit == is_limit
+
+
+@pytest.mark.parametrize(("me", "is_limit"), [(2, False), (0, True)], ids=["its own partition", "another's"])
+def test_a_reducer_is_not_late_for_its_own_empty_chunks(me, is_limit):
+    upload, _ = readings(me, stated=6000.0, delivered=8, empty=4)
+    assert upload.is_limit == is_limit

@@ -12,8 +12,10 @@ from atoll.protocol.engine.link_report import LinkReport
 from atoll.protocol.membership.bandwidth import Account, Rates, Reading
 from atoll.protocol.rules.attestation import expected_members
 from atoll.protocol.rules.commits import check_seal
+from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.pace import Slack, course_of
+from atoll.protocol.rules.round_times import times_of
 from atoll.protocol.wire.messages import GENESIS, Limit, Member, Pace, Portion, Seal, decode, encode
 
 change = msgspec.structs.replace
@@ -87,10 +89,20 @@ def test_other_runs_refuse_a_slow_member_among_two(run):
 
 
 def test_a_round_of_two_lasts_until_the_slow_member_has_the_averages():
-    links = FAST, (FAST / 20, FAST / 10)
-    seal = sealed(*links, slack=Slack(10, 10, 10), run=new_run(), swarm_size=4)
-    assert seal.spare == pytest.approx(66, rel=0.05)
+    seal = sealed(FAST, (FAST / 20, FAST / 10), slack=Slack(10, 10, 10), run=new_run(), swarm_size=4)
+    times = times_of(seal, new_run(), Relay(), usual=10.0)
+    assert times.ideal == pytest.approx(66, rel=0.05)
+    assert times.deadline > 4 * times.ideal
     assert 40 < seal.slow[1] < 50
+
+
+@pytest.mark.parametrize(
+    "links",
+    [(FAST / 10, FAST / 10), (FAST / 10, FAST / 11), ((0.0, 0.0), (0.0, 0.0)), (FAST, (FAST / 20, 0.0))],
+    ids=["equal links", "similar links", "unknown links", "an unknown downlink"],
+)
+def test_two_members_wait_for_each_other_unless_one_uplink_is_far_slower(links):
+    assert sealed(*links, slack=Slack(1, 1, 1), run=new_run(), swarm_size=4).slow == {}
 
 
 def test_a_slow_link_does_not_extend_the_deadline():
