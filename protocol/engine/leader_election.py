@@ -460,6 +460,7 @@ class LeaderElection:
         self._waited_in_vain.pop(coordinator, None)
         if coordinator == self._me:
             self._unwanted_until = 0
+            return  # A peer that was busy with our round has entered it, and is excused for that.
         for peer, claim in self._busy_claims.items():
             if claim.coordinator == coordinator:
                 self._penalties.excuse(peer, Role.MEMBER)

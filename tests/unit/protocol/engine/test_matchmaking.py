@@ -509,3 +509,14 @@ def test_how_long_a_peer_whose_stream_has_broken_has_to_answer(overlap, joins_af
     leader.context.messenger.failing = lambda peer: peer == LAST
     leader.joins_after[LAST] = joins_after
     assert (LAST in leader.call().peers) == is_member
+
+
+@pytest.mark.parametrize(("named", "is_excused"), [(SECOND, True), (LEADER, False)], ids=["another", "ourselves"])
+def test_a_commit_excuses_a_claim_to_be_busy_unless_we_have_led_that_round(named, is_excused):
+    leader = Candidate(LEADER)
+    calling = Calling(b"n" * 16, 11, leader.context.head, {LAST}, busy={LAST: named}, seen=Mock())
+    leader.election.note_busy(calling)
+
+    leader.election.committed(named)
+
+    assert leader.context.penalties.has(LAST, Role.MEMBER) != is_excused
