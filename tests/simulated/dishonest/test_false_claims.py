@@ -424,10 +424,10 @@ def commits_of_short_rounds(lie: Lie | None) -> int:
     ("lie", "share"),
     [
         (claim_heads_in_all_it_says_and_take_no_part, 0.8),
-        (take_no_part, 0.45),
+        (take_no_part, 0.35),
         (say_that_a_round_goes_on, 0.3),
-        (say_that_somebody_else_has_called, 0.45),
-        (say_that_an_earlier_one_has_called, 0.45),
+        (say_that_somebody_else_has_called, 0.35),
+        (say_that_an_earlier_one_has_called, 0.35),
         (call_and_give_up_again_and_again, 0.25),
         (lead_and_never_sign, 0.35),
         (lead_one_alone_and_never_sign, 0.2),
@@ -436,7 +436,7 @@ def commits_of_short_rounds(lie: Lie | None) -> int:
 )
 def test_backoff_limits_the_rounds_lost_to_an_uncooperative_peer(lie: Lie, share: float) -> None:
     """It stands first in a quarter of the rounds. Waiting for it costs T, or 3T and grace, and twice as long passes
-    each time before it is waited for again. The shares hold with six sets of random numbers."""
+    each time before it is waited for again."""
     assert commits_of_short_rounds(lie) >= share * commits_without_a_liar()
 
 

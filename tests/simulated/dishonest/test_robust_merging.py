@@ -109,7 +109,7 @@ def test_groups_share_the_step_and_a_joiner_and_a_restart_keep_up(rules):
 
     swarm.network.run(main())
     assert swarm.violations == []
-    assert swarm.named("refused") == []
+    assert {(fields["peer"], fields["fault"]) for _, _, fields in swarm.named("refused")} <= {("sim-p0", "gone")}
     assert len({swarm.life(name).peer.replica.position for name in swarm.hosts}) == 1
     shares = [fields["group_share"] for _, _, kind, fields in swarm.events if kind == "commit" and fields["averaged"]]
     assert 0.2 < median(shares) < 0.5

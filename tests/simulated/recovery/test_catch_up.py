@@ -342,7 +342,7 @@ FLOAT32 = {"name": "float32"}
 @pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("rules", "every"),
-    [({}, 6), ({"overlap": 8}, 6), ({"overlap": 8, "merge": "eager"}, 6), ({"fragments": 3}, 12),
+    [({}, 6), ({"overlap": 8}, 6), ({"overlap": 8, "merge": "eager"}, 6), ({"fragments": 3}, 9),
      ({"fragments": 2, "overlap": 10, "stale": "shorten"}, 12), ({"stale": "shorten"}, 6),
      ({"stale": "drop", "max_age": 20}, 6)],
 )  # fmt: skip

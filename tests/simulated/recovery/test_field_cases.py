@@ -57,14 +57,14 @@ def test_the_run_does_not_restart_from_step_0_when_the_serving_peer_dies(
             swarm.restart(name)
         monkeypatch.setattr(Fetcher, fetching, strike)
 
-    async def strike(*arguments: Any) -> Any:
+    async def strike(*arguments: Any, **options: Any) -> Any:
         if not known:
             known.append(swarm.named("commit")[-1][2])
             loop.kernel_at(loop.time(), swarm.crash, "a")
             loop.kernel_at(loop.time() + away, swarm.restart, "a")
             # Without any state they wait for the run that they have seen, which the bound does not count.
             swarm.network.faults.append(Fault(at, loop.time() + away, frozenset(joiners)))
-        return await fetch(*arguments)
+        return await fetch(*arguments, **options)
 
     loop.kernel_at(at, wipe)
     run(swarm, at + away + 40)

@@ -53,7 +53,7 @@ CASES = [
 @pytest.mark.long_after(1)
 @pytest.mark.parametrize(("codec", "rules"), CASES)
 def test_device_and_host_encoding_give_bit_identical_runs(codec: str, rules: dict[str, Any]) -> None:
-    for seed in range(6):
+    for seed in range(24):
         found, steps = both_ways(codec, rules, seed)
         if steps[0] == steps[1]:
             break

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from dataclasses import replace
 
 import pytest
@@ -78,22 +79,28 @@ def test_all_take_the_same_steps_and_follow_a_card_that_slows_down(rules):
 @pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("present", "rules"),
-    [(2, {}), (8, {}), (4, {"fragments": 2, "overlap": 5}), (6, {"nodes": 0, "max_group": 3})],
+    [(2, {}), (8, {}), (4, {"fragments": 2, "overlap": 5})],
 )
 def test_the_budget_holds_for_any_number_of_nodes(present, rules):
-    run = planned(
-        2, rounds=16, max_group=8, **{key: value for key, value in rules.items() if key in ("fragments", "overlap")}
-    )
-    run = run.replace(round=rules, outer={"group_scaling": True})
-    swarm = started(run, [0.2 if run.round.nodes else 0.8] * present)
+    run = planned(2, rounds=16, max_group=8, **rules).replace(outer={"group_scaling": True})
+    swarm = started(run, [0.2] * present)
     assert play(swarm)[-1].tokens == pytest.approx(16 * run.round.every, rel=0.03)
     assert warned_of_overshoot(swarm) == []
 
 
 @pytest.mark.long
+def test_groups_that_take_turns_stay_near_a_fixed_budget_and_warn_of_an_excess():
+    run = planned(2, rounds=16).replace(round={"nodes": 0, "max_group": 3}, outer={"group_scaling": True})
+    swarm = started(run, [0.8] * 6)
+    share = play(swarm)[-1].tokens / (16 * run.round.every)
+    assert 0.97 < share < 1.1
+    assert bool(warned_of_overshoot(swarm)) == (share > 1.03)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("rules", [{}, {"fragments": 2, "overlap": 5}])
 def test_the_budget_holds_if_nodes_train_a_round_before_its_call_reaches_them(rules):
-    run = planned(2, rounds=100, robust=False, allowance=0, **rules)
+    run = planned(2, rounds=100, robust=False, allowance=0, **rules).replace(budget={"by": "tokens"})
     swarm = started(run, [0.002] * 3, log=False)
     assert play(swarm)[-1].tokens == pytest.approx(100 * run.round.every, rel=0.03)
     assert warned_of_overshoot(swarm) == []
@@ -263,14 +270,18 @@ def divided_lanes(lanes, rounds, pass_seconds, **rules):
 
 
 @pytest.mark.long
-def test_the_budget_holds_if_the_lanes_of_boxes_train_a_round_before_its_call_reaches_them():
+def test_boxes_warn_if_their_lanes_train_a_round_before_its_call_reaches_them():
+    """A run with stages has a fixed number of rounds, and nobody idles to keep a budget."""
     swarm = divided_lanes(2, 100, 0.0005)
     for name in "abc":
         swarm.add_box(name, 2)
     swarm.network.run(swarm.until(lambda: len(swarm.done) == 6, 600))
-    assert swarm.violations == swarm.named("warning") == []
-    for applied in swarm.applied:
-        assert sum(len(swarm.units[attempt]) for attempt in applied) == pytest.approx(100 * 2 * 6 * 8, rel=0.03)
+    assert swarm.violations == []
+    warnings = [event.fields["message"] for event in swarm.named("warning")]
+    assert len(warnings) == 6
+    excess = sum(len(swarm.units[attempt]) for attempt in swarm.applied[0]) / (100 * 2 * 6 * 8) - 1
+    for message in warnings:
+        assert int(re.search(r"trained (\d+)% more", message)[1]) == pytest.approx(100 * excess, abs=5)
 
 
 def test_a_reversed_update_is_removed_from_its_own_stage_only(monkeypatch):
