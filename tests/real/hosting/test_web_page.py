@@ -24,8 +24,7 @@ ROUNDS = 8
 NAMES = ["<img src=x onerror=alert(1)>", "جزيرة المرجان"]
 
 
-@pytest.mark.slow
-@pytest.mark.early
+@pytest.mark.long
 def test_a_run_with_an_access_list_is_watched_from_start_to_finish(tmp_path: Path) -> None:
     """The bootstrap peer is not on the list, and is polled by nobody, but may poll the others."""
     with place(tmp_path) as here:

@@ -64,7 +64,7 @@ def assert_one_state(nodes):
     assert len({node.last("digest")["digest"] for node in nodes}) == 1
 
 
-@pytest.mark.early
+@pytest.mark.long
 def test_a_float16_card_and_a_cpu_train_adapters(here):
     model = {"source": "hf", "name": str(tiny_models.write_model(here.folder / "model")), "context": 16, "lora_rank": 2}
     nodes = train(here, [["float16"], ["float32"]], model)

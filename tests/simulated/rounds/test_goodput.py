@@ -53,6 +53,7 @@ def test_a_roster_without_late_members_is_not_rejected():
     assert violations(trial_of([USUAL, USUAL, USUAL, late, late, late]), "aborted", "penalised") == []
 
 
+@pytest.mark.long
 def test_a_third_of_slow_members_does_not_make_the_coordinator_unfair():
     slow = replace(USUAL, up=4 * MBIT)
     assert violations(trial_of([USUAL] * 4 + [slow] * 2), "penalised") == []
@@ -97,6 +98,7 @@ def test_a_node_that_restarts_after_clipped_members_have_left_trains_as_much_as_
     assert shares(later, {"p2": 1.0})["no_samples"] < 0.02
 
 
+@pytest.mark.long
 def test_a_round_that_waits_for_slow_links_does_not_make_fast_ones_look_slow():
     slow = replace(USUAL, up=4 * MBIT, down=20 * MBIT)
     assert violations(trial_of([USUAL] * 4 + [slow] * 2), "the run reaches", "does not train") == []
