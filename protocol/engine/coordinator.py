@@ -345,10 +345,13 @@ class Coordinator:
 
         A slow peer's answer may be stuck behind the traffic of the last round, and a penalised peer has ignored
         invitations before. A peer that sends us no reports may not accept us as coordinator, and one that has passed
-        its turn may have a hung trainer.
+        its turn may have a hung trainer. One that has samples but no tokens may be leaving, as after yielding its seat.
         """
+        if peer not in live:
+            return True
+        has_stopped = self._manifest.trains_through and live[peer].leased > 0 and not live[peer].tokens
         is_doubtful = peer in self._election.slow or peer in self._election.voids
-        return is_doubtful or self._penalties.has(peer, Role.MEMBER) or peer not in live
+        return has_stopped or is_doubtful or self._penalties.has(peer, Role.MEMBER)
 
     def _blame_unanswered(self, calling: Calling, heard_after: float) -> None:
         """Stop relying on the peers that were heard late in the call, but have not answered it.

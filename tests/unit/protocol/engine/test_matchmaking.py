@@ -520,3 +520,15 @@ def test_a_commit_excuses_a_claim_to_be_busy_unless_we_have_led_that_round(named
     leader.election.committed(named)
 
     assert leader.context.penalties.has(LAST, Role.MEMBER) != is_excused
+
+
+@pytest.mark.parametrize(
+    ("tokens", "leased", "is_member"),
+    [(0, 100, False), (20, 100, True), (0, 0, True)],
+    ids=["it has stopped training", "it trains", "it needs samples"],
+)
+def test_a_peer_that_neither_brings_nor_needs_anything_is_awaited_only_briefly(tokens, leased, is_member):
+    leader = Candidate(LEADER, overlap=50)
+    leader.live[LAST] = report(tokens=tokens, leased=leased)
+    leader.joins_after[LAST] = 3.9
+    assert (LAST in leader.call().peers) == is_member
