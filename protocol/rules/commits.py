@@ -232,7 +232,7 @@ def _check_deadline(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None
     if seal.pace is not None:
         if rules.pace != "majority":
             raise PeerMisbehaved("slow members, which the manifest does not allow", seal.coordinator)
-        check_pace(seal, manifest, longest=deadline)
+        check_pace(seal, longest=deadline, manifest=manifest)
         deadline = deadline_seconds(seal.members, wire, codec, rules.silence, rules.in_flight, seal.slow) + seal.spare
     elif isinstance(seal.limit, Limit) and not seal.rank:
         # Without a rank or slow members, the limit must be a plain number, so that the roster has only one encoding.

@@ -119,7 +119,7 @@ def choose_pace(
     roster: float = 0.0,
     is_remnant: bool = False,
 ) -> Pacing:
-    """Find the slow members of a roster, who are a minority or one of a remnant, and allot them their chunks.
+    """Find the slow members of a roster, who are a minority or one of two, and allot them their chunks.
 
     Args:
         links: The stated rates of each member.
@@ -223,21 +223,22 @@ def _portion(carried_bytes: float, load: Load, roster_bytes: float, streams: int
     return max(int(min(chunks, load.chunks)), 1)
 
 
-def most_slow(members: int, manifest: Manifest) -> int:
+def most_slow(members: int, manifest: Manifest | None = None) -> int:
     """Return how many members of a roster may be slow.
 
     A minority without partitions cannot keep the others from committing, nor leave most chunks to a dishonest quarter.
     Two members need each other anyway and are not clipped, so one may be slow if a single contributor is enough.
     """
-    if members == 2 and manifest.trains_through and manifest.round.contributors == 1:
+    if members == 2 and manifest is not None and manifest.trains_through and manifest.round.contributors == 1:
         return 1
     return (members - 1) // 2
 
 
-def check_pace(seal: Seal, manifest: Manifest, longest: float) -> None:
+def check_pace(seal: Seal, longest: float, manifest: Manifest | None = None) -> None:
     """Raise :class:`PeerMisbehaved` if the slow members of a roster break the rules.
 
-    ``longest`` is the deadline that the roster would have if it waited for them.
+    ``longest`` is the deadline that the roster would have if it waited for them. Without the run's ``manifest``, they
+    must be a minority.
     """
     if seal.pace is None:
         return

@@ -14,7 +14,7 @@ from atoll.protocol.rules.attestation import expected_members
 from atoll.protocol.rules.commits import check_seal
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.pace import Slack, course_of
+from atoll.protocol.rules.pace import Slack, check_pace, course_of
 from atoll.protocol.rules.round_times import times_of
 from atoll.protocol.wire.messages import GENESIS, Limit, Member, Pace, Portion, Seal, decode, encode
 
@@ -86,6 +86,12 @@ def test_other_runs_refuse_a_slow_member_among_two(run):
     seal = sealed(FAST, FAST / 20, slack=Slack(30, 30, 30), run=new_run(), swarm_size=4)
     with pytest.raises(PeerMisbehaved, match=r"no minority|fewer than a quorum"):
         check_seal(change(seal, run=run.run_id), run, run.layout)
+
+
+def test_without_a_manifest_slow_members_must_be_a_minority():
+    check_pace(sealed(FAST, FAST, FAST, FAST / 20), 600.0)
+    with pytest.raises(PeerMisbehaved, match="no minority"):
+        check_pace(sealed(FAST, FAST / 20, slack=Slack(30, 30, 30), run=new_run(), swarm_size=4), 600.0)
 
 
 def test_a_round_of_two_lasts_until_the_slow_member_has_the_averages():
