@@ -123,7 +123,7 @@ class LinkMeter:
         if self._me not in self._seal.slow:
             self._download = max(self._download, total / max(at, _MIN_SECONDS))
         elif first is None:
-            # A slow member's averages start only when the other members have theirs, so it counts from its first one.
+            # A slow member's averages may start only when the others have theirs, so it counts from its first one.
             self._first_average = _Sample(at, total)
         else:
             self._download = (total - first.total_bytes) / max(at - first.seconds, _MIN_SECONDS)

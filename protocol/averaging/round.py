@@ -26,9 +26,9 @@ from atoll.protocol.base.errors import PeerMisbehaved, PeerSlow, RoundVoid, Tran
 from atoll.protocol.codecs import averages_codec
 from atoll.protocol.membership.bandwidth import Account
 from atoll.protocol.rules.averaged_chunk import hash_chunk, is_empty
-from atoll.protocol.rules.pace import Course, course_of
+from atoll.protocol.rules.pace import MARGIN, Course, course_of
 from atoll.protocol.wire.control_messages import Ballot, Control, Doubt, Ping, Reassign, Receipt, Sealed, Voided
-from atoll.protocol.wire.messages import Commit, Part
+from atoll.protocol.wire.messages import Commit, Part, size_of
 from atoll.protocol.wire.transport import PeerId, Stream
 
 from .all_reduce import PROTOCOL as REDUCE
@@ -218,7 +218,10 @@ class Round(Reassignment, Voting):
     def _forward_seal(self) -> None:
         """Send the seal to the members that have said nothing yet. Its coordinator may have died while sending it."""
         if self.me in self._leader_order[:HERALDS] and self.me not in self._maybe_slow:
-            unheard = [peer for number, peer in enumerate(self.members) if number not in {*self._heard, *self._slow}]
+            # A slow link is spared a second copy while the coordinator is there, whose own copy is then on its way.
+            coordinator = self.peers.index(PeerId(self.seal.coordinator))
+            spared = self._slow if self._absent(coordinator) <= waits.SUSPICIOUS(self.silence) else {}
+            unheard = [peer for number, peer in enumerate(self.members) if number not in {*self._heard, *spared}]
             self.around.messenger.post_all(unheard, Sealed(self.seal, self.signature))
 
     # --- all-reduce
@@ -278,7 +281,8 @@ class Round(Reassignment, Voting):
         window = 0.0
         if part in self.seal.parts:
             window = self.times.ideal + self.times.spare
-        return replace(course_of(self.seal, part, turn), spare=self.times.spare, window=window)
+        course = replace(course_of(self.seal, part, turn), spare=self.times.spare, window=window)
+        return replace(course, is_trained_through=self.around.manifest.trains_through)
 
     def _gate(self, part: Part) -> Callable[[int], Awaitable[None]] | None:
         """Return a function that holds a small partition back, so that it ends together with the largest.
@@ -409,9 +413,8 @@ class Round(Reassignment, Voting):
         """Exchange a partition with its reducer until all averages have arrived, reconnecting while the round lasts."""
         around = self.around
         reducer = self.peers[part.reducer]
-        if self.theta is not None and not self._is_sent_to(part):
+        if self.theta is not None and not self._is_sent_to(part) and self._would_delay_portion():
             # This slow member sends nothing to this partition, so it opens the stream only after its portion is sent.
-            # Each stream begins with the roster, whose bytes could make the portion late.
             self._deferred.add(part.first)
             if not await self._wait_for_portion():
                 return  # The averages exist already, and are fetched by hash.
@@ -456,6 +459,11 @@ class Round(Reassignment, Voting):
                     self._shut(stream)
                     await stream.close()
             await asyncio.sleep(waits.RETRY(self.silence))
+
+    def _would_delay_portion(self) -> bool:
+        """Return whether the rosters with which all of its streams begin exceed the margin of this member's portion."""
+        contribution, _ = self._mean_chunk_sizes()
+        return len(self.seal.parts) * size_of(self.seal) > (1 - MARGIN) * self._slow[self.me] * contribution
 
     async def _wait_for_portion(self) -> bool:
         """Wait for the receipts of this slow member's portion. Return False if a proposal or the outcome came first."""

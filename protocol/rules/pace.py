@@ -271,6 +271,8 @@ class Course:
     spare: float = 0.0
     window: float = 0.0
     """The seconds in which the slow members' portions were planned to arrive, even if the rest finish sooner."""
+    is_trained_through: bool = False
+    """Whether the members train during the round, so that none of them needs its averages before the others."""
 
     def chunk(self, position: int) -> int:
         """Return the index of the chunk at a position."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
+from atoll.protocol.base import waits
 from atoll.protocol.wire.messages import Seal
 
 from .cost import Link, Load, Relay, Routes, busy_seconds, ideal_time, links_of, shares_of
@@ -76,6 +77,9 @@ def times_of(seal: Seal, manifest: Manifest, relay: Relay, usual: float) -> Time
         longest = STRETCH * ideal_time(_raised_to(median_rate, links), load, awaited, reducers, routes.unhelped())
         travel = min(travel, longest + usual)
         spare = min(spare, longest + usual + rules.silence)
+        if manifest.trains_through and seal.slow:
+            # The seal reaches a slow member later than a reducer, so its last chunk would often come just too late.
+            spare += waits.LATENCY(rules.silence)
         coordinator = seal.peers.index(seal.coordinator)
         if busy.get(coordinator, 0.0) > longest:
             hindered = longest + 2 * rules.silence

@@ -200,10 +200,11 @@ class Serving(PartitionState):
     async def _write(self, member: int, stream: Stream, have: int, written: asyncio.Event) -> None:
         """Send a member the averages from chunk ``have`` on as they are finished, and keep-alives in between."""
         sent = Sent()
+        # If the members stand still, a slow one's averages must not compete with those of the others. They then start
+        # when the reducer is idle, because only the portions of slow members are missing.
+        is_served_last = member in self._course.slow and not self._course.is_trained_through
         for index in range(have, self._end):
-            # A slow member's averages must not compete with those of the others. They start when the reducer is
-            # idle, because only the portions of slow members are missing.
-            awaited = max(index, self._before_portions) if member in self._course.slow else index
+            awaited = max(index, self._before_portions) if is_served_last else index
             while awaited not in self._averages:
                 self._check_open()
                 await self._averaged.wait(waits.KEEP_ALIVE(self._silence))
