@@ -142,6 +142,8 @@ class Flights:
         self._all: list[Flight] = []
         self.width = manifest.round.in_flight
         """The maximum number of rounds in flight."""
+        self.lookahead = max(self.width, 2) if manifest.trains_through else self.width
+        """How many commits beyond the head may arrive before the first of them has been applied."""
         self._recent_heads: deque[Head] = deque(maxlen=self.width)
         """This peer's latest heads, including the current one. Invitations that build on them are still valid."""
         self.entering: Entering | None = None
@@ -304,11 +306,12 @@ class Flights:
         return latest
 
     def ahead(self, body: Body, head: Head) -> bool:
-        """Return whether ``body`` could belong to a round in flight after the next one.
+        """Return whether ``body`` could belong to a round after the next one, whose commit may be on its way.
 
-        Its height is then above the next commit's, but not so high that this peer has to catch up.
+        Its height is then above the next commit's, but not so high that this peer has to catch up. If nodes train
+        through rounds, a round for leases can commit while this peer still fetches the averages of the last one.
         """
-        return self.several and head.height + 1 < body.height <= head.height + self.width
+        return head.height + 1 < body.height <= head.height + self.lookahead
 
     # --- in-doubt rounds
 

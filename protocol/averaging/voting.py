@@ -389,6 +389,7 @@ class Voting(EmptyAverages, Gathering):
         """Return the members that have left the round, or have been silent for so long that their vote is given up."""
         count = len(self.members)
         lost = {member for member in self._gone if member < count}  # A helper that has left had no vote.
+        lost.update(filter(self._has_vanished, range(count)))
         patience = waits.CERTAINLY_GONE(self.silence)
         is_transfer_known = all(member.upload for member in self.seal.members if member.weight)
         if self.around.manifest.trains_through and is_transfer_known:

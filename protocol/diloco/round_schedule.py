@@ -18,6 +18,8 @@ MOMENT = 1e-3
 """The shortest wait, in seconds, that is predicted while tokens are still missing."""
 PAUSED = 1e9
 """The ``eta`` of a peer whose training is paused. The peer counts towards the quorum, but is not waited for."""
+STUCK = 2 * PAUSED
+"""The ``eta`` of a peer whose trainer does not answer. It can neither apply a commit nor join a round meanwhile."""
 
 
 class Done(Protocol):

@@ -37,7 +37,7 @@ class CommitInbox:
         self._flights = core.flights
         self._wake = core.agenda.wake
         # The extra room holds all the commits further ahead that a single identity can fabricate.
-        self.commits: deque[tuple[bytes, Commit]] = deque(maxlen=COMMITS + core.flights.width - 1)
+        self.commits: deque[tuple[bytes, Commit]] = deque(maxlen=COMMITS + core.flights.lookahead - 1)
         self._spurned: deque[bytes] = deque(maxlen=64)
         """Ids of commits that are invalid despite a majority of signatures."""
         self._missed: deque[bytes] = deque(maxlen=64)
@@ -82,7 +82,7 @@ class CommitInbox:
         if body.parent == own.id:
             self.commits.append((commit_id, commit))
             self._end_what_it_displaces(commit)
-        elif self._flights.ahead(body, own) and not self._has_twin(body):
+        elif self._flights.ahead(body, own) and not self._has_twin(body) and len(self.commits) != self.commits.maxlen:
             self.commits.append((commit_id, commit))  # The commits before it should arrive soon.
 
     def _end_what_it_displaces(self, commit: Commit) -> None:
@@ -217,10 +217,12 @@ class CommitInbox:
 
     def takes(self, commit: Commit, base: Head, fragment: int | None) -> bool:
         """Return whether a commit on our head takes the outer-step slot of the round for ``base`` and ``fragment``."""
+        if commit.body.parent != self._context.head.id:
+            return False
         if not self._flights.several:
             return True
         # A lease-only commit takes no slot.
-        if not commit.body.chunks or fragment is None or commit.body.parent != self._context.head.id:
+        if not commit.body.chunks or fragment is None:
             return False
         return place(base, fragment, self._layout) == self._context.head.outer_step
 

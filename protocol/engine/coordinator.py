@@ -14,7 +14,7 @@ from collections.abc import Collection
 from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import ResourceError
-from atoll.protocol.diloco.round_schedule import PAUSED
+from atoll.protocol.diloco.round_schedule import PAUSED, STUCK
 from atoll.protocol.rules.commits import lacks_contributors
 from atoll.protocol.wire.connection import has_relay
 from atoll.protocol.wire.control_messages import Assist, Busy, Call, Enter, Heard, Refuse, Release, Report, Sealed
@@ -122,6 +122,7 @@ class Coordinator:
             self._election.pass_over(idle_candidates)
             if await self._may_seal(calling, call, own_entry, chosen):
                 sealed = self._seal(calling, own_entry)
+                self._trigger.note_sealed()
                 if due is Due.LEASES:
                     self._note_lease_round({peer: live[peer] for peer in chosen} | {self._me: own_report}, began)
                 keep_alives.cancel()
@@ -300,8 +301,9 @@ class Coordinator:
                 if self._is_unreachable(peer, began) or (should_have_heard and self._is_silent(peer)):
                     calling.answer(peer)
                 may_never_answer = self._may_never_answer(peer, live)
-                if is_late and may_never_answer and self._is_quorum(calling, own_entry):
-                    if peer in self._election.slow and peer not in calling.busy and not self._is_silent(peer):
+                is_stuck = peer in live and live[peer].eta >= STUCK
+                if (is_stuck or (is_late and may_never_answer)) and self._is_quorum(calling, own_entry):
+                    if peer in self._election.slow and not (is_stuck or peer in calling.busy or self._is_silent(peer)):
                         calling.unanswered.add(peer)  # It gets no penalty, but counts in ``_is_unwanted``.
                     calling.answer(peer)
                 # Stop waiting for a peer that is busy with a penalised coordinator. An honest coordinator would have
@@ -380,12 +382,12 @@ class Coordinator:
             has_time = self._transport.now() + self._silence < began + waits.LONGEST_CALL(self._silence)
             return has_time and not (self._is_unwanted(calling) or self._is_outdated(call) or self._gives_way(calling))
 
-        if not (calling.refused and self._manifest.trains_through and is_worth_it()):
+        if not (self._objectors(calling) and self._manifest.trains_through and is_worth_it()):
             return
         await asyncio.sleep(waits.LATENCY(self._silence))
         if not is_worth_it():
             return
-        refused = sorted(calling.refused)
+        refused = sorted(self._objectors(calling))
         calling.answered.difference_update(refused)
         self._messenger.post_all(refused, call)
         await self._await_others(calling, self._transport.now())
@@ -434,7 +436,7 @@ class Coordinator:
         """
         if self._me in self._election.voids:
             return False
-        missing = set(calling.refused)
+        missing = self._objectors(calling)
         # Peers that we hear but that do not answer count as refusals: our link may work in one direction only. They do
         # not count once another peer's call has failed on this base, because the fault is then more likely theirs.
         if not self._election.voids:
@@ -442,6 +444,10 @@ class Coordinator:
         # Right after a commit, few peers are known to be at our head until they answer.
         peers_with_us = len({*calling.expected, *calling.entered, *calling.refused, *calling.busy}) + 1
         return 3 * len(missing) >= peers_with_us
+
+    def _objectors(self, calling: Calling) -> set[PeerId]:
+        """Return the peers that have refused us. One that has passed its own turn may just have lost its trainer."""
+        return calling.refused - self._election.voids.keys()
 
     def _take_back(self, calling: Calling) -> None:
         """Withdraw our invitation, and let the next candidate call."""

@@ -83,6 +83,8 @@ class Helping:
         self._rounds: dict[bytes, HelperRound] = {}
         self._answered: dict[PeerId, bytes] = {}
         """The last call of each coordinator that got an offer, until its seal arrives."""
+        self.has_answered = False
+        """Whether this process has made an offer, and so may be named in a roster."""
         self._has_warned = False
         self.is_offered = context.island is None and context.transport.caps.is_helper and context.manifest.round.helpers
         """Whether this peer is a helper."""
@@ -93,6 +95,7 @@ class Helping:
         """Answer an invitation with an offer, or decline it."""
         if self._can_help(call):
             self._answered[peer] = call.call
+            self.has_answered = True
             self._context.messenger.post(peer, Assist(call.call, self._rate))
         else:
             self._context.messenger.post(peer, Refuse(call.call, self._context.head))

@@ -236,7 +236,8 @@ class RoundMember:
                 sent_at = self._transport.now()
                 self._messenger.post(coordinator, entry)
             waited = self._transport.now() - entered_at
-            is_silent = self._messenger.silent_for(coordinator, entered_at) > self._silence
+            has_vanished = self._manifest.trains_through and self._messenger.has_vanished(coordinator, entered_at)
+            is_silent = has_vanished or self._messenger.silent_for(coordinator, entered_at) > self._silence
             if is_silent or waited > waits.SEAL(self._silence):
                 if is_silent:
                     self._messenger.give_up(coordinator)

@@ -32,6 +32,7 @@ from atoll.protocol.base.errors import Fault, PeerMisbehaved, PeerSlow, RoundVoi
 from atoll.protocol.base.vectors import Vectors
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.commits import check_seal
+from atoll.protocol.rules.cost import slow_uplinks
 from atoll.protocol.rules.round_slots import place_of
 from atoll.protocol.rules.round_times import times_of
 from atoll.protocol.wire.control_messages import Ballot, Doubt, Ping, Reassign, Receipt, Sealed, Voided
@@ -165,11 +166,17 @@ class RoundRunner:
         if isinstance(message, Ballot) and self._flights.limbo_of(message.roster) is not None:
             self._inbox.merge(message)
             return
-        if isinstance(message, Ping) and not self._has_run and self._island is not None:
+        if isinstance(message, Ping) and self._has_just_started():
             self._pinged[peer] = message.roster
             if self._call_state.awaited is None:  # Otherwise the ping may have overtaken the seal that we await.
                 self._leave_earlier_rosters()
         self._keep_early(self._transport.now(), peer, message)
+
+    def _has_just_started(self) -> bool:
+        """Return whether this peer trains or helps, but this process has been in no round yet."""
+        if self.helping.is_offered:
+            return not self.helping.has_answered
+        return self._island is not None and not self._has_run
 
     def _leave_earlier_rosters(self) -> None:
         """Answer the pings for rosters that name an earlier process of this peer.
@@ -589,6 +596,8 @@ class RoundRunner:
         """Return the peers that get no partition to reduce in the next roster, which has these ``members``."""
         penalised = self._context.penalties.of(Role.REDUCER)
         peers = {member.peer for member in members}
+        if len(members) == 2 and self._me in slow_uplinks(members):
+            return list(self.checks.liars)  # The round needs the other member anyway, and our link would delay it more.
         if 2 * len(peers.intersection(penalised)) > len(peers):
             # If most members have failed in our eyes, our own link was the cause. We would otherwise reduce alone.
             # A failed relay explains it too, if they are behind NAT and we are not. Then we do have to reduce.

@@ -93,7 +93,7 @@ class RoundTrigger:
         self._rosters = core.rosters
         self._silence = core.silence
         self._reached = core.agenda.reached
-        self._late_peers = LatePeers(core, heads, planned_interval=lambda: self.slack().interval)
+        self._late_peers = LatePeers(core, heads, lambda: self.slack().interval, reports.is_stuck)
         self._lease_rounds = LeaseRounds(core)
         self.quorum_since: float | None = None
         """The time since which a regular round has been due on this base, and not held back for missing peers."""
@@ -107,6 +107,8 @@ class RoundTrigger:
         """The earliest time of our next call. A pause keeps failed calls from flooding the other peers and the log."""
         self._failed_calls = 0
         """The number of our invitations on this base that led to no commit."""
+        self._is_call_unsealed = False
+        """Whether our last invitation on this base has led to no roster."""
         self._objection_timer: _ObjectionTimer | None = None
 
     def due(self) -> Due | None:
@@ -188,7 +190,7 @@ class RoundTrigger:
             self.quorum_since = None
             return None
         # A failed call of ours skips the round for leases. So does a narrow round, since any commit renews objections.
-        may_lease = not (self._failed_calls or is_narrow)
+        may_lease = not (self._is_call_unsealed or is_narrow)
         if trainers and self._late_peers.should_wait(everyone):
             self.quorum_since = None
             # The others train during that wait, so a peer without samples need not idle through it either.
@@ -434,6 +436,11 @@ class RoundTrigger:
         backoff = self._silence * 2 ** min(self._failed_calls, 5)
         self.rests_until = now + backoff * (0.1 + 0.1 * self._transport.random.random())
         self._failed_calls += 1
+        self._is_call_unsealed = True
+
+    def note_sealed(self) -> None:
+        """Record that our invitation has led to a roster. If its round is aborted, one for leases may come next."""
+        self._is_call_unsealed = False
 
     def call_at_once(self) -> None:
         """Cancel the pause, because our invitation led to a round."""
@@ -455,6 +462,7 @@ class RoundTrigger:
         """Reset the timers, because the next round is for another outer-step slot."""
         self.quorum_since = None
         self._failed_calls = 0
+        self._is_call_unsealed = False
         self._late_peers.note_head()
         # A pause that has grown with failed calls must not delay the next round, which this peer may have to call.
         self.rests_until = min(self.rests_until, self._transport.now() + waits.BRIEF(self._silence))

@@ -34,9 +34,17 @@ class LatePeers:
 
     Args:
         planned_interval: Returns the planned seconds between two rounds.
+        is_stuck: Returns whether a peer has said that its trainer does not answer.
     """
 
-    def __init__(self, context: Context, head_tracker: HeadTracker, planned_interval: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        context: Context,
+        head_tracker: HeadTracker,
+        planned_interval: Callable[[], float],
+        is_stuck: Callable[[PeerId], bool] = lambda peer: False,
+    ) -> None:
+        self._is_stuck = is_stuck
         self._context = context
         self._head_tracker = head_tracker
         self._planned_interval = planned_interval
@@ -119,9 +127,9 @@ class LatePeers:
         return self._messenger.silent_for(peer, float("-inf")) > self._silence
 
     def _is_behind(self, peer: PeerId) -> bool:
-        """Return whether a peer can be reached, and is only a few commits behind our head."""
+        """Return whether a peer can be reached, can apply commits, and is only a few commits behind our head."""
         claimed = self._head_tracker.claimed.get(peer)
-        if claimed is None or self._messenger.failing(peer):
+        if claimed is None or self._messenger.failing(peer) or self._is_stuck(peer):
             return False
         head = self._context.head
         # A peer that is closing the gap by itself is awaited only once it is within ``LATE_COMMITS`` of our head.

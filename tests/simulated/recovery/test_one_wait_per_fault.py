@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from atoll.protocol.engine.coordinator import Coordinator
 from atoll.protocol.membership.messenger import Messenger
 from atoll.protocol.wire.messages import hash_of
 
@@ -116,6 +117,54 @@ def test_a_short_round_that_has_lost_its_majority_is_aborted_after_one_failure_t
         struck = now(swarm)
         await until(lambda: any(fields["roster"] == hash_of(seal).hex() for _, _, fields in swarm.named("void")))
         assert now(swarm) - struck < 1.7 * SILENCE
+
+    play(swarm, main())
+
+
+def test_a_member_that_refuses_connections_is_given_up_before_the_failure_timeout():
+    swarm = elastic_swarm([0.4] * 4, parameters=16384, bandwidth=64_000)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 3)
+        seal = await next_seal(swarm)
+        await asyncio.sleep(0.05)
+        swarm.crash(next(name for name in swarm.steps if f"sim-{name}" != seal.coordinator))
+        struck = now(swarm)
+        await until(lambda: swarm.named("reassign"))
+        assert now(swarm) - struck < 0.8 * SILENCE
+
+    play(swarm, main())
+
+
+def test_members_soon_stop_waiting_for_the_seal_of_a_coordinator_that_refuses_connections(monkeypatch):
+    swarm, callers = elastic_swarm([0.4] * 4), []
+
+    async def stay(coordinator, *_):
+        callers.append(swarm.name_of(coordinator._me))
+        await asyncio.Event().wait()
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        monkeypatch.setattr(Coordinator, "_may_seal", stay)
+        await until(lambda: callers)
+        swarm.crash(callers[0])
+        struck = now(swarm)
+        await until(lambda: swarm.named("void"))
+        assert now(swarm) - struck < 0.8 * SILENCE
+
+    play(swarm, main())
+
+
+def test_a_hung_trainer_delays_no_call_once_it_is_overdue():
+    swarm = elastic_swarm([0.1] * 5)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        await all_at(swarm, 3)
+        swarm.life(candidates(swarm)[-1]).island.hang()
+        await seconds_to_next_step(swarm)
+        await seconds_to_next_step(swarm)
+        assert await seconds_to_next_step(swarm) < 1.0 + 0.15 * SILENCE
 
     play(swarm, main())
 

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from atoll.protocol.averaging.round import Round
+from atoll.protocol.engine.apply_commit import CommitApplier
 from atoll.protocol.engine.coordinator import Coordinator
 from atoll.protocol.engine.round_runner import RoundRunner
 from atoll.protocol.rules.commits import contributed
@@ -71,6 +72,68 @@ def test_a_member_that_the_coordinators_seal_does_not_reach_gets_it_from_another
     assert hash_of(sealed[0]).hex() in joined
 
 
+def with_slow_link(name, peers):
+    swarm = elastic_swarm([0.2] * peers, rules={"check": True}, parameters=1 << 17, bandwidth=160_000)
+    swarm.hosts[name].bandwidth(upload=16_000, download=160_000)
+    return swarm
+
+
+def test_a_slow_member_gets_the_seal_from_another_if_the_coordinator_has_left(monkeypatch):
+    swarm, offer_seal = with_slow_link("p3", 4), RoundRunner.offer_seal
+
+    def lose(runner, sender, message):
+        if runner._context.me != "sim-p3" or sender != message.seal.coordinator:
+            offer_seal(runner, sender, message)
+
+    async def main():
+        await until(lambda: any(seal.slow for seal in swarm.seals.values()) and swarm.best.outer_step >= 2)
+        monkeypatch.setattr(RoundRunner, "offer_seal", lose)
+        seal = await next_seal(swarm)
+        assert seal.slow
+        await asyncio.sleep(0.2)
+        swarm.crash(swarm.name_of(seal.coordinator), power_cut=True)
+        await asyncio.sleep(SILENCE)
+        assert hash_of(seal).hex() in {fields["roster"] for _, name, fields in swarm.named("seal") if name == "p3"}
+
+    play(swarm, main())
+
+
+def test_a_slow_member_has_most_averages_when_its_round_commits(monkeypatch):
+    swarm, committed, missing = with_slow_link("p3", 4), Round.committed, []
+    swarm.hosts["p3"].bandwidth(upload=16_000, download=60_000)
+
+    def note_missing(current, commit):
+        if current.me in current.seal.slow and not current.outcome.done():
+            missing.append(current.chunks.count(None) / len(current.chunks))
+        committed(current, commit)
+
+    monkeypatch.setattr(Round, "committed", note_missing)
+    play(swarm, until(lambda: len(missing) >= 3))
+    assert max(missing) < 0.3
+
+
+def test_a_peer_that_fetches_one_commit_keeps_the_next_instead_of_catching_up(monkeypatch):
+    swarm, fetch, following = elastic_swarm([0.1] * 4), CommitApplier._fetch_averages, []
+
+    async def outlast_the_next_commit(applier, body):
+        monkeypatch.setattr(CommitApplier, "_fetch_averages", fetch)
+        await until(lambda: swarm.best.height > body.height)
+        await asyncio.sleep(0.1)
+        following.append(body.height + 1)
+        return await fetch(applier, body)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        monkeypatch.setattr(CommitApplier, "_fetch_averages", outlast_the_next_commit)
+        with monkeypatch.context() as patched:
+            patched.setattr(swarm.life("p3").peer._member, "called", lambda *_: None)
+            await until(lambda: following)
+        await asyncio.sleep(0.4)
+        assert swarm.life("p3").peer.head.height >= following[0]
+
+    play(swarm, main())
+
+
 def test_a_restarted_peer_leaves_its_earlier_roster_even_while_it_is_calling(monkeypatch):
     swarm, callers, sent = elastic_swarm([0.3] * 4), [], []
 
@@ -90,8 +153,7 @@ def test_a_restarted_peer_leaves_its_earlier_roster_even_while_it_is_calling(mon
 
 
 def test_two_peers_that_a_fault_has_left_do_not_wait_for_the_slower_uplink():
-    swarm = elastic_swarm([0.2] * 4, rules={"check": True}, parameters=1 << 17, bandwidth=160_000)
-    swarm.hosts["p1"].bandwidth(upload=16_000, download=160_000)
+    swarm = with_slow_link("p1", 4)
 
     async def main():
         await until(lambda: any(seal.slow for seal in swarm.seals.values()))

@@ -113,6 +113,29 @@ def test_the_members_take_over_from_a_failed_helper_within_the_round(fault, monk
     assert after < 1.2 * ALONE
 
 
+def test_a_helper_that_has_restarted_says_so_and_is_replaced_at_once(monkeypatch):
+    swarm, restarted_at = homes(), []
+    helper = add_helper(swarm, 20)
+
+    def restart():
+        helper.host.crash()
+        helper.host.restart()
+        helper.start()
+        restarted_at.append(swarm.network.loop.time())
+
+    def restart_soon(current):
+        swarm.network.at(swarm.network.loop.time() + 1, restart)
+
+    def note_delay(name, event, fields):
+        if event == "reassign":
+            delays.append(swarm.network.loop.time() - restarted_at[0])
+
+    delays = []
+    swarm.hooks.append(note_delay)
+    rounds(swarm, 2, lambda: on_helper_round(monkeypatch, restart_soon))
+    assert delays[0] < swarm.manifest.round.silence
+
+
 def test_helpers_that_leave_cannot_abort_a_round(monkeypatch):
     swarm = homes(3, relay=2, helps=True)
     add_helper(swarm, 20)

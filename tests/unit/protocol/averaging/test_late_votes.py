@@ -4,6 +4,7 @@ import asyncio
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from atoll.protocol.wire.messages import GENESIS, Member, Part, Seal
 
@@ -72,3 +73,16 @@ def test_a_coordinator_that_has_not_proposed_is_blamed_only_if_a_stand_in_got_it
         return current.neglected()
 
     assert asyncio.run(neglected()) == is_blamed
+
+
+@pytest.mark.parametrize(("hidden", "is_lost"), [("", True), ("3", True), ("13", False)])
+def test_a_member_that_refuses_connections_is_lost_unless_only_the_relay_may_have_failed(hidden, is_lost):
+    async def lost():
+        current = signed_round(1e6, 0.6 * SILENCE)
+        current.around.manifest = run_of(rules={"inner_steps": 50, "overlap": 50})
+        current.seal.members[:] = [replace(each, reachable=each.peer not in hidden) for each in current.seal.members]
+        current.around.messenger.has_vanished = lambda peer, since: peer == "3"
+        current.around.messenger.silent_for = lambda peer, since: 0.6 * SILENCE
+        return current._lost_members()
+
+    assert asyncio.run(lost()) == ({3} if is_lost else set())

@@ -20,6 +20,8 @@ class Waiting:
         self.claimed = {peer: head_at(height) for peer, height in heights.items()}
         self.context.directory.recent = lambda unreachable: list(self.claimed)
         progress = Mock(live=lambda: {"me": report(step_time=1.2)})  # Rounds are planned every 60 s.
+        self.stuck = set()
+        progress.is_stuck = self.stuck.__contains__
         island_control = Mock(accounts=Mock(inner_steps=50))
         self.trigger = RoundTrigger(self.context, Mock(claimed=self.claimed), Mock(), progress, island_control)
 
@@ -75,3 +77,10 @@ def test_a_peer_that_turns_up_after_the_round_became_due_is_awaited_by_the_next_
     assert not waiting.waits_at(11)
     waiting.reach(11)
     assert waiting.waits_at(10)
+
+
+def test_a_peer_whose_trainer_is_stuck_is_not_awaited():
+    waiting = Waiting(hung=9)
+    assert waiting.waits_at(10)
+    waiting.stuck.add("hung")
+    assert not waiting.waits_at(11)

@@ -5,10 +5,12 @@ import random
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from atoll.protocol.averaging.roster_builder import Calling
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.rates import UNCAPPED
+from atoll.protocol.diloco.round_schedule import STUCK
 from atoll.protocol.engine.call_state import CallState
 from atoll.protocol.engine.conduct.penalties import Penalties, Role
 from atoll.protocol.engine.coordinator import Coordinator
@@ -532,3 +534,47 @@ def test_a_peer_that_neither_brings_nor_needs_anything_is_awaited_only_briefly(t
     leader.live[LAST] = report(tokens=tokens, leased=leased)
     leader.joins_after[LAST] = 3.9
     assert (LAST in leader.call().peers) == is_member
+
+
+def test_a_call_does_not_wait_for_a_peer_whose_trainer_is_stuck():
+    leader = Candidate(overlap=50)
+    leader.live[LAST] = replace(report(), eta=STUCK)
+    del leader.joins_after[LAST]
+    assert len(leader.call().members) == 3
+    assert leader.loop.time() < 1
+
+
+@pytest.mark.parametrize(("has_passed", "is_sealed"), [(True, True), (False, False)])
+def test_the_refusals_of_peers_that_have_passed_their_turns_are_no_objection(has_passed, is_sealed):
+    leader = Candidate(overlap=50)
+    post = leader.context.messenger.post_all
+
+    def refuse(peers, message):
+        post(peers, message)
+        for peer in "cd" if isinstance(message, Call) else "":
+            leader.loop.call_later(0.1, leader.router.receive, peer, Refuse(message.call, head_at(10)))
+
+    leader.context.messenger.post_all = refuse
+    leader.joins_after = {SECOND: 0.1}
+    for peer in "cd" if has_passed else "":
+        leader.election.passed(peer, 1)
+    assert (leader.call() is not None) == is_sealed
+    assert leader.loop.time() < 0.3
+
+
+@pytest.mark.parametrize(("joining", "expected"), [("bcd", Due.LEASES), ("", Due.ROUND)], ids=["aborted", "unsealed"])
+def test_only_a_call_without_a_roster_keeps_a_round_for_leases_from_preceding_the_next_attempt(joining, expected):
+    leader = Candidate(overlap=50, grace=0.0)
+    leader.joins_after = dict.fromkeys(joining, 0.1)
+    leader.call()
+    leader.live = dict.fromkeys("abc", replace(report(tokens=10**6), ready=True)) | {LAST: report(tokens=0, leased=0)}
+    leader.trigger._late_peers.should_wait = lambda live: False
+    assert leader.trigger._due_round(leader.live) is expected
+
+
+@pytest.mark.parametrize(("own_upload", "unfit"), [(1e5, []), (1e6, [SECOND])])
+def test_a_slow_coordinator_does_not_take_the_partition_of_its_only_member(own_upload, unfit):
+    leader = Candidate(overlap=50)
+    leader.runner._unfit[SECOND] = None
+    own, other = (entry_of(peer, Mock(leases=False)) for peer in (LEADER, SECOND))
+    assert leader.runner.unfit([replace(own, upload=own_upload), other]) == unfit
