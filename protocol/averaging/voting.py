@@ -463,6 +463,6 @@ class Voting(EmptyAverages, Gathering):
             return False
         ended = self._whole_since if None not in self.chunks else self.around.transport.now()
         took = ended - self._running_since()
-        # A slow member gets its averages last, so their time says nothing about the coordinator.
+        # A slow member may get its averages late, so their time says nothing about the coordinator.
         has_delayed = took > self.times.hindered and self.me not in self._slow
         return has_delayed or coordinator in self.spoilers or self.peers.index(coordinator) in self._doubted
