@@ -366,6 +366,9 @@ class Voting(EmptyAverages, Gathering):
         lost |= self._overdue_voters(lost)
         if self.signed is None and not self._excessive.isdisjoint(self.chunks):
             lost.add(self.me)  # This member abstains. If its vote is needed, leaving tells the others.
+            is_overdue = self.around.transport.now() > self._held_at + self.silence + self.times.ideal
+            if is_overdue and not self.reducing:
+                lost |= set(range(count)) - self._voters()  # Others may abstain too, and count on our vote.
         undecided = set(range(count)) - self._voters() - lost
         most_votes = len(undecided)  # What a new proposal could get.
         for proposal in self.proposals.values():
@@ -398,10 +401,12 @@ class Voting(EmptyAverages, Gathering):
         if self.around.transport.now() - self.started > patience:
             lost |= {member for member in range(count) if self._silent(member) > patience}
 
-        # Two members behind NAT may never hear each other. A reachable one hears all, and says when it gives up.
+        # Two members behind NAT may never hear each other. A reachable one hears all, and says when it gives up. It
+        # would wait for our own vote, however, if we refuse what others have signed.
         hidden = {number for number, member in enumerate(self.seal.members) if not member.reachable}
         is_reachable_member_left = len(hidden | lost) < count
-        if self.me in hidden and is_reachable_member_left:
+        dissents = any(proposal.votes and self._has_doubted_average(proposal) for proposal in self.proposals.values())
+        if self.me in hidden and is_reachable_member_left and not dissents:
             lost -= hidden - self._gone
         return lost
 
@@ -463,6 +468,7 @@ class Voting(EmptyAverages, Gathering):
             return False
         ended = self._whole_since if None not in self.chunks else self.around.transport.now()
         took = ended - self._running_since()
-        # A slow member may get its averages late, so their time says nothing about the coordinator.
-        has_delayed = took > self.times.hindered and self.me not in self._slow
+        # The time says nothing about the coordinator's link if it has died, or if this member's own link is slow.
+        is_gone = self._silent(self.peers.index(coordinator)) > self.silence
+        has_delayed = took > self.times.hindered and self.me not in self._slow and not is_gone
         return has_delayed or coordinator in self.spoilers or self.peers.index(coordinator) in self._doubted

@@ -303,7 +303,8 @@ class Coordinator:
                 may_never_answer = self._may_never_answer(peer, live)
                 is_stuck = peer in live and live[peer].eta >= STUCK
                 if (is_stuck or (is_late and may_never_answer)) and self._is_quorum(calling, own_entry):
-                    if peer in self._election.slow and not (is_stuck or peer in calling.busy or self._is_silent(peer)):
+                    is_excused = is_stuck or peer in calling.busy or self._is_silent(peer)
+                    if (peer in self._election.slow or self._penalties.has(peer, Role.MEMBER)) and not is_excused:
                         calling.unanswered.add(peer)  # It gets no penalty, but counts in ``_is_unwanted``.
                     calling.answer(peer)
                 # Stop waiting for a peer that is busy with a penalised coordinator. An honest coordinator would have

@@ -7,8 +7,9 @@ import math
 
 from atoll.protocol.base import waits
 from atoll.protocol.membership.backoff import Backoff
+from atoll.protocol.rules.cost import slow_uplinks
 from atoll.protocol.sync.fetcher import Plan
-from atoll.protocol.wire.messages import GENESIS, Head, better
+from atoll.protocol.wire.messages import GENESIS, Body, Head, better
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId
 
@@ -64,6 +65,11 @@ class HeadTracker:
         """Return whether a peer last claimed our head or, with several rounds in flight, one of our recent heads."""
         head = self.claimed.get(peer)
         return head is not None and self._flights.knows(head, self._context.head)
+
+    def holders(self, body: Body) -> list[PeerId]:
+        """Return the peers that claim a head at or above a commit, except for its members with slow uplinks."""
+        spared = {*slow_uplinks(body.seal.members), *self._context.messenger.unreachable()}
+        return [peer for peer, head in self.claimed.items() if head.height >= body.height and peer not in spared]
 
     def told(self, peer: PeerId, record: Record) -> None:
         """Take the head and anchor from a peer's record."""

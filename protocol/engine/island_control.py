@@ -91,8 +91,9 @@ class IslandControl:
         """Count the island as overdue while an order takes much longer than a step and the last order of its kind."""
         assert self._island is not None
         began = self._transport.now()
-        # Copying a large model takes seconds, so the first order of a kind gets the benefit of the doubt.
-        unknown = max(self._last_seconds.values(), default=self._context.silence)
+        # Copying a large model takes seconds, so the first order of a kind gets the benefit of the doubt. A peer whose
+        # very first order is a move has only just arrived, and the others should rather go on without it.
+        unknown = max(self._last_seconds.values(), default=0.0 if order == "move" else self._context.silence)
         usual = self._island.progress().step_time + self._last_seconds.get(order, unknown)
         patience = 2 * usual + waits.BRIEF(self._context.silence)
         timer = asyncio.get_running_loop().call_later(patience, self._note_overdue)
@@ -309,6 +310,16 @@ class IslandControl:
             return 0
         self.accounts.grow_old(body.fragment, missed=False)  # The work that follows starts at age 0.
         return tokens
+
+    def match_members(self, steps: int, fragment: int) -> None:
+        """Keep as many stale steps as the members of the missed round have now.
+
+        A shorter contribution would lower the median steps, to which reducers trim the updates of those members.
+        """
+        assert self._island is not None
+        if self.accounts.age(fragment):
+            own_steps = self.accounts.progress(self._island.progress(), fragment).steps
+            self.accounts.note_round_length(fragment, own_steps, steps)
 
     def after_shortening(self, tokens: int, steps: int, fragment: int) -> tuple[int, int]:
         """Return the tokens and steps that a stale contribution is worth once it has been scaled down.

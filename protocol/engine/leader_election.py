@@ -9,19 +9,17 @@ Who leads.
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from itertools import takewhile
-from statistics import median_high, median_low
 from typing import NamedTuple
 
 import msgspec
 
 from atoll.protocol.averaging.roster_builder import Calling
 from atoll.protocol.base import waits
-from atoll.protocol.rules.cost import links_of, slow_uplinks
 from atoll.protocol.rules.deadline import deadline_seconds
-from atoll.protocol.rules.leader_order import keeps_peers_out, put_back, rank
+from atoll.protocol.rules.leader_order import put_back, rank
 from atoll.protocol.wire.control_messages import Refuse
 from atoll.protocol.wire.messages import Head, Seal
 from atoll.protocol.wire.transport import PeerId
@@ -29,11 +27,9 @@ from atoll.protocol.wire.transport import PeerId
 from .conduct.penalties import Role
 from .context import Context
 from .head_tracker import HeadTracker
-from .past_rosters import RECENT
+from .trigger.roster_links import RosterLinks
 
 BUSY = "it has claimed to be busy with a round that never came"
-SLOWER = 0.8
-"""A slow member moves back in the order only if it states an upload or download rate below this share of the median."""
 LED_RECENTLY = 64
 """For this many commits after a peer has coordinated one, members refuse the invitations that it sends out of turn.
 Otherwise a peer that always calls first could choose the members of every round."""
@@ -85,15 +81,9 @@ class LeaderElection:
         """The peers that have answered our invitations on this base with ``Busy``."""
 
         # What the committed rosters have shown
-        self.slow: set[PeerId] = set()
-        """The peers that were slow members in the last round that averaged with them."""
-        self._demoted: set[PeerId] = set()
-        """The slow peers that come after the other candidates in the order (:data:`SLOWER`)."""
+        self._links = RosterLinks(core)
         self._last_roster: dict[str, bool] = {}
         """The members of the last committed roster, and whether each is reachable."""
-        self._recent_seals: deque[Seal] = deque(maxlen=RECENT)
-        self._prefers_open_ports = True
-        """Whether reachable candidates come before those behind NAT."""
         self._last_deadline = 0.0
         """The seconds that were allowed for the last committed round that averaged, or an estimate before the first."""
 
@@ -117,6 +107,11 @@ class LeaderElection:
         """The directory's list from which that order was made."""
         self._sorted_as_reachable = True
         """Our own reachability at that time."""
+
+    @property
+    def slow(self) -> set[PeerId]:
+        """The peers that were slow members in the last round that averaged with them."""
+        return self._links.slow
 
     # --- the order
 
@@ -164,8 +159,8 @@ class LeaderElection:
            height, and while reachable coordinators miss peers. The only one would otherwise keep them out for good.
         """
         turns_used = self._lease_rounds_led[peer] // LEASE_ROUNDS
-        needs_relay = self._prefers_open_ports and not self._can_be_dialled(peer)
-        return turns_used, peer in self._demoted, needs_relay, self._rank(peer)
+        needs_relay = self._links.prefers_open_ports and not self._can_be_dialled(peer)
+        return turns_used, peer in self._links.demoted, needs_relay, self._rank(peer)
 
     def _can_be_dialled(self, peer: PeerId) -> bool:
         # Prefer the last roster, which is the same for all peers. Their copies of a peer's record differ in age.
@@ -209,6 +204,8 @@ class LeaderElection:
         """Record that these candidates were sent a report, to which each owes an answer."""
         for peer in peers:
             self._unanswered_since.setdefault(peer, self._transport.now())
+            if self.is_deaf(peer):
+                self._messenger.renew(peer)
 
     def answered(self, peer: PeerId) -> None:
         """Record that a candidate has answered a report."""
@@ -479,33 +476,13 @@ class LeaderElection:
         """Remember which members of a committed roster are reachable or slow, and pass it on to :attr:`rosters`."""
         self.rosters.note(seal)
         self._last_roster = {member.peer: member.reachable for member in seal.members}
-        self._note_reach([seal])
-        self._note_links(seal)
+        self._links.note([seal])
         if not seal.parts:
             self._lease_rounds_led[PeerId(seal.coordinator)] += 1
             self._last_deadline = self._last_deadline or self._deadline_with_work(seal)
             return
         self._lease_rounds_led.clear()
         self._last_deadline = seal.deadline
-
-    def _note_reach(self, seals: Sequence[Seal]) -> None:
-        """Decide from the latest rosters whether reachable candidates keep their priority."""
-        if not (seals and self._context.manifest.trains_through):
-            return
-        self._recent_seals.extend(seals)
-        max_group = self._context.manifest.round.max_group
-        # A newcomer that they cannot reach is in none of their rosters, so the others get a regular chance.
-        is_open_turn = len(seals[-1].members) < max_group and self._context.head.height % RECENT == 1
-        is_doubted = is_open_turn or keeps_peers_out(self._recent_seals, max_group)
-        self._prefers_open_ports = not (is_doubted and self._has_working_relay())
-
-    def _has_working_relay(self) -> bool:
-        """Return whether the last roster that averaged gave a partition to the relay, or to a member behind it."""
-        seal = next((seal for seal in reversed(self._recent_seals) if seal.parts), None)
-        if seal is None:
-            return False
-        relay = self._context.relay_of(seal.members)
-        return any(seal.peers[part.reducer] in {relay.peer, *relay.reserved} for part in seal.parts)
 
     def has_lost_relay(self, calling: Calling) -> bool:
         """Return whether our call from behind NAT lacks most such peers, and a reachable one should try instead."""
@@ -527,52 +504,9 @@ class LeaderElection:
 
     def recall_links(self, seals: Sequence[Seal]) -> None:
         """Judge the links by these rosters alone, so that a fork that we have left does not change our order."""
-        self.slow = set()
-        self._demoted = set()
+        self._links = RosterLinks(self._context)
+        self._links.note(seals)
         self._sorted_candidates = None
-        self._recent_seals.clear()
-        self._note_reach(seals)
-        for seal in seals:
-            self._note_links(seal)
-
-    def _note_links(self, seal: Seal) -> None:
-        """Remember who is slow in a roster. One that only grants leases lists nobody as slow, but states rates."""
-        if not (seal.parts or self._context.manifest.trains_through):
-            return
-        # The roster replaces what we knew about its members. Other peers stay as they were.
-        peers = [PeerId(member.peer) for member in seal.members]
-        if seal.parts:
-            self.slow = self.slow.difference(peers) | {peers[number] for number in seal.slow}
-        self._demoted = self._demoted.difference(peers) | self._slow_by_own_word(seal)
-        if not self._has_other_coordinator(seal):
-            self._demoted = set()
-
-    def _slow_by_own_word(self, seal: Seal) -> set[PeerId]:
-        """Return the members of a roster whose own stated rates are so low that others should coordinate.
-
-        The coordinator's word is not enough, or it could move its rivals to the end by listing them as slow.
-        """
-        links = links_of(seal.members)
-        min_upload = SLOWER * median_high(link.upload for link in links)
-        min_download = SLOWER * median_high(link.download for link in links)
-        slow = {
-            PeerId(member.peer)
-            for member, link in zip(seal.members, links, strict=True)
-            if member.peer in self.slow and (link.upload < min_upload or link.download < min_download)
-        }
-        if self._context.manifest.trains_through:
-            # A round that is trained through waits for far slower links, without listing them as slow. Take the
-            # lower median, because a minority that overstates its rates would gain the turns of those it demotes.
-            slow.update(map(PeerId, slow_uplinks(seal.members, median_low)))
-        return slow
-
-    def _has_other_coordinator(self, seal: Seal) -> bool:
-        """Return whether a member with a fast link can be dialled, perhaps through a relay, and so can coordinate."""
-        # Every peer sees who has reduced, even if it lacks the records that name the members' relay.
-        dialled = {seal.peers[part.reducer] for part in seal.parts}
-        dialled.update(self._context.relay_of(seal.members).reserved)
-        fast = [member for member in seal.members if member.peer not in self.slow | self._demoted]
-        return any(member.reachable or member.peer in dialled for member in fast)
 
     # --- forgetting
 
@@ -594,8 +528,7 @@ class LeaderElection:
     def forget(self, peer: PeerId) -> None:
         self._ranks.pop(peer, None)
         self._unanswered_since.pop(peer, None)
-        self.slow.discard(peer)
-        self._demoted.discard(peer)
+        self._links.forget(peer)
         self.rosters.forget(peer)
         self._led_at_height.pop(peer, None)
         self._lease_rounds_led.pop(peer, None)

@@ -173,7 +173,8 @@ class PastRosters:
             return 0.0  # The round needs our contribution.
         beginners = sum(2 * member.steps < usual_steps for member in seal.members)
         if usual_steps <= rules.inner_steps and 2 * beginners <= len(seal.members):
-            return 0.0  # The rounds are short, and the median member will have trained for much of one.
+            # The rounds are short, so it usually has enough steps by then. The round may be due at once, however.
+            return usual_steps / 4
         if not self._work:
             return rules.inner_steps / 2  # Before the first average, use the planned steps instead of claimed ones.
         return usual_steps / 2  # The others will bring about `usual_steps` to the next round too.

@@ -195,6 +195,7 @@ class Peer:
             progress=self._on_transfer,
             guide=self.guide,
             joins=lambda: self.head == self._context.genesis,
+            holders=lambda body: self._head_tracker.holders(body),
         )
         self._prober = Prober(
             transport,

@@ -8,7 +8,6 @@ it.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -18,7 +17,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from atoll.protocol.averaging.all_reduce import HELLO_LIMIT, Hello, both
+from atoll.protocol.averaging.all_reduce import both
 from atoll.protocol.averaging.checks import Checks
 from atoll.protocol.averaging.device_encoder import Encoded
 from atoll.protocol.averaging.helper_ratings import HelperRatings
@@ -28,16 +27,15 @@ from atoll.protocol.averaging.round import Round
 from atoll.protocol.averaging.round_state import Surroundings
 from atoll.protocol.base import waits
 from atoll.protocol.base.disk import REFUSED
-from atoll.protocol.base.errors import Fault, PeerMisbehaved, PeerSlow, RoundVoid
+from atoll.protocol.base.errors import RoundVoid
 from atoll.protocol.base.vectors import Vectors
 from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.rules.commits import check_seal
 from atoll.protocol.rules.cost import slow_uplinks
 from atoll.protocol.rules.round_slots import place_of
 from atoll.protocol.rules.round_times import times_of
-from atoll.protocol.wire.control_messages import Ballot, Doubt, Ping, Reassign, Receipt, Sealed, Voided
-from atoll.protocol.wire.messages import Commit, Head, Member, Seal, decode, hash_of, seal_bytes
-from atoll.protocol.wire.transport import PeerId, Stream
+from atoll.protocol.wire.control_messages import Sealed
+from atoll.protocol.wire.messages import Commit, Head, Member, Seal, hash_of
+from atoll.protocol.wire.transport import PeerId
 
 from .apply_commit import CommitApplier
 from .call_state import CallState
@@ -49,20 +47,19 @@ from .helping import Helping
 from .island_control import IslandControl
 from .island_update import Stake
 from .leader_election import LeaderElection
+from .peer_parts.round_routing import EARLY_EACH as EARLY_EACH
+from .peer_parts.round_routing import EARLY_LIMIT as EARLY_LIMIT
+from .peer_parts.round_routing import RoundMessage as RoundMessage
+from .peer_parts.round_routing import RoundRouting
 from .peer_progress import PeerProgress
 from .progress_reporter import ProgressReporter
 from .recent_commits import RecentCommits
 from .round_trigger import RoundTrigger
 
 Floats = NDArray[np.float32]
-RoundMessage = Ping | Receipt | Reassign | Doubt | Ballot | Voided
 
 RECENT = 4
 """The commits, for each fragment, among which its last one is looked for. Some only grant leases."""
-EARLY_LIMIT = 256
-"""The most messages that are buffered for rosters that this peer does not know yet."""
-EARLY_EACH = 8
-"""The most such messages from one peer."""
 ABORTS = 3
 """The aborted rounds in a row after which the user is told why. The next warning comes after four times as many."""
 
@@ -77,8 +74,8 @@ class _Attempts:
     warns_at: int = ABORTS
 
 
-class RoundRunner:
-    """Starts rounds, routes messages and streams to them, and applies their results.
+class RoundRunner(RoundRouting):
+    """Starts rounds and applies their results. Its base class routes messages and streams to them.
 
     Args:
         landed: Called whenever a round has finished.
@@ -100,37 +97,17 @@ class RoundRunner:
         *,
         landed: Callable[[], None],
     ) -> None:
-        self._context = core
+        super().__init__(core, engagement, incoming, ends)
         self._island_control = training
         self._head_tracker = heads
         self._election = succession
         self._peer_progress = reports
         self._trigger = timing
         self._reporter = reporting
-        self._call_state = engagement
-        self._inbox = incoming
         self._applier = applying
-        self._recent_commits = ends
         self._on_landed = landed
-        self._transport = core.transport
-        self._me = core.me
-        self._signer = core.signer
-        self._manifest = core.manifest
-        self._layout = core.layout
-        self._island = core.island
-        self._flights = core.flights
         self._events = core.events
-        self._silence = core.silence
-        self._refuse = core.refuse
         self._spawn = core.tasks.spawn
-        self._round_began = asyncio.Event()
-        """Set and replaced whenever a round starts. Streams that arrive before their round wait for it."""
-        self._has_run = False
-        """Whether this process has been in a round."""
-        self._pinged: dict[PeerId, bytes] = {}
-        """Before its first round, the unknown roster for which each peer has last sent a ping."""
-        self._early: deque[tuple[float, PeerId, RoundMessage]] = deque(maxlen=EARLY_LIMIT)
-        """Buffered messages for unknown rosters, each with its arrival time and sender."""
         self._unfit: dict[PeerId, None] = {}
         """The peers that failed as reducers in a round on this base."""
         self.checks = Checks(core.transport, core.events, core.store.vectors.folder, core.manifest.layout.parameters)
@@ -150,127 +127,6 @@ class RoundRunner:
         self._trigger.next_place()
         self._election.next_place()
         self._reporter.soon.set()
-
-    # --- routing messages and streams
-
-    def receive(self, peer: PeerId, message: RoundMessage) -> None:
-        """Route a message to its round, which may be running, finished or not yet sealed here."""
-        current = self._round_of(message.roster)
-        if current is not None:
-            current.receive(peer, message)
-            return
-        if message.roster in self._recent_commits:
-            if isinstance(message, Ping):
-                self._recent_commits.tell(peer, message.roster)
-            return
-        if isinstance(message, Ballot) and self._flights.limbo_of(message.roster) is not None:
-            self._inbox.merge(message)
-            return
-        if isinstance(message, Ping) and self._has_just_started():
-            self._pinged[peer] = message.roster
-            if self._call_state.awaited is None:  # Otherwise the ping may have overtaken the seal that we await.
-                self._leave_earlier_rosters()
-        self._keep_early(self._transport.now(), peer, message)
-
-    def _has_just_started(self) -> bool:
-        """Return whether this peer trains or helps, but this process has been in no round yet."""
-        if self.helping.is_offered:
-            return not self.helping.has_answered
-        return self._island is not None and not self._has_run
-
-    def _leave_earlier_rosters(self) -> None:
-        """Answer the pings for rosters that name an earlier process of this peer.
-
-        This process is not silent, so the members of those rosters would wait for it.
-        """
-        for peer, roster_id in self._pinged.items():
-            if self._round_of(roster_id) is None:
-                self._context.messenger.post(peer, Voided(roster_id, "this peer has restarted"))
-        self._pinged.clear()
-
-    def _round_of(self, roster_id: bytes) -> Round | None:
-        flight = self._flights.of(roster_id)
-        return flight.round if flight is not None else self._flights.helped.get(roster_id)
-
-    def offer_seal(self, peer: PeerId, sealed: Sealed) -> None:
-        """Take a sealed roster as a member or as a helper. Raises :class:`PeerMisbehaved` if it is invalid."""
-        if self.helping.is_offered:
-            self.helping.offer_seal(sealed)
-        else:
-            self._call_state.offer_seal(peer, sealed)
-
-    def _keep_early(self, arrived_at: float, peer: PeerId, message: RoundMessage) -> None:
-        """Buffer a message until its sealed roster arrives, for a limited time."""
-        now = self._transport.now()
-        max_age = waits.EARLY_MESSAGE(self._silence)
-        while self._early and now - self._early[0][0] > max_age:
-            self._early.popleft()
-        if now - arrived_at > max_age or not self._is_worth_keeping(peer, message):
-            return
-        if sum(sender == peer for _, sender, _ in self._early) < EARLY_EACH:
-            self._early.append((arrived_at, peer, message))
-
-    def _is_worth_keeping(self, peer: PeerId, message: RoundMessage) -> bool:
-        """Return whether a message could matter to a round of ours, and is no larger than a valid one."""
-        if isinstance(message, Ballot):
-            members = {member.peer for member in message.body.seal.members}
-            return peer in members and self._me in members and len(message.body.chunks) <= self._layout.count
-        if isinstance(message, Reassign):
-            return len(message.parts) <= self._layout.count
-        return not isinstance(message, Ping | Receipt)
-
-    def _deliver_early(self, current: Round) -> None:
-        """Give a new round the messages that have arrived before its seal."""
-        early = list(self._early)
-        self._early.clear()
-        for arrived_at, peer, message in early:
-            if message.roster != current.roster_id:
-                self._keep_early(arrived_at, peer, message)
-                continue
-            try:
-                current.receive(peer, message)
-            except PeerMisbehaved as error:
-                self._refuse(peer, str(error))
-
-    async def serve(self, stream: Stream) -> None:
-        """Serve an incoming reduce stream. Its first frame carries the roster, and may arrive before the seal."""
-        peer = stream.peer
-        # The pass of a box's node may come only with the roster, which :meth:`_check_hello` validates.
-        if not (self._manifest.has_boxes or self._manifest.admits(peer)):
-            self._refuse(peer, "the manifest does not admit this peer")
-            return
-        allowed = waits.EXCHANGE(self._silence)
-        try:
-            try:
-                async with asyncio.timeout(allowed):
-                    hello = decode(await stream.receive(HELLO_LIMIT), Hello, peer)
-            except TimeoutError:
-                self._refuse(peer, f"a reduce stream without a hello in {allowed:.1f} s", Fault.SLOW)
-                return
-            roster_id = hash_of(hello.seal)
-            self._check_hello(peer, hello, roster_id)
-            if self._round_of(roster_id) is None:
-                self.offer_seal(peer, Sealed(hello.seal, hello.signature))
-            try:
-                async with asyncio.timeout(self._silence):
-                    while (current := self._round_of(roster_id)) is None:
-                        await self._round_began.wait()
-            except TimeoutError:
-                return  # The round has already ended here, or never started.
-            await current.serve(stream, hello)
-        except (PeerMisbehaved, PeerSlow) as error:
-            self._refuse(peer, str(error), error.fault)
-
-    def _check_hello(self, peer: PeerId, hello: Hello, roster_id: bytes) -> None:
-        """Raise :class:`PeerMisbehaved` unless both peers are in the roster and its coordinator signed it."""
-        seal = hello.seal
-        if all(member.peer != peer for member in seal.members) or self._me not in seal.peers:
-            raise PeerMisbehaved("a reduce stream for a roster that does not list both peers")
-        if self._round_of(roster_id) is not None:
-            return
-        if not self._signer.verify(PeerId(seal.coordinator), seal_bytes(roster_id), hello.signature):
-            raise PeerMisbehaved("a reduce stream for a roster that its coordinator did not sign")
-        check_seal(seal, self._manifest, self._layout)
 
     def _obsolete(self, roster_id: bytes) -> bool:
         """Return whether a better head or another commit has made a round pointless."""
@@ -380,11 +236,7 @@ class RoundRunner:
             self._trigger.call_at_once()
             self._next_place()
 
-        self._round_began.set()
-        self._round_began = asyncio.Event()
-        self._has_run = True
-        self._leave_earlier_rosters()
-        self._deliver_early(current)
+        self._announce(current)
         return flight
 
     def _log_seal(self, seal: Seal, roster_id: bytes, snapshot: Snapshot, deadline: float, earliest_end: float) -> None:
@@ -611,7 +463,7 @@ class RoundRunner:
         self.helping.new_head()
 
     def forget(self, peer: PeerId) -> None:
-        self._pinged.pop(peer, None)
+        super().forget(peer)
         self.ratings.forget(peer)
         self.helping.forget(peer)
 

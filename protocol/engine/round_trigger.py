@@ -117,7 +117,7 @@ class RoundTrigger:
             return None
         live = self._peer_progress.live()
         due = self._due_round(live)
-        if due is None and self._may_be_cut_off(live):
+        if self._may_be_cut_off(live):
             self._election.pass_turn()
         if due is None or not self._leads(live):
             return None
@@ -313,19 +313,23 @@ class RoundTrigger:
         return True
 
     def _may_be_cut_off(self, live: dict[PeerId, Report]) -> bool:
-        """Return whether it is our turn, but we do not hear half of the last roster, and another candidate may.
+        """Return whether it is our turn, but we have lost touch with much of the last roster, and another may not have.
 
-        Without their tokens, the round would become due for us long after the others have begun to wait for our call.
+        We would leave those members out. Without their tokens, we would also call long after the round is due.
         """
         if not self._manifest.trains_through or self._me in self._election.voids or len(live) < 2:
             return False
         members = [PeerId(member.peer) for member in self._rosters.members]
-        others = [peer for peer in members if peer != self._me]
-        silent = sum(self._messenger.silent_for(peer, float("-inf")) > self._silence for peer in others)
-        if self._me not in members or 2 * silent < len(members):
+        lost = sum(self._is_out_of_touch(peer) for peer in members if peer != self._me)
+        # It takes two members and a third of them, so that a dishonest quarter cannot choose who leads.
+        is_much = 2 * lost >= len(members) or (lost >= 2 and 3 * lost >= len(members))
+        if self._me not in members or not is_much:
             return False
         ahead = takewhile(lambda peer: peer != self._me, self._election.ordered())
         return not any(map(self._may_still_call, ahead))
+
+    def _is_out_of_touch(self, peer: PeerId) -> bool:
+        return self._messenger.silent_for(peer, float("-inf")) > self._silence or self._messenger.is_undialable(peer)
 
     def _may_still_call(self, peer: PeerId) -> bool:
         """Return whether a candidate is alive at our head, or is still within its failure timeout for showing that."""

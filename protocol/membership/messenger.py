@@ -73,12 +73,16 @@ class _Link:
     wake: Wakeup = field(default_factory=Wakeup)
     task: asyncio.Task[None] | None = None
     stream: Stream | None = None
+    opened_at: float = 0.0
+    is_stale: bool = False
+    """Whether the next message should go over a new stream (:meth:`Messenger.renew`)."""
     used: bool = False
     """Whether anything was sent since the sender task last checked."""
 
     async def close_stream(self) -> None:
         stream = self.stream
         self.stream = None
+        self.is_stale = False
         if stream is not None:
             await stream.close()
 
@@ -192,6 +196,10 @@ class Messenger:
         at = self._failed.get(peer)
         return at is not None and self.heard(peer) < at
 
+    def is_undialable(self, peer: PeerId) -> bool:
+        """Return whether the last attempt to reach a peer has failed, even if it has been heard since."""
+        return peer in self._failed
+
     def has_vanished(self, peer: PeerId, since: float) -> bool:
         """Return whether a peer :meth:`has_failed`, and has also been silent for half a failure timeout.
 
@@ -205,6 +213,17 @@ class Messenger:
         A peer that has lost its power or its network breaks no stream, so sending to it fails only much later.
         """
         self._given_up[peer] = self._transport.now()
+        self.renew(peer)
+
+    def renew(self, peer: PeerId) -> None:
+        """Send further messages to a peer over a new stream, unless the current one is younger than a failure timeout.
+
+        TCP doubles its pause after each lost packet, so a stream stays stuck for up to as long again as an outage has
+        lasted. Opening a stream makes the transport check the connection, and replace it if it is stuck.
+        """
+        link = self._links.get(peer)
+        if link is not None and link.stream is not None and self._transport.now() > link.opened_at + self._silence:
+            link.is_stale = True
 
     def unreachable(self) -> list[PeerId]:
         """Return the peers for which :meth:`failing` is true."""
@@ -247,7 +266,7 @@ class Messenger:
             link = self._links[peer] = _Link()
         if len(link.queue) >= QUEUE_LIMIT:
             link.queue.popleft()
-        if link.stream is not None and not link.queue and link.stream.offer(data):
+        if link.stream is not None and not (link.queue or link.is_stale) and link.stream.offer(data):
             link.used = True
             return
         link.queue.append(data)
@@ -265,8 +284,11 @@ class Messenger:
                     data = link.queue[0]
                     began = self._transport.now()
                     try:
+                        if link.is_stale:
+                            await link.close_stream()
                         if link.stream is None:
                             link.stream = await self._transport.open(peer, PROTOCOL, timeout=self._silence)
+                            link.opened_at = self._transport.now()
                         async with asyncio.timeout(waits.EXCHANGE(self._silence)):
                             await link.stream.send(data)
                     except NetworkDown:
@@ -317,9 +339,14 @@ class Messenger:
         def take(data: bytes) -> None:
             self._handler(peer, _read(data, peer))
 
+        now = self._transport.now()
         self.watch(stream)
-        self._note(peer, self._transport.now())
+        self._note(peer, now)
+        self.renew(peer)  # The peer has restarted or has lost touch with us, so our own stream may not reach it.
         incoming = self._incoming.setdefault(peer, [])
+        for stuck in [older for older in incoming if now > older.last_heard + self._silence]:
+            incoming.remove(stuck)
+            stuck.abort()  # Its outdated messages would arrive after those of the new stream.
         incoming.append(stream)
         if len(incoming) > SPOKEN:
             incoming.pop(0).abort()  # a graceful close would hold its stream slot for a while

@@ -14,6 +14,7 @@ from dataclasses import KW_ONLY, dataclass, field
 
 from blake3 import blake3
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.errors import (
     Fault,
     PeerMisbehaved,
@@ -38,6 +39,8 @@ RETRIES = 3
 peer delivers a piece."""
 RETRIES_OF_A_JOINER = 6
 """The number of retries if we have no state and nothing else to do. After them, we look for other serving peers."""
+MAX_LATECOMERS = 8
+"""The most peers that are added to a running download. Anybody can claim to have its pieces."""
 
 
 @dataclass(eq=False)
@@ -89,11 +92,13 @@ class Downloader:
         delays: Mapping[PeerId, float] | None = None,
         *,
         is_new: bool = True,
+        holders: Callable[[], Sequence[PeerId]] | None = None,
     ) -> None:
         """Fetch all pieces, and call ``deliver(index, data)`` for each one in a worker thread.
 
         A peer in ``delays`` is asked only after so many seconds, or once all others have failed. If it lacks a piece
-        that ``is_new``, and so may still reach it, it gets that time again.
+        that ``is_new``, and so may still reach it, it gets that time again. ``holders`` returns the peers that have
+        the pieces by now. They are added while fewer than ``parallel`` peers are left to ask.
 
         Raises:
             TransportError: Pieces are still missing and no serving peer is left.
@@ -102,14 +107,23 @@ class Downloader:
             return
         trusted = self.trusted(donors)
         collection = _Collection(self.transport, pieces, trusted, deliver, self.progress, delays or {}, is_new)
-        loop = asyncio.get_running_loop()
-        count = min(self.parallel, len(collection.spare))
-        slots = [loop.create_task(self._slot(collection), name=f"fetch {i}") for i in range(count)]
-        try:
-            for slot in slots:
+        slots: list[asyncio.Task[None]] = []
+
+        def open_slots(count: int) -> None:
+            for _ in range(count):
+                slot = asyncio.get_running_loop().create_task(self._slot(collection), name=f"fetch {len(slots)}")
                 slot.add_done_callback(lambda _: collection.wake())
+                slots.append(slot)
+
+        open_slots(min(self.parallel, len(collection.spare)))
+        pause = waits.SLOW_POLL(self.silence)
+        look_at = self.transport.now() + pause
+        try:
             while collection.left and not all(slot.done() for slot in slots):
-                await collection.news()
+                if holders is not None and self.transport.now() >= look_at:
+                    look_at = self.transport.now() + pause
+                    open_slots(collection.add(self.trusted(holders()), self.parallel))
+                await collection.news(None if holders is None else pause)
                 for slot in slots:
                     if slot.done():
                         slot.result()
@@ -239,6 +253,7 @@ class _Collection:
         for peer, delay in self.delays.items():
             if delay and peer in self.spare:
                 self.spare[peer] = now + delay
+        self._latecomers: set[PeerId] = set()
         self._total = sum(piece.limit for piece in self.pieces)
         self._bytes = 0
         self._news = asyncio.Event()
@@ -253,6 +268,14 @@ class _Collection:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(patience):
                 await self._news.wait()
+
+    def add(self, peers: Sequence[PeerId], most: int) -> int:
+        """Add peers that were not asked yet, until ``most`` are in use or spare. Return how many were added."""
+        room = min(most - len(self.working) - len(self.spare), MAX_LATECOMERS - len(self._latecomers))
+        added = [peer for peer in peers if peer not in self.donors and peer not in self._latecomers][: max(room, 0)]
+        self._latecomers.update(added)
+        self.spare.update(dict.fromkeys(added, float("-inf")))
+        return len(added)
 
     async def donor(self) -> PeerId | None:
         """Wait until a spare peer may be asked and return it. Returns None if we are done or no peer is left."""

@@ -7,6 +7,7 @@ checkpoint blobs and averaged chunks that the plan needs. Unverified data never 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from functools import partial
 from statistics import median_high
 from typing import Protocol
 
@@ -78,6 +79,7 @@ class Fetcher(Planner):
         window: Number of outstanding requests per serving peer.
         guide: The caller's anchor tracker, or None to ignore anchors.
         joins: Returns whether the caller has no state yet, and can therefore wait for a download slot.
+        holders: Returns the peers that claim to have applied a commit. A download of its averages adds them.
     """
 
     def __init__(
@@ -93,8 +95,10 @@ class Fetcher(Planner):
         window: int = 4,
         guide: AnchorTracker | None = None,
         joins: Callable[[], bool] = lambda: False,
+        holders: Callable[[Body], Sequence[PeerId]] = lambda body: (),
     ) -> None:
         super().__init__(transport, manifest, layout, signer, report=report, guide=guide, joins=joins)
+        self._holders = holders
         self.unfinished: dict[bytes, bytes] = {}
         """The averages that the last download got before it failed, by hash. Slow donors must not send them twice."""
         self._downloader = Downloader(
@@ -162,7 +166,8 @@ class Fetcher(Planner):
             delays = self._sparing_slow_uplinks(body, sum(piece.limit for piece in pieces))
             is_new = False  # The commit may be old, and then a donor that lacks a chunk will never get it.
         try:
-            await self._downloader.collect(pieces, donors, found.__setitem__, delays, is_new=is_new)
+            holders = partial(self._holders, body)
+            await self._downloader.collect(pieces, donors, found.__setitem__, delays, is_new=is_new, holders=holders)
         except BaseException:
             self.unfinished = {body.chunks[index].hash: data for index, data in found.copy().items()}
             raise

@@ -1,1 +1,1 @@
-"""Parts of ``Peer``: the routing of control messages, the downloads of a sync plan, and the wait at the run's end."""
+"""Parts of ``Peer``: the routing of messages and streams, the downloads of a sync plan, and the wait at the end."""

@@ -1,1 +1,1 @@
-"""Two parts of ``RoundTrigger``: the wait for late peers, and the rounds that only grant leases."""
+"""When a round is due and who calls it: late peers, rounds that only grant leases, and the candidates' links."""

@@ -109,7 +109,7 @@ def test_before_the_first_average_it_holds_back_half_a_round_whatever_the_others
     [
         pytest.param([80, 90, 100, 0], True, 45, id="half of the median"),
         pytest.param([80, 90, 10**6, 0], True, 45, id="one false claim"),
-        pytest.param([40, 40, 10**6, 0], True, 0, id="a round of the usual length"),
+        pytest.param([40, 40, 10**6, 0], True, 10, id="a round of the usual length"),
         pytest.param([80, 90, 100, 0], False, 0, id="listed by a coordinator that it never joined"),
     ],
 )

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from atoll.protocol.base.errors import PeerMisbehaved, TransportError
 from atoll.protocol.sim.loop import run
 from atoll.protocol.sync.client import Declined
-from atoll.protocol.sync.download import Downloader, Piece
+from atoll.protocol.sync.download import MAX_LATECOMERS, Downloader, Piece
 from atoll.protocol.sync.fetcher import Fetcher
 
 from ..rules.counted_runs import commit, run_of
@@ -54,6 +54,35 @@ def test_only_a_new_piece_is_awaited_from_a_donor_that_lacks_it(is_new, asked_at
     assert requests(True, 30.0, is_new=is_new) == asked_at
 
 
+def test_a_running_download_adds_a_few_of_the_peers_that_have_its_pieces_by_now():
+    asked = {}
+
+    class Scripted(Downloader):
+        async def _work(self, collection, peer):
+            asked[peer] = self.transport.now()
+            if peer == "slow":
+                await asyncio.sleep(DELAY)
+            raise Declined("it does not have that", is_missing=True)
+
+    async def main():
+        now = asyncio.get_running_loop().time
+        downloader = Scripted(
+            Mock(now=now, random=random.Random(0)), silence=5.0, patience=10.0, parallel=4, window=4, progress=Mock(),
+            joins=lambda: False, trusted=list, drop=Mock(),
+        )  # fmt: skip
+
+        def holders():
+            return ["slow", *map(str, range(100))] if now() > 20 else ["slow"]
+
+        with pytest.raises(TransportError):
+            await downloader.collect([Piece(0, b"", Mock(), 1)], ["slow"], Mock(), holders=holders)
+
+    run(main())
+    assert asked.pop("slow") == 0
+    assert len(asked) == MAX_LATECOMERS
+    assert sum(at < 23 for at in asked.values()) == 3
+
+
 def test_by_default_a_commits_members_with_slow_uplinks_are_asked_last():
     manifest = run_of()
     body = commit(manifest, [100] * 4)
@@ -66,4 +95,4 @@ def test_by_default_a_commits_members_with_slow_uplinks_are_asked_last():
     delays = fetcher._downloader.collect.call_args.args[3]
     assert list(delays) == ["3"]
     assert delays["3"] > 0
-    assert fetcher._downloader.collect.call_args.kwargs == {"is_new": False}
+    assert fetcher._downloader.collect.call_args.kwargs["is_new"] is False

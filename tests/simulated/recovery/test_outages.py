@@ -1,0 +1,204 @@
+"""A peer that a fault has not struck loses little work to it, and nobody loses any once it is over."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from atoll.protocol.averaging.round import Round
+from atoll.protocol.base.errors import Fault
+from atoll.protocol.engine.apply_commit import CommitApplier
+from atoll.protocol.engine.conduct.penalties import Role
+from atoll.protocol.engine.coordinator import Coordinator
+from atoll.protocol.engine.round_runner import RoundRunner
+from atoll.protocol.engine.trigger.late_peers import LatePeers
+from atoll.protocol.wire.control_messages import Release
+
+from ..support.elastic_swarms import LONG_ROUNDS, STEPS, contributors, elastic_swarm, entry, play, until
+from ..support.home_links import homes
+from ..support.small_swarms import SILENCE
+from ..swarm import round_of
+
+pytestmark = pytest.mark.slow
+
+
+def others(swarm, *names):
+    return [name for name in swarm.steps if name not in names]
+
+
+@pytest.mark.parametrize("one_way", [False, True])
+def test_messages_arrive_soon_after_an_outage(one_way, monkeypatch):
+    """TCP would repeat what was stuck for 15 s only after 25 s."""
+    swarm, message, senders = elastic_swarm([0.3] * 3), Release(bytes(16)), set()
+
+    def note(peer, said, handler):
+        if said == message:
+            senders.add(peer)
+        handler(peer, said)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        cut = swarm.network.cut("p0", "p1", one_way=one_way)
+        await asyncio.sleep(15)
+        cut.heal()
+        await asyncio.sleep(1.5 * SILENCE)
+        for name, other in ("p0", "p1"), ("p1", "p0"):
+            messenger = swarm.life(name).peer.messenger
+            monkeypatch.setattr(messenger, "_handler", lambda *heard, was=messenger._handler: note(*heard, was))
+            messenger.post(f"sim-{other}", message)
+        await asyncio.sleep(SILENCE / 2)
+
+    play(swarm, main())
+    assert senders == {"sim-p0", "sim-p1"}
+
+
+def test_a_coordinator_that_most_peers_do_not_hear_seals_no_pair_after_penalising_them(monkeypatch):
+    swarm, call, struck = elastic_swarm([0.3] * 4), Coordinator.call, []
+
+    async def call_unheard(coordinator, due):
+        if not struck:
+            name = swarm.name_of(coordinator._me)
+            struck.append(coordinator._context.head)
+            unreached = others(swarm, name)[1:]
+            swarm.network.cut(name, unreached, one_way=True)
+            for other in unreached:
+                coordinator._penalties.impose(f"sim-{other}", Role.MEMBER, "it has ignored an invitation")
+        await call(coordinator, due)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        monkeypatch.setattr(Coordinator, "call", call_unheard)
+        await until(lambda: struck and swarm.best.height > struck[0].height)
+
+    assert len(contributors(swarm, play(swarm, main())[-1])) >= 3
+
+
+def test_a_hidden_member_leaves_a_round_that_needs_the_vote_which_it_withholds(monkeypatch):
+    swarm, propose, struck = homes(5, 1, rules={"silence": SILENCE}), Round._propose, []
+
+    async def lose_two(current):
+        if not struck and current.seal.parts and current.peers[current.me] == "sim-p4":
+            struck.append(current.roster_id.hex())
+            for name in "p0", "p1":
+                swarm.crash(name, power_cut=True)
+            doubter = round_of(swarm.life("p2").peer)
+            average = next(digest for digest, reducer in doubter._attested_by.items() if reducer != doubter.me)
+            doubter._accusers[average] = set()  # It tells nobody, so the others sign.
+            doubter._doubt(average, "the check has failed", Fault.GONE)
+        await propose(current)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        monkeypatch.setattr(Round, "_propose", lose_two)
+        await until(lambda: struck)
+        await asyncio.sleep(3 * SILENCE)
+
+    play(swarm, main())
+    assert "p4" in {name for name, event, fields in swarm.told if event == "void" and fields["roster"] in struck}
+
+
+def test_a_coordinator_that_loses_its_power_is_not_penalised_for_its_link(monkeypatch):
+    swarm, sealed = elastic_swarm([1.0] * 6, **LONG_ROUNDS), []
+
+    def all_but_the_coordinator(runner, members=()):
+        return [member.peer for member in members if member.peer != runner._me]
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        with monkeypatch.context() as patched:
+            patched.setattr(RoundRunner, "unfit", all_but_the_coordinator)
+            await until(lambda: len(list(swarm.seals.values())[-1].parts) == 1)
+        sealed.append(list(swarm.seals.values())[-1])
+        await asyncio.sleep(2 * SILENCE)
+        swarm.crash(swarm.name_of(sealed[0].coordinator), power_cut=True)
+        await until(lambda: swarm.best.height > sealed[0].base.height)
+        await asyncio.sleep(SILENCE)
+
+    play(swarm, main())
+    for name in others(swarm, swarm.name_of(sealed[0].coordinator)):
+        assert swarm.life(name).peer._context.penalties.of(Role.COORDINATOR) == []
+
+
+def test_a_restarted_peer_whose_trainer_hangs_while_it_catches_up_soon_passes_its_turn(monkeypatch):
+    swarm, apply, hung = elastic_swarm([0.1] * 4), CommitApplier.apply, []
+
+    async def hang_first(applier, commit_id, commit, *arguments):
+        if applier._me == "sim-p3" and commit.body.chunks and not hung:
+            hung.append(swarm.life("p3").peer)
+            applier._island.hang()
+        await apply(applier, commit_id, commit, *arguments)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        swarm.crash("p3")
+        await until(lambda: swarm.best.outer_step >= 4)
+        monkeypatch.setattr(CommitApplier, "apply", hang_first)
+        swarm.restart("p3")
+        await until(lambda: hung)
+        await asyncio.sleep(SILENCE / 2)
+        assert "sim-p3" in hung[0]._election.voids
+
+    play(swarm, main())
+
+
+def test_peers_that_have_missed_a_round_keep_as_many_steps_as_its_members_have(monkeypatch):
+    swarm, fetch, missed = elastic_swarm([0.1] * 4), CommitApplier._fetch_averages, []
+
+    async def fetch_slowly(applier, body):
+        await asyncio.sleep(2 * SILENCE)
+        return await fetch(applier, body)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        monkeypatch.setattr(CommitApplier, "_fetch_averages", fetch_slowly)
+        monkeypatch.setattr(LatePeers, "_longest_wait", lambda _: 10 * SILENCE)
+        with monkeypatch.context() as patched:
+            for name in "p2", "p3":
+                peer = swarm.life(name).peer
+                patched.setattr(peer._member, "called", lambda *_: None)
+                patched.setattr(peer._trigger, "due", peer._election.pass_turn)
+            await until(lambda: contributors(swarm, swarm.commits[swarm.best.id].body.seal) == {"p0", "p1"})
+        missed.append(swarm.best)
+        await until(lambda: swarm.best.outer_step > missed[0].outer_step)
+
+    seal = play(swarm, main())[-1]
+    members, late = entry(seal, "p0").steps, entry(seal, "p2").steps
+    assert members > 2 * STEPS
+    assert 0.75 * members < late < 1.25 * members
+
+
+def test_a_round_in_which_two_of_four_abstain_ends_long_before_its_deadline(monkeypatch):
+    swarm, screen, struck = elastic_swarm([1.0] * 4, rules={"check": True}, **LONG_ROUNDS), Round._screen_all, {}
+
+    async def abstain(current, digests):
+        struck.setdefault(current.roster_id.hex(), swarm.network.loop.time())
+        if current.me < 2 and len(struck) == 1:
+            current._abstain(digests)
+        await screen(current, digests)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        await asyncio.sleep(SILENCE / 4)
+        monkeypatch.setattr(Round, "_screen_all", abstain)
+        await until(lambda: len(struck) > 1)
+
+    play(swarm, main())
+    roster, began = next(iter(struck.items()))
+    ends = [at for at, _, fields in swarm.named("void") if fields["roster"] == roster]
+    assert len(ends) == 4
+    assert max(ends) - began < 4 * SILENCE
+
+
+def test_a_candidate_that_cannot_reach_a_third_of_the_members_lets_others_lead():
+    swarm, since = elastic_swarm([0.3] * 6), []
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        swarm.network.cut("p0", ["p1", "p2"], one_way=True)
+        await asyncio.sleep(5 * SILENCE)
+        since.append(swarm.best.height)
+        await until(lambda: swarm.best.height > since[0] + 20)
+
+    seals = [seal for seal in play(swarm, main())[since[0] + 1 :] if seal.parts]
+    assert all({"p1", "p2"} <= contributors(swarm, seal) for seal in seals)
