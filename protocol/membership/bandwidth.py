@@ -45,8 +45,10 @@ FOLLOW = 0.5
 GROWTH = 2.0
 """The factor by which a portion that arrives can raise the stated upload. A shaped link lets a small burst through at
 full speed, which does not show that it would carry more."""
+STEADY_GROWTH = 4.0
+"""The same factor if the last portion has used up its own, as when a link recovers from a slow period."""
 CAREFUL_GROWTH = 1.1
-"""The same factor after a portion has come too late."""
+"""The factor after a portion has come too late."""
 CAREFUL_ROUNDS = 6
 """The number of rounds for which the lower factor applies."""
 BOUND = 0.8
@@ -155,6 +157,8 @@ class _Direction:
         """The rate that the last probe showed, or 0 if there was none or a later round has refuted it."""
         self._careful_rounds = 0
         """How many of the :data:`CAREFUL_ROUNDS` are left."""
+        self._is_growing = False
+        """Whether the last reading came from a portion that was faster than the stated rate could grow."""
         self._reached: deque[float] = deque(maxlen=MEMORY)
         """The rates of the latest rounds."""
         self._plausible = 0.0
@@ -181,6 +185,8 @@ class _Direction:
         rate = reading.rate
         if not rate:
             return
+        was_growing = self._is_growing
+        self._is_growing = False
         if reading.is_portion and reading.is_limit:
             # The portion came too late, so the stated rate was too high. It falls by at most half.
             rate = min(max(rate, self.stated / 2), self.stated)
@@ -190,9 +196,10 @@ class _Direction:
         elif reading.is_portion:
             # A portion that has arrived is only a lower bound. A smaller one would show less still, since more of its
             # time is latency.
-            growth = CAREFUL_GROWTH if self._careful_rounds > 0 else GROWTH
-            most = growth * self.stated
-            if min(rate, self._plausible) > GROWTH * self.stated:
+            growth = STEADY_GROWTH if was_growing else GROWTH
+            most = (CAREFUL_GROWTH if self._careful_rounds > 0 else growth) * self.stated
+            self._is_growing = rate > growth * self.stated and not self._careful_rounds
+            if min(rate, self._plausible) > growth * self.stated:
                 most = self._plausible
                 self._plausible = 0.0  # If this was only a burst, it must not hold up a second round.
             rate = min(max(rate, self.stated), most)

@@ -135,6 +135,16 @@ def test_a_portion_that_passes_as_one_burst_does_not_make_its_member_fast():
         assert stated(FAST / 40, is_limit=False) == pytest.approx(1.1 * FAST / 16)
 
 
+def test_a_rate_from_a_slow_period_recovers_faster_while_every_portion_exceeds_it():
+    rates, account = Rates(0.0), Account(sealed(FAST, FAST, FAST, FAST / 20), 3, 1.0, 1.0, 10.0, 0, 0, whole=True)
+    rates.recall(FAST / 1000, FAST)
+    stated = []
+    for rate in FAST, FAST, FAST / 100, FAST:
+        rates.round(account, 0.0, (Reading(rate, True, False, is_portion=True), Reading(FAST, True, False)))
+        stated.append(1000 * rates.upload / FAST)
+    assert stated == pytest.approx([2, 8, 10, 20])
+
+
 @pytest.mark.parametrize(("seconds", "is_limit"), [(4.0, False), (20.0, True)])
 def test_an_aborted_round_shows_a_slow_link_only_if_it_had_its_time(seconds, is_limit):
     seal = sealed(FAST, FAST, FAST)
