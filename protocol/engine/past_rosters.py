@@ -16,7 +16,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from statistics import median_high, median_low
+from statistics import median, median_high, median_low
 from typing import Protocol
 
 import msgspec
@@ -354,9 +354,10 @@ class PastRosters:
         """Take the peers' speeds from the tokens or steps that they have trained in the same time."""
         if not work:
             return
-        # Keep these peers' median speed unchanged, so that they stay comparable with peers that missed this round.
-        known_median = median_high(self._speeds.get(peer, 1.0) for peer in work)
-        scale = known_median / median_high(work.values())
+        # Scale by the peers that were measured before, so that all stay comparable with those that missed this round.
+        changes = [math.log(self._speeds[peer] / count) for peer, count in work.items() if peer in self._speeds]
+        usual_speed = median_high(self._speeds.values() or [1.0])
+        scale = math.exp(median(changes)) if changes else usual_speed / median_high(work.values())
         self._speeds |= {peer: count * scale for peer, count in work.items()}
 
     # --- the budget

@@ -19,6 +19,8 @@ from atoll.protocol.wire.ticket import Badge
 
 CANCELLATION = 256
 """How much clipping magnifies the rounding errors of float32 if its radius is at least a fifth of the median norm."""
+NUDGE = 1e-9
+"""The relative change of the first centre by which the growth of errors is measured."""
 
 
 def weights(body: Body, manifest: Manifest, *, cap: bool = True) -> list[int]:
@@ -85,6 +87,7 @@ def clipped(x, weight, uncapped, lengths, guarded, divided, leeway=1.0, stated=N
 
     A reducer takes each squared distance from inner products, so its error is a share of the squared norm. What
     clipping leaves of a vector is then off by a share of norm² / radius, which is large if the rows are nearly equal.
+    A row that is partly faded out for opposing the others can also make each iteration magnify the error of the last.
     """
     if len(x) < 3:
         return x, CANCELLATION
@@ -93,11 +96,11 @@ def clipped(x, weight, uncapped, lengths, guarded, divided, leeway=1.0, stated=N
     # The centre is a combination of the rows, with these coefficients.
     parts = np.array(weight) / sum(weight) * norm_factors(norms * lengths, lengths, leeway)
 
-    def radius():
+    def radius(parts):
         return max(1.25 * np.median(np.linalg.norm(y - parts @ y, axis=1)), least * np.median(norms))
 
-    def kept():
-        distances, r = np.linalg.norm(y - parts @ y, axis=1), radius()
+    def kept(parts):
+        distances, r = np.linalg.norm(y - parts @ y, axis=1), radius(parts)
         factors = np.array([kept_of(d, r) for d in distances / leeway])
         seen = np.tile(parts, (len(y), 1))
         if divided:
@@ -109,15 +112,23 @@ def clipped(x, weight, uncapped, lengths, guarded, divided, leeway=1.0, stated=N
             factors *= np.interp(along / leeway, [floor - (usual - floor) / 2, floor], [0, 1])
         return factors[:, None]
 
-    for _ in range(10):
-        parts = np.average(parts + kept() * (np.eye(len(y)) - parts), axis=0, weights=weight)
+    def iterated(parts):
+        for _ in range(10):
+            parts = np.average(parts + kept(parts) * (np.eye(len(y)) - parts), axis=0, weights=weight)
+        return parts
+
+    start, parts = parts, iterated(parts)
+    growth = 1.0
+    if guarded and not np.allclose(parts, start):
+        nudged = iterated(start * (1 + NUDGE * np.cos(np.arange(len(y)))))
+        growth = np.abs(nudged - parts).max() / NUDGE
     centre = parts @ y
     stated = lengths if stated is None else stated
     fair = [min(u, w * max(length / 2, 1)) for u, w, length in zip(uncapped, weight, stated, strict=True)]
     shortfall = max(np.average(stated, weights=fair) - np.average(stated, weights=weight), 0)
-    closeness = np.median(norms) / radius() if radius() else 1.0
-    rows = (centre + kept() * (y - centre)) * lengths[:, None] + shortfall * centre
-    return rows, CANCELLATION * max(closeness / 5, 1.0)
+    closeness = np.median(norms) / radius(parts) if radius(parts) else 1.0
+    rows = (centre + kept(parts) * (y - centre)) * lengths[:, None] + shortfall * centre
+    return rows, max(CANCELLATION, 16 * growth) * max(closeness / 5, 1.0)
 
 
 def share(chain_so_far: Sequence[Body], manifest: Manifest) -> Fraction:

@@ -135,3 +135,11 @@ def test_the_round_after_it_has_held_back_its_steps_shows_its_speed(rosters):
     apply(rosters, replace(body, seal=replace(body.seal, members=members)))
     apply(rosters, commit(RUN, [120, 120, 120, 40], step=1))
     assert rosters.share == pytest.approx(0.1)
+
+
+def test_a_peer_that_misses_a_round_of_unmeasured_members_stays_comparable_with_them():
+    rosters = PastRosters(Mock(manifest=RUN, me="3"))
+    rosters._note_speeds({"2": 100, "3": 700})
+    rosters._note_speeds({"0": 100, "1": 100, "2": 100})
+    apply(rosters, lease_commit([50] * 4))
+    assert rosters.share == pytest.approx(0.7)
