@@ -366,9 +366,11 @@ class Voting(EmptyAverages, Gathering):
         lost |= self._overdue_voters(lost)
         if self.signed is None and not self._excessive.isdisjoint(self.chunks):
             lost.add(self.me)  # This member abstains. If its vote is needed, leaving tells the others.
-            is_overdue = self.around.transport.now() > self._held_at + self.silence + self.times.ideal
-            if is_overdue and not self.reducing:
-                lost |= set(range(count)) - self._voters()  # Others may abstain too, and count on our vote.
+            waited = self.around.transport.now() - max(self._held_at, self.around.messenger.epoch)
+            if not self.reducing and waited > self.silence + self.times.ideal:
+                # Others may abstain too, and each would count on the vote of the rest.
+                self.outcome.set_exception(RoundVoid("this peer abstains, and the others have not committed"))
+                return
         undecided = set(range(count)) - self._voters() - lost
         most_votes = len(undecided)  # What a new proposal could get.
         for proposal in self.proposals.values():
@@ -405,8 +407,9 @@ class Voting(EmptyAverages, Gathering):
         # would wait for our own vote, however, if we refuse what others have signed.
         hidden = {number for number, member in enumerate(self.seal.members) if not member.reachable}
         is_reachable_member_left = len(hidden | lost) < count
-        dissents = any(proposal.votes and self._has_doubted_average(proposal) for proposal in self.proposals.values())
-        if self.me in hidden and is_reachable_member_left and not dissents:
+        voted = (proposal for proposal in self.proposals.values() if proposal.votes)
+        is_dissenting = any(map(self._has_doubted_average, voted))
+        if self.me in hidden and is_reachable_member_left and not is_dissenting:
             lost -= hidden - self._gone
         return lost
 

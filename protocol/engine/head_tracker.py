@@ -69,7 +69,8 @@ class HeadTracker:
     def holders(self, body: Body) -> list[PeerId]:
         """Return the peers that claim a head at or above a commit, except for its members with slow uplinks."""
         spared = {*slow_uplinks(body.seal.members), *self._context.messenger.unreachable()}
-        return [peer for peer, head in self.claimed.items() if head.height >= body.height and peer not in spared]
+        claimants = (peer for peer, head in self.claimed.items() if head.height >= body.height)
+        return [peer for peer in claimants if peer not in spared and peer not in self.doubts]
 
     def told(self, peer: PeerId, record: Record) -> None:
         """Take the head and anchor from a peer's record."""

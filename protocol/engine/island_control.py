@@ -317,9 +317,8 @@ class IslandControl:
         A shorter contribution would lower the median steps, to which reducers trim the updates of those members.
         """
         assert self._island is not None
-        if self.accounts.age(fragment):
-            own_steps = self.accounts.progress(self._island.progress(), fragment).steps
-            self.accounts.note_round_length(fragment, own_steps, steps)
+        own_steps = self.accounts.progress(self._island.progress(), fragment).steps
+        self.accounts.note_round_length(fragment, own_steps, steps)
 
     def after_shortening(self, tokens: int, steps: int, fragment: int) -> tuple[int, int]:
         """Return the tokens and steps that a stale contribution is worth once it has been scaled down.

@@ -113,6 +113,10 @@ class LeaderElection:
         """The peers that were slow members in the last round that averaged with them."""
         return self._links.slow
 
+    @slow.setter
+    def slow(self, peers: set[PeerId]) -> None:
+        self._links.slow = peers
+
     # --- the order
 
     def ordered(self) -> list[PeerId]:

@@ -321,8 +321,8 @@ class RoundTrigger:
             return False
         members = [PeerId(member.peer) for member in self._rosters.members]
         lost = sum(self._is_out_of_touch(peer) for peer in members if peer != self._me)
-        # It takes two members and a third of them, so that a dishonest quarter cannot choose who leads.
-        is_much = 2 * lost >= len(members) or (lost >= 2 and 3 * lost >= len(members))
+        # The third is one of all candidates, because a dishonest quarter could be a third of a roster that it chose.
+        is_much = 2 * lost >= len(members) or (lost >= 2 and 3 * lost >= len(self._election.ordered()))
         if self._me not in members or not is_much:
             return False
         ahead = takewhile(lambda peer: peer != self._me, self._election.ordered())
@@ -390,13 +390,22 @@ class RoundTrigger:
         overlap = min(rules.overlap, steps) * step_time
         window = 0.0
         if self._manifest.trains_through:
-            # The window for slow members' uploads follows the planned interval, or half of the time really trained if
-            # that is longer. Without the halving, each long round would make the next one equally long.
+            # Slow members may upload until the next round is due. That takes longer than planned if much of their work
+            # does not arrive. Training beyond the due tokens does not count, or one long round would cause another.
             planned_seconds = interval * max(self._rosters.stretch(), 1.0)
             trained_seconds = median_low(report.steps for report in live.values()) * step_time / rules.fragments
-            window = window_of(max(planned_seconds, trained_seconds / 2), rules.fragments)
+            window = window_of(max(planned_seconds, trained_seconds * self._share_due(live)), rules.fragments)
             window += waits.LATENCY(self._silence)  # A slow member's first chunk leaves only when its stream is open.
         return Slack(interval, overlap, window)
+
+    def _share_due(self, live: dict[PeerId, Report]) -> float:
+        """Return the share of the live peers' tokens that makes a round due, or 0 if rounds do not go by tokens."""
+        if not self._is_by_tokens:
+            return 0.0
+        due = self._rosters.schedule.tokens(self._context.head.outer_step)
+        trainers = self._trainers_of(live)
+        arriving = sum(self._rosters.arriving(peer, report).tokens for peer, report in trainers.items())
+        return due / max(arriving, due)
 
     def _usual_step_time(self, live: dict[PeerId, Report]) -> float:
         """Return the usual seconds of an inner step, or 0 if nobody has reported one."""

@@ -76,6 +76,8 @@ class _Link:
     opened_at: float = 0.0
     is_stale: bool = False
     """Whether the next message should go over a new stream (:meth:`Messenger.renew`)."""
+    awaits_echo: bool = False
+    """Whether we have renewed the stream, and the peer has not yet renewed its own in response."""
     used: bool = False
     """Whether anything was sent since the sender task last checked."""
 
@@ -92,7 +94,7 @@ class Messenger:
 
     Args:
         transport: The network.
-        handler: Called with the peer and the message, in order for each peer. It must not block.
+        handler: Called with the peer and the message, in order for each stream. It must not block.
         silence: The failure timeout in seconds.
         admits: Returns whether a peer may take part in the run.
         refused: Called with a peer that was refused, the reason and the kind of fault.
@@ -219,7 +221,8 @@ class Messenger:
         """Send further messages to a peer over a new stream, unless the current one is younger than a failure timeout.
 
         TCP doubles its pause after each lost packet, so a stream stays stuck for up to as long again as an outage has
-        lasted. Opening a stream makes the transport check the connection, and replace it if it is stuck.
+        lasted. Opening a stream makes the transport check the connection, and replace it if it is stuck. Messages
+        that are still on their way over the old stream may arrive out of order, or not at all.
         """
         link = self._links.get(peer)
         if link is not None and link.stream is not None and self._transport.now() > link.opened_at + self._silence:
@@ -285,6 +288,7 @@ class Messenger:
                     began = self._transport.now()
                     try:
                         if link.is_stale:
+                            link.awaits_echo = True
                             await link.close_stream()
                         if link.stream is None:
                             link.stream = await self._transport.open(peer, PROTOCOL, timeout=self._silence)
@@ -342,7 +346,11 @@ class Messenger:
         now = self._transport.now()
         self.watch(stream)
         self._note(peer, now)
-        self.renew(peer)  # The peer has restarted or has lost touch with us, so our own stream may not reach it.
+        link = self._links.get(peer)
+        if link is not None and link.awaits_echo:
+            link.awaits_echo = False  # Otherwise two peers could renew their streams in turn for ever.
+        else:
+            self.renew(peer)  # The peer has restarted or has lost touch with us, so our stream may not reach it.
         incoming = self._incoming.setdefault(peer, [])
         for stuck in [older for older in incoming if now > older.last_heard + self._silence]:
             incoming.remove(stuck)

@@ -272,7 +272,8 @@ class _Collection:
     def add(self, peers: Sequence[PeerId], most: int) -> int:
         """Add peers that were not asked yet, until ``most`` are in use or spare. Return how many were added."""
         room = min(most - len(self.working) - len(self.spare), MAX_LATECOMERS - len(self._latecomers))
-        added = [peer for peer in peers if peer not in self.donors and peer not in self._latecomers][: max(room, 0)]
+        unasked = [peer for peer in peers if peer not in self.donors and peer not in self._latecomers]
+        added = self.transport.random.sample(unasked, min(max(room, 0), len(unasked)))
         self._latecomers.update(added)
         self.spare.update(dict.fromkeys(added, float("-inf")))
         return len(added)
@@ -308,8 +309,12 @@ class _Collection:
         return None
 
     def steal(self, patience: float) -> Piece | None:
-        """Take the oldest piece that is requested from only one peer, if it is ``patience`` seconds overdue."""
-        owed = [piece for piece in self.pieces if not piece.done and piece.holders == 1]
+        """Take the oldest piece that is requested from only one peer, if it is ``patience`` seconds overdue.
+
+        Each added peer allows one more request, or two strangers could keep a piece from the original peers.
+        """
+        most_holders = 1 + len(self.working & self._latecomers)
+        owed = [piece for piece in self.pieces if not piece.done and 0 < piece.holders <= most_holders]
         if not owed:
             return None
         oldest = min(owed, key=lambda piece: piece.asked_at)

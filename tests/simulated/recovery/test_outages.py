@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,6 +14,8 @@ from atoll.protocol.engine.conduct.penalties import Role
 from atoll.protocol.engine.coordinator import Coordinator
 from atoll.protocol.engine.round_runner import RoundRunner
 from atoll.protocol.engine.trigger.late_peers import LatePeers
+from atoll.protocol.membership.messenger import PROTOCOL, Messenger
+from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.wire.control_messages import Release
 
 from ..support.elastic_swarms import LONG_ROUNDS, STEPS, contributors, elastic_swarm, entry, play, until
@@ -51,6 +54,25 @@ def test_messages_arrive_soon_after_an_outage(one_way, monkeypatch):
 
     play(swarm, main())
     assert senders == {"sim-p0", "sim-p1"}
+
+
+def test_two_peers_that_seldom_write_do_not_renew_their_streams_for_ever():
+    network, opened = SimNetwork(), []
+
+    async def start(transport):
+        messenger = Messenger(transport, Mock(), silence=SILENCE, admits=bool, refused=Mock(), limit=1024)
+        await transport.serve(PROTOCOL, lambda stream: opened.append(stream) or messenger._receive(stream))
+        for number in range(20):
+            await asyncio.sleep(2 * SILENCE)
+            if number % 2 == (transport.peer_id == "sim-a"):
+                messenger.post("sim-b" if transport.peer_id == "sim-a" else "sim-a", Release(bytes(16)))
+        await messenger.close()
+
+    async def main():
+        await asyncio.gather(*(network.host(name).run(start) for name in "ab"))
+
+    network.run(main())
+    assert 2 <= len(opened) <= 4
 
 
 def test_a_coordinator_that_most_peers_do_not_hear_seals_no_pair_after_penalising_them(monkeypatch):

@@ -28,6 +28,9 @@ def context_at(now, **rules):
     context.elapsed = context.transport.now
     context.agenda = Agenda(context.transport.now)
     context.rosters.stretch.return_value = 1.0
+    context.rosters.schedule.tokens.return_value = run.round.every
+    context.rosters.counted = dict.values
+    context.rosters.arriving = lambda peer, counted: counted
     context.messenger.failing.return_value = False
     context.messenger.silent_for.return_value = 0.0
     return context

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from atoll.protocol.base.errors import PeerMisbehaved, TransportError
 from atoll.protocol.sim.loop import run
 from atoll.protocol.sync.client import Declined
-from atoll.protocol.sync.download import MAX_LATECOMERS, Downloader, Piece
+from atoll.protocol.sync.download import MAX_LATECOMERS, Downloader, Piece, _Collection
 from atoll.protocol.sync.fetcher import Fetcher
 
 from ..rules.counted_runs import commit, run_of
@@ -81,6 +81,14 @@ def test_a_running_download_adds_a_few_of_the_peers_that_have_its_pieces_by_now(
     assert asked.pop("slow") == 0
     assert len(asked) == MAX_LATECOMERS
     assert sum(at < 23 for at in asked.values()) == 3
+
+
+def test_added_peers_cannot_keep_a_piece_from_the_original_one():
+    piece = Piece(0, b"", Mock(), 1)
+    collection = _Collection(Mock(now=lambda: 0.0, random=random.Random(0)), [piece], ["first"], Mock(), Mock(), {})
+    collection.add(["a", "b"], 4)
+    collection.working.update(["first", "a", "b"])
+    assert [collection.take(), collection.steal(0.0), collection.steal(0.0)] == [piece] * 3
 
 
 def test_by_default_a_commits_members_with_slow_uplinks_are_asked_last():
