@@ -32,7 +32,7 @@ TRICKLE = 0.2
 
 
 class Overruled(Exception):
-    """This peer's own chain has been anchored, so the plan's fork is no longer better."""
+    """This peer's own chain has been anchored or has grown, so the plan's fork is no longer better."""
 
 
 class PlanDownload:
