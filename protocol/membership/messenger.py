@@ -76,6 +76,8 @@ class _Link:
     opened_at: float = 0.0
     is_stale: bool = False
     """Whether the next message should go over a new stream (:meth:`Messenger.renew`)."""
+    is_blocked: bool = False
+    """Whether the last attempt to renew the stream has failed."""
     awaits_echo: bool = False
     """Whether we have renewed the stream, and the peer has not yet renewed its own in response."""
     used: bool = False
@@ -85,6 +87,7 @@ class _Link:
         stream = self.stream
         self.stream = None
         self.is_stale = False
+        self.is_blocked = False
         if stream is not None:
             await stream.close()
 
@@ -199,8 +202,8 @@ class Messenger:
         return at is not None and self.heard(peer) < at
 
     def is_undialable(self, peer: PeerId) -> bool:
-        """Return whether the last attempt to reach a peer has failed, even if it has been heard since."""
-        return peer in self._failed
+        """Return whether the last attempt to reach a peer or renew its stream has failed, even if it is heard."""
+        return peer in self._failed or (peer in self._links and self._links[peer].is_blocked)
 
     def has_vanished(self, peer: PeerId, since: float) -> bool:
         """Return whether a peer :meth:`has_failed`, and has also been silent for half a failure timeout.
@@ -283,13 +286,12 @@ class Messenger:
         try:
             while True:
                 link.wake.clear()
+                if link.is_stale and link.queue:
+                    await self._replace_stream(peer, link)
                 while link.queue:
                     data = link.queue[0]
                     began = self._transport.now()
                     try:
-                        if link.is_stale:
-                            link.awaits_echo = True
-                            await link.close_stream()
                         if link.stream is None:
                             link.stream = await self._transport.open(peer, PROTOCOL, timeout=self._silence)
                             link.opened_at = self._transport.now()
@@ -331,6 +333,18 @@ class Messenger:
                     return
         finally:
             await link.close_stream()
+
+    async def _replace_stream(self, peer: PeerId, link: _Link) -> None:
+        """Renew a stream. If no other can be opened, the old one stays, and the next message tries again."""
+        try:
+            stream = await self._transport.open(peer, PROTOCOL, timeout=self._silence)
+        except TransportError:
+            link.is_blocked = True
+            return
+        await link.close_stream()
+        link.stream = stream
+        link.opened_at = self._transport.now()
+        link.awaits_echo = True
 
     # --- receiving
 

@@ -101,6 +101,7 @@ class Haunted(Swarm):
 
         self.hooks.append(cut)
         await until(self, lambda: len(self.named("void")) >= 4)
+        self.healed_on = self.best.id
         self.network.heal()
 
     async def go_on(self, replay: Coroutine[Any, Any, None]) -> None:
@@ -190,7 +191,7 @@ def test_replayed_messages_of_earlier_rounds_and_other_runs_do_no_harm(replay: R
 
     swarm.network.run(main())
     assert swarm.violations == []
-    check_honest_whole(swarm, HONEST)
+    check_honest_whole(swarm, HONEST, swarm.healed_on)
     reasons = {fields["reason"] for _, name, fields in swarm.named("refused") if name in HONEST}
     assert ("a roster of another run" in reasons) == (which == "another")
 

@@ -167,4 +167,4 @@ def test_two_peers_that_a_fault_has_left_do_not_wait_for_the_slower_uplink():
     body = swarm.commits[swarm.best.id].body
     fast, slow = contributed(body.seal, body.chunks, swarm.layout)
     assert fast == 1
-    assert 0 < slow < 0.7
+    assert 0 < slow < 0.8

@@ -94,10 +94,16 @@ def refused_by(swarm: Swarm, honest: Sequence[str]) -> set[str]:
     return {swarm.name_of(fields["peer"]) for _, name, fields in swarm.named("refused") if name in honest}
 
 
-def check_honest_whole(swarm: Swarm, honest: Sequence[str]) -> None:
-    """Every chunk of every commit is the mean of all the honest, at least."""
+def check_honest_whole(swarm: Swarm, honest: Sequence[str], healed_on: bytes = b"") -> None:
+    """Every chunk of every commit is the mean of all the honest, at least.
+
+    Peers may disagree on who leads just after a partition, so the roster on the base ``healed_on`` may lack some.
+    """
     for commit in swarm.commits.values():
         members = commit.body.seal.members
+        due = set(honest)
+        if commit.body.parent == healed_on:
+            due &= {swarm.name_of(member.peer) for member in members}
         for index, entry in enumerate(commit.body.chunks):
             inside = {swarm.name_of(members[i].peer) for i in members_in(entry.contributors, len(members))}
-            assert inside.issuperset(honest), (commit.body.round, index, inside)
+            assert inside.issuperset(due), (commit.body.round, index, inside)
