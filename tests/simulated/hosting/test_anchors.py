@@ -109,6 +109,7 @@ def trace(seed: int) -> list[Any]:
     return [swarm.heads(), swarm.events]
 
 
+@pytest.mark.long
 def test_the_same_seed_gives_the_same_run() -> None:
     assert trace(3) == trace(3)
 

@@ -75,6 +75,7 @@ def test_a_hung_trainer_in_a_quorum_of_two_delays_the_run_for_a_bounded_time(fra
         assert lost <= 4, "no more than the step that was cut off"
 
 
+@pytest.mark.long
 def test_invariants_hold_with_hangs_among_other_faults() -> None:
     def seeds(*more: str) -> int:
         return churn.main(["--protocol", "3", "--rounds", "40", "--step-time", "0.5", *more])

@@ -78,6 +78,7 @@ def test_a_fast_card_on_a_slow_link_does_not_cut_the_budget():
     assert violations(trial_of([USUAL] * 3 + [fast]), "budget") == []
 
 
+@pytest.mark.long
 def test_a_node_that_restarts_after_clipped_members_have_left_trains_as_much_as_the_others():
     trial = trial_of([USUAL] * 8, rounds=26)
     swarm = trial.swarm
@@ -104,6 +105,7 @@ def test_a_round_that_waits_for_slow_links_does_not_make_fast_ones_look_slow():
     assert violations(trial_of([USUAL] * 4 + [slow] * 2), "the run reaches", "does not train") == []
 
 
+@pytest.mark.long
 def test_the_only_open_port_does_not_coordinate_if_its_uplink_is_slow():
     trial = trial_of([USUAL] * 4 + [replace(USUAL, up=4 * MBIT, is_open=True)])
     assert violations(trial, "p4 reaches") == []

@@ -176,6 +176,7 @@ def test_a_slow_member_recovers_from_one_late_portion():
     assert stated[-1] > min(stated), stated
 
 
+@pytest.mark.long
 def test_a_slow_uplink_is_not_taken_for_a_slow_download():
     swarm = homes(6, 6, codec={"name": "int8"}, rules={"inner_steps": 4})
     swarm.caps.pop("p0")

@@ -35,6 +35,7 @@ def rosters_with_work(swarm, count):
     return so_far()
 
 
+@pytest.mark.long
 def test_a_newcomer_that_cannot_reach_it_contributes_to_most_rounds():
     swarm = swarm_with_one_port()
     swarm.network.cut("p4", ["p0"])
