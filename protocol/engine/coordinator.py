@@ -218,6 +218,17 @@ class Coordinator:
             self._invite_helpers(calling, call)
         return calling, call
 
+    def reported(self, peer: PeerId, report: Report) -> None:
+        """Invite a peer that turns up at our head during a call, as after a split, if the roster has room for it."""
+        calling = self._call_state.calling
+        if calling is None or not self._manifest.trains_through or report.head != calling.base:
+            return
+        if peer not in calling.invited and len(calling.invited) + 1 < self._manifest.round.max_group:
+            assert calling.fragment is not None
+            calling.invited.append(peer)
+            call = Call(calling.nonce, calling.round, calling.fragment, calling.base, calling.leases)
+            self._messenger.post(peer, call)
+
     def _invite_helpers(self, calling: Calling, call: Call) -> None:
         offered = self._directory.helpers()
         if not offered:

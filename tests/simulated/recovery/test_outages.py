@@ -96,6 +96,31 @@ def test_a_coordinator_that_most_peers_do_not_hear_seals_no_pair_after_penalisin
     assert len(contributors(swarm, play(swarm, main())[-1])) >= 3
 
 
+def test_a_peer_that_turns_up_during_a_call_is_invited(monkeypatch):
+    swarm, invite, await_others = elastic_swarm([0.3] * 4), Coordinator._invite, Coordinator._await_others
+    overlooked = []
+
+    def invite_all_but_one(coordinator, chosen, live, **options):
+        monkeypatch.setattr(Coordinator, "_invite", invite)
+        overlooked.extend([chosen[-1], coordinator._context.head])
+        with monkeypatch.context() as patched:
+            patched.setattr(coordinator._directory, "candidates", list)
+            return invite(coordinator, chosen[:-1], live, **options)
+
+    async def outlast_a_report(coordinator, *arguments):
+        await asyncio.sleep(SILENCE / 2)
+        await await_others(coordinator, *arguments)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        monkeypatch.setattr(Coordinator, "_invite", invite_all_but_one)
+        monkeypatch.setattr(Coordinator, "_await_others", outlast_a_report)
+        await until(lambda: overlooked and swarm.best.height > overlooked[1].height)
+
+    seal = play(swarm, main())[-1]
+    assert overlooked[0] in seal.peers
+
+
 def test_a_hidden_member_leaves_a_round_that_needs_the_vote_which_it_withholds(monkeypatch):
     swarm, propose, struck = homes(5, 1, rules={"silence": SILENCE}), Round._propose, []
 
