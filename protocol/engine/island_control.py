@@ -91,8 +91,8 @@ class IslandControl:
         """Count the island as overdue while an order takes much longer than a step and the last order of its kind."""
         assert self._island is not None
         began = self._transport.now()
-        # Copying a large model takes seconds, so the first order of a kind gets the benefit of the doubt. A peer whose
-        # very first order is a move has only just arrived, and the others should rather go on without it.
+        # Copying a large model takes seconds, so the first order of a kind gets the benefit of the doubt. If the very
+        # first order applies a commit (``move``), this peer has only just arrived, and the others need not wait for it.
         unknown = max(self._last_seconds.values(), default=0.0 if order == "move" else self._context.silence)
         usual = self._island.progress().step_time + self._last_seconds.get(order, unknown)
         patience = 2 * usual + waits.BRIEF(self._context.silence)

@@ -321,7 +321,7 @@ class RoundTrigger:
             return False
         members = [PeerId(member.peer) for member in self._rosters.members]
         lost = sum(self._is_out_of_touch(peer) for peer in members if peer != self._me)
-        # The third is one of all candidates, because a dishonest quarter could be a third of a roster that it chose.
+        # Count a third of all candidates, because a dishonest quarter could be a third of a roster that it chose.
         is_much = 2 * lost >= len(members) or (lost >= 2 and 3 * lost >= len(self._election.ordered()))
         if self._me not in members or not is_much:
             return False

@@ -46,7 +46,7 @@ GROWTH = 2.0
 """The factor by which a portion that arrives can raise the stated upload. A shaped link lets a small burst through at
 full speed, which does not show that it would carry more."""
 STEADY_GROWTH = 4.0
-"""The same factor if the last portion has used up its own, as when a link recovers from a slow period."""
+"""Replaces :data:`GROWTH` if the last portion was faster than its factor allowed, as after a slow period."""
 CAREFUL_GROWTH = 1.1
 """The factor after a portion has come too late."""
 CAREFUL_ROUNDS = 6

@@ -309,9 +309,10 @@ class _Collection:
         return None
 
     def steal(self, patience: float) -> Piece | None:
-        """Take the oldest piece that is requested from only one peer, if it is ``patience`` seconds overdue.
+        """Take the oldest piece that is requested from another peer, if it is ``patience`` seconds overdue.
 
-        Each added peer allows one more request, or two strangers could keep a piece from the original peers.
+        Two peers may be asked for a piece, and one more for each latecomer in use. Otherwise two strangers could keep
+        a piece from the original peers.
         """
         most_holders = 1 + len(self.working & self._latecomers)
         owed = [piece for piece in self.pieces if not piece.done and 0 < piece.holders <= most_holders]
