@@ -46,7 +46,7 @@ class Arrival(NamedTuple):
     """A frame that a partner has acknowledged."""
 
     seconds: float
-    """The time since its train began, without the shortest round trip to a partner."""
+    """The time since its train began."""
     size: int
 
 
@@ -54,18 +54,23 @@ class Arrival(NamedTuple):
 class _Partner:
     stream: Stream
     round_trip: float
+    """The shortest time from a frame to its acknowledgement. The greeting's alone may include a connection's setup."""
     size: int = FIRST_TRAIN
     """The bytes of its next train, or 0 if it has failed."""
     bytes_left: int = BYTES - 2 * FRAMES * SMALLEST
     """What it will still accept. It counts the small frames of the greeting and the first trains as larger ones."""
 
+    def plan_train(self, wanted: float) -> None:
+        """Set the size of the next train as near to ``wanted`` bytes as the limits allow. A size of 0 stays."""
+        self.size = min(max(round(wanted), FIRST_TRAIN), GROWTH * self.size, LONGEST_TRAIN)
 
-def rate_of(arrivals: Sequence[Arrival]) -> float:
+
+def rate_of(arrivals: Sequence[Arrival], round_trip: float = 0.0) -> float:
     """Return the best mean rate of a train in its second half. The last frames may have waited for a slow partner."""
     ordered = sorted(arrivals)
     totals = list(accumulate(arrival.size for arrival in ordered))
     later = [(arrival, total) for arrival, total in zip(ordered, totals, strict=True) if 2 * total > totals[-1]]
-    return max((total / max(arrival.seconds, 1e-3) for arrival, total in later), default=0.0)
+    return max((total / max(arrival.seconds - round_trip, 1e-3) for arrival, total in later), default=0.0)
 
 
 class UplinkProbe:
@@ -150,10 +155,12 @@ class UplinkProbe:
                 if not (partners and self._is_idle()):
                     return 0.0, []
                 sizes = [partner.size for partner in partners]
-                # A partner could delay its greeting to make the train look short.
-                began = self._transport.now() + min(partner.round_trip for partner in partners)
-                trains = await asyncio.gather(*(self._time_train(partner, began, 2 * enough) for partner in partners))
-                rate = rate_of([arrival for train in trains for arrival in train])
+                trains = await asyncio.gather(*map(self._time_train, partners))
+                # The shortest counts, because a partner could delay its greeting to make the train look short.
+                round_trip = min(partner.round_trip for partner in partners)
+                rate = rate_of([arrival for train in trains for arrival in train], round_trip)
+                for partner, train in zip(partners, trains, strict=True):
+                    partner.plan_train(2 * enough * rate_of(train, round_trip))
                 partners = [partner for partner in partners if partner.size]
                 is_timed = sum(sizes) >= (enough if number else LONGEST_DELAY) * rate
                 if is_timed or LONGEST_TRAIN in sizes or any(each.size > each.bytes_left for each in partners):
@@ -175,8 +182,9 @@ class UplinkProbe:
             return None
         return _Partner(stream, self._transport.now() - began)
 
-    async def _time_train(self, partner: _Partner, began: float, planned_seconds: float) -> list[Arrival]:
-        """Send a partner its train, time the acknowledgements from ``began``, and size the next train."""
+    async def _time_train(self, partner: _Partner) -> list[Arrival]:
+        """Send a partner its train, and time the acknowledgements."""
+        began = self._transport.now()
         frame_size = min(partner.size // FRAMES, LARGEST)
         # Random data can be neither compressed nor guessed.
         frames = [self._transport.random.randbytes(frame_size) for _ in range(partner.size // frame_size)]
@@ -189,8 +197,7 @@ class UplinkProbe:
                     if await partner.stream.receive(ECHO) != frame[-ECHO:]:
                         raise PeerMisbehaved("an acknowledgement of another frame")
                     arrivals.append(Arrival(self._transport.now() - began, frame_size))
-            planned = max(round(planned_seconds * rate_of(arrivals)), FIRST_TRAIN)
-            partner.size = min(planned, GROWTH * partner.size, LONGEST_TRAIN)
+                    partner.round_trip = min(partner.round_trip, arrivals[0].seconds)
         except (TransportError, TimeoutError):
             partner.size = 0
         finally:

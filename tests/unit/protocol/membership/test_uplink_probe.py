@@ -94,6 +94,14 @@ def test_one_partner_cannot_choose_the_rate(conduct, mbit):
     assert world.run() == pytest.approx(mbit * MBIT, rel=0.3)
 
 
+@pytest.mark.parametrize("partners", [1, 3])
+@pytest.mark.parametrize("mbit", [0.2, 4, 100])
+def test_greetings_that_are_all_late_do_not_make_the_uplink_look_fast(mbit, partners):
+    world = World(mbit * MBIT, [FAST] * partners)
+    world.conduct = {host.peer_id: greet_late for host in world.partners}
+    assert world.run() == pytest.approx(mbit * MBIT, rel=0.3)
+
+
 def test_partners_that_refuse_make_room_for_others():
     async def refuse(stream):
         pass
