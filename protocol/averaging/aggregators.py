@@ -172,18 +172,27 @@ class CenteredClipping(ClippedNorms):
 
     def _clip(self, payloads: list[BytesLike], size: int, sizes: robust.Sizes) -> robust.Clipping:
         codec = self._codec
-        if isinstance(codec, Int8 | Int4) and kernels.backend() == "numba":
-            # The kernels multiply the encoded blocks. A large int8 group computes only what clipping asks for.
-            if len(payloads) >= MANY and isinstance(codec, Int8):
-                clipping = robust.clip_centered(LazyGram(codec, payloads, size), sizes)
-            else:
-                clipping = robust.clip_centered(products(codec, payloads, size), sizes)
-            if not clipping.is_delicate:
-                return clipping
-        # Peers without the kernels use the decoded values. So does every peer if rounding could change the result
-        # (`is_delicate`), because the kernels' more exact result could fail those peers' checks.
-        gram = robust.gram_matrix(len(payloads), size, lambda i, out: codec.decode(payloads[i], size, out))
-        return robust.clip_centered(gram, sizes)
+
+        def of_decoded(*, is_precise: bool) -> robust.Doubles:
+            return robust.gram_matrix(
+                len(payloads), size, lambda i, out: codec.decode(payloads[i], size, out), is_precise=is_precise
+            )
+
+        has_kernels = isinstance(codec, Int8 | Int4) and kernels.backend() == "numba"
+        gram: robust.Doubles | robust.Products
+        # The kernels multiply the encoded blocks. A large int8 group computes only what clipping asks for.
+        if not has_kernels:
+            gram = of_decoded(is_precise=False)
+        elif len(payloads) >= MANY and isinstance(codec, Int8):
+            gram = LazyGram(codec, payloads, size)
+        else:
+            gram = products(codec, payloads, size)
+        clipping = robust.clip_centered(gram, sizes)
+        if clipping.is_delicate and (has_kernels or sizes.is_lenient):
+            # Rounding could change the result, so all peers must round alike. From protocol 6 on, they hardly round at
+            # all. Earlier releases use float32 on the decoded values, and a more exact result could fail their checks.
+            clipping = robust.clip_centered(of_decoded(is_precise=sizes.is_lenient), sizes)
+        return clipping
 
 
 class ClippedRadial(ClippedNorms):

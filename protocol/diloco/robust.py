@@ -51,6 +51,8 @@ DELICATE_PRODUCT = 0.002
 ITERATIONS = 10
 TILE = 8
 """The rows in a tile of the Gram matrix. At most twice as many contributions are decoded at once."""
+PRECISE_BLOCK = 4096
+"""The values of each row that are converted to float64 at once."""
 FULL = 255
 """The recorded value of a contribution that was clipped to nothing. 0 means that it was not clipped."""
 
@@ -250,7 +252,13 @@ def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
         if sizes.is_guarded and median(products.tolist()) < DELICATE_PRODUCT * median_norm**2:
             is_delicate = True
         kept = _shortened(distances / sizes.leeway, radius)
-        return kept * _unopposed(products, sizes.leeway) if sizes.is_guarded else kept
+        if not sizes.is_guarded:
+            return kept
+        unopposed = _unopposed(products, sizes.leeway)
+        # Fading is so steep that each iteration can magnify the error of the last.
+        if sizes.is_lenient and ((unopposed > 0) & (unopposed < 1)).any():
+            is_delicate = True
+        return kept * unopposed
 
     centre = shares * start.kept
     kept = factors(centre)
@@ -263,8 +271,12 @@ def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
     return Clipping(trim * (centre / lengths * along + shares * kept), kept, is_delicate)
 
 
-def gram_matrix(count: int, size: int, decode: Callable[[int, Floats], None]) -> Doubles:
-    """Return the inner products of ``count`` vectors of ``size`` values. ``decode(i, out)`` writes vector i."""
+def gram_matrix(count: int, size: int, decode: Callable[[int, Floats], None], *, is_precise: bool = False) -> Doubles:
+    """Return the inner products of ``count`` vectors of ``size`` values. ``decode(i, out)`` writes vector i.
+
+    They are summed in float32, or in float64 if ``is_precise``.
+    """
+    multiply = _multiply_precisely if is_precise else np.matmul
     gram, scales = np.empty((count, count)), np.empty(count)
     buffers = np.empty((min(count, 2 * TILE), size), np.float32)
 
@@ -276,14 +288,14 @@ def gram_matrix(count: int, size: int, decode: Callable[[int, Floats], None]) ->
 
     if count <= len(buffers):
         whole = load(slice(0, count), buffers)
-        gram[:] = whole @ whole.T
+        gram[:] = multiply(whole, whole.T)
     else:
         tiles = [slice(first, min(first + TILE, count)) for first in range(0, count, TILE)]
         for place, rows in enumerate(tiles):
             left = load(rows, buffers[:TILE])
-            gram[rows, rows] = left @ left.T
+            gram[rows, rows] = multiply(left, left.T)
             for columns in tiles[:place]:
-                gram[rows, columns] = left @ load(columns, buffers[TILE:]).T
+                gram[rows, columns] = multiply(left, load(columns, buffers[TILE:]).T)
                 gram[columns, rows] = gram[rows, columns].T
     return gram * np.outer(scales, scales)
 
@@ -297,6 +309,15 @@ def norm_of(values: Floats) -> float:
 def recorded(kept: Doubles) -> bytes:
     """Encode how much of each contribution was clipped away, from 0 (nothing) to :data:`FULL` (all of it)."""
     return np.rint(FULL * (1 - kept)).astype(np.uint8).tobytes()
+
+
+def _multiply_precisely(left: Floats, right: Floats) -> Doubles:
+    """Return ``left @ right`` in float64, without converting either as a whole."""
+    total = np.zeros((len(left), right.shape[1]))
+    for start in range(0, len(right), PRECISE_BLOCK):
+        block = slice(start, start + PRECISE_BLOCK)
+        total += left[:, block].astype(np.float64) @ right[block].astype(np.float64)
+    return total
 
 
 def _normalise(values: Floats) -> float:

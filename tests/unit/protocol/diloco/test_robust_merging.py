@@ -264,3 +264,17 @@ def test_a_poisoned_update_among_three_is_still_removed(factor):
     x = honest(3)
     x[0] = factor * x[1:].mean(axis=0)
     assert kept_in_new_run(x, [STEPS] * 3)[0] < 0.1
+
+
+def test_the_order_of_summation_does_not_change_a_merge_that_fades_a_contribution_out():
+    """Another CPU sums in another order, as this one does if the values are shuffled."""
+    rule = replace(RULE, speed_of=lambda member: 1, is_divided=True, has_leeway=True)
+    rng, worst = np.random.default_rng(0), 0.0
+    for _ in range(500):
+        count = rng.integers(3, 7)
+        common = rng.standard_normal(80) * rng.uniform(0, 1)
+        x = (common * rng.uniform(-1, 1.5, (count, 1)) + rng.standard_normal((count, 80))).astype(np.float32)
+        order = rng.permutation(80)
+        difference = merge(x, rule=rule).values[order] - merge(x.take(order, axis=1), rule=rule).values
+        worst = max(worst, np.abs(difference).max())
+    assert worst < 1e-5
