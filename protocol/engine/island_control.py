@@ -42,6 +42,8 @@ lease must then last until the next commit, even if this peer misses a round or 
 LEASES_HELD = 4
 """The most sample units that a peer may hold, as a multiple of ``round.max_lease``. It collects them over several
 commits. The multiple is above 1 because, with short rounds, a single lease would run out while a fault holds one up."""
+SLOWEST_COPY = 5e7
+"""The parameters per second that a healthy trainer copies at least, even into memory that it has not used before."""
 ENDLESS = 10**6
 """A number of inner steps that no round lasts."""
 
@@ -92,8 +94,11 @@ class IslandControl:
         assert self._island is not None
         began = self._transport.now()
         # Copying a large model takes seconds, so the first order of a kind gets the benefit of the doubt. If the very
-        # first order applies a commit (``move``), this peer has only just arrived, and the others need not wait for it.
-        unknown = max(self._last_seconds.values(), default=0.0 if order == "move" else self._context.silence)
+        # first order applies a commit (``move``), this peer has only just arrived, and the others wait only for a copy.
+        first = self._context.silence
+        if order == "move":
+            first = min(first, self._layout.parameters / self._layout.fragments / SLOWEST_COPY)
+        unknown = max(self._last_seconds.values(), default=first)
         usual = self._island.progress().step_time + self._last_seconds.get(order, unknown)
         patience = 2 * usual + waits.BRIEF(self._context.silence)
         timer = asyncio.get_running_loop().call_later(patience, self._note_overdue)

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from atoll.protocol.engine import island_control
 from atoll.protocol.engine.coordinator import Coordinator
 from atoll.protocol.membership.messenger import Messenger
 from atoll.protocol.wire.messages import hash_of
@@ -187,6 +188,23 @@ def test_islands_that_are_always_slow_are_not_taken_for_hung(monkeypatch, seed):
     swarm = elastic_swarm([0.4] * 5, nodes=5, seed=seed)
     seals = [seal for seal in play(swarm, until(lambda: swarm.best.outer_step >= 5)) if seal.parts]
     assert {len(contributors(swarm, seal)) for seal in seals} == {5}
+
+
+def test_a_newcomer_with_a_large_model_is_not_taken_for_hung_while_it_applies_its_first_commit(monkeypatch):
+    swarm, overdue = elastic_swarm([0.1] * 3, parameters=1024), []
+    monkeypatch.setattr(island_control, "SLOWEST_COPY", 1024 / (0.5 * SILENCE))
+    slow_down(monkeypatch, "move", lambda _: 0.5 * SILENCE)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 3)
+        swarm.steps["p3"] = 0.1
+        swarm.add("p3")
+        await until(lambda: swarm.lives["p3"])
+        swarm.life("p3").peer._island_control.on_overdue = lambda: overdue.append(now(swarm))
+        await all_at(swarm, 8)
+
+    play(swarm, main())
+    assert overdue == []
 
 
 def test_short_rounds_wait_for_a_node_that_is_always_a_little_late(monkeypatch):
