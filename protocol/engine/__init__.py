@@ -1,4 +1,4 @@
-"""The state machine of a peer. Start reading at ``Peer._main``.
+"""The state machine of a peer. Start reading at :mod:`.peer_parts.main_loop`.
 
 Four questions lead through the matchmaking of a round:
 

@@ -1,9 +1,8 @@
 """A peer of a run: it finds other peers, trains, joins or coordinates rounds, and applies commits.
 
-It implements docs/spec/protocol.md, A round, on any transport, store and island. A single task, :meth:`Peer._main`,
-starts rounds and changes the head. Message handlers only record information, answer and wake that task.
-Each concern has its own component, and all share a :class:`.context.Context`. A component receives the lower components
-that it needs, and reaches higher ones only through callbacks. This module only connects the components and drives them.
+It implements docs/spec/protocol.md, A round, on any transport, store and island. Each concern has its own component,
+and all share a :class:`.context.Context`. A component receives the lower components that it needs, and reaches higher
+ones only through callbacks. This module connects and starts them, and :mod:`.peer_parts.main_loop` drives them.
 """
 
 from __future__ import annotations
@@ -57,6 +56,7 @@ from .island_control import IslandControl
 from .island_update import IslandUpdate
 from .leader_election import LeaderElection
 from .member import RoundMember
+from .peer_parts.main_loop import MainLoop
 from .peer_parts.message_router import MessageRouter
 from .peer_parts.run_end import RunEnd
 from .peer_progress import PeerProgress
@@ -126,7 +126,6 @@ class Peer:
         self.island = island
         self.name = name
         self.version = version
-        self._linger = linger
         self._on_head = on_head
         self._silence = manifest.round.silence
         self._transfer_logged_at = float("-inf")
@@ -213,8 +212,6 @@ class Peer:
             transport.now, self._on_stall, every=waits.POLL(self._silence), most=waits.STALL(self._silence)
         )
         self._tasks = Tasks()
-        self._is_at_chore = False
-        self._chore: Callable[[], Awaitable[None]] | None = None
         self._context = Context(
             transport=transport,
             signer=signer,
@@ -236,7 +233,6 @@ class Peer:
             agenda=agenda,
             witnesses=witnesses,
         )
-        self._agenda = agenda
 
         # The engine's components, each of which needs only those before it
         context = self._context
@@ -339,6 +335,23 @@ class Peer:
             self._coordinator,
         )
         self._run_end = RunEnd(context, self._head_tracker)
+        self._loop = MainLoop(
+            context,
+            self._head_tracker,
+            self._trigger,
+            self._island_control,
+            self._progress_saver,
+            self._call_state,
+            self._inbox,
+            self._applier,
+            self._runner,
+            self._member,
+            self._catch_up,
+            self._coordinator,
+            self._run_end,
+            self._hold_ups,
+            linger=linger,
+        )
 
     # --- public state
 
@@ -372,7 +385,7 @@ class Peer:
     @property
     def is_in_round(self) -> bool:
         """Whether others count on this peer now, for a round in flight or one that is being formed."""
-        return bool(self._flights) or self._call_state.whose is not None
+        return self._loop.is_in_round
 
     @property
     def standby(self) -> str:
@@ -445,7 +458,7 @@ class Peer:
             if self.manifest.access.admit == "ticket":
                 spawn(self._stop_when_refused())
             self._hold_ups.start()
-            await asyncio.wait([spawn(self._main(), name="peer")])
+            await asyncio.wait([spawn(self._loop.run(), name="peer")])
             if self._tasks.failure is not None:
                 raise self._tasks.failure
             if not self.finished:
@@ -482,12 +495,7 @@ class Peer:
 
         The island may give up its encoder meanwhile.
         """
-        self._chore = chore
-        until = self.transport.now() + within
-        self._wake.set()
-        while self._chore is not None and (self._is_at_chore or self.transport.now() < until):  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
-        self._chore = None
+        await self._loop.between_rounds(chore, within)
 
     def never_start(self) -> None:
         """Join no round before fetching a commit, because other peers report that the chain has finished."""
@@ -514,86 +522,7 @@ class Peer:
         if self.replica is not None and self._island_control.lossy and self._tasks.failure is None:
             await self._checkpoint_saver.save_residual()
 
-    # --- the main loop
-
-    async def _main(self) -> None:
-        """Make this peer's decisions, one at a time. Each pass does the most urgent thing, or waits for news."""
-        context = self._context
-        heads = self._head_tracker
-        if self.island is None:
-            context.set_state("observing")
-        else:  # A new peer gets its first samples from a commit.
-            context.set_state("training" if self.island.progress().leased else "waiting")
-        while not context.stopping:
-            if self._hold_ups.just_ended():
-                # This process was held up. Let `_on_stall` run first, or the others would seem to have failed.
-                await asyncio.sleep(0)
-                continue
-            # Messages wake this task, and timed conditions register their deadlines on the agenda. It also wakes after
-            # one failure timeout, which is soon enough for anything else, such as the state in a peer's record.
-            self._agenda.begin(self._silence)
-            if self._flights and await self._finish_a_round():
-                continue
-            if self._chore is not None and not (self.is_in_round or self._flights.limbo):
-                await self._do_chore(self._chore)
-            # Follow the chain before starting anything on this head.
-            next_commit = self._inbox.to_follow()
-            if next_commit is not None:
-                await self._applier.follow(*next_commit)
-                continue
-            if heads.plan is not None:
-                await self._catch_up.catch_up(heads.plan)
-                continue
-            if heads.looking is None and heads.must_catch_up():
-                self._catch_up.look()
-            if context.finished:
-                if self._run_end.announce(self._linger):
-                    return
-            elif self._can_take_part() and await self._take_part_or_save():
-                continue
-            await self._agenda.wait()
-        await self._runner.ground("this peer is leaving")
-        if self._progress_saver.every and self.island is not None and not context.finished:
-            await self._progress_saver.keep_at_exit()
-
-    async def _finish_a_round(self) -> bool:
-        """Cancel the rounds whose outer step another commit took, or handle an ended round. Return False if neither."""
-        lost = self._flights.lost(self._context.head, self._agenda.reached)
-        if lost:
-            await self._runner.ground("another roster committed in its place", lost)
-            return True
-        flight = self._flights.landing(self._context.head)
-        if flight is not None:
-            await self._runner.land(flight)
-            return True
-        return False
-
-    async def _do_chore(self, chore: Callable[[], Awaitable[None]]) -> None:
-        self._is_at_chore = True
-        await chore()
-        self._chore = None
-        self._is_at_chore = False
-        self._island_control.provide_residual()  # The island may have given up its encoder.
-
-    def _can_take_part(self) -> bool:
-        """Return whether this peer can join rounds: it has an island, and awaits no lost state, seat or resource."""
-        return self.island is not None and not self._head_tracker.owes() and not self._context.lacks
-
-    async def _take_part_or_save(self) -> bool:
-        """Join another peer's round, call one, or save our progress. Return False if none of these is due."""
-        invitation = self._call_state.take_invitation()
-        if invitation is not None:
-            await self._member.take_part(invitation)
-            return True
-        if self._agenda.reached(self._trigger.rests_until):
-            due = self._trigger.due()
-            if due is not None:
-                await self._coordinator.call(due)
-                return True
-        if self._agenda.reached(self._progress_saver.at):
-            await self._progress_saver.keep()
-            return True
-        return False
+    # --- news of stalls, peers, heads and transfers
 
     def _on_stall(self, seconds: float) -> None:
         """Recover from a process stall: reset the failure timers, and report to other peers to learn their heads."""
@@ -604,8 +533,6 @@ class Peer:
         if self.island is not None:
             peers = self._election.contacts(FIRST + 1) if self._context.is_crowded else self.directory.known
             self.messenger.post_all(peers, self._peer_progress.own())
-
-    # --- news of peers, heads and transfers
 
     def _on_record(self, peer: PeerId, record: Record) -> None:
         """Handle a new record of a peer."""

@@ -202,7 +202,7 @@ class SteeredRun:
         judge.disks[name] = disks.open(store_folder(phase.manifest))
         judge.lives.setdefault(name, [])
         life = judge._life(name, transport, name != "archive", theta0)
-        life.peer._linger, self._islands[name] = math.inf, life.island
+        life.peer._loop.linger, self._islands[name] = math.inf, life.island
         await self._attend(name, follower, life.peer)
 
     async def _run_stages(self, name, follower, disks, phase, transport):
