@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from statistics import median_low
 from typing import NamedTuple
 
 from atoll.protocol.base import waits
@@ -62,11 +63,6 @@ class _Sample(NamedTuple):
     total_bytes: int
 
 
-def _best_from_median(receipts: list[_Sample]) -> float:
-    later = receipts[max(len(receipts) - 1, 0) // 2 :]
-    return max((receipt.total_bytes / receipt.seconds for receipt in later), default=0.0)
-
-
 class LinkMeter:
     """One member's measurements in one round. Times are seconds since the seal, and rates are bytes per second.
 
@@ -84,6 +80,8 @@ class LinkMeter:
         self._silence = silence
         self._receipts: dict[int, _Sample] = {}
         """Per reducer, in the order of arrival: when its receipt came, and the bytes that all receipts then covered."""
+        self._held_back: set[int] = set()
+        """The reducers whose receipts are late because this member has paused its own stream to them."""
         self._download = 0.0
         self._first_average: _Sample | None = None
         """When a slow member's first average arrived, and the bytes received until then."""
@@ -116,6 +114,11 @@ class LinkMeter:
         if not any(part.reducer == reducer for part in self._seal.parts):
             return
         self._receipts.setdefault(reducer, _Sample(max(at, _MIN_SECONDS), min(self._confirmed_bytes + size, sent)))
+
+    def hold_back(self, reducer: int) -> None:
+        """Record that this member pauses its stream to a reducer, so that a receipt may show less than the link."""
+        if reducer not in self._receipts:
+            self._held_back.add(reducer)
 
     def received(self, total: int, at: float) -> None:
         """Record that the round's streams have brought ``total`` bytes so far."""
@@ -161,8 +164,7 @@ class LinkMeter:
             upload = self._unacknowledged_rate(account, due)
         elif not (is_upload_late or is_download_late or is_slow):
             # This member kept up, so its link is at least as fast as the round needed.
-            round_rate = self._round_rate(account)
-            download = max(download, round_rate)
+            download = max(download, self._round_rate(account, self._mean_partition()))
             if due:
                 # Without receipts, as for a sole reducer, a round that was on time says nothing against its rate.
                 # Nor do the receipts of far slower members, which have small partitions and long queues.
@@ -170,7 +172,7 @@ class LinkMeter:
                 kept_rate = self._seal.members[self._me].upload / account.load if is_on_time else 0.0
                 if self._are_reducers_slower():
                     upload = max(upload, kept_rate)
-                upload = max(upload, round_rate)
+                upload = max(upload, self._kept_up_upload(account))
 
         # A short round is easily distorted, for example by a new connection.
         is_sure = is_slow or account.seconds > waits.COLD_START(self._silence)
@@ -181,10 +183,11 @@ class LinkMeter:
         )
 
     def _are_reducers_slower(self) -> bool:
-        """Return whether all receipts, if there are any, come from members that state under half of our upload."""
+        """Return whether every receipt that was not held back comes from a member with under half of our upload."""
         members = self._seal.members
         half = members[self._me].upload / 2
-        return all(reducer < len(members) and 0 < members[reducer].upload < half for reducer in self._receipts)
+        reducers = self._receipts.keys() - self._held_back
+        return all(reducer < len(members) and 0 < members[reducer].upload < half for reducer in reducers)
 
     def _chunks_due(self) -> int:
         """Return how many chunks this member had to contribute: none, its portion, or all."""
@@ -223,9 +226,16 @@ class LinkMeter:
         # the best rate from the median receipt on: of five receipts, the third, fourth or fifth.
         # Helpers can be most of the reducers, and slower than the members. The members' few receipts therefore count
         # alone too, but only to keep the stated rate.
-        of_members = [receipt for reducer, receipt in self._receipts.items() if reducer < len(self._seal.members)]
-        kept_rate = min(_best_from_median(of_members), self._seal.members[self._me].upload)
-        return max(_best_from_median(receipts), kept_rate)
+        members = [reducer for reducer in self._receipts if reducer < len(self._seal.members)]
+        kept_rate = min(self._best_from_median(members), self._seal.members[self._me].upload)
+        return max(self._best_from_median(list(self._receipts)), kept_rate)
+
+    def _best_from_median(self, reducers: list[int]) -> float:
+        """Return the best rate in the receipts of these reducers, from the median one that was not held back."""
+        unhindered = [place for place, reducer in enumerate(reducers) if reducer not in self._held_back]
+        first = median_low(unhindered or range(len(reducers) or 1))
+        later = [self._receipts[reducer] for reducer in reducers[first:]]
+        return max((receipt.total_bytes / receipt.seconds for receipt in later), default=0.0)
 
     def _late_portion_rate(self, account: Account, due: int, delivered: int) -> float:
         """Return the upload rate of a slow member whose portion of ``due`` chunks did not all arrive in time.
@@ -247,21 +257,35 @@ class LinkMeter:
         stated = self._seal.members[self._me].upload
         return min(bound, stated) if stated else bound
 
-    def _round_rate(self, account: Account) -> float:
-        """Return the rate of a member that kept up with the round.
+    def _kept_up_upload(self, account: Account) -> float:
+        """Return the upload rate of a member that kept up with the round.
 
-        It takes the mean traffic of the members that are reachable if it is, and otherwise of those that are not. If
-        each took its own, a larger partition would raise its stated rate, which would enlarge its next partition, until
-        one member reduced everything.
+        The traffic of the others' larger partitions can keep a stated rate, but not raise it. A slow link with a small
+        partition would otherwise be given a larger one than it carries.
+        """
+        mean_partition = self._mean_partition()
+        own_partition = sum(part.count for part in self._seal.parts if part.reducer == self._me)
+        shown = self._round_rate(account, min(own_partition, mean_partition))
+        stated = self._seal.members[self._me].upload / account.load
+        return max(shown, min(self._round_rate(account, mean_partition), stated))
+
+    def _mean_partition(self) -> float:
+        """Return the mean chunks of the awaited members that are reachable if this one is, and otherwise of the rest.
+
+        If each member took its own, a larger partition would raise its stated rate, which would enlarge its next
+        partition, until one member reduced everything.
         """
         seal = self._seal
-        awaited = [number for number in range(len(seal.members)) if number not in seal.slow]
         is_reachable = seal.members[self._me].reachable
+        awaited = [number for number in range(len(seal.members)) if number not in seal.slow]
         alike = [number for number in awaited if seal.members[number].reachable == is_reachable]
-        mean_partition = sum(part.count for part in seal.parts if part.reducer in alike) / len(alike)
+        return sum(part.count for part in seal.parts if part.reducer in alike) / len(alike)
 
-        contribution_bytes = (self._chunk_count - mean_partition) * account.contribution
-        average_bytes = mean_partition * (len(awaited) - 1) * account.average
+    def _round_rate(self, account: Account, partition: float) -> float:
+        """Return the rate that the round has needed of a member that reduces ``partition`` chunks."""
+        seal = self._seal
+        contribution_bytes = (self._chunk_count - partition) * account.contribution
+        average_bytes = partition * (len(seal.members) - len(seal.slow) - 1) * account.average
         # A sole reducer holds all averages long before it has sent them.
         seconds = self.committed_at if len(seal.parts) == 1 else account.seconds
         return (contribution_bytes + average_bytes) / max(seconds, _MIN_SECONDS)

@@ -138,7 +138,7 @@ def choose_pace(
     links = completed(links)
     own_seconds = [link_seconds(link, load) for link in links]  # to send one contribution, or receive one average
     everyone = sorted(range(len(links)), key=lambda member: own_seconds[member])
-    needs_one = is_remnant and _can_send_portion(links[everyone[-1]], links[everyone[0]])
+    needs_one = is_remnant and 2 * links[everyone[-1]].upload < links[everyone[0]].upload
     majority = _faster_members(everyone, 1 if needs_one else len(links) // 2 + 1, contributors, idle)
 
     # The round waits for the majority, and for each other member that would hardly delay it.
@@ -176,11 +176,6 @@ def choose_pace(
         carried_bytes = MARGIN * upload * (seconds + spare)
         portions[member] = _portion(carried_bytes, load, roster, streams)
     return Pacing(seconds, spare, portions)
-
-
-def _can_send_portion(slower: Link, faster: Link) -> bool:
-    """Return whether one of two members has a far slower uplink, and it is known when it can vote."""
-    return 2 * slower.upload < faster.upload and slower.download < math.inf
 
 
 def _faster_members(everyone: list[int], count: int, contributors: int, idle: Container[int]) -> list[int]:

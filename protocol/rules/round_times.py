@@ -57,6 +57,10 @@ def times_of(seal: Seal, manifest: Manifest, relay: Relay, usual: float) -> Time
 
     load = Load.of(manifest.layout.wire(seal.fragment, seal.rank), manifest.codec.format, members)
     links = _raised_to(SLOWEST, links_of(members))
+    for slow in seal.slow:
+        # One of two members must get the averages to vote. Hardly any downlink is slower than its uplink.
+        if not members[slow].download:
+            links[slow] = Link(links[slow].upload, links[slow].upload)
     routes = Routes.of(members, relay, seal.helpers)
     awaited = [number for number in range(len(members)) if number not in seal.slow]
     dialable = [number for number in awaited if members[number].reachable or members[number].peer in relay.reserved]

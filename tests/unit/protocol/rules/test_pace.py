@@ -102,10 +102,16 @@ def test_a_round_of_two_lasts_until_the_slow_member_has_the_averages():
     assert 40 < seal.slow[1] < 50
 
 
+def test_one_of_two_members_is_slow_before_its_downlink_is_known_and_gets_time_to_vote():
+    seal = sealed(FAST, (FAST / 20, 0.0), slack=Slack(10, 10, 10), run=new_run(), swarm_size=4)
+    assert list(seal.slow) == [1]
+    assert times_of(seal, new_run(), Relay(), usual=10.0).deadline > 6.6e6 / (FAST / 20)
+
+
 @pytest.mark.parametrize(
     "links",
-    [(FAST / 10, FAST / 10), (FAST / 10, FAST / 11), ((0.0, 0.0), (0.0, 0.0)), (FAST, (FAST / 20, 0.0))],
-    ids=["equal links", "similar links", "unknown links", "an unknown downlink"],
+    [(FAST / 10, FAST / 10), (FAST / 10, FAST / 11), ((0.0, 0.0), (0.0, 0.0))],
+    ids=["equal links", "similar links", "unknown links"],
 )
 def test_two_members_wait_for_each_other_unless_one_uplink_is_far_slower(links):
     assert sealed(*links, slack=Slack(1, 1, 1), run=new_run(), swarm_size=4).slow == {}
