@@ -98,7 +98,7 @@ class RoundTrigger:
         self.quorum_since: float | None = None
         """The time since which a regular round has been due on this base, and not held back for missing peers."""
         self._starved_since: float | None = None
-        """The time since which a lease-only round has been due while too few peers have samples for a regular one."""
+        """The time since which a lease-only round has been due while we, or too many for a round, lack samples."""
         self.alone_since = core.transport.now()
         """The time since which no other peer has been live at our head."""
         self._looking_since: float | None = None
@@ -177,9 +177,10 @@ class RoundTrigger:
                 self._reached(now + max(wait, waits.SHORTEST_ETA(self._silence)))
             if not self._lease_rounds.is_needed_while_waiting(live, trainers, wait, now):
                 return None
-            if wait == math.inf and self._needs_quorum_of_trainers():
-                # Too few peers train for a regular round to become due. Record since when, so that we can call the
-                # lease round ourselves if the earlier candidates do not.
+            is_idle = self._me in live and not live[self._me].leased
+            if is_idle or (wait == math.inf and self._needs_quorum_of_trainers()):
+                # We have no samples, or too few peers train for a regular round to become due. Record since when, so
+                # that we can call the lease round ourselves if the earlier candidates do not.
                 self._starved_since = now if starved_since is None else starved_since
             return Due.LEASES
 

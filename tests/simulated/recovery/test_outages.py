@@ -12,6 +12,7 @@ from atoll.protocol.base.errors import Fault
 from atoll.protocol.engine.apply_commit import CommitApplier
 from atoll.protocol.engine.conduct.penalties import Role
 from atoll.protocol.engine.coordinator import Coordinator
+from atoll.protocol.engine.leader_election import LeaderElection
 from atoll.protocol.engine.round_runner import RoundRunner
 from atoll.protocol.engine.trigger.late_peers import LatePeers
 from atoll.protocol.membership.messenger import PROTOCOL, Messenger
@@ -94,6 +95,27 @@ def test_a_coordinator_that_most_peers_do_not_hear_seals_no_pair_after_penalisin
         await until(lambda: struck and swarm.best.height > struck[0].height)
 
     assert len(contributors(swarm, play(swarm, main())[-1])) >= 3
+
+
+def test_peers_without_samples_do_not_wait_long_for_each_other_to_call(monkeypatch):
+    """After restarts, they may disagree on the order. The one that has samples takes a minute to make a round due."""
+    swarm, ordered = elastic_swarm([0.1, 0.1, 1.5]), LeaderElection.ordered
+
+    def with_another_first(election):
+        return sorted(ordered(election), key=lambda peer: (peer == "sim-p2", peer == election._me))
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        monkeypatch.setattr(LeaderElection, "ordered", with_another_first)
+        for name in "p0", "p1":
+            swarm.crash(name, power_cut=True)
+            swarm.restart(name)
+        began = swarm.network.loop.time()
+        await asyncio.sleep(1)
+        await until(lambda: swarm.life("p0").island.progress().leased and swarm.life("p1").island.progress().leased)
+        assert swarm.network.loop.time() - began < 5 * SILENCE
+
+    play(swarm, main())
 
 
 def test_a_peer_that_turns_up_during_a_call_is_invited(monkeypatch):
