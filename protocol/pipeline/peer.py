@@ -81,7 +81,7 @@ class StagePeer(Peer):
 
     def let_finish(self) -> None:
         """Allow this peer to leave once its own stage has finished, because no other stage needs it."""
-        self._linger = self._final_linger
+        self._loop.linger = self._final_linger
 
     def _partners(self) -> list[PeerId]:
         return [peer for peer in super()._partners() if peer not in self._box_peers]  # They are not behind the link.
