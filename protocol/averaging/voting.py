@@ -470,8 +470,9 @@ class Voting(EmptyAverages, Gathering):
         if coordinator == self.peers[self.me]:
             return False
         ended = self._whole_since if None not in self.chunks else self.around.transport.now()
-        took = ended - self._running_since()
-        # The time says nothing about the coordinator's link if it has died, or if this member's own link is slow.
-        is_gone = self._silent(self.peers.index(coordinator)) > self.silence
-        has_delayed = took > self.times.hindered and self.me not in self._slow and not is_gone
+        # The time says nothing about the coordinator's link once it has died, or if this member's own link is slow.
+        silent_for = self._silent(self.peers.index(coordinator))
+        if silent_for > self.silence:
+            ended = min(ended, self.around.transport.now() - silent_for)
+        has_delayed = ended - self._running_since() > self.times.hindered and self.me not in self._slow
         return has_delayed or coordinator in self.spoilers or self.peers.index(coordinator) in self._doubted

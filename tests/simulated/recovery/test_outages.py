@@ -167,7 +167,8 @@ def test_a_hidden_member_leaves_a_round_that_needs_the_vote_which_it_withholds(m
     assert "p4" in {name for name, event, fields in swarm.told if event == "void" and fields["roster"] in struck}
 
 
-def test_a_coordinator_that_loses_its_power_is_not_penalised_for_its_link(monkeypatch):
+@pytest.mark.parametrize(("seconds", "is_penalised"), [(2 * SILENCE, False), (6.5 * SILENCE, True)])
+def test_a_coordinator_that_loses_its_power_is_judged_by_the_time_before(monkeypatch, seconds, is_penalised):
     swarm, sealed = elastic_swarm([1.0] * 6, **LONG_ROUNDS), []
 
     def all_but_the_coordinator(runner, members=()):
@@ -179,14 +180,14 @@ def test_a_coordinator_that_loses_its_power_is_not_penalised_for_its_link(monkey
             patched.setattr(RoundRunner, "unfit", all_but_the_coordinator)
             await until(lambda: len(list(swarm.seals.values())[-1].parts) == 1)
         sealed.append(list(swarm.seals.values())[-1])
-        await asyncio.sleep(2 * SILENCE)
+        await asyncio.sleep(seconds)
         swarm.crash(swarm.name_of(sealed[0].coordinator), power_cut=True)
         await until(lambda: swarm.best.height > sealed[0].base.height)
         await asyncio.sleep(SILENCE)
 
     play(swarm, main())
     for name in others(swarm, swarm.name_of(sealed[0].coordinator)):
-        assert swarm.life(name).peer._context.penalties.of(Role.COORDINATOR) == []
+        assert swarm.life(name).peer._context.penalties.of(Role.COORDINATOR) == [sealed[0].coordinator] * is_penalised
 
 
 def test_a_restarted_peer_whose_trainer_hangs_while_it_catches_up_soon_passes_its_turn(monkeypatch):
