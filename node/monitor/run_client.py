@@ -380,6 +380,7 @@ class RunClient:
             return snapshot
         transport: Transport = self._transport
         boxes = {record.peer: manifest.box_of(record.peer, transport.passes) for record in snapshot.records}
+        snapshot = replace(snapshot, trains_through=manifest.trains_through)
         snapshot = replace(snapshot, unit=unit_of(manifest), is_steerable=manifest.access.steerable, boxes=boxes)
         if self._log is not None and (phase := self._log.newest).number:
             manifest = phase.manifest

@@ -94,6 +94,8 @@ class Snapshot:
     """A warning for each server whose disk is full."""
     survey: Survey | None = None
     """The measurement of the recent rounds, if the run trains without stages and its nodes tell of a whole round."""
+    trains_through: bool = False
+    """Whether nodes go on training while they average."""
 
     def connection_of(self, record: Record) -> Connection:
         """Return how others connect to a peer."""

@@ -163,7 +163,8 @@ def _render_chain(snapshot: Snapshot, now: float, label: str) -> RenderableType:
     best, table = snapshot.best, _table(snapshot, now)
     heard = [record for record in snapshot.records if now - record.issued <= OVERDUE]
     nodes = sum(record.state in TRAINERS and record.state != "leaving" for record in heard)
-    training = sum(record.state == "training" for record in heard)
+    training_states = ("training", "averaging") if snapshot.trains_through else ("training",)
+    training = sum(record.state in training_states for record in heard)
     head = f"best head {best.id.hex()[:12]}, outer step {best.outer_step} (round {best.round})"
     if snapshot.state != "running":
         head = f"{snapshot.state} at outer step {best.outer_step}"

@@ -210,7 +210,8 @@ class LinkReport:
 def _pacer(seal: Seal, rates: dict[int, float], transfer_seconds: float, period: float) -> str | None:
     """Return the member whose link sets the pace of the rounds, if any. ``rates`` has those that a round waits for."""
     slowest = min(rates, key=lambda member: rates[member])
-    transfers_matter = period > 0 and transfer_seconds > NOTABLE * period
+    # A round that mostly waits for its slow members would not end sooner if the others were faster.
+    transfers_matter = period > 0 and transfer_seconds > max(NOTABLE * period, seal.spare)
     stands_out = rates[slowest] < SLOWER * statistics.median_high(rates.values())
     if transfers_matter and stands_out and seal.members[slowest].upload:
         return seal.members[slowest].peer

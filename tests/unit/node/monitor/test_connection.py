@@ -5,6 +5,7 @@ import re
 from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace as change
 from rich.cells import cell_len
 from rich.console import Console
 
@@ -55,6 +56,14 @@ def test_a_share_that_was_told_before_it_settled_is_corrected():
     first, second = lines((at, slow | {"share": share}) for at, share in [(0, 0.75), (5, 0.5), (40, 0.004), (80, 0.02)])
     assert "only 75 %" in first
     assert "less than 1 % of its work" in second
+
+
+@pytest.mark.parametrize("trains_through", [False, True])
+def test_status_counts_a_node_that_trains_through_its_round(trains_through):
+    shown = snapshot()
+    records = [change(record, state="averaging") if record.peer == PEER else record for record in shown.records]
+    text, _ = told(replace(shown, records=tuple(records), trains_through=trains_through))
+    assert f"1 node, {trains_through:d} of them training" in text
 
 
 def test_status_shows_the_rates_and_who_sets_the_pace():

@@ -8,7 +8,7 @@ import pytest
 from atoll.protocol.averaging.link_meter import LinkMeter
 from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
 from atoll.protocol.base.errors import PeerMisbehaved
-from atoll.protocol.engine.link_report import LinkReport
+from atoll.protocol.engine.link_report import LinkReport, _pacer
 from atoll.protocol.membership.bandwidth import Account, Rates, Reading
 from atoll.protocol.rules.attestation import expected_members
 from atoll.protocol.rules.commits import check_seal
@@ -233,3 +233,11 @@ def test_downloads_that_the_second_slowest_uplink_has_paced_do_not_hide_it():
     paced = FAST, FAST / 10
     seal = sealed(paced, paced, paced, (0.0, FAST / 10), FAST / 10, FAST / 30)
     assert sorted(seal.slow) == [4, 5]
+
+
+@pytest.mark.parametrize(("window", "is_named"), [(0, True), (30, False)])
+def test_no_link_sets_the_pace_of_a_round_that_mostly_waits_for_a_slow_member(window, is_named):
+    seal = sealed(FAST, FAST, FAST / 2, FAST / 50, slack=Slack(30, 0, window), run=new_run())
+    rates = {0: FAST, 1: FAST, 2: FAST / 2}
+    assert list(seal.slow) == [3]
+    assert _pacer(seal, rates, transfer_seconds=6.0, period=30.0) == (seal.members[2].peer if is_named else None)
