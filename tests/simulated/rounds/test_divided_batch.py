@@ -151,8 +151,9 @@ def test_members_leave_a_roster_that_omits_most_of_them():
     async def main():
         await reach(swarm, 1)
         liar = swarm.life("p0").peer._coordinator
-        choose = liar._choose
-        liar._choose = lambda *arguments: choose(*arguments)[:1]
+        invite, everyone = liar._invite, dict.fromkeys(liar._directory.candidates())
+        liar._invite = lambda chosen, live, **options: invite(chosen[:1], everyone, **options)
+        liar.reported = lambda *arguments: None
         liar._would_be_rejected = lambda members: False
         liar._election._rank = lambda peer: b"" if peer == liar._me else peer.encode()
         await reach(swarm, 8)
