@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from statistics import median_low
 from typing import NamedTuple
 
 from atoll.protocol.base import waits
@@ -63,6 +62,11 @@ class _Sample(NamedTuple):
     total_bytes: int
 
 
+def _best_from_median(receipts: list[_Sample]) -> float:
+    later = receipts[max(len(receipts) - 1, 0) // 2 :]
+    return max((receipt.total_bytes / receipt.seconds for receipt in later), default=0.0)
+
+
 class LinkMeter:
     """One member's measurements in one round. Times are seconds since the seal, and rates are bytes per second.
 
@@ -80,8 +84,6 @@ class LinkMeter:
         self._silence = silence
         self._receipts: dict[int, _Sample] = {}
         """Per reducer, in the order of arrival: when its receipt came, and the bytes that all receipts then covered."""
-        self._held_back: set[int] = set()
-        """The reducers whose receipts are late because this member has paused its own stream to them."""
         self._download = 0.0
         self._first_average: _Sample | None = None
         """When a slow member's first average arrived, and the bytes received until then."""
@@ -114,11 +116,6 @@ class LinkMeter:
         if not any(part.reducer == reducer for part in self._seal.parts):
             return
         self._receipts.setdefault(reducer, _Sample(max(at, _MIN_SECONDS), min(self._confirmed_bytes + size, sent)))
-
-    def hold_back(self, reducer: int) -> None:
-        """Record that this member pauses its stream to a reducer, so that a receipt may show less than the link."""
-        if reducer not in self._receipts:
-            self._held_back.add(reducer)
 
     def received(self, total: int, at: float) -> None:
         """Record that the round's streams have brought ``total`` bytes so far."""
@@ -183,11 +180,10 @@ class LinkMeter:
         )
 
     def _are_reducers_slower(self) -> bool:
-        """Return whether every receipt that was not held back comes from a member with under half of our upload."""
+        """Return whether all receipts, if there are any, come from members that state under half of our upload."""
         members = self._seal.members
         half = members[self._me].upload / 2
-        reducers = self._receipts.keys() - self._held_back
-        return all(reducer < len(members) and 0 < members[reducer].upload < half for reducer in reducers)
+        return all(reducer < len(members) and 0 < members[reducer].upload < half for reducer in self._receipts)
 
     def _chunks_due(self) -> int:
         """Return how many chunks this member had to contribute: none, its portion, or all."""
@@ -226,16 +222,9 @@ class LinkMeter:
         # the best rate from the median receipt on: of five receipts, the third, fourth or fifth.
         # Helpers can be most of the reducers, and slower than the members. The members' few receipts therefore count
         # alone too, but only to keep the stated rate.
-        members = [reducer for reducer in self._receipts if reducer < len(self._seal.members)]
-        kept_rate = min(self._best_from_median(members), self._seal.members[self._me].upload)
-        return max(self._best_from_median(list(self._receipts)), kept_rate)
-
-    def _best_from_median(self, reducers: list[int]) -> float:
-        """Return the best rate in the receipts of these reducers, from the median one that was not held back."""
-        unhindered = [place for place, reducer in enumerate(reducers) if reducer not in self._held_back]
-        first = median_low(unhindered or range(len(reducers) or 1))
-        later = [self._receipts[reducer] for reducer in reducers[first:]]
-        return max((receipt.total_bytes / receipt.seconds for receipt in later), default=0.0)
+        of_members = [receipt for reducer, receipt in self._receipts.items() if reducer < len(self._seal.members)]
+        kept_rate = min(_best_from_median(of_members), self._seal.members[self._me].upload)
+        return max(_best_from_median(receipts), kept_rate)
 
     def _late_portion_rate(self, account: Account, due: int, delivered: int) -> float:
         """Return the upload rate of a slow member whose portion of ``due`` chunks did not all arrive in time.
@@ -261,13 +250,17 @@ class LinkMeter:
         """Return the upload rate of a member that kept up with the round.
 
         The traffic of the others' larger partitions can keep a stated rate, but not raise it. A slow link with a small
-        partition would otherwise be given a larger one than it carries.
+        partition would otherwise be given a larger one than it carries. That costs little in a short round, whose
+        latency makes every link seem slower than it is.
         """
         mean_partition = self._mean_partition()
+        usual = self._round_rate(account, mean_partition)
+        if account.seconds <= self._silence:
+            return usual
         own_partition = sum(part.count for part in self._seal.parts if part.reducer == self._me)
         shown = self._round_rate(account, min(own_partition, mean_partition))
         stated = self._seal.members[self._me].upload / account.load
-        return max(shown, min(self._round_rate(account, mean_partition), stated))
+        return max(shown, min(usual, stated))
 
     def _mean_partition(self) -> float:
         """Return the mean chunks of the awaited members that are reachable if this one is, and otherwise of the rest.

@@ -302,7 +302,6 @@ class Round(Reassignment, Voting):
                 seconds_left = self.started + share * self.times.ideal - self.around.transport.now()
                 if seconds_left <= 0:
                     return  # The largest partition is later than predicted, so stop waiting for it.
-                self.meter.hold_back(part.reducer)
                 await self._changed.wait(max(seconds_left, waits.INSTANT(self.silence)))
 
         return wait

@@ -29,7 +29,6 @@ def readings(
     stated=0.0,
     others=None,
     receipts=(),
-    held_back=(),
     sent=12_000,
     received=(),
     delivered=12,
@@ -50,8 +49,6 @@ def readings(
     limit = Limit(Pace(60.0, 2.0, [Portion(SLOW, 4)]), 0)
     seal = Seal(bytes(32), 1, 0, GENESIS, "0", bytes(16), members, parts, False, limit)
     meter = link_meter.LinkMeter(seal, me, silence=5.0, allowed=8.0)
-    for reducer in held_back:
-        meter.hold_back(reducer)
     for reducer, (at, size) in enumerate(receipts):
         meter.acknowledged(reducer, size, at, sent=sent)
     for at, total in received:
@@ -75,6 +72,7 @@ RECEIPTS = [(0.1, 4000), (1.0, 4000), (6.0, 4000)]
     [
         pytest.param({}, 12_000 / 6, False, id="the partitions of others do not raise the rate"),
         pytest.param({"stated": 5e4, "receipts": RECEIPTS[2:]}, 18_000 / 6, False, id="but they keep it"),
+        pytest.param({"seconds": 4.0, "committed_at": 4.0}, 18_000 / 4, False, id="and raise it in a short round"),
         pytest.param({"me": 0}, 18_000 / 6, False, id="a partition does not raise the rate"),
         pytest.param({"stated": 50_000.0}, 50_000, False, id="a round on time does not lower the stated rate"),
         pytest.param({"stated": 50_000.0, "seconds": 18.0, "committed_at": 18.0}, 1000, False, id="a late one does"),
@@ -82,8 +80,6 @@ RECEIPTS = [(0.1, 4000), (1.0, 4000), (6.0, 4000)]
         pytest.param({"me": 0, "load": 2.0}, 2 * 18_000 / 6, False, id="another round shared the link"),
         pytest.param({"weight": 0, "delivered": 0}, 0, False, id="it had nothing to send"),
         pytest.param({"receipts": RECEIPTS}, 8000, False, id="the best receipt from the median on"),
-        pytest.param({"receipts": RECEIPTS, "held_back": [1, 2]}, 40_000, False, id="it has paused two streams"),
-        pytest.param({"receipts": RECEIPTS, "held_back": [0, 1, 2], "stated": 5e4}, 5e4, False, id="or all of them"),
         pytest.param({"receipts": RECEIPTS, "sent": 5000}, 5000, False, id="receipts for more than was sent"),
         pytest.param({"receipts": [(4.0, 2000)], "delivered": 11}, 2000 / 4, True, id="a chunk was late"),
         pytest.param({"delivered": 0}, 3 * 1000 / 6, True, id="not one chunk on each of three streams"),
