@@ -380,7 +380,6 @@ class RunClient:
             return snapshot
         transport: Transport = self._transport
         boxes = {record.peer: manifest.box_of(record.peer, transport.passes) for record in snapshot.records}
-        snapshot = replace(snapshot, trains_through=manifest.trains_through)
         snapshot = replace(snapshot, unit=unit_of(manifest), is_steerable=manifest.access.steerable, boxes=boxes)
         if self._log is not None and (phase := self._log.newest).number:
             manifest = phase.manifest
@@ -394,7 +393,7 @@ class RunClient:
             if manifest.whole.stages.count == 1:
                 self._surveyor = Surveyor(self._transport, manifest, self._follower)
         follower = self._follower
-        snapshot = replace(snapshot, start=manifest.start.head)
+        snapshot = replace(snapshot, start=manifest.start.head, trains_through=manifest.trains_through)
         best = snapshot.best
         anchor, sealed = self._newest(snapshot.records, manifest)
         # Records cannot carry an anchor that the owner's delegate signed, so the archives are asked for it.

@@ -249,9 +249,9 @@ class LinkMeter:
     def _kept_up_upload(self, account: Account) -> float:
         """Return the upload rate of a member that kept up with the round.
 
-        The traffic of the others' larger partitions can keep a stated rate, but not raise it. A slow link with a small
-        partition would otherwise be given a larger one than it carries. That costs little in a short round, whose
-        latency makes every link seem slower than it is.
+        In a long round, the traffic of the others' larger partitions can keep a stated rate, but not raise it. A slow
+        link would otherwise be given a larger partition than it carries. In a short round it may raise the rate,
+        because latency makes every link seem slower than it is.
         """
         mean_partition = self._mean_partition()
         usual = self._round_rate(account, mean_partition)

@@ -98,7 +98,7 @@ class RoundTrigger:
         self.quorum_since: float | None = None
         """The time since which a regular round has been due on this base, and not held back for missing peers."""
         self._starved_since: float | None = None
-        """The time since which a lease-only round has been due while we, or too many for a round, lack samples."""
+        """The time since which a lease-only round has been due while we have no samples, or too few peers train."""
         self.alone_since = core.transport.now()
         """The time since which no other peer has been live at our head."""
         self._looking_since: float | None = None
