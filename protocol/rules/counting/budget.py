@@ -66,6 +66,12 @@ def _skipped_rounds(next_step: int, body: Body, manifest: Manifest) -> int:
     is_last = next_step + rounds * fragments == last_step
     if is_last and last_step - earned_step > NEARLY_DONE * last_step:
         rounds -= 1
+
+    # Long rounds of several fragments leave many tokens waiting. Until the end, the schedule may anticipate as many as
+    # planned rounds would leave, and be one round ahead of that.
+    if next_step + rounds * fragments < last_step:
+        counted_step = _planned_step(body.tokens, manifest) + Fraction(fragments - 1, 2)
+        rounds = min(rounds, math.floor((counted_step - next_step) / fragments) + 1)
     return max(rounds, 0)
 
 

@@ -77,6 +77,8 @@ def test_a_budget_of_steps_counts_all_that_was_averaged_and_skips_nothing():
         (1, 19, 7600, 900, 20),
         (2, 10, 1900, 100, 11),
         (2, 10, 1900, 200, 13),  # 2,300 are counted and 200 wait for the other fragment, which makes step 12.5.
+        (4, 20, 1850, 400, 25),  # Waiting tokens would make step 28.5, which is over a round ahead of the 2,250.
+        (4, 71, 6950, 400, 80),  # At the end, all waiting tokens count.
         (2, 38, 9000, 200, 39),  # A whole round no longer fits.
         (2, 40, 9000, 200, 41),
     ],
