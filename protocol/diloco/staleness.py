@@ -20,6 +20,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 Rule = Literal["keep", "shorten", "discount", "drop"]
+OLDEST = 2
+"""The greatest age that ``shorten`` accepts if nodes train through rounds.
+
+Older work points from weights that the run has left. If most members bring such work, as after a network split, they
+outvote the current ones, whose updates are then clipped away.
+"""
 HALF = 0.5
 """A contribution has missed a round if the commit averaged less than this fraction of it.
 
@@ -39,7 +45,7 @@ class Stale:
             of one round at the snapshot, and with a budget in tokens also the tokens and steps that it states.
             ``discount`` divides its tokens and steps by 1 + age. ``drop`` discards it once it is older than
             ``max_age``.
-        max_age: The greatest age that ``drop`` accepts.
+        max_age: The greatest age that ``drop`` accepts. Unless it is 0, ``shorten`` discards older work too.
         inner_steps: The inner steps per round. If they vary with the rank, the caller of :meth:`share` must set the
             current value.
     """
@@ -56,7 +62,8 @@ class Stale:
 
     def drops(self, age: int) -> bool:
         """Return whether a contribution of this age is discarded."""
-        return self.rule == "drop" and age > self.max_age
+        has_limit = self.rule == "drop" or (self.rule == "shorten" and self.max_age > 0)
+        return has_limit and age > self.max_age
 
     def share(self, age: int, length: int, since: int) -> float:
         """Return the factor by which to scale a contribution's pseudo-gradient, or 1 to leave it unchanged.

@@ -85,7 +85,7 @@ class PastRosters:
         self.own_entry: Member | None = None
         """The entry with which this peer has last joined a call."""
         self._has_just_begun = False
-        """Whether this peer has joined a roster with 0 steps, and only lease rounds have been committed since."""
+        """Whether this peer has missed a round or joined it with 0 steps, and only lease rounds have followed."""
         self.fewest_steps = 0.0
         """The steps below which this peer contributes nothing to the next round, because it has only just begun."""
 
@@ -156,7 +156,10 @@ class PastRosters:
         rules = self._rules
         me = self._context.me
         # Only our own entry counts, because a coordinator can list us with no steps in a roster that we never joined.
-        if self.own_entry is not None and self.own_entry in seal.members and not self.own_entry.steps:
+        is_new = self.own_entry is not None and self.own_entry in seal.members and not self.own_entry.steps
+        # A peer that has missed the round has few steps only if it has dropped its work.
+        is_absent = self._manifest.trains_through and all(member.peer != me for member in seal.members)
+        if is_new or is_absent:
             self._has_just_begun = True
         elif not seal.leases:
             self._has_just_begun = False

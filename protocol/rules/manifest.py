@@ -14,6 +14,7 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from types import MappingProxyType
 from typing import Any, ClassVar, Self
@@ -25,6 +26,7 @@ from atoll.protocol.base.canonical_json import canonical_json
 from atoll.protocol.base.errors import ManifestError, SignatureError, VersionError
 from atoll.protocol.base.validation_errors import explain
 from atoll.protocol.diloco.round_schedule import Schedule
+from atoll.protocol.diloco.staleness import OLDEST, Stale
 from atoll.protocol.wire.box import open_pass, split_pass
 from atoll.protocol.wire.identity import Signer, verify
 from atoll.protocol.wire.messages import NO_DIGEST, Head, Member
@@ -244,6 +246,12 @@ class Manifest(Settings):
     def trains_through(self) -> bool:
         """Whether nodes train through a round however long it takes, because the overlap is the largest possible."""
         return self.is_elastic and self.round.overlap == self.round.inner_steps // self.round.fragments
+
+    @property
+    def stale(self) -> Stale:
+        """The rule for stale contributions, which have missed rounds."""
+        stale = super().stale
+        return replace(stale, max_age=OLDEST) if stale.rule == "shorten" and self.trains_through else stale
 
     # --- construction
 

@@ -136,8 +136,8 @@ class RoundSection(Section):
     stale: Rule = Field(
         default="keep",
         description='how to treat a contribution that missed rounds: "keep" it, "shorten" it to the length of one '
-        'round (a budget in tokens then counts only what is left), "discount" its tokens by 1 + the rounds missed, or '
-        '"drop" it and let its peer start afresh',
+        "round (a budget in tokens then counts only what is left, and nodes that train through rounds drop it after "
+        'missing three), "discount" its tokens by 1 + the rounds missed, or "drop" it and let its peer start afresh',
     )
     max_age: Annotated[int, BelongsTo("round.stale")] = Field(
         default=0, ge=0, le=1024, description='rounds that a contribution may miss with stale = "drop"'

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from statistics import median_high
 from unittest.mock import Mock
 
 import pytest
@@ -16,6 +17,7 @@ from atoll.protocol.engine.leader_election import LeaderElection
 from atoll.protocol.engine.round_runner import RoundRunner
 from atoll.protocol.engine.trigger.late_peers import LatePeers
 from atoll.protocol.membership.messenger import PROTOCOL, Messenger
+from atoll.protocol.rules.counting.work import work_of
 from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.wire.control_messages import Release
 
@@ -236,6 +238,27 @@ def test_peers_that_have_missed_a_round_keep_as_many_steps_as_its_members_have(m
     members, late = entry(seal, "p0").steps, entry(seal, "p2").steps
     assert members > 2 * STEPS
     assert 0.75 * members < late < 1.25 * members
+
+
+def test_a_majority_that_returns_after_many_rounds_does_not_outvote_the_current_members():
+    swarm, returned = elastic_swarm([0.1] * 5, rules={"first_lease": 640}), []
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        await asyncio.sleep(0.3)
+        cuts = [swarm.network.cut(name, others(swarm, name)) for name in ("p2", "p3", "p4")]
+        await until(lambda: swarm.best.height >= 6)
+        returned.append(swarm.best.height)
+        for cut in cuts:
+            cut.heal()
+        await until(lambda: len(contributors(swarm, swarm.commits[swarm.best.id].body.seal)) == 5)
+
+    play(swarm, main())
+    for body in (commit.body for commit in swarm.chain(swarm.best.id)[returned[0] :] if commit.body.chunks):
+        for member, work in zip(body.seal.members, work_of(body, swarm.manifest), strict=True):
+            assert work.counted == member.weight
+        current = [entry(body.seal, name).steps for name in ("p0", "p1")]
+        assert 2 * median_high(member.steps for member in body.seal.members if member.weight) > min(current)
 
 
 def test_a_round_in_which_two_of_four_abstain_ends_long_before_its_deadline(monkeypatch):
