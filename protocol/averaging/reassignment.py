@@ -117,9 +117,14 @@ class Reassignment(RoundState, ABC):
 
         arrived = {part: sum(self.chunks[index] is not None for index in chunks_of(part)) for part in self.seal.parts}
         are_most_done = 2 * sum(count == part.count for part, count in arrived.items()) > len(arrived)
+        start = began + waits.PARTITION_START(self.silence)
+        if are_most_done and self.around.manifest.trains_through:
+            # A reducer waits for late and for slow members at the same time, so only the longer wait can excuse it.
+            longest_wait = max(self.times.ideal + self.times.spare, self.silence)
+            start = min(start, self._running_since() + longest_wait + waits.STRAGGLER(self.silence))
         late: list[Part] = []
         for part, count in arrived.items():
-            next_due = began + waits.PARTITION_START(self.silence) + allowed * (count + 1) / part.count
+            next_due = start + allowed * (count + 1) / part.count
             if are_most_done and 2 * count < part.count and self._is_unmeasured(part.reducer):
                 next_due = began + self.silence  # Its partition was sized by a guess, which has proved far too high.
             if count < part.count and now > next_due:

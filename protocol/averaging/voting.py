@@ -435,10 +435,17 @@ class Voting(EmptyAverages, Gathering):
 
     def _could_commit_anew(self, lost: Set[int]) -> bool:
         """Return whether a round without the ``lost`` members would need no more votes, and would cost no training."""
-        if not lost or self.signed is None or not self.around.manifest.trains_through:
+        if self.signed is None or not self.around.manifest.trains_through:
             return False
-        voters = len(self.proposals[self.signed].votes.keys() - lost)
-        return voters >= self.around.manifest.round.quorum and 2 * voters > len(self.members) - len(lost)
+        # A voter that has given up before us, and is still heard, waits for that new round.
+        voters = {
+            member
+            for member in self.proposals[self.signed].votes
+            if member not in lost or (self._silent(member) <= self.silence and not self._has_vanished(member))
+        }
+        remaining = len(self.members) - len(lost - voters)
+        is_majority = remaining < len(self.members) and 2 * len(voters) > remaining
+        return is_majority and len(voters) >= self.around.manifest.round.quorum
 
     # --- judging the coordinator of a finished round (docs/spec/protocol.md, Penalties)
 

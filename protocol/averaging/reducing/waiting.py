@@ -106,9 +106,12 @@ class Waiting(PartitionState):
         return self._attester.is_enough(with_them) and not self._attester.is_enough(without_them)
 
     def _has_proved_slow(self, member: int, now: float) -> bool:
-        """Return whether a member with an unknown uplink has used up its wait, and twice the time that most need."""
+        """Return whether a member whose uplink is in doubt has used up its wait, and twice the time that most need."""
         waited = now - max(self._began, self._floor())
-        if self._members[member].upload or waited <= self._unmeasured_wait:
+        patience = math.inf if self._members[member].upload else self._unmeasured_wait
+        if member in self._replaced:
+            patience = waits.BRIEF(self._silence)  # The round has already waited for it as a reducer.
+        if waited <= patience:
             return False
         return waited > 2 * median_low(self._seconds_needed[sender] for sender in self._delays)
 
@@ -125,7 +128,10 @@ class Waiting(PartitionState):
             now = self._transport.now()
             # If the others were faster than planned, the portions still get the time that was planned for them.
             planned_left = self._began + self._course.window - now
-            seconds_left = min(max(self._spare, planned_left), self._cutoff - now)
+            spare = self._spare
+            if self._course.is_trained_through:  # They were sending during any earlier wait, which the leader expects.
+                spare = min(spare, self._late_at(index) - now)
+            seconds_left = min(max(spare, planned_left), self._cutoff - now)
             hopeless = [member for member in missing if seconds_left <= 0 or self._silent(member) > self._silence]
             if hopeless:
                 for member in hopeless:

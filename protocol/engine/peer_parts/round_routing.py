@@ -48,10 +48,8 @@ class RoundRouting:
         self._refuse = context.refuse
         self._round_began = asyncio.Event()
         """Set and replaced whenever a round starts. Streams that arrive before their round wait for it."""
-        self._has_run = False
-        """Whether this process has been in a round."""
         self._pinged: dict[PeerId, bytes] = {}
-        """Before its first round, the unknown roster for which each peer has last sent a ping."""
+        """The unknown roster for which each peer has last sent a ping, until that is answered."""
         self._early: deque[tuple[float, PeerId, RoundMessage]] = deque(maxlen=EARLY_LIMIT)
         """Buffered messages for unknown rosters, each with its arrival time and sender."""
 
@@ -68,26 +66,30 @@ class RoundRouting:
         if isinstance(message, Ballot) and self._flights.limbo_of(message.roster) is not None:
             self._inbox.merge(message)
             return
-        if isinstance(message, Ping) and self._has_just_started():
+        if isinstance(message, Ping) and self._answers_pings():
             self._pinged[peer] = message.roster
-            if self._call_state.awaited is None:  # Otherwise the ping may have overtaken the seal that we await.
+            if not self._awaits_seal():  # Otherwise the ping may have overtaken that seal.
                 self._leave_earlier_rosters()
         self._keep_early(self._transport.now(), peer, message)
 
-    def _has_just_started(self) -> bool:
-        """Return whether this peer trains or helps, but this process has been in no round yet."""
+    def _answers_pings(self) -> bool:
+        """Return whether this peer trains, or helps and has made no offer. A helper is not told if no seal follows."""
         if self.helping.is_offered:
             return not self.helping.has_answered
-        return self._island is not None and not self._has_run
+        return self._island is not None
+
+    def _awaits_seal(self) -> bool:
+        call = self._call_state.awaited
+        return call is not None and all(flight.round.seal.nonce != call.call for flight in self._flights)
 
     def _leave_earlier_rosters(self) -> None:
-        """Answer the pings for rosters that name an earlier process of this peer.
+        """Answer the pings for rosters that this peer has left, has never joined, or joined before a restart.
 
-        This process is not silent, so the members of those rosters would wait for it.
+        Its first notice may have been lost. It is not silent, so the members of those rosters would wait for it.
         """
         for peer, roster_id in self._pinged.items():
             if self._round_of(roster_id) is None:
-                self._context.messenger.post(peer, Voided(roster_id, "this peer has restarted"))
+                self._context.messenger.post(peer, Voided(roster_id, "this peer is not in the round"))
         self._pinged.clear()
 
     def _round_of(self, roster_id: bytes) -> Round | None:
@@ -125,7 +127,6 @@ class RoundRouting:
         """Pass a round that has just started the messages and streams that have waited for it."""
         self._round_began.set()
         self._round_began = asyncio.Event()
-        self._has_run = True
         self._leave_earlier_rosters()
         self._deliver_early(current)
 

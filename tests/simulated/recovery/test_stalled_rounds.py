@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from atoll.protocol.averaging.reducer import Reducer
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.engine.apply_commit import CommitApplier
 from atoll.protocol.engine.coordinator import Coordinator
@@ -16,6 +17,7 @@ from atoll.protocol.wire.messages import hash_of
 
 from ..support.elastic_swarms import LONG_ROUNDS, elastic_swarm, play, until
 from ..support.small_swarms import SILENCE
+from ..swarm import round_of
 
 pytestmark = pytest.mark.slow
 
@@ -47,6 +49,91 @@ def test_a_leader_whose_link_collapses_is_replaced_and_its_round_commits(monkeyp
     assert sealed[0] in chain
     assert leaders[0] != sealed[0].coordinator
     assert swarm.committed_at[swarm.best.id] - swarm.sealed_at[hash_of(sealed[0])] < 6 * SILENCE
+
+
+def hold_up_a_reducer(monkeypatch, swarm, seconds_per_chunk, upload=None):
+    """Return the seconds from a seal to the reassignment of a trickling partition, and from there to the commit."""
+    finish, trickling, sealed = Reducer._finish, [], []
+
+    async def finish_slowly(reducer, index):
+        if reducer._transport.peer_id in trickling:
+            await asyncio.sleep(seconds_per_chunk)
+        await finish(reducer, index)
+
+    async def main():
+        monkeypatch.setattr(Reducer, "_finish", finish_slowly)
+        sealed.append(seal := await next_seal(swarm))
+        reducers = (seal.peers[part.reducer] for part in seal.parts)
+        trickling.append(next(peer for peer in reducers if peer != seal.coordinator))
+        if upload is not None:
+            await asyncio.sleep(SILENCE / 2)  # Its contributions have arrived.
+            swarm.hosts[swarm.name_of(trickling[0])].bandwidth(upload=upload, download=16_000)
+        await until(lambda: swarm.best.height > seal.base.height)
+
+    assert play(swarm, main())[-1] == sealed[0]
+    reassigned_at = swarm.named("reassign")[0][0]
+    return reassigned_at - swarm.sealed_at[hash_of(sealed[0])], swarm.committed_at[swarm.best.id] - reassigned_at
+
+
+def test_the_time_for_slow_members_does_not_add_to_the_wait_for_a_trickling_reducer(monkeypatch):
+    swarm = elastic_swarm([0.3] * 5, parameters=65536, bandwidth=640_000)
+    swarm.hosts["p4"].bandwidth(upload=16_000, download=640_000)
+    seconds, _ = hold_up_a_reducer(monkeypatch, swarm, SILENCE)
+    assert seconds < 2.5 * SILENCE
+
+
+def test_a_reducer_whose_link_has_collapsed_is_not_waited_for_again_as_a_contributor(monkeypatch):
+    swarm = elastic_swarm([2.0] * 5, parameters=65536, bandwidth=640_000)
+    # Slow links give a round such a deadline. With a short one, the cut-off ends the second wait.
+    monkeypatch.setattr(Round, "stay", lambda current, _: setattr(current, "ends", current.ends + 3 * SILENCE))
+    _, seconds = hold_up_a_reducer(monkeypatch, swarm, SILENCE, upload=6_000)
+    assert seconds < 0.7 * SILENCE
+
+
+def test_a_voter_soon_follows_another_that_has_stopped_waiting_for_a_vote(monkeypatch):
+    swarm, consider, delays = elastic_swarm([2.0] * 4, **LONG_ROUNDS), Round._consider, {}
+
+    async def consider_late(current, *args):
+        await asyncio.sleep(delays.get(current.peers[current.me], 0))
+        await consider(current, *args)
+
+    def aborts(seal):
+        return [at for at, _, fields in swarm.named("void") if fields["roster"] == hash_of(seal).hex()]
+
+    async def main():
+        monkeypatch.setattr(Round, "_consider", consider_late)
+        seal = await next_seal(swarm)
+        second, silent, crashed = (peer for peer in seal.peers if peer != seal.coordinator)
+        delays.update({second: SILENCE / 2, silent: 100, crashed: 100})
+        await until(lambda: (current := round_of(swarm.life(swarm.name_of(second)).peer)) and current.proposals)
+        swarm.crash(swarm.name_of(crashed))
+        await until(lambda: len(aborts(seal)) >= 2)
+        delays.clear()
+        assert aborts(seal)[1] - aborts(seal)[0] < SILENCE
+
+    play(swarm, main())
+
+
+def test_a_member_that_has_missed_the_abort_of_its_round_soon_leaves_it(monkeypatch):
+    swarm, say_void = elastic_swarm([2.0] * 4, **LONG_ROUNDS), Round._say_void
+
+    def rounds():
+        return {name: round_of(swarm.life(name).peer) for name in swarm.steps}
+
+    async def main():
+        seal = await next_seal(swarm)
+        last = swarm.name_of(seal.coordinator)
+        await until(lambda: all(rounds().values()))
+        monkeypatch.setattr(Round, "_say_void", lambda *_: None)
+        for name in set(swarm.steps) - {last}:
+            next(iter(swarm.life(name).peer._flights)).end("the test ends it")
+        await until(lambda: sum(map(bool, rounds().values())) == 1)
+        monkeypatch.setattr(Round, "_say_void", say_void)
+        began = swarm.network.loop.time()
+        await until(lambda: rounds()[last] is None or rounds()[last].seal != seal)
+        assert swarm.network.loop.time() - began < 1.5 * SILENCE
+
+    play(swarm, main())
 
 
 def test_a_member_that_the_coordinators_seal_does_not_reach_gets_it_from_another(monkeypatch):
