@@ -338,7 +338,8 @@ class Scheduler(ABC, Generic[PeerT]):
         peer.ages[fragment] = peer.ages[fragment] + 1 if missed and peer.tokens[fragment] else 0
         if self.manifest.stale.drops(peer.ages[fragment]):
             self._on_discard(peer, fragment)
-            peer.steps[fragment] = peer.tokens[fragment] = peer.ages[fragment] = peer.before[fragment] = 0
+            for counts in peer.steps, peer.tokens, peer.ages, peer.before, peer.short:
+                counts[fragment] = 0
 
     def _draw(self, *place: int) -> float:
         """Return a number in [0, 1) that depends only on the seed and ``place``, so all rows see the same faults."""

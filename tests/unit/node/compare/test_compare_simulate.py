@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -16,10 +17,12 @@ from atoll.node.compare import worker
 from atoll.node.compare.link import Link, unpack_transfers, wall_times
 from atoll.node.compare.results import code_version
 from atoll.node.compare.scenario import Scenario
+from atoll.node.compare.scheduler import Scheduler
 from atoll.node.compare.simulate import TRIES, DataParallel, Simulation, round_ticks, simulate
 from atoll.node.compare.study import Row, job
 from atoll.node.compare.timetable import _rounds_made, rounds_made, rounds_within, run_seconds
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
+from atoll.protocol.diloco.staleness import Stale
 from atoll.protocol.rules.manifest import Manifest
 
 pytestmark = pytest.mark.slow
@@ -562,3 +565,15 @@ def test_a_worker_says_which_code_it_has_run(
     assert worker.main(str(tmp_path / "job.json")) == 0
     said = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert (said["code"], said["result"]["commits"]) == (code_version(), 1)
+
+
+def test_work_after_a_drop_is_shortened_like_the_first():
+    run = Mock(manifest=Mock(stale=Stale("shorten", 2, 20)), _encode=lambda peer, fragment, share: share)
+    peer, shares = Mock(steps=[0], tokens=[0], ages=[0], short=[0], before=[0]), []
+    for _ in range(6):
+        peer.steps[0] += 20
+        peer.tokens[0] += 20
+        shares.append(Scheduler._contribution(run, peer, 0).payloads)
+        peer.before[0] = peer.steps[0]
+        Scheduler._age(run, peer, 0, missed=True)
+    assert shares == [1.0, 0.5, 0.5] * 2
