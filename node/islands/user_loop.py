@@ -321,8 +321,9 @@ class LoopIsland(Island):
                 self._is_stale = True
                 if not (request.discard or self._is_finished) and self._generation == self._seen_generation:
                     self._on_warning(
-                        f"{steps} steps were dropped, because the loop paused while rounds went on and the run drops "
-                        "stale work (round.stale); pause less, or ask the organiser for another rule"
+                        f"{steps} steps were dropped, because several rounds ended before the loop handed them over "
+                        "and the run drops stale work (round.stale); pause less, take shorter steps, or ask the "
+                        "organiser for another rule"
                     )
             elif await asyncio.to_thread(self._add_change):
                 self._count_idle(steps)

@@ -120,7 +120,8 @@ class Reassignment(RoundState, ABC):
         start = began + waits.PARTITION_START(self.silence)
         if are_most_done and self.around.manifest.trains_through:
             # A reducer waits for late and for slow members at the same time, so only the longer wait can excuse it.
-            longest_wait = max(self.times.ideal + self.times.spare, self.silence)
+            # Half of the spare time is part of the time that it allows late members for their chunks.
+            longest_wait = max(self.times.ideal + self.times.spare, self.silence + self.times.spare / 2)
             start = min(start, self._running_since() + longest_wait + waits.STRAGGLER(self.silence))
         late: list[Part] = []
         for part, count in arrived.items():

@@ -45,7 +45,7 @@ class Stale:
             of one round at the snapshot, and with a budget in tokens also the tokens and steps that it states.
             ``discount`` divides its tokens and steps by 1 + age. ``drop`` discards it once it is older than
             ``max_age``.
-        max_age: The greatest age that ``drop`` accepts. Unless it is 0, ``shorten`` discards older work too.
+        max_age: The greatest age that ``drop`` and ``shorten`` keep. With ``shorten``, 0 means no limit.
         inner_steps: The inner steps per round. If they vary with the rank, the caller of :meth:`share` must set the
             current value.
     """

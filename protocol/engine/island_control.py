@@ -314,6 +314,7 @@ class IslandControl:
         if not self._manifest.stale.drops(age):
             return 0
         self.accounts.grow_old(body.fragment, missed=False)  # The work that follows starts at age 0.
+        self._context.rosters.note_dropped()
         return tokens
 
     def match_members(self, steps: int, fragment: int) -> None:

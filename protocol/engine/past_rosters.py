@@ -85,7 +85,9 @@ class PastRosters:
         self.own_entry: Member | None = None
         """The entry with which this peer has last joined a call."""
         self._has_just_begun = False
-        """Whether this peer has missed a round or joined it with 0 steps, and only lease rounds have followed."""
+        """Whether this peer has joined a roster with 0 steps, and only lease rounds have been committed since."""
+        self._has_dropped = False
+        """Whether it has dropped stale work, and has been in no average since. It has then just begun too."""
         self.fewest_steps = 0.0
         """The steps below which this peer contributes nothing to the next round, because it has only just begun."""
 
@@ -136,6 +138,10 @@ class PastRosters:
                 if member.peer == self._context.me:
                     self._advice.note_own_work(member, seal, allowance_of(member))
 
+    def note_dropped(self) -> None:
+        """Record that the commit which is being applied makes this peer drop its stale work."""
+        self._has_dropped = True
+
     def _note_contributors(self, seal: Seal) -> None:
         if seal.parts:
             self.contributors.append({member.peer for member in seal.members if member.weight})
@@ -156,13 +162,13 @@ class PastRosters:
         rules = self._rules
         me = self._context.me
         # Only our own entry counts, because a coordinator can list us with no steps in a roster that we never joined.
-        is_new = self.own_entry is not None and self.own_entry in seal.members and not self.own_entry.steps
-        # A peer that has missed the round has few steps only if it has dropped its work.
-        is_absent = self._manifest.trains_through and all(member.peer != me for member in seal.members)
-        if is_new or is_absent:
+        if self.own_entry is not None and self.own_entry in seal.members and not self.own_entry.steps:
             self._has_just_begun = True
+        elif self._has_dropped and not seal.parts:
+            return self.fewest_steps  # Nobody objects to a narrow roster without work, so its steps prove nothing.
         elif not seal.leases:
-            self._has_just_begun = False
+            self._has_dropped &= all(member.peer != me for member in seal.members)
+            self._has_just_begun = self._has_dropped
         if not (self._has_just_begun and self._manifest.is_elastic):
             return 0.0
 

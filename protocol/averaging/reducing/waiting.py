@@ -129,7 +129,8 @@ class Waiting(PartitionState):
             # If the others were faster than planned, the portions still get the time that was planned for them.
             planned_left = self._began + self._course.window - now
             spare = self._spare
-            if self._course.is_trained_through:  # They were sending during any earlier wait, which the leader expects.
+            if self._course.is_trained_through:
+                # They were sending during any wait for others, so the leader does not allow for both waits.
                 spare = min(spare, self._late_at(index) - now)
             seconds_left = min(max(spare, planned_left), self._cutoff - now)
             hopeless = [member for member in missing if seconds_left <= 0 or self._silent(member) > self._silence]

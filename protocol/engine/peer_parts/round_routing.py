@@ -80,7 +80,10 @@ class RoundRouting:
 
     def _awaits_seal(self) -> bool:
         call = self._call_state.awaited
-        return call is not None and all(flight.round.seal.nonce != call.call for flight in self._flights)
+        if call is None:
+            return False
+        running = {(seal.coordinator, seal.nonce, seal.round) for seal in (each.round.seal for each in self._flights)}
+        return (self._call_state.whose, call.call, call.round) not in running
 
     def _leave_earlier_rosters(self) -> None:
         """Answer the pings for rosters that this peer has left, has never joined, or joined before a restart.

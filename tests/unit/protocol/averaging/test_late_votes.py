@@ -48,6 +48,7 @@ def test_when_votes_are_given_up(download, timeouts, is_overdue):
         pytest.param([0, 1], set(), 50, False, id="a new round would need a third vote too"),
         pytest.param([1], {2}, 50, False, id="or a second"),
         pytest.param([0, 1], {0}, 50, False, id="a voter is lost"),
+        pytest.param([0, 1], {0, 2}, 50, True, id="a voter that is still heard has given up first"),
         pytest.param([0, 1], {2}, 0, False, id="the members stand still during a new round"),
     ],
 )
@@ -55,6 +56,8 @@ def test_a_vote_is_given_up_sooner_if_a_new_round_could_do_without_it(voters, lo
     async def overdue():
         current = signed_round(1e6, 1.5 * SILENCE)
         current.around.manifest = run_of(rules={"inner_steps": 50, "overlap": overlap})
+        current.around.messenger.has_vanished = lambda peer, since: False
+        current.around.messenger.silent_for = lambda peer, since: 0.0
         current.signed = b"body"
         current.proposals[b"body"] = Mock(votes=dict.fromkeys(voters, b"signature"))
         return current._overdue_voters(lost)
