@@ -16,7 +16,7 @@ from atoll.protocol.wire.transport import PeerId
 from .round import Round
 
 GROWTH = 1.5
-"""A helper that was on time is believed to have this multiple of the rate that it reached."""
+"""A helper that was on time is believed to have this multiple of the rate that it has shown."""
 LATE_FACTOR = 1.25
 """A helper is late if it takes this multiple of the ideal time, and longer than the members would need without it."""
 CAREFUL_ROUNDS = 8
@@ -64,7 +64,7 @@ class HelperRatings:
 
         An offer is in bytes per second. It is 0 if the helper states no limit, and None if it has not answered.
         """
-        median = statistics.median_high(min(link) for link in links_of(members))
+        median = _median_rate(members)
         helpers: list[Helper] = []
         for peer, offer in offers.items():
             if offer is None:
@@ -103,16 +103,29 @@ class HelperRatings:
         sharing = current.account().load  # It exceeds 1 if other rounds in flight have shared the links.
         reached = bytes_sent * sharing / max(seconds, 1e-3)
 
-        expected_seconds = max(LATE_FACTOR * current.times.ideal, current.times.unhelped)
+        times = current.times
+        # It has to wait for the portions of slow members, like any reducer.
+        expected_seconds = max(LATE_FACTOR * times.ideal, times.unhelped, times.ideal + times.spare)
+        is_vouched = self._is_vouched(peer)
+        if is_vouched and current.lacks_member(part):
+            expected_seconds += current.silence  # A stranger could leave a member out just to have this excuse.
         if seconds > sharing * expected_seconds + waits.LATENCY(current.silence):
             return _Rating(reached, CAREFUL_ROUNDS)
-        before = self._ratings.get(peer, _Rating(0.0))
-        if before.careful_rounds:
+
+        # The others may have set its pace, so a partition that was on time is only a lower bound on its rate.
+        before = self._ratings.get(peer)
+        if before is not None and before.careful_rounds:
             return _Rating(max(before.rate, reached), before.careful_rounds - 1)
-        # The coordinator's rate in the seal is no evidence, unless the organiser vouches for the helper.
         sealed_rate = seal.helpers[part.reducer - len(seal.members)].rate
-        kept = sealed_rate if self._is_vouched(peer) else before.rate
+        if is_vouched:
+            return _Rating(min(GROWTH * max(sealed_rate, reached), _MAX_RATE))
+        # The coordinator's rate in the seal is no evidence for a stranger.
+        kept = before.rate if before is not None else min(sealed_rate, TOP * _median_rate(seal.members))
         return _Rating(max(kept, GROWTH * reached))
 
     def forget(self, peer: PeerId) -> None:
         self._ratings.pop(peer, None)
+
+
+def _median_rate(members: Sequence[Member]) -> float:
+    return statistics.median_high(min(link) for link in links_of(members))

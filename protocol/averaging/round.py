@@ -38,6 +38,7 @@ from .reassignment import Reassignment
 from .reducer import Reducer
 from .round_state import CHUNK_RETRY as CHUNK_RETRY
 from .round_state import Surroundings as Surroundings
+from .round_state import chunks_of
 from .voting import HERALDS, Voting
 
 UNEVEN_RATIO = 1.5
@@ -92,6 +93,12 @@ class Round(Reassignment, Voting):
         if is_reassigned or self._arrived[key] < part.count:
             return None
         return self._progress[key] - self.started
+
+    def lacks_member(self, part: Part) -> bool:
+        """Return whether the averages of a partition omit a member that its reducer had to wait for."""
+        members = self.seal.members
+        awaited = (number for number, member in enumerate(members) if member.weight and number not in self._slow)
+        return any(self._count_omissions(member, chunks_of(part)) for member in awaited)
 
     def stay(self, until: float) -> None:
         """Extend the deadline to ``until`` (``Transport.now()``) to wait for an earlier round. Call it before

@@ -92,6 +92,36 @@ def test_a_server_that_is_slower_than_it_states_delays_one_round():
     assert max(seconds[1:]) < 1.15 * ALONE
 
 
+def test_a_server_keeps_its_share_although_it_waits_for_slow_members():
+    swarm = homes(relay=20, helps=True, slow=1, rules={"inner_steps": 40, "overlap": 40})
+    rounds(swarm, 3)
+    assert all(body.seal.spare > ALONE for body in swarm.bodies())
+    assert helped(swarm) == [1, 1, 1]
+
+
+def test_a_server_keeps_its_share_although_it_has_waited_for_a_dead_member(monkeypatch):
+    swarm = homes(relay=20, helps=True, rules={"silence": 8.0})
+
+    def cut_power(current):
+        victim = next(name for name, host in swarm.hosts.items() if host.peer_id != current.seal.coordinator)
+        if all(host.running for host in swarm.hosts.values()):
+            swarm.network.at(swarm.network.loop.time() + 1, lambda: swarm.hosts[victim].crash(power_cut=True))
+
+    _, struck, _ = rounds(swarm, 3, lambda: on_helper_round(monkeypatch, cut_power))
+    assert struck > ALONE
+    assert helped(swarm) == [1, 1, 1]
+
+
+@pytest.mark.long
+def test_a_server_that_was_late_once_regains_its_share_in_rounds_that_wait_for_slow_members(monkeypatch):
+    monkeypatch.setattr("atoll.protocol.averaging.helper_ratings.CAREFUL_ROUNDS", 1)
+    swarm = homes(4, relay=20, helps=True, slow=1, rules={"inner_steps": 40, "overlap": 40})
+    swarm.server.host.bandwidth(upload=UPLINK / 1.5, download=UPLINK / 1.5)
+    rounds(swarm, 8, lambda: swarm.server.host.bandwidth(upload=20 * UPLINK, download=20 * UPLINK))
+    assert helped(swarm)[1] < 0.6
+    assert helped(swarm)[-1] == 1
+
+
 @pytest.mark.long_after(1)
 @pytest.mark.parametrize("fault", ["crash", "power", "stall"])
 def test_the_members_take_over_from_a_failed_helper_within_the_round(fault, monkeypatch):

@@ -20,13 +20,16 @@ SERVER = Ed25519Signer.from_seed(bytes(32)).peer_id
 NEW_RUN = {"robust": True, "check": True, "allowance": 1, "pace": "majority", "helpers": True}
 
 
-def homes(peers=6, ports=0, *, relay=50.0, punches=0.0, helps=False, conduct=None, rules=None, **sections):
-    """Return a swarm whose last peers have the open ports. ``relay`` is the server's rate in uplinks."""
+def homes(peers=6, ports=0, *, relay=50.0, punches=0.0, helps=False, conduct=None, rules=None, slow=0, **sections):
+    """Return a swarm whose last peers have the open ports, and whose first ``slow`` have a tenth of the upload.
+
+    ``relay`` is the server's rate in uplinks.
+    """
     rules = {**NEW_RUN, "quorum": peers // 2 + 1, "inner_steps": 10, **(rules or {})}
     sections = {"codec": {"name": "float32"}, "state": {"chunk": PARAMETERS // CHUNKS}, **sections}
     run = manifest(parameters=PARAMETERS, round=rules, **{"budget": {"rounds": 1000}, **sections})
     names = [f"p{number}" for number in range(peers)]
-    caps = dict.fromkeys(names, Caps(UPLINK, 5 * UPLINK))
+    caps = {name: Caps(UPLINK / 10 if number < slow else UPLINK, 5 * UPLINK) for number, name in enumerate(names)}
     swarm = Dishonest(run, conduct=conduct or {}, caps=caps, steps=dict.fromkeys(names, 0.5), window=1 << 14, log=False)
     swarm.told = []
     swarm.hooks.append(lambda name, event, fields: swarm.told.append((name, event, fields)))
@@ -34,7 +37,7 @@ def homes(peers=6, ports=0, *, relay=50.0, punches=0.0, helps=False, conduct=Non
     swarm.network.relay = SimRelay(host, relay * UPLINK, punches=punches)
     swarm.server = Server(swarm, host, Caps(relay=relay * UPLINK, is_helper=helps))
     for number, name in enumerate(names):
-        swarm.add(name, upload=UPLINK, download=5 * UPLINK, reachable=number >= peers - ports)
+        swarm.add(name, upload=caps[name].upload, download=5 * UPLINK, reachable=number >= peers - ports)
     return swarm
 
 
