@@ -20,6 +20,8 @@ from atoll.protocol.wire.messages import Commit, Seal, size_of
 LATE = 1 / waits.LATENCY.part
 BRIEF = waits.COLD_START.times
 
+AS_PLANNED = 1.1
+"""A round went as planned if it took at most this multiple of its ideal transfer time and spare time, and latency."""
 LONGEST_ON_TIME = 1.5
 """A round is on time if it takes at most this multiple of its ideal transfer time and spare time."""
 _MIN_SECONDS = 1e-3
@@ -129,7 +131,7 @@ class LinkMeter:
             self._download = (total - first.total_bytes) / max(at - first.seconds, _MIN_SECONDS)
 
     def readings(
-        self, account: Account, commit: Commit | None, *, is_fruitless: bool = False
+        self, account: Account, commit: Commit | None, *, is_fruitless: bool = False, has_lost_reducer: bool = False
     ) -> tuple[Reading, Reading]:
         """Return what the finished round showed about the upload and the download.
 
@@ -137,6 +139,7 @@ class LinkMeter:
             account: The round's traffic and duration.
             commit: Its commit, or None if it was aborted.
             is_fruitless: Whether it was aborted because most of its averages were empty.
+            has_lost_reducer: Whether one of its reducers has failed.
         """
         is_slow = self._me in self._seal.slow
         due = self._chunks_due()
@@ -145,7 +148,9 @@ class LinkMeter:
         if commit is not None:
             delivered += self._chunks_emptied_by_others(commit, is_portion)
 
-        is_upload_late = delivered < due
+        # A portion takes the whole round, so what was sent to a failed reducer cannot be sent again in time.
+        is_excused = is_portion and has_lost_reducer
+        is_upload_late = delivered < due and not is_excused
         is_download_late = not account.whole or account.seconds > self.committed_at + waits.LATENCY(self._silence)
         upload = self._acknowledged_rate(is_portion)
         download = self._download
@@ -154,7 +159,7 @@ class LinkMeter:
             had_enough_time = account.seconds > self._allowed + self._silence
             is_download_late = is_download_late and had_enough_time
             has_arrived = is_portion and self._confirmed_bytes >= due * account.contribution
-            is_upload_late = (is_download_late or is_fruitless) and not has_arrived
+            is_upload_late = (is_download_late or is_fruitless) and not (has_arrived or is_excused)
         elif is_upload_late and is_portion:
             upload = max(upload, self._late_portion_rate(account, due, delivered))
         elif is_upload_late and not upload:
@@ -162,14 +167,14 @@ class LinkMeter:
         elif not (is_upload_late or is_download_late or is_slow):
             # This member kept up, so its link is at least as fast as the round needed.
             download = max(download, self._round_rate(account, self._mean_partition()))
+            # A round that went as planned says nothing against the rates that it was planned with.
+            stated = self._seal.members[self._me]
+            if self._is_as_planned():
+                download = max(download, stated.download / account.load)
             if due:
-                # Without receipts, as for a sole reducer, a round that was on time says nothing against its rate.
-                # Nor do the receipts of far slower members, which have small partitions and long queues.
-                is_on_time = self.committed_at <= LONGEST_ON_TIME * self._allowed
-                kept_rate = self._seal.members[self._me].upload / account.load if is_on_time else 0.0
-                if self._are_reducers_slower():
-                    upload = max(upload, kept_rate)
                 upload = max(upload, self._kept_up_upload(account))
+                if self._is_as_planned() or self._has_waited_for_slower():
+                    upload = max(upload, stated.upload / account.load)
 
         # A short round is easily distorted, for example by a new connection.
         is_sure = is_slow or account.seconds > waits.COLD_START(self._silence)
@@ -179,11 +184,18 @@ class LinkMeter:
             Reading(download * account.load, is_sure, is_limit=is_download_late),
         )
 
-    def _are_reducers_slower(self) -> bool:
-        """Return whether all receipts, if there are any, come from members that state under half of our upload."""
+    def _is_as_planned(self) -> bool:
+        return self.committed_at <= AS_PLANNED * self._allowed + waits.LATENCY(self._silence) < math.inf
+
+    def _has_waited_for_slower(self) -> bool:
+        """Return whether the round was on time, and all receipts came from members with under half of our upload.
+
+        Such members have small partitions and long queues. A sole reducer gets no receipt at all.
+        """
         members = self._seal.members
         half = members[self._me].upload / 2
-        return all(reducer < len(members) and 0 < members[reducer].upload < half for reducer in self._receipts)
+        are_slower = all(reducer < len(members) and 0 < members[reducer].upload < half for reducer in self._receipts)
+        return are_slower and self.committed_at <= LONGEST_ON_TIME * self._allowed
 
     def _chunks_due(self) -> int:
         """Return how many chunks this member had to contribute: none, its portion, or all."""

@@ -86,6 +86,12 @@ class Round(Reassignment, Voting):
             self._received + sum(stream.bytes_received for stream in streams),
         )
 
+    @property
+    def has_lost_reducer(self) -> bool:
+        """Whether a partition was reassigned, or the round has no commit and one of its reducers is gone."""
+        is_any_gone = not all(self._alive(part.reducer) for part in self.seal.parts)
+        return bool(self._moved) or (is_any_gone and not self.has_commit)
+
     def finished_after(self, part: Part) -> float | None:
         """Return the seconds from the seal to the last average of a sealed partition, unless it was reassigned."""
         key = part.first, part.count

@@ -374,7 +374,9 @@ class RoundRunner(RoundRouting):
             if not current.seal.parts or has_stalled:
                 return
             commit = current.outcome.result() if current.has_commit else None
-            readings = current.meter.readings(account, commit, is_fruitless=current.is_fruitless)
+            readings = current.meter.readings(
+                account, commit, is_fruitless=current.is_fruitless, has_lost_reducer=current.has_lost_reducer
+            )
         self._context.rates.round(account, self._transport.now(), readings)
 
     def _frozen_of(self, flight: Flight) -> Floats | Encoded | None:

@@ -27,6 +27,7 @@ def readings(
     *,
     weight=1,
     stated=0.0,
+    download=0.0,
     others=None,
     receipts=(),
     sent=12_000,
@@ -36,7 +37,7 @@ def readings(
     seconds=6.0,
     committed_at=6.0,
     load=1.0,
-    is_fruitless=False,
+    **causes,
 ):
     """Return the readings after ``receipts`` of (seconds, bytes), and ``received`` totals of (seconds, bytes).
 
@@ -44,7 +45,7 @@ def readings(
     ``committed_at=None``, the round is aborted.
     """
     uploads = [stated if number == me or others is None else others for number in range(5)]
-    members = [Member(str(n), bytes(16), weight, 1, 0, upload, 0.0, True) for n, upload in enumerate(uploads)]
+    members = [Member(str(n), bytes(16), weight, 1, 0, upload, download, True) for n, upload in enumerate(uploads)]
     parts = [Part(reducer, 4 * reducer, 4) for reducer in range(3)]
     limit = Limit(Pace(60.0, 2.0, [Portion(SLOW, 4)]), 0)
     seal = Seal(bytes(32), 1, 0, GENESIS, "0", bytes(16), members, parts, False, limit)
@@ -60,23 +61,26 @@ def readings(
         chunks = [ChunkEntry(bytes(32), bitmap(members, 5)) for members in contributors]
         commit = SimpleNamespace(body=SimpleNamespace(chunks=chunks))
     account = Account(seal, me, 1000.0, 1000.0, seconds, 0, 0, whole=commit is not None, load=load)
-    return meter.readings(account, commit, is_fruitless=is_fruitless)
+    return meter.readings(account, commit, **causes)
 
 
 RECEIPTS = [(0.1, 4000), (1.0, 4000), (6.0, 4000)]
 """They show 40,000, 8,000 and 2,000 bytes per second."""
+LONG = {"seconds": 10.0, "committed_at": 10.0}
+"""A round that takes longer than planned, but is still on time."""
 
 
 @pytest.mark.parametrize(
     ("case", "rate", "is_limit"),
     [
         pytest.param({}, 12_000 / 6, False, id="the partitions of others do not raise the rate"),
-        pytest.param({"stated": 5e4, "receipts": RECEIPTS[2:]}, 18_000 / 6, False, id="but they keep it"),
+        pytest.param({"stated": 5e4, "receipts": RECEIPTS[2:], **LONG}, 18_000 / 10, False, id="but they keep it"),
+        pytest.param({"stated": 5e4, "receipts": RECEIPTS[2:]}, 50_000, False, id="the round went as planned"),
         pytest.param({"seconds": 4.0, "committed_at": 4.0}, 18_000 / 4, False, id="and raise it in a short round"),
         pytest.param({"me": 0}, 18_000 / 6, False, id="a partition does not raise the rate"),
-        pytest.param({"stated": 50_000.0}, 50_000, False, id="a round on time does not lower the stated rate"),
+        pytest.param({"stated": 50_000.0, **LONG}, 50_000, False, id="a round on time without receipts"),
         pytest.param({"stated": 50_000.0, "seconds": 18.0, "committed_at": 18.0}, 1000, False, id="a late one does"),
-        pytest.param({"stated": 50_000.0, "others": 9e3, "receipts": RECEIPTS}, 50_000, False, id="slow reducers"),
+        pytest.param({"stated": 5e4, "others": 9e3, "receipts": RECEIPTS, **LONG}, 50_000, False, id="slow reducers"),
         pytest.param({"me": 0, "load": 2.0}, 2 * 18_000 / 6, False, id="another round shared the link"),
         pytest.param({"weight": 0, "delivered": 0}, 0, False, id="it had nothing to send"),
         pytest.param({"receipts": RECEIPTS}, 8000, False, id="the best receipt from the median on"),
@@ -113,6 +117,8 @@ def test_a_portion_counts_as_a_whole_with_a_roster_for_each_stream(case, rate, i
     [
         pytest.param({"received": [(6.0, 12_000)]}, 18_000 / 6, False, id="it kept up"),
         pytest.param({"received": [(1.0, 5000), (6.0, 12_000)]}, 5000, False, id="the best moment"),
+        pytest.param({"download": 5e4}, 50_000, False, id="a round that went as planned keeps the stated rate"),
+        pytest.param({"download": 5e4, **LONG}, 18_000 / 10, False, id="a longer one does not"),
         pytest.param({"committed_at": 5.5}, 18_000 / 6, False, id="latency after the commit"),
         pytest.param({"received": [(6.0, 12_000)], "committed_at": 5.4}, 12_000 / 6, True, id="later than that"),
         pytest.param({"me": SLOW, "received": [(4.0, 1000), (6.0, 3000)]}, 2000 / 2, False, id="a slow member"),
@@ -154,3 +160,11 @@ def test_a_portion_is_not_late_for_the_chunks_that_nobody_is_in(empty, is_limit)
 def test_a_reducer_is_not_late_for_its_own_empty_chunks(me, is_limit):
     upload, _ = readings(me, stated=6000.0, delivered=8, empty=4)
     assert upload.is_limit == is_limit
+
+
+@pytest.mark.parametrize(
+    "outcome", [{"delivered": 2}, {"committed_at": None, "seconds": 14.0}], ids=["commit", "abort"]
+)
+def test_a_portion_is_not_late_if_a_reducer_has_failed(outcome):
+    assert readings(SLOW, stated=600.0, **outcome)[0].is_limit
+    assert not readings(SLOW, stated=600.0, has_lost_reducer=True, **outcome)[0].is_limit
