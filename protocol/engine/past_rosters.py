@@ -118,6 +118,8 @@ class PastRosters:
         """This peer's speed as a multiple of the median, if its step times have shown it to be fast."""
         self.share = 0.0
         """This peer's expected share of a round's tokens, or 0 if it is unknown."""
+        self._share_before = 0.0
+        """That share before the last commit that averaged."""
         self.batch = context.manifest.batch / max(self._rules.nodes, 1)
         """This peer's sample units in a step, or 0 if the run does not divide its batch."""
 
@@ -253,6 +255,7 @@ class PastRosters:
             return
         self.yielding = ""
         if body.chunks:
+            self._share_before = self.share
             self._note_work(body)
             self._late_starters.clear()
         elif any(member.steps for member in body.seal.members):
@@ -399,7 +402,9 @@ class PastRosters:
         if not (self._manifest.is_elastic and self.share):
             return math.inf
         position = self._context.replica.position
-        return self.share * tokens_left(position.head.outer_step, position.tokens, self._manifest)
+        # A peer that has missed one round still trains its own share, so the others must not take that over.
+        share = min(self.share, self._share_before or 1.0)
+        return share * tokens_left(position.head.outer_step, position.tokens, self._manifest)
 
     def _disbelieve(self, body: Body) -> None:
         """Take the tokens of a commit that are not believed out of the budget's count."""
