@@ -231,7 +231,8 @@ class IslandUpdate:
                 leases=not body.chunks,
                 waiting=way.waiting,
             )
-            control.go_on(ahead=control.ahead)
+            # An average ends the round that it was training ahead of, so the next one must not take that round's copy.
+            control.go_on(ahead=control.ahead and not body.chunks)
             ahead = self._step_limit(counters, spent, of)
             reload = control.take_rewritten() or bool(body.chunks)
             await island.resume(

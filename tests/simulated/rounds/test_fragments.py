@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from itertools import pairwise
 from typing import Any
 
@@ -17,6 +18,7 @@ from atoll.protocol.wire.messages import Commit, hash_of
 
 from ..faults import Chaos
 from ..island import SimulatedIsland
+from ..support.elastic_swarms import STEPS, elastic_swarm, play, until
 from ..support.plain_training import ALL, PLAIN, island_of, trained, trained_steps
 from ..support.small_swarms import build, run
 from ..swarm import Swarm, manifest, start_params
@@ -285,3 +287,32 @@ def test_invariants_hold_under_random_faults(seed: int) -> None:
     for lives in swarm.lives.values():
         island = lives[-1].island
         assert island is None or np.isfinite(island.local).all()
+
+
+def finished_with_long_rounds(bandwidth):
+    """Return a run of 12 planned rounds of four fragments, in which each commit skips outer steps, and its warnings."""
+    rules = {"fragments": 4, "overlap": STEPS // 4}
+    swarm = elastic_swarm([0.05] * 3, nodes=3, rules=rules, rounds=12, parameters=1000, chunk=64, bandwidth=bandwidth)
+    warnings = []
+    swarm.hooks.append(lambda name, event, fields: warnings.append(fields["message"]) if event == "warning" else None)
+
+    async def main():
+        await asyncio.sleep(1)
+        await until(lambda: all(swarm.life(name).done for name in swarm.steps))
+
+    play(swarm, main())
+    return swarm, [commit.body for commit in swarm.chain(swarm.best.id) if commit.body.chunks], warnings
+
+
+def test_the_closing_rounds_average_the_current_weights_after_a_commit_has_skipped_to_them():
+    _, bodies, warnings = finished_with_long_rounds(5000)
+    last_regular, first_closing = bodies[-4], bodies[-3]
+    assert last_regular.outer_step > last_regular.seal.base.outer_step + 1
+    assert [warning for warning in warnings if "dropped" in warning] == []
+    assert min(member.steps for member in first_closing.seal.members) > 2 * STEPS
+
+
+def test_members_do_not_train_the_budget_of_a_peer_that_misses_single_rounds():
+    swarm, bodies, _ = finished_with_long_rounds(3500)
+    assert any(len(body.seal.members) == 2 for body in bodies)
+    assert bodies[-1].tokens < 1.1 * 12 * swarm.manifest.round.every
