@@ -438,12 +438,10 @@ class IslandControl:
     async def _resume_ahead(self, fragment: int) -> None:
         """Copy a frozen island's weights for the round, and resume training from where the overlap rule says."""
         island = self._island
-        encoder = self._context.encoder
         assert island is not None
         assert island.frozen is not None
-        if encoder is not None:
-            needed = [self.encoded, *(limbo.theta for limbo in self._flights.limbo)]
-            encoder.hold([theta for theta in needed if isinstance(theta, Encoded)])
+        if self._context.encoder is not None:
+            self.hold_on_device(self.encoded)
         else:
             for part in self._layout.fragment(fragment).stretches():
                 await self._transport.offload(np.copyto, island.frozen[part], island.local[part])
@@ -458,6 +456,12 @@ class IslandControl:
             until=self._flights.until(),
         )
         self.go_on(ahead=True)
+
+    def hold_on_device(self, *more: Floats | Encoded | None) -> None:
+        """Make an on-device encoder keep the frozen weights of the in-doubt rounds, and those of ``more``."""
+        if self._context.encoder is not None:
+            wanted = [*(limbo.theta for limbo in self._flights.limbo), *more]
+            self._context.encoder.hold([theta for theta in wanted if isinstance(theta, Encoded)])
 
     def go_on(self, *, ahead: bool) -> None:
         """Record that the island has resumed. ``ahead`` says whether it is training ahead of a round."""

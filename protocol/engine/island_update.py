@@ -104,6 +104,7 @@ class IslandUpdate:
         is_written_directly = encoder is None and island is not None and (island.frozen is None or is_reset)
         if moving and (is_written_directly or body.outer_step >= self._context.manifest.regular_steps):
             moving = False  # The island must not train while its weights are written.
+            control.hold_on_device(stake.frozen)  # The freeze would replace the snapshot that was averaged.
             try:
                 await control.freeze()
             except ResourceError as error:

@@ -176,7 +176,7 @@ class RoundRunner(RoundRouting):
         flight.is_copied = True
         flight.ahead = False
         flight.paused = False
-        self._hold_on_device(theta)
+        self._island_control.hold_on_device(theta)
         await self._island_control.thaw(current.seal.fragment)
         self._context.set_state("training")
 
@@ -186,12 +186,6 @@ class RoundRunner(RoundRouting):
             return current.theta
         part = self._layout.fragment(current.seal.fragment)
         return await self._transport.offload(_copied, current.theta, part, self._context.store.vectors)
-
-    def _hold_on_device(self, *more: Floats | Encoded | None) -> None:
-        """Make an on-device encoder keep the frozen weights of the in-doubt rounds, and those of ``more``."""
-        if self._context.encoder is not None:
-            wanted = [*(limbo.theta for limbo in self._flights.limbo), *more]
-            self._context.encoder.hold([theta for theta in wanted if isinstance(theta, Encoded)])
 
     def _launch(self, sealed: Sealed, snapshot: Snapshot) -> Flight:
         """Create the round of a sealed roster, with the contribution that this peer has frozen for it."""
@@ -402,7 +396,7 @@ class RoundRunner(RoundRouting):
             theta = current.theta if flight.is_copied else await self._copy_frozen(current)
         self._keep_in_doubt(Limbo(current, theta, flight.brought))
         self._unfit |= current.failed_reducers
-        self._hold_on_device()
+        self._island_control.hold_on_device()
         self._next_place()
         await self._island_control.thaw(seal.fragment)
         for ballot in current.ballots():

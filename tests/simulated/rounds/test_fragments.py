@@ -18,6 +18,7 @@ from atoll.protocol.wire.messages import Commit, hash_of
 
 from ..faults import Chaos
 from ..island import SimulatedIsland
+from ..support.device_islands import Mixed
 from ..support.elastic_swarms import STEPS, elastic_swarm, play, until
 from ..support.plain_training import ALL, PLAIN, island_of, trained, trained_steps
 from ..support.small_swarms import build, run
@@ -289,10 +290,12 @@ def test_invariants_hold_under_random_faults(seed: int) -> None:
         assert island is None or np.isfinite(island.local).all()
 
 
-def finished_with_long_rounds(bandwidth):
+def finished_with_long_rounds(bandwidth, kind=Swarm):
     """Return a run of 12 planned rounds of four fragments, in which each commit skips outer steps, and its warnings."""
     rules = {"fragments": 4, "overlap": STEPS // 4}
-    swarm = elastic_swarm([0.05] * 3, nodes=3, rules=rules, rounds=12, parameters=1000, chunk=64, bandwidth=bandwidth)
+    swarm = elastic_swarm(
+        [0.05] * 3, nodes=3, rules=rules, rounds=12, parameters=1000, chunk=64, kind=kind, bandwidth=bandwidth
+    )
     warnings = []
     swarm.hooks.append(lambda name, event, fields: warnings.append(fields["message"]) if event == "warning" else None)
 
@@ -304,11 +307,12 @@ def finished_with_long_rounds(bandwidth):
     return swarm, [commit.body for commit in swarm.chain(swarm.best.id) if commit.body.chunks], warnings
 
 
-def test_the_closing_rounds_average_the_current_weights_after_a_commit_has_skipped_to_them():
-    _, bodies, warnings = finished_with_long_rounds(5000)
+@pytest.mark.parametrize("kind", [Swarm, Mixed], ids=["host", "device"])
+def test_the_closing_rounds_average_the_current_weights_after_a_commit_has_skipped_to_them(kind):
+    _, bodies, warnings = finished_with_long_rounds(5000, kind)
     last_regular, first_closing = bodies[-4], bodies[-3]
     assert last_regular.outer_step > last_regular.seal.base.outer_step + 1
-    assert [warning for warning in warnings if "dropped" in warning] == []
+    assert [warning for warning in warnings if "dropped" in warning or "lost" in warning] == []
     assert min(member.steps for member in first_closing.seal.members) > 2 * STEPS
 
 

@@ -11,7 +11,7 @@ LONG_ROUNDS = {"parameters": 16384, "bandwidth": 8_000}
 """Averaging takes about three seconds."""
 
 
-def elastic_swarm(steps, *, nodes=2, parameters=1024, rules=None, rounds=1000, chunk=1024, **options):
+def elastic_swarm(steps, *, nodes=2, parameters=1024, rules=None, rounds=1000, chunk=1024, kind=Swarm, **options):
     """Return a swarm with the rules of a new run. With two planned nodes, any two peers make a valid roster."""
     each = STEPS * BATCH
     usual = {
@@ -22,7 +22,7 @@ def elastic_swarm(steps, *, nodes=2, parameters=1024, rules=None, rounds=1000, c
         round=usual | (rules or {}), model={"context": TOKENS}, inner={"batch": BATCH},
         budget={"rounds": rounds, "by": "tokens"}, parameters=parameters, state={"chunk": chunk},
     )  # fmt: skip
-    swarm = Swarm(run, steps={f"p{number}": step for number, step in enumerate(steps)}, **options)
+    swarm = kind(run, steps={f"p{number}": step for number, step in enumerate(steps)}, **options)
     for name in swarm.steps:
         swarm.add(name)
     return swarm
