@@ -242,11 +242,13 @@ class LinkMeter:
         """Return the upload rate of a slow member whose portion of ``due`` chunks did not all arrive in time.
 
         Missing chunks show only that the link is slower than the portion needed, and not by how much. At least half of
-        the portion therefore counts as delivered.
+        the portion therefore counts as delivered. Part of its time is latency, so the result is no lower than the rate with which
+        the next portion is as large as what has arrived.
         """
         streams = min(due, len(self._seal.parts))
         size = max(delivered, due / 2) * account.contribution + streams * size_of(self._seal)
-        return size / min(self._allowed, self._seconds_to_commit)
+        in_proportion = self._seal.members[self._me].upload / account.load * delivered / due
+        return max(size / min(self._allowed, self._seconds_to_commit), in_proportion)
 
     def _unacknowledged_rate(self, account: Account, due: int) -> float:
         """Return an upper bound on the upload rate of a member that was late and got no receipt.

@@ -103,6 +103,7 @@ def test_the_upload_of_an_awaited_member(case, rate, is_limit):
     [
         pytest.param({"receipts": [(0.1, 2000), (2.0, 2000)], "delivered": 4}, 4200 / 2, False, id="it has arrived"),
         pytest.param({"delivered": 3}, 3300 / 6, True, id="three of four chunks"),
+        pytest.param({"delivered": 3, "stated": 1000.0}, 750, True, id="at least that share of the stated rate"),
         pytest.param({"delivered": 1}, 2300 / 6, True, id="at least half of it counts"),
         pytest.param({"delivered": 3, "committed_at": 20.0}, 3300 / 8, True, id="only the allowed time counts"),
     ],
