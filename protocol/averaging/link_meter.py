@@ -242,8 +242,8 @@ class LinkMeter:
         """Return the upload rate of a slow member whose portion of ``due`` chunks did not all arrive in time.
 
         Missing chunks show only that the link is slower than the portion needed, and not by how much. At least half of
-        the portion therefore counts as delivered. Part of its time is latency, so the result is no lower than the rate with which
-        the next portion is as large as what has arrived.
+        the portion therefore counts as delivered. Part of its time is latency, so the result is no lower than the
+        rate with which the next portion is as large as what has arrived.
         """
         streams = min(due, len(self._seal.parts))
         size = max(delivered, due / 2) * account.contribution + streams * size_of(self._seal)
