@@ -159,6 +159,8 @@ class _Direction:
         """How many of the :data:`CAREFUL_ROUNDS` are left."""
         self._is_growing = False
         """Whether the last reading came from a portion that was faster than the stated rate could grow."""
+        self._was_late = False
+        """Whether the link did not keep up in the round of the last reading."""
         self._reached: deque[float] = deque(maxlen=MEMORY)
         """The rates of the latest rounds."""
         self._plausible = 0.0
@@ -187,6 +189,9 @@ class _Direction:
             return
         was_growing = self._is_growing
         self._is_growing = False
+        if self._was_late:
+            self._forget_older()  # If that was an accident, this reading shows it.
+        self._was_late = reading.is_limit
         if reading.is_portion and reading.is_limit:
             # The portion came too late, so the stated rate was too high. It falls by at most half.
             rate = min(max(rate, self.stated / 2), self.stated)
@@ -206,8 +211,7 @@ class _Direction:
             self._careful_rounds = max(self._careful_rounds - 1, 0)
         elif reading.is_limit:
             # One bad round may be an accident, so the reading before it still counts.
-            while len(self._reached) > 1:
-                self._reached.popleft()
+            self._forget_older()
             self._probed = 0.0
         else:
             self._plausible = rate if self._plausible == math.inf else max(self._plausible, rate)
@@ -215,6 +219,10 @@ class _Direction:
         if reading.is_sure or len(self._reached) > 1:
             self.stated = max(self._probed, *self._reached)
             self._bound()
+
+    def _forget_older(self) -> None:
+        while len(self._reached) > 1:
+            self._reached.popleft()
 
     def probe(self, rate: float) -> None:
         """Take the result of a probe, but no less than the last round has reached."""

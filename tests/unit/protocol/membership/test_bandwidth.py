@@ -275,3 +275,10 @@ def test_a_whole_contribution_ends_the_doubt_in_a_first_measurement():
     rates = Rates(0.0)
     rates.begin(1e6)
     assert upload_after(rates, [("whole", 1e6), ("late", 1e5), ("late", 1e5), ("portion", 1e8)]) == 1e6
+
+
+@pytest.mark.parametrize(("then", "stated"), [(2e5, 2e5), (7e6, 7e6)], ids=["confirmed", "an accident"])
+def test_the_reading_after_a_late_round_decides(then, stated):
+    rates = Rates(0.0)
+    assert upload_after(rates, [("whole", 8e6), ("late", 1e5)]) == 8e6
+    assert upload_after(rates, [("whole", then)]) == stated
