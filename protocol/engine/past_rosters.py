@@ -118,6 +118,8 @@ class PastRosters:
         """This peer's speed as a multiple of the median, if its step times have shown it to be fast."""
         self.share = 0.0
         """This peer's expected share of a round's tokens, or 0 if it is unknown."""
+        self._budget_share = 0.0
+        """Its share if the suspects count too, as their tokens do for the chain's budget."""
         self._share_before = 0.0
         """That share before the last commit that averaged."""
         self.batch = context.manifest.batch / max(self._rules.nodes, 1)
@@ -255,7 +257,7 @@ class PastRosters:
             return
         self.yielding = ""
         if body.chunks:
-            self._share_before = self.share
+            self._share_before = self._budget_share
             self._note_work(body)
             self._late_starters.clear()
         elif any(member.steps for member in body.seal.members):
@@ -318,6 +320,8 @@ class PastRosters:
             speeds = {peer: speed or usual for peer, speed in speeds.items()} | {me: self._head_start * usual}
         delivered = {peer: self._work[peer].arrived for peer in self._slow}
         self.share = share_of(me, speeds, delivered)
+        everyone = {member.peer: self._speeds.get(member.peer, 0.0) for member in trainers} | speeds
+        self._budget_share = share_of(me, everyone, delivered)
         # To return to the budget, rounds by steps scale the batch. Rounds by tokens scale `schedule` instead.
         stretch = self.stretch() if self._rules.by == "steps" else 1.0
         wanted = max(self.share * stretch * self._manifest.batch, self._smallest_batch(speeds))
@@ -403,7 +407,7 @@ class PastRosters:
             return math.inf
         position = self._context.replica.position
         # A peer that has missed one round still trains its own share, so the others must not take that over.
-        share = min(self.share, self._share_before or 1.0)
+        share = min(self._budget_share, self._share_before or 1.0)
         return share * tokens_left(position.head.outer_step, position.tokens, self._manifest)
 
     def _disbelieve(self, body: Body) -> None:
