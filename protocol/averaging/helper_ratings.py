@@ -18,7 +18,8 @@ from .round import Round
 GROWTH = 1.5
 """A helper that was on time is believed to have this multiple of the rate that it has shown."""
 LATE_FACTOR = 1.25
-"""A helper is late if it takes this multiple of the ideal time, and longer than the members would need without it."""
+"""A helper is late if it takes this multiple of the ideal time, longer than the members would need without it, and
+longer than the round may wait for slow members."""
 CAREFUL_ROUNDS = 8
 """After a late partition, a helper is believed only the rate that it has reached, for this many rounds."""
 MIN_SHARE_OF_MEDIAN = 0.25

@@ -232,7 +232,7 @@ class IslandUpdate:
                 leases=not body.chunks,
                 waiting=way.waiting,
             )
-            # An average ends the round that it was training ahead of, so the next one must not take that round's copy.
+            # After an average, the island is no longer ahead. The next round would otherwise read an outdated copy.
             control.go_on(ahead=control.ahead and not body.chunks)
             ahead = self._step_limit(counters, spent, of)
             reload = control.take_rewritten() or bool(body.chunks)

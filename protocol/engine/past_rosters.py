@@ -121,7 +121,7 @@ class PastRosters:
         self._budget_share = 0.0
         """Its share if the suspects count too, as their tokens do for the chain's budget."""
         self._share_before = 0.0
-        """That share before the last commit that averaged."""
+        """The value of ``_budget_share`` before the last commit that averaged."""
         self.batch = context.manifest.batch / max(self._rules.nodes, 1)
         """This peer's sample units in a step, or 0 if the run does not divide its batch."""
 
