@@ -250,6 +250,8 @@ class Host:
         elif code := self._plan():
             return code
         manifest = load_signed(folder.manifest)
+        if "join" not in given:  # A further server gets them from the others.
+            folder.store_initial(manifest)
         copied = PageTexts(folder.path, manifest, Recruiting()).shown  # A further server shows what the others show.
         with looking_in(folder.files):
             if not is_module(manifest.model) and not copied.hardware:

@@ -12,9 +12,11 @@ from typing import Any
 
 import msgspec
 
-from atoll.node.models.files import link
+from atoll.node.models.catalog import local_initial
+from atoll.node.models.files import link, looking_in
 from atoll.node.organiser.anchor import delegate_anchoring, save_delegation
-from atoll.protocol.base.disk import replace_file
+from atoll.protocol.archive.history import HISTORY_FOLDER, write_initial
+from atoll.protocol.base.disk import FolderDisk, replace_file
 from atoll.protocol.base.errors import ManifestError, PeerMisbehaved, StateError
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.rules.manifest import Manifest
@@ -128,6 +130,18 @@ class HostFolder:
             replace_file(self.manifest, source.read_bytes(), durable=True)
         except OSError as error:
             raise folder_error(self.path, error) from None
+
+    def store_initial(self, manifest: Manifest) -> None:
+        """Give the archive the initial weights that this machine has.
+
+        The bootstrap peer has no model code. It would fetch them from the volunteers, and not help before it has them.
+        """
+        for chain in manifest.chains:
+            with looking_in(self.files):
+                state = local_initial(chain)
+            if state is not None:
+                with contextlib.closing(FolderDisk(self.path / chain.subfolder / HISTORY_FOLDER)) as disk:
+                    write_initial(disk, chain, state.params)
 
     def delegate(self, manifest: Manifest, key: Path, public: str) -> None:
         """Let this server anchor, unless it has a delegation that is in force. ``public`` is its multiaddress."""

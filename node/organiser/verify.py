@@ -10,8 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import read_model_table
+from atoll.node.models.catalog import local_initial
 from atoll.node.monitor.console import several
 from atoll.node.monitor.run_client import PATIENCE, RunClient, Snapshot
 from atoll.node.runtime.session import MANIFEST_FILE
@@ -358,15 +357,12 @@ def _initial_of(manifest: Manifest, folder: Path | None = None) -> Callable[[], 
     """Return a function that builds the initial state, if this machine can do that without a download."""
 
     def build() -> GlobalState | None:
+        if not manifest.phase:
+            return local_initial(manifest)
         try:
-            if manifest.phase:
-                return None if folder is None else read_base(folder, manifest, bytes.fromhex(manifest.state.theta0))
-            spec = spec_of(read_model_table(manifest.model))
-            state = GlobalState.fresh(manifest.layout, spec.initial()) if spec.is_prepared else None
+            return None if folder is None else read_base(folder, manifest, bytes.fromhex(manifest.state.theta0))
         except (AtollError, OSError, ValueError):
             return None
-        # Other initial weights on this machine say nothing about the history.
-        return state if state is not None and state.digest().hex() == manifest.state.theta0 else None
 
     return build
 

@@ -204,7 +204,7 @@ class History:
     def save_initial(self, params: NDArray[np.float32]) -> None:
         """Store verified initial weights."""
         with self._reporting():
-            self.disk.write(INITIAL_FILE, [_initial_header(self._manifest), *float32_pieces(params)])
+            write_initial(self.disk, self._manifest, params)
             self.has_initial = True
 
     def take_base(self, read: Callable[[], GlobalState]) -> None:
@@ -233,6 +233,11 @@ class History:
 def _initial_header(manifest: Manifest) -> bytes:
     count = manifest.layout.parameters
     return safetensors_header({"params": {"dtype": "F32", "shape": [count], "data_offsets": [0, 4 * count]}})
+
+
+def write_initial(disk: Disk, manifest: Manifest, params: NDArray[np.float32]) -> None:
+    """Store verified initial weights on the disk of a history."""
+    disk.write(INITIAL_FILE, [_initial_header(manifest), *float32_pieces(params)])
 
 
 def read_initial(disk: Disk, manifest: Manifest) -> GlobalState:

@@ -15,12 +15,15 @@ import yaml
 
 from atoll.__main__ import app, run
 from atoll.bootstrap.archive import read_delegation
+from atoll.bootstrap.run_archive import history_folder
 from atoll.node.commands import host_steps
 from atoll.node.hosting import reachability
 from atoll.node.hosting.needs import spare_disk
 from atoll.node.hosting.reachability import public_address
 from atoll.node.hosting.summary import Summary
 from atoll.node.sizing.shape import ModelShape
+from atoll.protocol.archive.history import read_initial
+from atoll.protocol.archive.reader import ReadOnlyDisk
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import load_identity
@@ -100,6 +103,17 @@ def test_one_command_makes_a_run_with_every_role_and_resumes_it(host, tmp_path):
     shutil.rmtree("corpus")
     for more in (("--data", "moved"), ()):
         assert list(map(str, parsed("bootstrap", host(*more).server.bootstrap)["data"])) == [str(tmp_path / "moved")]
+
+
+@pytest.mark.parametrize("stages", [1, 2])
+def test_the_archive_needs_no_volunteer_for_the_initial_weights(host, tmp_path, stages):
+    words = ["--preset=demo", "--gpu=cpu", "--nodes=4", "--tokens=5M", "--data", corpus(Path("corpus"))]
+    result = host(*words, *[f"--stages={stages}"] * (stages > 1))
+    assert result.code == 0, result.err
+    chains = Manifest.load(tmp_path / "server" / "run.toml").chains
+    states = [read_initial(ReadOnlyDisk(tmp_path / "server" / history_folder(chain)), chain) for chain in chains]
+    assert [state.digest().hex() for state in states] == [chain.state.theta0 for chain in chains]
+    assert len(chains) == stages
 
 
 @pytest.mark.parametrize("login", ["true", "echo Welcome"])
