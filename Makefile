@@ -100,7 +100,7 @@ CHURN = $(BIN)/python -m tests.churn --jobs $$($(BIN)/python -c 'from atoll.prot
 .PHONY: churn
 churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set of seeds
 	$(CHURN) --scenario 150m --rounds 4
-	$(CHURN) --scenario slow-links --rounds 4 --expect 0:budget
+	$(CHURN) --scenario slow-links --rounds 4
 	$(CHURN) --scenario qlora --rounds 6
 	$(CHURN) --scenario day-and-night --rounds 1
 	$(CHURN) --peers 4..6 --rounds 6 --step-time 0.5 --seeds 1,3,4

@@ -39,10 +39,8 @@ class Accounts:
     those counters are enough. With several, they only cover the work since the last commit of any fragment, so this
     class stores the older work that each fragment has not contributed yet.
 
-    The *length* of a contribution is the number of steps that its pseudo-gradient holds. It differs from the counted
-    steps in two cases. Stale work that has been scaled down is shorter. And a slow member sends only a portion of its
-    chunks, while the commit spends all its steps. The other chunks are *waiting*: their work stays in the local weights
-    for a later round, which makes that contribution longer.
+    The *length* of a contribution is the number of steps that its pseudo-gradient holds. It is below the counted steps
+    after stale work has been scaled down.
     """
 
     def __init__(self, layout: ChunkLayout, inner_steps: int) -> None:
@@ -58,8 +56,7 @@ class Accounts:
         """Per fragment, what must be added to the island's counters to get its uncommitted work."""
         self._ages = [0] * count
         self._shortened_by = [0] * count
-        """Per fragment, the counted steps minus the contribution's length. It is positive after stale work was scaled
-        down, and negative while chunks are waiting."""
+        """Per fragment, the counted steps minus the contribution's length."""
         self._steps_before_round = [0] * count
         """Per fragment, the uncommitted steps from before its last round. That round counts from this peer's freeze if
         the steps since then were kept, and otherwise from the commit, or as :meth:`note_missed` says."""
@@ -164,7 +161,6 @@ class Accounts:
         overwrite: bool = False,
         total: tuple[int, int, int] | None = None,
         leases: bool = False,
-        waiting: float = 0.0,
     ) -> None:
         """Record that a commit averaged a share of this peer's contribution to a fragment.
 
@@ -173,7 +169,7 @@ class Accounts:
 
         Args:
             fragment: The fragment that was committed.
-            share: The share of the contribution that is spent, from 0 to 1. It is 1 if some chunks are ``waiting``.
+            share: The share of the contribution that is spent, from 0 to 1.
             now: The island's counters when the commit reaches it.
             of: The counters that ``share`` refers to, if training went on after the freeze (see
                 :func:`atoll.protocol.diloco.overlap.left`).
@@ -181,9 +177,7 @@ class Accounts:
                 island's counters, because the island may die before what it learned is saved.
             total: The value of :meth:`total` at the freeze. It is needed if other fragments were committed since.
             leases: Whether the commit only granted leases.
-            waiting: The share of the fragment in which the spent work was not averaged, and stays in the local weights.
         """
-        spent_length = 0
         for number, more in enumerate(self._more):
             for position, name in enumerate(_COUNTERS):
                 on_island = getattr(now, name)
@@ -194,17 +188,13 @@ class Accounts:
                     contributed = None  # The share then applies to all of the uncommitted work.
                     if at_freeze is not None and not overwrite:
                         contributed = older + at_freeze if total is None else total[position]
-                    remaining = left(uncommitted, share, contributed)
-                    if name == "steps":
-                        spent_length = uncommitted - remaining - self._shortened_by[fragment]
-                    uncommitted = remaining
+                    uncommitted = left(uncommitted, share, contributed)
                 # This object holds the part of the uncommitted work that the island no longer counts.
                 setattr(more, name, uncommitted - left(on_island, share, at_freeze))
 
         if share > 0:
             self._early[fragment] = 0
-        waiting_length = round(max(spent_length, 0) * waiting)
-        self._shortened_by[fragment] = left(self._shortened_by[fragment], share) - waiting_length
+        self._shortened_by[fragment] = left(self._shortened_by[fragment], share)
         if not leases:
             steps_on_island = left(now.steps, share, of.steps if of is not None else None)
             steps_since_freeze = max(now.steps - of.steps, 0) if of is not None and not overwrite else 0

@@ -268,6 +268,7 @@ class Replica:
         shift: Floats | None = None,
         rule: Overlap = CARRY,
         checked: Sequence[Averaged] | None = None,
+        is_spent: bool = False,
     ) -> Applied:
         """Take one outer step for the commit's fragment, leaving other fragments untouched.
 
@@ -288,6 +289,7 @@ class Replica:
                 be the ``frozen`` array, which is not needed after the commit.
             rule: How the local weights move if training went on after the freeze.
             checked: The result of :func:`atoll.protocol.rules.averaged_chunk.check_all` for these chunks, if known.
+            is_spent: Treat the chunks that were averaged without this peer as if its contribution had been in them.
         """
         # Validate everything before the first write. Then work chunk by chunk, which needs almost no extra memory.
         averages = checked
@@ -324,7 +326,8 @@ class Replica:
         def apply_chunk(index: int) -> tuple[int, Run]:
             """Apply one chunk. Return its size if it includes our contribution, else 0, and how the weights move."""
             averaged = averages[index]
-            is_contributor = me is not None and me in members_in(averaged.contributors, member_count)
+            contributors = members_in(averaged.contributors, member_count)
+            is_contributor = me is not None and (me in contributors or (is_spent and bool(contributors)))
             # Without the frozen weights, the averaged work cannot be told from later work.
             is_mine = is_contributor and frozen is not None
             span = part.span(index)

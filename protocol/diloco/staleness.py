@@ -29,8 +29,7 @@ outvote the current ones, whose updates are then clipped away.
 HALF = 0.5
 """A contribution has missed a round if the commit averaged less than this fraction of it.
 
-With ``round.pace = "majority"``, the chunks that were not averaged can wait for a later round instead, and the
-contribution has then missed nothing (``IslandUpdate._waiting_share``).
+With ``round.pace = "majority"``, such a commit spends the whole contribution, which has then missed nothing.
 """
 
 

@@ -122,6 +122,7 @@ class CommitApplier:
                 local=way.local,
                 shift=way.shift,
                 checked=checked,
+                is_spent=way.is_spent,
             )
             self._note_members(body, stake.me)
             self._name_outsized(body, checked)

@@ -349,12 +349,7 @@ class IslandControl:
                 return 1.0
         rule = replace(self._manifest.stale, inner_steps=self.accounts.inner_steps)
         length, steps_since_round = self.accounts.length(steps, fragment)
-        share = rule.share(self.accounts.age(fragment), length, steps_since_round)
-        # A slow member sends only some chunks in each round, yet each commit resets its step count. Its unsent chunks
-        # may thus hold 80 steps (`length`) while it states 20 (`steps`). Whatever `round.stale` says, scale the update
-        # by 20/80, or it would be clipped.
-        limit = steps / length if length else 1.0
-        return min(share, limit)
+        return rule.share(self.accounts.age(fragment), length, steps_since_round)
 
     def _shorten(self, snapshot: Snapshot, fragment: int) -> float:
         """Record and return the share to which the contribution is scaled down. It is 1 unless the island is frozen."""

@@ -62,9 +62,12 @@ class Way:
     """The island's local weights, if the replica updates them in place."""
     shift: Floats | None
     """The array that receives the shift of the local weights, if the island applies it itself."""
-    waiting: float = 0.0
-    """The share of the fragment in which the contribution waits for later rounds. If there is one, the commit spends
-    all its steps and tokens, or a slow member would always look ready and would outweigh the others."""
+    is_spent: bool = False
+    """Whether the whole contribution is spent, even in the chunks that were averaged without it.
+
+    A slow member that kept its steps would always look ready and would outweigh the others. If it kept only the work,
+    its next contributions would be outdated, and clipping would take it for an outlier.
+    """
 
 
 class IslandUpdate:
@@ -98,8 +101,8 @@ class IslandUpdate:
         encoder = self._context.encoder
         moving = island is not None and bool(body.chunks) and not control.frozen
         share = self._averaged_share(body, stake)
-        waiting = self._waiting_share(body, stake, share)
-        dropped = control.grow_old(body, 1.0 if waiting else share)
+        is_spent = self._is_spent(body, stake, share)
+        dropped = control.grow_old(body, 1.0 if is_spent else share)
         is_reset = stake.lost or bool(dropped)
         is_written_directly = encoder is None and island is not None and (island.frozen is None or is_reset)
         if moving and (is_written_directly or body.outer_step >= self._context.manifest.regular_steps):
@@ -117,7 +120,7 @@ class IslandUpdate:
             elif not is_reset:
                 local = island.local
         rule = control.rule if control.ahead else CARRY
-        return Way(encoder, moving, dropped, rule, local, shift, waiting)
+        return Way(encoder, moving, dropped, rule, local, shift, is_spent)
 
     def _averaged_share(self, body: Body, stake: Stake) -> float:
         """Return the share of the fragment in which a commit has averaged this peer's work. Lost work counts as all."""
@@ -127,12 +130,12 @@ class IslandUpdate:
             return 0.0
         return contributed(body.seal, body.chunks, self._layout)[stake.me]
 
-    def _waiting_share(self, body: Body, stake: Stake, averaged_share: float) -> float:
-        """Return :attr:`Way.waiting`. It is 0.75 for a slow member whose portion was a quarter of the chunks."""
+    def _is_spent(self, body: Body, stake: Stake, averaged_share: float) -> bool:
+        """Return :attr:`Way.is_spent`."""
         if self._context.manifest.round.pace != "majority" or stake.frozen is None or stake.me is None:
-            return 0.0
+            return False
         is_slow_contributor = stake.me in body.seal.slow and body.seal.members[stake.me].weight > 0
-        return 1.0 - averaged_share if averaged_share > 0 or is_slow_contributor else 0.0
+        return averaged_share > 0 or is_slow_contributor
 
     async def finish(self, commit_id: bytes, body: Body, stake: Stake, way: Way, applied: Applied) -> dict[str, Any]:
         """Resume the island after the replica has applied a commit. Return further fields for the ``commit`` event."""
@@ -195,7 +198,7 @@ class IslandUpdate:
         fields: dict[str, Any] = {}
         overwrite = way.rule.merge is Merge.OVERWRITE
         at_freeze = stake.of
-        averaged_share = 1.0 if way.waiting else applied.share
+        averaged_share = 1.0 if way.is_spent else applied.share
         is_reset = stake.lost or bool(way.dropped)
         spent = 1.0 if is_reset else averaged_share
         # Progress since the freeze counts towards the next round. There is none if the island was paused, and the
@@ -214,23 +217,14 @@ class IslandUpdate:
         if way.moving:
             moved = await control.move(applied.runs, spent=spent, of=of)
             if moved is not None:
-                control.accounts.commit(
-                    body.fragment, spent, moved, of, overwrite=overwrite, total=total, waiting=way.waiting
-                )
+                control.accounts.commit(body.fragment, spent, moved, of, overwrite=overwrite, total=total)
                 if overwrite and at_freeze is not None:
                     fields["lost_tokens"] = self._overwritten_tokens(body, at_freeze, moved, averaged_share)
             fields["stopped"] = moved.stopped if moved is not None else 0.0
         elif control.frozen and not self._context.finished:  # Training does not resume after the last round.
             counters = control.counted()
             control.accounts.commit(
-                body.fragment,
-                spent,
-                counters,
-                of,
-                overwrite=overwrite,
-                total=total,
-                leases=not body.chunks,
-                waiting=way.waiting,
+                body.fragment, spent, counters, of, overwrite=overwrite, total=total, leases=not body.chunks
             )
             # After an average, the island is no longer ahead. The next round would otherwise read an outdated copy.
             control.go_on(ahead=control.ahead and not body.chunks)
@@ -273,11 +267,12 @@ class IslandUpdate:
         if contribution is not None and contribution.life != self._island.life:
             contribution = None  # The commit includes it, but the restarted island's weights no longer do.
         own_chunks, other_chunks = averaged(body, number_of(self._context.me, body.seal))
-        waiting = 0.0
         averaged_share = 0.0
-        if contribution is not None:
-            waiting = way.waiting
-            averaged_share = 1.0 if waiting else share_of(own_chunks, self._layout.fragment(body.fragment))
+        if contribution is not None and way.is_spent:
+            own_chunks, other_chunks = sorted(own_chunks + other_chunks), []
+            averaged_share = 1.0
+        elif contribution is not None:
+            averaged_share = share_of(own_chunks, self._layout.fragment(body.fragment))
 
         # What that takes from its counters
         overwrite = way.rule.merge is Merge.OVERWRITE
@@ -290,7 +285,7 @@ class IslandUpdate:
         ahead: int | None = None
         if not moving:  # The island is frozen, so its counters do not change.
             counters = control.counted()
-            control.accounts.commit(body.fragment, spent, counters, of, overwrite=overwrite, waiting=waiting)
+            control.accounts.commit(body.fragment, spent, counters, of, overwrite=overwrite)
             ahead = self._step_limit(counters, spent, of)
 
         outcome = Outcome(
@@ -311,11 +306,11 @@ class IslandUpdate:
             )
             self._context.events("warning", message=message)
             if moving:
-                control.accounts.commit(body.fragment, 1.0, moved, None, overwrite=overwrite, waiting=0.0)
+                control.accounts.commit(body.fragment, 1.0, moved, None, overwrite=overwrite)
             else:
                 control.accounts.clear(self._context.fragment)
         elif moving:
-            control.accounts.commit(body.fragment, spent, moved, of, overwrite=overwrite, waiting=waiting)
+            control.accounts.commit(body.fragment, spent, moved, of, overwrite=overwrite)
 
         fields: dict[str, Any] = {"stopped": moved.stopped} if moving else {}
         if way.dropped:

@@ -279,7 +279,7 @@ class FixedTrial(Trial):
         swarm.violations += accounts.check_progress(seconds)
         after = accounts.averaged_after(seconds, trained)
         conclude(result, accounts, seconds, used, pending - after, after)
-        excused = round(dead + accounts.forked_units() + accounts.waited_units()) + accounts.rounded() + 1
+        excused = round(dead + accounts.forked_units() + accounts.unsent_units()) + accounts.rounded() + 1
         if result.lost_units > excused:
             swarm.violations.append(
                 f"{result.lost_units} units that were trained on are lost; deaths, changes of head and what peers said "

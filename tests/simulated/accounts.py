@@ -221,8 +221,8 @@ class Accounts:
                 total += share * what.count * swarm.share(body) if what is not None else 0.0
         return total
 
-    def waited_units(self) -> float:
-        """Sample units that commits took from their members without crediting them, since their chunks waited."""
+    def unsent_units(self) -> float:
+        """Sample units that commits took from their members without crediting them, since not all chunks were sent."""
         swarm, total = self.swarm, 0.0
         for commit_id, commit in swarm.commits.items():
             seal, roster = commit.body.seal, swarm.commit_rosters[commit_id].hex()

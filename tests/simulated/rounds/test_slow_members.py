@@ -170,7 +170,7 @@ def test_a_member_is_slow_only_while_its_link_is():
 
 @pytest.mark.long_after(2)
 @pytest.mark.parametrize("stale", ["keep", "shorten", "drop"])
-def test_chunks_that_waited_are_about_as_long_as_the_steps_that_they_state(monkeypatch, stale):
+def test_a_portion_holds_only_the_steps_that_it_states(monkeypatch, stale):
     def train(island, first):
         island.local -= np.float32(1)
 
@@ -182,8 +182,7 @@ def test_chunks_that_waited_are_about_as_long_as_the_steps_that_they_state(monke
         (me,), x = body.seal.slow, swarm.contributions["p0", roster].x
         mine = [index for index, entry in enumerate(body.chunks) if me in members_in(entry.contributors, 3)]
         lengths += [x[swarm.layout.span(index)].mean() / body.seal.members[me].steps for index in mine]
-    # A round's own work counts for just over half, so the rest has waited in the local weights.
-    assert 0.8 < statistics.fmean(lengths) <= max(lengths) < 1.4
+    assert (min(lengths), max(lengths)) == pytest.approx((1, 1), abs=1e-3)
 
 
 @pytest.mark.long_after(2)
