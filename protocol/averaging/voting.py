@@ -428,7 +428,7 @@ class Voting(EmptyAverages, Gathering):
                 transfer = max(transfer, self.around.window)
         patience = waits.VOTE(self.silence) + transfer
         if self._could_commit_anew(lost):
-            patience = min(patience, self.silence + self.times.ideal)
+            patience = min(patience, self.silence + self.times.ideal_without(lost))
         if self.around.transport.now() - max(self._signed_at, self.around.messenger.epoch) <= patience:
             return set()
         return set(range(len(self.members))) - self._voters() - {self.me}

@@ -114,6 +114,53 @@ def test_a_voter_soon_follows_another_that_has_stopped_waiting_for_a_vote(monkey
     play(swarm, main())
 
 
+def test_the_slow_link_of_a_crashed_member_does_not_prolong_the_wait_for_a_vote(monkeypatch):
+    swarm = elastic_swarm([3.0] * 4, parameters=65536, bandwidth=640_000)
+    swarm.hosts["p3"].bandwidth(upload=16_000, download=640_000)
+    consider, silent = Round._consider, set()
+
+    async def consider_unless_silent(current, *args):
+        if current.peers[current.me] not in silent:
+            await consider(current, *args)
+
+    async def main():
+        monkeypatch.setattr(Round, "_consider", consider_unless_silent)
+        seal = await next_seal(swarm)
+        silent.update(["sim-p3", next(peer for peer in seal.peers if peer not in (seal.coordinator, "sim-p3"))])
+        await until(lambda: (current := round_of(swarm.life(swarm.name_of(seal.coordinator)).peer)) and current.signed)
+        assert round_of(swarm.life("p0").peer).times.ideal > SILENCE
+        swarm.crash("p3")
+        began = swarm.network.loop.time()
+        await until(lambda: swarm.named("void"))
+        assert swarm.network.loop.time() - began < 1.5 * SILENCE
+
+    play(swarm, main())
+
+
+def test_only_the_next_candidate_calls_after_a_long_round_is_aborted(monkeypatch):
+    swarm, call, callers = elastic_swarm([2.0] * 4, **LONG_ROUNDS), Coordinator.call, []
+
+    async def note_caller(coordinator, due):
+        callers.append(coordinator._me)
+        await call(coordinator, due)
+
+    async def never_vote(*_):
+        await asyncio.sleep(100)
+
+    async def main():
+        seal = await next_seal(swarm)
+        with monkeypatch.context() as stalled:
+            stalled.setattr(Round, "_consider", never_vote)
+            await asyncio.sleep(3.2 * SILENCE)
+        monkeypatch.setattr(Coordinator, "call", note_caller)
+        for name in swarm.steps:
+            next(iter(swarm.life(name).peer._flights)).end("the test ends it")
+        await until(lambda: swarm.best.height > seal.base.height)
+
+    play(swarm, main())
+    assert len(callers) == 1
+
+
 def test_a_member_that_has_missed_the_abort_of_its_round_soon_leaves_it(monkeypatch):
     swarm, say_void = elastic_swarm([2.0] * 4, **LONG_ROUNDS), Round._say_void
 
