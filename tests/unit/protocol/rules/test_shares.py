@@ -3,13 +3,16 @@
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from atoll.protocol.engine.past_rosters import PastRosters
 from atoll.protocol.rules.attestation import Mark
 from atoll.protocol.rules.shares import doubted_in, merged_shares_of, share_of, suspects_of
+from atoll.protocol.wire.control_messages import Report
+from atoll.protocol.wire.messages import Limit, Pace, Portion
 
-from .counted_runs import commit, run_of
+from .counted_runs import EVERY, ROUNDS, commit, run_of
 
 EQUAL = [100, 100, 100, 100]
 
@@ -108,3 +111,30 @@ def test_a_node_sizes_its_batch_by_its_tokens_in_the_last_commit(tokens, batches
 def test_the_others_take_over_the_share_of_a_suspect():
     """After its third round, a free rider has lost more than 2.4 contributions."""
     assert batches_after([EQUAL] * 3, idle=(0, 0, 0, Mark.ZERO)) == pytest.approx([64 / 4, 64 / 4, 64 / 3])
+
+
+def rosters_of(run):
+    """Return the record of member "0", at the start of the run."""
+    replica = SimpleNamespace(position=run.start)
+    return PastRosters(SimpleNamespace(manifest=run, me="0", island=Mock(), replica=replica, events=Mock()))
+
+
+def test_a_suspect_keeps_its_share_of_the_remaining_budget():
+    """The chain still counts its tokens."""
+    run = run_of(batch=16)
+    rosters = rosters_of(run)
+    for _ in range(5):
+        rosters.note_commit(commit(run, EQUAL, idle=(0, 0, 0, Mark.ZERO)))
+    assert (rosters.share, rosters.tokens_left()) == pytest.approx((1 / 3, ROUNDS * EVERY / 4))
+
+
+@pytest.mark.parametrize(("steps", "tokens"), [(25, 200), (50, 200), (100, 400), (500, 800)])
+def test_more_of_a_slow_members_work_arrives_after_more_steps(steps, tokens):
+    """A quarter has arrived after 50 steps."""
+    run = run_of(rules={"inner_steps": 50, "overlap": 50})
+    body = commit(run, EQUAL, last_sends=1)
+    seal = msgspec.structs.replace(body.seal, limit=Limit(Pace(body.seal.deadline, 0.0, [Portion(3, 1)]), 0))
+    rosters = rosters_of(run)
+    rosters.note_commit(msgspec.structs.replace(body, seal=seal))
+    report = Report(body.seal.base, steps, 800, 1, False, 0.0, 1.0, 0)
+    assert (rosters.arriving("3", report).tokens, rosters.arriving("2", report).tokens) == (tokens, 800)
