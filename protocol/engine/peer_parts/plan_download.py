@@ -59,7 +59,8 @@ class PlanDownload:
     async def checkpoint(self, plan: Plan, start: Start) -> None:
         """Download the checkpoint at which a plan starts into the store."""
         delays = self._donors(start.donors, plan.base, STATE_BYTES * self._layout.parameters)
-        await self._download(start.donors, self._fetch_checkpoint(plan, replace(start, donors=list(delays)), delays))
+        work = self._fetch_checkpoint(plan, replace(start, donors=list(delays)), delays)
+        await self._download(plan, start.donors, work)
 
     async def commits(self, plan: Plan, steps: Sequence[Step]) -> AsyncGenerator[tuple[Step, list[bytes]]]:
         """Yield each commit with its chunks, prefetching the next while one is applied.
@@ -92,7 +93,6 @@ class PlanDownload:
                 await asyncio.wait([download], timeout=seconds)
                 if download.done():
                     break
-                self._check_anchor(plan)
                 # One more blob may be nearly complete.
                 rate = (self._fetcher.blobs - blobs_before + 1) * blob_bytes / seconds
                 others = [peer for peer in self._head_tracker.ahead if peer not in plan.offered]
@@ -108,14 +108,13 @@ class PlanDownload:
 
     async def _fetch(self, plan: Plan, step: Step) -> list[bytes]:
         """Get the chunks of one commit, from the disk or from other peers."""
-        self._check_anchor(plan)
         body = step.commit.body
         head = step.position.head
         wire = self._layout.wire(body.fragment, body.seal.rank)
         size = encoded_size(wire, self._context.manifest.codec.format, body.seal.members)
         delays = self._donors(plan.donors, head, size)
         work = self._fetcher.chunks(body, list(delays), self._store.chunk, delays, is_new=False)
-        return await self._download(having(plan, head), work)
+        return await self._download(plan, having(plan, head), work)
 
     def _donors(self, planned: Sequence[PeerId], head: Head, size: int) -> dict[PeerId, float]:
         """Return the peers to ask for ``size`` bytes of ``head``, each with the seconds to wait before that.
@@ -138,17 +137,21 @@ class PlanDownload:
         known = self._context.directory.known.get(peer)
         return known.record.upload if known is not None and known.record is not None else 0.0
 
-    async def _download(self, donors: Sequence[PeerId], work: Coroutine[Any, Any, T]) -> T:
-        """Run one download of a sync plan, unless this peer is leaving.
+    async def _download(self, plan: Plan, donors: Sequence[PeerId], work: Coroutine[Any, Any, T]) -> T:
+        """Run one download of a sync plan, unless this peer is leaving or an anchor overrules the plan.
 
         If it fails, back off from ``donors``, the peers that claimed to have the data. The backoff grows each time,
         unless more of a checkpoint arrived, since a bad link delivers it piece by piece. A peer that waits for its
         first state does not back off from busy peers if it has no other source, because it has nothing else to do.
         """
         blobs_before = self._fetcher.blobs
+        download = asyncio.get_running_loop().create_task(work)
         try:
             async with asyncio.timeout(0 if self._context.stopping else None) as self._download_timeout:
-                return await work
+                while not download.done():
+                    self._check_anchor(plan)
+                    await asyncio.wait([download], timeout=waits.POLL(self._silence))
+                return download.result()
         except TimeoutError:
             if not self._context.stopping:
                 raise
@@ -164,6 +167,9 @@ class PlanDownload:
             raise
         finally:
             self._download_timeout = None
+            download.cancel()
+            await asyncio.gather(download, return_exceptions=True)
+            del download  # A failed task's traceback refers to this frame.
 
     def _check_anchor(self, plan: Plan) -> None:
         """Raise :class:`Overruled` if our head descends from the newest anchor, and the plan's cannot."""

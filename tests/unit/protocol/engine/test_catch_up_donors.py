@@ -115,4 +115,19 @@ def test_a_download_ends_as_soon_as_an_anchor_has_overruled_the_plan(anchored, i
     with contextlib.suppress(Overruled):
         asyncio.run(catch_up._download._fetch(plan, step))
 
-    assert context.fetcher.chunks.called == is_fetched
+    assert bool(context.fetcher.chunks.await_count) == is_fetched
+
+
+def test_a_download_in_progress_ends_when_our_own_chain_is_anchored():
+    catch_up, context = catch_up_with({}, uploads={})
+    catch_up._download._silence = 0.01
+
+    async def trickle(*_, **__):
+        context.guide.newest = Mock(head=head_at(13))
+        await asyncio.sleep(1)
+
+    context.fetcher.chunks = trickle
+    step = Mock(position=Mock(head=head_at(11)), commit=Mock(body=commit(context.manifest, [100] * 4)))
+    plan = Plan(head_at(12), head_at(10), None, [step], ["planned"], path=[head_at(11), head_at(12)])
+    with pytest.raises(Overruled):
+        asyncio.run(catch_up._download._fetch(plan, step))
