@@ -55,8 +55,8 @@ class Outcome:
     Attributes:
         fragment: The fragment that was committed.
         commit_id: The id of the commit.
-        mine: The averaged chunks in which this peer's contribution is spent.
-        others: The other averaged chunks.
+        mine: The chunks in which this peer's contribution is spent.
+        others: The remaining chunks that were averaged.
         source: That contribution, or None if it is no longer known or no longer in the local weights. With None, the
             residual becomes zero in ``mine``, because it was sent along, and the local weights move as in ``others``.
         lost: Reset the fragment's local weights to the global weights, because the averaged progress can no longer be

@@ -1,7 +1,7 @@
 """One peer's copy of the run's state, and the arithmetic by which a commit changes it.
 
-The rules are Decoupled DiLoCo's carry with error feedback (arXiv 2604.21428, 2506.21263), applied exactly: each inner
-step counts once, and a chunk that was not averaged changes nothing.
+The rules are Decoupled DiLoCo's carry with error feedback (arXiv 2604.21428, 2506.21263), applied exactly: no inner
+step counts twice, and a chunk that was not averaged keeps its global weights.
 """
 
 from __future__ import annotations
@@ -289,7 +289,7 @@ class Replica:
                 be the ``frozen`` array, which is not needed after the commit.
             rule: How the local weights move if training went on after the freeze.
             checked: The result of :func:`atoll.protocol.rules.averaged_chunk.check_all` for these chunks, if known.
-            is_spent: Treat the chunks that were averaged without this peer as if its contribution had been in them.
+            is_spent: Remove this peer's contribution from all chunks, as if each had averaged it.
         """
         # Validate everything before the first write. Then work chunk by chunk, which needs almost no extra memory.
         averages = checked
@@ -326,14 +326,13 @@ class Replica:
         def apply_chunk(index: int) -> tuple[int, Run]:
             """Apply one chunk. Return its size if it includes our contribution, else 0, and how the weights move."""
             averaged = averages[index]
-            contributors = members_in(averaged.contributors, member_count)
-            is_contributor = me is not None and (me in contributors or (is_spent and bool(contributors)))
+            is_contributor = me is not None and (is_spent or me in members_in(averaged.contributors, member_count))
             # Without the frozen weights, the averaged work cannot be told from later work.
             is_mine = is_contributor and frozen is not None
             span = part.span(index)
             size = span.stop - span.start
             unmoved = Run(span.start, span.stop, 1.0)
-            if not averaged.weight and (shift is None or not rule.departs):
+            if not (averaged.weight or is_contributor) and (shift is None or not rule.departs):
                 if shift is not None:
                     shift[span] = 0
                 return 0, unmoved

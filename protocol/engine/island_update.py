@@ -63,7 +63,7 @@ class Way:
     shift: Floats | None
     """The array that receives the shift of the local weights, if the island applies it itself."""
     is_spent: bool = False
-    """Whether the whole contribution is spent, even in the chunks that were averaged without it.
+    """Whether the whole contribution is spent, even in the chunks that did not average it.
 
     A slow member that kept its steps would always look ready and would outweigh the others. If it kept only the work,
     its next contributions would be outdated, and clipping would take it for an outlier.
@@ -269,7 +269,7 @@ class IslandUpdate:
         own_chunks, other_chunks = averaged(body, number_of(self._context.me, body.seal))
         averaged_share = 0.0
         if contribution is not None and way.is_spent:
-            own_chunks, other_chunks = sorted(own_chunks + other_chunks), []
+            own_chunks, other_chunks = list(range(len(body.chunks))), []
             averaged_share = 1.0
         elif contribution is not None:
             averaged_share = share_of(own_chunks, self._layout.fragment(body.fragment))

@@ -77,8 +77,8 @@ def work_of(body: Body, manifest: Manifest) -> list[Work]:
             # Nobody can check a claim, so a member that sends noise or nothing must not use up the budget.
             token_elements = 0
         elif is_rejected:
-            # Less than half of the fragment arrived. That may be the old but honest work of a slow link, so the tokens
-            # still count, up to those of a whole contribution of the median member.
+            # Less than half of the fragment arrived. That may be honest work that a slow link has held up for rounds,
+            # so the tokens still count, up to those of a whole contribution of the median member.
             token_elements = min(token_elements, median_tokens * fragment_size)
 
         arrived = elements[number] / fragment_size

@@ -10,6 +10,7 @@ import pytest
 
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.base.rates import Caps
+from atoll.protocol.engine.island_control import IslandControl
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.rules.pace import Load
 
@@ -168,20 +169,41 @@ def test_a_member_is_slow_only_while_its_link_is():
     assert set(commits(swarm)[-1]["contributors"].values()) == {1}
 
 
-@pytest.mark.long_after(2)
-@pytest.mark.parametrize("stale", ["keep", "shorten", "drop"])
-def test_a_portion_holds_only_the_steps_that_it_states(monkeypatch, stale):
+def lengths_of_portions(monkeypatch, swarm, seconds):
+    """Return the length of each chunk that ``p0`` has sent as a slow member, as a multiple of its stated steps."""
+
     def train(island, first):
         island.local -= np.float32(1)
 
     monkeypatch.setattr(SimulatedIsland, "_train", train)
-    swarm = play(capped(codec={"name": "float32"}, round={"stale": stale}, budget={"rounds": 20}), 40)
     lengths = []
-    for commit_id, commit in list(swarm.commits.items())[8:]:
+    for commit_id, commit in play(swarm, seconds).commits.items():
         body, roster = commit.body, swarm.commit_rosters[commit_id].hex()
-        (me,), x = body.seal.slow, swarm.contributions["p0", roster].x
-        mine = [index for index, entry in enumerate(body.chunks) if me in members_in(entry.contributors, 3)]
-        lengths += [x[swarm.layout.span(index)].mean() / body.seal.members[me].steps for index in mine]
+        for me in body.seal.slow:
+            x = swarm.contributions["p0", roster].x
+            mine = [index for index, entry in enumerate(body.chunks) if me in members_in(entry.contributors, 3)]
+            lengths += [x[swarm.layout.span(index)].mean() / body.seal.members[me].steps for index in mine]
+    return lengths
+
+
+@pytest.mark.long_after(2)
+@pytest.mark.parametrize("stale", ["keep", "shorten", "drop"])
+def test_a_portion_holds_only_the_steps_that_it_states(monkeypatch, stale):
+    swarm = capped(codec={"name": "float32"}, round={"stale": stale}, budget={"rounds": 20})
+    lengths = lengths_of_portions(monkeypatch, swarm, 40)
+    assert (min(lengths), max(lengths)) == pytest.approx((1, 1), abs=1e-3)
+
+
+@pytest.mark.parametrize("kind", [Hosts, Mixed])
+def test_no_work_piles_up_in_chunks_that_nobody_has_sent(monkeypatch, kind):
+    swarm = capped(kind, codec={"name": "float32"}, round={"by": "tokens", "every": 600, "grace": 0.0})
+
+    def holds_back(control, *_):
+        return swarm.best.outer_step >= 2 and control._context.me != "sim-p0"
+
+    monkeypatch.setattr(IslandControl, "_has_just_begun", holds_back)
+    lengths = lengths_of_portions(monkeypatch, swarm, 10)
+    assert any(not any(entry.contributors) for entry in swarm.commits[swarm.best.id].body.chunks)
     assert (min(lengths), max(lengths)) == pytest.approx((1, 1), abs=1e-3)
 
 
