@@ -32,22 +32,29 @@ class RosterLinks:
 
     def note(self, seals: Sequence[Seal]) -> None:
         """Take the rosters of further commits, the oldest first."""
-        self._note_reach(seals)
+        absent: set[PeerId] = set()
+        if seals and self._context.manifest.trains_through:
+            # A peer that restarts or leaves a fork reads only the recent rosters. If older ones changed the order, two
+            # peers could wait for each other's call.
+            self._recent_seals.extend(seals)
+            seals = list(self._recent_seals)
+            absent = self.slow.difference(*(seal.peers for seal in seals if seal.parts))
+            self.slow = set()
+            self.demoted = set()
+            self._note_reach()
         for seal in seals:
             self._note_links(seal)
+        self.slow |= absent
 
     def forget(self, peer: PeerId) -> None:
         self.slow.discard(peer)
         self.demoted.discard(peer)
 
-    def _note_reach(self, seals: Sequence[Seal]) -> None:
+    def _note_reach(self) -> None:
         """Decide from the latest rosters whether reachable candidates keep their priority."""
-        if not (seals and self._context.manifest.trains_through):
-            return
-        self._recent_seals.extend(seals)
         max_group = self._context.manifest.round.max_group
         # A newcomer that they cannot reach is in none of their rosters, so the others get a regular chance.
-        is_open_turn = len(seals[-1].members) < max_group and self._context.head.height % RECENT == 1
+        is_open_turn = len(self._recent_seals[-1].members) < max_group and self._context.head.height % RECENT == 1
         is_doubted = is_open_turn or keeps_peers_out(self._recent_seals, max_group)
         self.prefers_open_ports = not (is_doubted and self._has_working_relay())
 

@@ -15,7 +15,7 @@ from atoll.protocol.engine.call_state import CallState
 from atoll.protocol.engine.conduct.penalties import Penalties, Role
 from atoll.protocol.engine.coordinator import Coordinator
 from atoll.protocol.engine.leader_election import LeaderElection
-from atoll.protocol.engine.past_rosters import PastRosters
+from atoll.protocol.engine.past_rosters import RECENT, PastRosters
 from atoll.protocol.engine.peer_parts.message_router import MessageRouter
 from atoll.protocol.engine.round_runner import RoundRunner
 from atoll.protocol.engine.round_trigger import Due, RoundTrigger
@@ -391,6 +391,17 @@ def test_a_link_that_was_slow_only_on_a_chain_that_we_have_left_does_not_change_
     assert election.ordered()[-1] == LEADER
     election.recall_links([])
     assert election.ordered() == PEERS
+
+
+def test_a_restarted_peer_has_the_same_order_after_a_slow_member_has_long_been_away():
+    running, restarted = (Candidate(LAST, overlap=50).election for _ in range(2))
+    with_slow = roster_with_slow_leader()
+    later = [replace(with_slow, members=with_slow.members[1:])] * RECENT
+    for seal in [with_slow, *later]:
+        running.note_roster(seal)
+    restarted.recall_links(later)
+    running.next_place()
+    assert running.ordered() == restarted.ordered()
 
 
 def test_refusals_count_although_their_senders_had_not_yet_reported_at_our_head():
