@@ -250,7 +250,7 @@ class Host:
         elif code := self._plan():
             return code
         manifest = load_signed(folder.manifest)
-        if "join" not in given:  # A further server gets them from the others.
+        if "join" not in given:  # A further server fetches the initial weights from the other servers.
             folder.store_initial(manifest)
         copied = PageTexts(folder.path, manifest, Recruiting()).shown  # A further server shows what the others show.
         with looking_in(folder.files):

@@ -43,13 +43,13 @@ class Merge(StrEnum):
     """What a commit does with the inner steps that were taken while its round was running."""
 
     CARRY = "carry"
-    """The steps are kept on top of the new global weights. Every inner step counts exactly once."""
+    """The steps are kept on top of the new global weights, and go into the next contribution."""
     MIX = "mix"
     """The fraction α of the difference between the local and the new global weights is kept. The rest is lost."""
     OVERWRITE = "overwrite"
     """The steps are discarded."""
     EAGER = "eager"
-    """Like carry, but training resumes from a local estimate of the outer step. Every inner step counts once."""
+    """Like carry, but training resumes from a local estimate of the outer step."""
     DELAY = "delay"
     """Like carry, but training resumes from the old global weights, without the progress that it contributed."""
 

@@ -29,7 +29,8 @@ outvote the current ones, whose updates are then clipped away.
 HALF = 0.5
 """A contribution has missed a round if the commit averaged less than this fraction of it.
 
-With ``round.pace = "majority"``, such a commit spends the whole contribution, which has then missed nothing.
+With ``round.pace = "majority"``, it has missed nothing if any of it was averaged, or if its member was slow. The
+commit then spends all of it.
 """
 
 
