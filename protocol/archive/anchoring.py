@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from atoll.protocol.base import waits
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.engine.peer import Peer
@@ -19,6 +20,8 @@ from .reader import Key, Reader
 
 EVERY = 300.0
 """The default seconds between two anchors."""
+PATIENCE = 0.2
+"""The share of an interval for which an anchor waits for a better head. It is bounded, as anybody can claim one."""
 WARN_BEFORE = 3 * 86400
 """Seconds before the end of a delegation at which the organiser is reminded to renew it."""
 AT_ONCE = 16
@@ -29,8 +32,8 @@ RENEW = "create a new one with `atoll anchor delegate`"
 class Anchoring:
     """Signs anchors for one archive, and hands them to the peers.
 
-    A head is anchored one interval after the archive reached it, and only if it is still on the archive's chain. A
-    short-lived fork is therefore never anchored.
+    A head is anchored about one interval after the archive reached it, and only if it is still on the archive's chain.
+    A short-lived fork is therefore never anchored, nor one that the archive is just leaving.
 
     Args:
         peer: The archive's peer, whose key signs.
@@ -55,14 +58,25 @@ class Anchoring:
         """Anchor every ``every`` seconds. Runs until cancelled."""
         candidate = GENESIS
         while True:
+            latest = self._transport.now() + PATIENCE * every
+            await self._catch_up(latest)
             try:
                 warning = await self._turn(candidate)
             except AtollError as error:
                 warning = f"the archive does not anchor: {error}"
             if warning and warning != self._warned:
                 self._events("warning", message=warning)
-            self._warned, candidate = warning, self._peer.head
-            await asyncio.sleep(every)
+            self._warned = warning
+            # The candidate is taken after the longest wait, so no commit stays unanchored for over two intervals.
+            await asyncio.sleep(max(latest - self._transport.now(), 0))
+            candidate = self._peer.head
+            await asyncio.sleep((1 - PATIENCE) * every)
+
+    async def _catch_up(self, latest: float) -> None:
+        """Wait until ``latest`` for a better head. If it is on another fork, an anchor would discard that fork."""
+        pause = waits.POLL(self._peer.manifest.round.silence)
+        while self._peer.is_behind and (left := latest - self._transport.now()) > 0:  # noqa: ASYNC110
+            await asyncio.sleep(min(pause, left))
 
     async def _turn(self, candidate: Head) -> str:
         """Anchor ``candidate`` if that is safe, and return a warning or an empty string."""

@@ -383,6 +383,11 @@ class Peer:
         return self._context.reachable
 
     @property
+    def is_behind(self) -> bool:
+        """Whether another peer claims a better head, which this peer is verifying or fetching."""
+        return bool(self._head_tracker.ahead)
+
+    @property
     def is_in_round(self) -> bool:
         """Whether others count on this peer now, for a round in flight or one that is being formed."""
         return self._loop.is_in_round
