@@ -89,7 +89,8 @@ def has_passed(body: Body, every: int, manifest: Manifest) -> bool:
 def stretch_of(outer_step: int, tokens: float, manifest: Manifest) -> float:
     """Return the factor on the next round's tokens that makes up for those that earlier rounds lacked or added.
 
-    If five rounds have counted the tokens of 4.75, the next one gets 1.25 times its planned tokens.
+    If five rounds have counted the tokens of 4.75, the next one gets 1.25 times its planned tokens. An elastic run
+    makes up for half of the difference in each round but the last, so that long and short rounds do not alternate.
     """
     start = manifest.start
     fragments = manifest.round.fragments
@@ -101,7 +102,10 @@ def stretch_of(outer_step: int, tokens: float, manifest: Manifest) -> float:
     counted_rounds = (tokens - start.tokens) / manifest.round_tokens
     is_last = manifest.is_elastic and outer_step + 1 == manifest.regular_steps
     smallest, largest = LAST_STRETCH if is_last else STRETCH
-    return min(max(1 + planned_rounds - counted_rounds, smallest), largest)
+    missing = planned_rounds - counted_rounds
+    if manifest.is_elastic and not is_last:
+        missing /= 2
+    return min(max(1 + missing, smallest), largest)
 
 
 def tokens_left(outer_step: int, tokens: int, manifest: Manifest) -> float:

@@ -129,8 +129,8 @@ def test_a_budget_of_steps_passes_only_the_step_that_it_takes(has_chunks, passed
     [
         (1, 0, 0, 1),
         (1, 5, 2000, 1),
-        (1, 5, 1900, 1.25),  # 100 of 400 are missing.
-        (1, 5, 2100, 0.75),
+        (1, 5, 1900, 1.125),  # 100 of 400 are missing, and this round makes up for half of them.
+        (1, 5, 2100, 0.875),
         (1, 5, 0, 1.5),
         (1, 5, 4000, 0.6),
         (1, 19, 7920, 0.2),  # The last round trains the 80 that are left of 8,000.
@@ -142,6 +142,10 @@ def test_a_budget_of_steps_passes_only_the_step_that_it_takes(has_chunks, passed
 )
 def test_the_next_round_makes_up_for_the_last_ones(fragments, step, tokens, stretch):
     assert stretch_of(step, tokens, run_of(fragments)) == pytest.approx(stretch)
+
+
+def test_a_run_that_cannot_skip_outer_steps_makes_up_for_everything_at_once():
+    assert stretch_of(5, 1900, run_of(by="steps")) == pytest.approx(1.25)
 
 
 @pytest.mark.parametrize("fragments", [1, 2])
