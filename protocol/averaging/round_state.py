@@ -171,13 +171,16 @@ class RoundState:
     def _order_leaders(self) -> list[int]:
         """Return the order in which the members lead: the coordinator, the reachable members, then the others.
 
-        A hash decides within each group. Members that may be slow go to the end, even the coordinator.
+        A hash decides within each group. Members that may be slow go to the end, even the coordinator. If nodes train
+        through rounds, the reducers follow the coordinator, since it gives no partition to a member that has failed.
         """
         seal = self.seal
         coordinator = self.peers.index(PeerId(seal.coordinator))
+        proven = {part.reducer for part in seal.parts if self.around.manifest.trains_through}
 
-        def priority(member: int) -> tuple[bool, bytes]:
-            return not seal.members[member].reachable, rank(seal.run, seal.base.id, self.peers[member])
+        def priority(member: int) -> tuple[bool, bool, bytes]:
+            lot = rank(seal.run, seal.base.id, self.peers[member])
+            return member not in proven, not seal.members[member].reachable, lot
 
         others = [member for member in range(len(self.members)) if member != coordinator]
         order = [coordinator, *sorted(others, key=priority)]

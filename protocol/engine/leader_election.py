@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from itertools import takewhile
+from statistics import median_low
 from typing import NamedTuple
 
 import msgspec
@@ -203,6 +204,13 @@ class LeaderElection:
         if slot is None:
             slot = head.outer_step
         return slot.to_bytes(32, "big")
+
+    def is_slow_outsider(self) -> bool:
+        """Return whether our uplink is slow, but the order cannot show that because the last roster lacks us."""
+        if self._me in self._last_roster or not self._context.manifest.trains_through:
+            return False
+        usual = median_low([member.upload for member in self.rosters.members if member.upload] or [0.0])
+        return 0 < 2 * self._context.rates.upload < usual
 
     def reported_to(self, peers: Iterable[PeerId]) -> None:
         """Record that these candidates were sent a report, to which each owes an answer."""

@@ -8,11 +8,12 @@ not keep up anyway.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 from atoll.protocol.base import waits
 from atoll.protocol.engine.context import Context
 from atoll.protocol.engine.head_tracker import HeadTracker
+from atoll.protocol.rules.pace import most_slow
 from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.messages import better
 from atoll.protocol.wire.transport import PeerId
@@ -21,7 +22,8 @@ LATE_COMMITS = 2
 """A round waits for peers that seem at most this many commits behind. One commit is allowed for an outdated record."""
 CATCHING_UP = 32
 """The limit that replaces :data:`LATE_COMMITS` for a peer that fetches commits no faster than the run makes them, if
-nodes train through rounds. Such a peer would never catch up unless the rounds paused for it."""
+nodes train through rounds. Such a peer would never catch up unless the rounds paused for it. The limit also applies if
+the live peers lack a fast majority, because their round would take far longer than the wait."""
 LATE_MARGIN = 1.5
 """How long after the last outer step a round waits for a late peer, as a multiple of the interval between rounds. It
 exceeds 1 because the peer needs time for its requests and its report, besides the download."""
@@ -91,8 +93,8 @@ class LatePeers:
         """Let the next due round find out anew who is late."""
         self._due_at = None
 
-    def should_wait(self, live: dict[PeerId, Report]) -> bool:
-        """Return whether a round that is due for the ``live`` peers should wait for others."""
+    def should_wait(self, live: dict[PeerId, Report], slow: Container[PeerId] = ()) -> bool:
+        """Return whether a round that is due for the ``live`` peers should wait for others. Some peers are ``slow``."""
         context = self._context
         if context.flights.several or not self._rules.nodes:
             return False
@@ -108,7 +110,8 @@ class LatePeers:
         self._awaited = [peer for peer in self._awaited if peer not in live and self._is_behind(peer)]
         if had_time_to_answer:
             self._awaited = [peer for peer in self._awaited if not self._is_silent(peer)]
-        if not self._awaited:
+        lacks_fast_majority = sum(peer in slow for peer in live) > most_slow(len(live), context.manifest)
+        if not any(self._is_within_reach(peer, is_needed=lacks_fast_majority) for peer in self._awaited):
             return False
         if now > self._asked_at + waits.KEEP_ALIVE(self._silence):
             # A late peer may report to other candidates, so we send it our report. It answers that if it is alive.
@@ -127,16 +130,19 @@ class LatePeers:
         return self._messenger.silent_for(peer, float("-inf")) > self._silence
 
     def _is_behind(self, peer: PeerId) -> bool:
-        """Return whether a peer can be reached, can apply commits, and is only a few commits behind our head."""
+        """Return whether a peer can be reached, can apply commits, and lacks some of ours."""
         claimed = self._head_tracker.claimed.get(peer)
         if claimed is None or self._messenger.failing(peer) or self._is_stuck(peer):
             return False
-        head = self._context.head
-        # A peer that is closing the gap by itself is awaited only once it is within ``LATE_COMMITS`` of our head.
-        needs_waiting = self._context.manifest.trains_through and peer in self._not_gaining
-        max_commits = CATCHING_UP if needs_waiting else LATE_COMMITS
         # ``better`` includes a peer on a losing fork, even a longer one, because it is about to switch to our chain.
-        return claimed.height >= head.height - max_commits and better(head, claimed)
+        return better(self._context.head, claimed)
+
+    def _is_within_reach(self, peer: PeerId, *, is_needed: bool) -> bool:
+        """Return whether a peer lacks so few commits that the round waits for it."""
+        # A peer that is closing the gap by itself is awaited only once it is within ``LATE_COMMITS`` of our head.
+        needs_waiting = self._context.manifest.trains_through and (is_needed or peer in self._not_gaining)
+        max_commits = CATCHING_UP if needs_waiting else LATE_COMMITS
+        return self._head_tracker.claimed[peer].height >= self._context.head.height - max_commits
 
     def _longest_wait(self) -> float:
         """Return the seconds after the last outer step at which the round stops waiting."""

@@ -10,6 +10,7 @@ from atoll.protocol.averaging.reducer import Reducer
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.engine.apply_commit import CommitApplier
 from atoll.protocol.engine.coordinator import Coordinator
+from atoll.protocol.engine.leader_election import LeaderElection
 from atoll.protocol.engine.round_runner import RoundRunner
 from atoll.protocol.rules.commits import contributed
 from atoll.protocol.wire.control_messages import Ping, Voided
@@ -80,6 +81,58 @@ def test_the_time_for_slow_members_does_not_add_to_the_wait_for_a_trickling_redu
     swarm.hosts["p4"].bandwidth(upload=16_000, download=640_000)
     seconds, _ = hold_up_a_reducer(monkeypatch, swarm, SILENCE)
     assert seconds < 2.5 * SILENCE
+
+
+def test_a_member_without_a_partition_leads_only_after_the_reducers(monkeypatch):
+    swarm = elastic_swarm([0.3] * 5)
+    monkeypatch.setattr(RoundRunner, "unfit", lambda *_: ["sim-p0", "sim-p1"])
+
+    async def main():
+        for _ in range(4):
+            seal = await next_seal(swarm)
+            current = round_of(swarm.life(swarm.name_of(seal.coordinator)).peer)
+            reducers = {part.reducer for part in seal.parts}
+            is_reducer = [member in reducers for member in current._leader_order[1:]]
+            assert is_reducer == sorted(is_reducer, reverse=True)
+
+    play(swarm, main())
+
+
+def test_a_restarted_coordinator_goes_back_in_the_order_as_it_does_for_the_others():
+    swarm = elastic_swarm([0.3] * 4, **LONG_ROUNDS)
+
+    async def main():
+        seal = await next_seal(swarm)
+        name = swarm.name_of(seal.coordinator)
+        swarm.crash(name)
+        swarm.restart(name)
+        await until(lambda: swarm.named("resumed") and len(swarm.life(name).peer._election.ordered()) == 4)
+        restarted = swarm.life(name).peer
+        assert restarted.head == seal.base
+        assert restarted._election.ordered()[-1] == seal.coordinator
+
+    play(swarm, main())
+
+
+def test_a_slow_node_that_returns_after_many_rounds_does_not_coordinate(monkeypatch):
+    swarm = elastic_swarm([0.3] * 4, parameters=16384, bandwidth=64_000)
+    swarm.hosts["p3"].bandwidth(upload=8_000, download=640_000)
+    monkeypatch.setattr(LeaderElection, "_rank", lambda _, peer: b"" if peer == "sim-p3" else peer.encode())
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 3)
+        with monkeypatch.context() as absent:
+            absent.setattr(swarm.life("p3").peer._member, "called", lambda *_: None)
+            absent.setattr(swarm.life("p3").peer._trigger, "due", lambda: None)
+            left_at = swarm.best.height
+            await until(lambda: swarm.best.height > left_at + 5 and swarm.life("p3").peer.head == swarm.best)
+        returned_at = swarm.best.height
+        await until(lambda: swarm.best.height > returned_at + 2)
+        seals = [commit.body.seal for commit in swarm.chain(swarm.best.id)[returned_at:]]
+        assert "sim-p3" in seals[-1].peers
+        assert "sim-p3" not in [seal.coordinator for seal in seals]
+
+    play(swarm, main())
 
 
 def test_a_reducer_whose_link_has_collapsed_is_not_waited_for_again_as_a_contributor(monkeypatch):

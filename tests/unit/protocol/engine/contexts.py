@@ -24,6 +24,7 @@ def context_at(now, **rules):
     context = Mock(manifest=run, layout=run.layout, me="me", head=head_at(10), silence=4.0, flights=flights)
     context.genesis = GENESIS
     context.base_since = 0.0
+    context.rates.upload = 0.0
     context.transport.now.return_value = now
     context.elapsed = context.transport.now
     context.agenda = Agenda(context.transport.now)

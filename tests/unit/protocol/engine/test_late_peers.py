@@ -84,3 +84,16 @@ def test_a_peer_whose_trainer_is_stuck_is_not_awaited():
     assert waiting.waits_at(10)
     waiting.stuck.add("hung")
     assert not waiting.waits_at(11)
+
+
+@pytest.mark.parametrize(
+    ("live", "is_awaited"),
+    [
+        pytest.param(["me", "fast", "slow", "slower"], True, id="half are slow, so the round would go at their pace"),
+        pytest.param(["me", "fast", "slow"], False, id="a minority is slow"),
+    ],
+)
+def test_a_peer_that_is_far_behind_is_awaited_if_the_round_lacks_a_fast_majority(live, is_awaited):
+    late_peers, slow = Waiting(returning=5).trigger._late_peers, {"slow", "slower"}
+    assert not late_peers.should_wait(dict.fromkeys(["me", "fast"], report()), slow)  # Slow members arrive last.
+    assert late_peers.should_wait(dict.fromkeys(live, report()), slow) == is_awaited
