@@ -250,8 +250,12 @@ class Host:
         elif code := self._plan():
             return code
         manifest = load_signed(folder.manifest)
-        if "join" not in given:  # A further server fetches the initial weights from the other servers.
-            folder.store_initial(manifest)
+        # A further server fetches the initial weights from the other servers, and an own module has them in its files.
+        if "join" not in given and not folder.store_initial(manifest) and not is_module(manifest.model):
+            print_warning(
+                "this machine lacks the model's initial weights, so the server fetches them from the first nodes. "
+                "Until it has them, it does not help with the rounds, which then take longer"
+            )
         copied = PageTexts(folder.path, manifest, Recruiting()).shown  # A further server shows what the others show.
         with looking_in(folder.files):
             if not is_module(manifest.model) and not copied.hardware:

@@ -131,17 +131,19 @@ class HostFolder:
         except OSError as error:
             raise folder_error(self.path, error) from None
 
-    def store_initial(self, manifest: Manifest) -> None:
-        """Give the archive the initial weights that this machine has.
+    def store_initial(self, manifest: Manifest) -> bool:
+        """Give the archive the initial weights, and return whether this machine has them.
 
         The bootstrap peer has no model code. It would fetch them from the volunteers, and not help before it has them.
         """
         for chain in manifest.chains:
             with looking_in(self.files):
                 state = local_initial(chain)
-            if state is not None:
-                with contextlib.closing(FolderDisk(self.path / chain.subfolder / HISTORY_FOLDER)) as disk:
-                    write_initial(disk, chain, state.params)
+            if state is None:
+                return False
+            with contextlib.closing(FolderDisk(self.path / chain.subfolder / HISTORY_FOLDER)) as disk:
+                write_initial(disk, chain, state.params)
+        return True
 
     def delegate(self, manifest: Manifest, key: Path, public: str) -> None:
         """Let this server anchor, unless it has a delegation that is in force. ``public`` is its multiaddress."""

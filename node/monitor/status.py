@@ -204,7 +204,7 @@ def _peers(snapshot: Snapshot, now: float, columns: Sequence[str]) -> Table:
         row: tuple[RenderableType, ...] = (
             Text(record.name or "-"),
             short(record.peer),
-            "helping" if is_helper(record) else snapshot.rests.get(record.peer, record.state),
+            "helping" if is_helper(record) and not snapshot.over else snapshot.rests.get(record.peer, record.state),
             str(max(record.head.outer_step, snapshot.start.outer_step))
             if record.head.height or (record.state in TRAINERS and record.peer not in snapshot.rests)
             else "-",

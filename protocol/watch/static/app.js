@@ -218,7 +218,7 @@ function countedCell(peer) {
 function stateOf(peer, run) {
   const notes = [peer.peer === run.pace_setter?.peer && "sets the pace", peer.slow_download && "falls behind"];
   let state = peer.stage == null ? peer.state : `${peer.state}, stage ${peer.stage}`;
-  if (peer.helper) state = peer.role === "observer" ? "helping" : `${state}, helping`;
+  if (peer.helper && !isOver(run)) state = peer.role === "observer" ? "helping" : `${state}, helping`;
   return [state, ...notes.filter(Boolean).map((note) => html("small", { class: "slow" }, note))];
 }
 

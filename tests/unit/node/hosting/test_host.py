@@ -116,6 +116,23 @@ def test_the_archive_needs_no_volunteer_for_the_initial_weights(host, tmp_path, 
     assert len(chains) == stages
 
 
+@pytest.mark.slow
+def test_a_host_stores_the_initial_weights_of_a_hugging_face_model_or_warns(host, tmp_path, monkeypatch):
+    from tests.support.tiny_models import write_model
+
+    write_model(tmp_path / "model")
+    words = ["--model=model", "--gpu=cpu", "--nodes=2", "--tokens=1M", "--data", corpus(Path("corpus"))]
+    planned = host(*words)
+    assert (planned.code, "initial weights" in planned.err) == (0, False), planned.err
+    run = Manifest.load(tmp_path / "server" / "run.toml")
+    stored = read_initial(ReadOnlyDisk(tmp_path / "server" / history_folder(run)), run)
+    assert stored.digest().hex() == run.state.theta0
+
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "empty cache"))
+    copied = host("--manifest", "server/run.toml", state="other server")
+    assert (copied.code, "lacks the model's initial weights" in copied.err) == (0, True), copied.err
+
+
 @pytest.mark.parametrize("login", ["true", "echo Welcome"])
 def test_the_key_leaves_the_server_only_if_its_copy_is_intact(tmp_path, login):
     (key := tmp_path / "the server's.key").write_bytes(secret := bytes(range(68)))

@@ -5,6 +5,7 @@ import re
 from dataclasses import replace
 
 import pytest
+from msgspec.structs import asdict
 from msgspec.structs import replace as change
 from rich.cells import cell_len
 from rich.console import Console
@@ -14,6 +15,7 @@ from atoll.node.monitor.offline import LASTS, OfflineDetector
 from atoll.node.monitor.status import _local_lines
 from atoll.node.monitor.transfers import LINK_EVERY
 from atoll.protocol.watch.links import Link
+from atoll.protocol.wire.peer_records import HelperRecord
 
 from .snapshots import MISSING, OTHER, PEER, snapshot, told
 
@@ -71,6 +73,13 @@ def test_status_shows_the_rates_and_who_sets_the_pace():
     for words in ("reef has a slow link", "the link of reef sets the pace", "128 kbit/s  8 Mbit/s", "9,000 samples"):
         assert words in text
     assert (found["pace_setter"], found["peers"][0]["upload"], found["peers"][1]["upload"]) == (PEER, 16000, None)
+
+
+@pytest.mark.parametrize("over", [False, True])
+def test_status_shows_a_server_as_helping_only_until_the_end(over):
+    node, server = snapshot().records
+    shown = replace(snapshot(), records=(node, HelperRecord(**asdict(server))), over=over)
+    assert ("helping" in told(shown)[0]) != over
 
 
 def test_the_progress_line_has_the_own_tokens_and_the_end():
