@@ -289,7 +289,8 @@ class Replica:
                 be the ``frozen`` array, which is not needed after the commit.
             rule: How the local weights move if training went on after the freeze.
             checked: The result of :func:`atoll.protocol.rules.averaged_chunk.check_all` for these chunks, if known.
-            is_spent: Remove this peer's contribution from all chunks, as if each had averaged it.
+            is_spent: Remove this peer's contribution from the chunks that were averaged without it too. A slow member
+                also removes it from empty chunks, where it would pile up.
         """
         # Validate everything before the first write. Then work chunk by chunk, which needs almost no extra memory.
         averages = checked
@@ -307,6 +308,7 @@ class Replica:
         step_share = float(group_share(body, self.manifest))
         moves_local = local is not None or shift is not None
         has_trained_on = frozen is not local
+        slow = body.seal.slow
 
         def take_outer_step(index: int, scratch: Floats) -> None:
             self._unpacked(self.averages, fragment, index, rank, averages[index].payload, scratch)
@@ -326,7 +328,8 @@ class Replica:
         def apply_chunk(index: int) -> tuple[int, Run]:
             """Apply one chunk. Return its size if it includes our contribution, else 0, and how the weights move."""
             averaged = averages[index]
-            is_contributor = me is not None and (is_spent or me in members_in(averaged.contributors, member_count))
+            contributors = members_in(averaged.contributors, member_count)
+            is_contributor = me in contributors or (is_spent and (bool(contributors) or me in slow))
             # Without the frozen weights, the averaged work cannot be told from later work.
             is_mine = is_contributor and frozen is not None
             span = part.span(index)

@@ -63,7 +63,7 @@ class Way:
     shift: Floats | None
     """The array that receives the shift of the local weights, if the island applies it itself."""
     is_spent: bool = False
-    """Whether the whole contribution is spent, even in the chunks that did not average it.
+    """Whether the whole contribution is spent, even in the chunks that were averaged without it.
 
     A slow member that kept its steps would always look ready and would outweigh the others. If it kept only the work,
     its next contributions would be outdated, and clipping would take it for an outlier.
@@ -266,10 +266,12 @@ class IslandUpdate:
         contribution = stake.frozen if isinstance(stake.frozen, Encoded) else None
         if contribution is not None and contribution.life != self._island.life:
             contribution = None  # The commit includes it, but the restarted island's weights no longer do.
-        own_chunks, other_chunks = averaged(body, number_of(self._context.me, body.seal))
+        me = number_of(self._context.me, body.seal)
+        own_chunks, other_chunks = averaged(body, me)
         averaged_share = 0.0
         if contribution is not None and way.is_spent:
-            own_chunks, other_chunks = list(range(len(body.chunks))), []
+            spent_chunks = range(len(body.chunks)) if me in body.seal.slow else own_chunks + other_chunks
+            own_chunks, other_chunks = sorted(spent_chunks), []
             averaged_share = 1.0
         elif contribution is not None:
             averaged_share = share_of(own_chunks, self._layout.fragment(body.fragment))

@@ -19,10 +19,10 @@ Where the result is ignored, only that timer is wanted. See docs/spec/protocol.m
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
 from enum import Enum
 from itertools import takewhile
 from statistics import median_low
+from typing import NamedTuple
 
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import ResourceError
@@ -30,7 +30,7 @@ from atoll.protocol.membership.directory import PUBLISH_EVERY, READ_EVERY
 from atoll.protocol.rules.pace import Slack, window_of
 from atoll.protocol.rules.stages import StageSchedule
 from atoll.protocol.wire.control_messages import Report
-from atoll.protocol.wire.messages import MAX_ROUND_GAP
+from atoll.protocol.wire.messages import MAX_ROUND_GAP, Head
 from atoll.protocol.wire.transport import PeerId
 
 from .conduct.penalties import Role
@@ -42,7 +42,6 @@ from .leader_election import LeaderElection
 from .peer_progress import PeerProgress
 from .trigger.late_peers import LatePeers
 from .trigger.lease_rounds import LeaseRounds
-from .trigger.objection_timer import ObjectionTimer
 
 MEETING = PUBLISH_EVERY + 2 * READ_EVERY[1]
 """Extra seconds that a peer without a head waits, while others claim one, before it begins the chain anew. Peers
@@ -54,6 +53,16 @@ class Due(Enum):
 
     ROUND = "round"
     LEASES = "leases"
+
+
+class _ObjectionTimer(NamedTuple):
+    """Times how long a due round has been held back because members would object to its roster."""
+
+    base: Head
+    ready: set[PeerId]
+    """The peers that have been ready on that base."""
+    since: float
+    """The time at which the last of them was first seen to be ready."""
 
 
 class RoundTrigger:
@@ -100,7 +109,7 @@ class RoundTrigger:
         """The number of our invitations on this base that led to no commit."""
         self._is_call_unsealed = False
         """Whether our last invitation on this base has led to no roster."""
-        self._objection_timer = ObjectionTimer(core)
+        self._objection_timer: _ObjectionTimer | None = None
 
     def due(self) -> Due | None:
         """Return the kind of round that this peer should start now, or None."""
@@ -183,7 +192,7 @@ class RoundTrigger:
             return None
         # A failed call of ours skips the round for leases. So does a narrow round, since any commit renews objections.
         may_lease = not (self._is_call_unsealed or is_narrow)
-        if trainers and self._late_peers.should_wait(everyone, self._election.slow):
+        if trainers and self._late_peers.should_wait(everyone):
             self.quorum_since = None
             # The others train during that wait, so a peer without samples need not idle through it either.
             return Due.LEASES if may_lease and self._lease_rounds.is_needed_before_round(live) else None
@@ -255,8 +264,20 @@ class RoundTrigger:
         return omits_most(self._context, contributors, live.keys() - contributors)
 
     def have_objections_expired(self) -> bool:
-        """Return whether every ready peer has waited so long on this base that it accepts any roster."""
-        return self._objection_timer.has_expired(self._peer_progress.live())
+        """Return whether every ready peer has waited so long on this base that it accepts any roster.
+
+        The wait starts when this method first runs on a base, and starts anew whenever a further peer becomes ready.
+        """
+        ready = {peer for peer, report in self._peer_progress.live().items() if report.ready}
+        head = self._context.head
+        now = self._transport.now()
+        timer = self._objection_timer
+        if timer is None or timer.base != head:
+            timer = _ObjectionTimer(head, ready, now)
+        elif ready - timer.ready:
+            timer = _ObjectionTimer(head, timer.ready | ready, now)
+        self._objection_timer = timer
+        return self._reached(timer.since + waits.AFTER_OBJECTION(self._silence))
 
     def _awaits_stragglers(self, live: dict[PeerId, Report], grace_ends: float, now: float) -> bool:
         """Return whether the grace period is still running, and some peer may become ready within it."""
@@ -399,25 +420,22 @@ class RoundTrigger:
 
     # --- what the other components tell the trigger
 
-    def note_readiness(self, report: Report, peer: PeerId | None = None) -> None:
-        """Wake the main loop if a report, ours or that of ``peer``, may make a round due."""
-        if report.head != self._context.head:
-            return
-        self._objection_timer.note(peer or self._me, report)
+    def note_readiness(self, report: Report) -> None:
+        """Wake the main loop if a report, ours or another peer's, may make a round due."""
         # By tokens, every report at our head may complete the round's total. In the grace period, any report's ETA
         # may end the wait.
         is_in_grace_period = self.quorum_since is not None
         is_idle = not (report.leased or report.tokens)
-        if is_in_grace_period or report.ready or is_idle or self._is_by_tokens:
+        may_matter = is_in_grace_period or report.ready or is_idle or self._is_by_tokens
+        if may_matter and report.head == self._context.head:
             self._context.agenda.wake.set()
 
     def note_round(self, seconds: float, ideal: float) -> None:
         """Record the ``seconds`` that a round took to average, and its ``ideal`` transfer time."""
         self._late_peers.note_round(seconds, ideal)
 
-    def note_abort(self, members: Collection[str]) -> None:
+    def note_abort(self) -> None:
         """Give the next candidate a moment to call. The time to take over may have run out during the aborted round."""
-        self._objection_timer.note_abort(members)
         if self.quorum_since is not None and self._manifest.trains_through:
             head_start = waits.SLOW_ANSWER(self._silence)
             earliest = self._transport.now() + head_start - waits.TAKE_OVER(self._silence)
@@ -456,7 +474,7 @@ class RoundTrigger:
     def held_up(self) -> None:
         """Restart all timers after a process stall, because this peer observed nothing during it."""
         self.quorum_since = None
-        self._objection_timer.restart()
+        self._objection_timer = None
         self.in_company()
         if self._looking_since is not None:
             self._looking_since = self._transport.now()

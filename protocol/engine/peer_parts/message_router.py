@@ -78,7 +78,7 @@ class MessageRouter:
                 if self._context.island is None:  # The sender lacks our record, and may be waiting for our call.
                     self._election.passed(self._context.me, failures=1)
                 self._election.tell_of_failures([peer])
-                self._trigger.note_readiness(message, peer)
+                self._trigger.note_readiness(message)
                 self._coordinator.reported(peer, message)
             case Heard():
                 self._election.answered(peer)

@@ -8,11 +8,13 @@ import statistics
 import numpy as np
 import pytest
 
+from atoll.protocol.averaging.reducer import Reducer
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.engine.island_control import IslandControl
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.rules.pace import Load
+from atoll.protocol.wire.messages import hash_of
 
 from ..island import SimulatedIsland
 from ..lanes import StagedRun, staged_manifest
@@ -192,6 +194,31 @@ def test_a_portion_holds_only_the_steps_that_it_states(monkeypatch, stale):
     swarm = capped(codec={"name": "float32"}, round={"stale": stale}, budget={"rounds": 20})
     lengths = lengths_of_portions(monkeypatch, swarm, 40)
     assert (min(lengths), max(lengths)) == pytest.approx((1, 1), abs=1e-3)
+
+
+@pytest.mark.parametrize("kind", [Hosts, Mixed])
+def test_a_reducer_cannot_erase_the_work_of_fast_members_with_an_empty_chunk(monkeypatch, kind):
+    swarm, finish = kind(manifest(codec={"name": "float32"}, round={"pace": "majority"})), Reducer._finish
+
+    def train(island, first):
+        island.local -= np.float32(1)
+
+    async def finish_empty(reducer, index):
+        if swarm.best.outer_step == 2 and reducer._course.chunk(index) == 0:
+            reducer._contributors.pop(index)
+        await finish(reducer, index)
+
+    monkeypatch.setattr(SimulatedIsland, "_train", train)
+    monkeypatch.setattr(Reducer, "_finish", finish_empty)
+    for index in range(3):
+        swarm.add(f"p{index}")
+    play(swarm, 16)
+    emptied, after = (commit.body for commit in swarm.chain(swarm.best.id) if commit.body.outer_step in (3, 4))
+    assert not any(emptied.chunks[0].contributors)
+    for first, second in zip(emptied.seal.members, after.seal.members, strict=True):
+        x = swarm.contributions[swarm.name_of(second.peer), hash_of(after.seal).hex()].x
+        lengths = [x[swarm.layout.span(index)].mean() for index in (0, 1)]
+        assert lengths == pytest.approx([first.steps + second.steps, second.steps], rel=1e-3)
 
 
 @pytest.mark.parametrize("kind", [Hosts, Mixed])

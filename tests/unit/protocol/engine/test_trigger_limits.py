@@ -5,7 +5,6 @@ The failure timeout is 4 s and a round has 50 inner steps. Times are seconds sin
 
 from unittest.mock import Mock
 
-import msgspec
 import pytest
 
 from atoll.protocol.engine.round_trigger import RoundTrigger
@@ -90,25 +89,3 @@ def test_the_time_in_which_slow_members_may_upload(steps, due_tokens, stretch, s
     trigger = RoundTrigger(context, Mock(), Mock(), Mock(live=lambda: live), Mock(accounts=Mock(inner_steps=50)))
     latency = 0.4
     assert trigger.slack().window == pytest.approx(DELAY * seconds + latency)
-
-
-@pytest.mark.parametrize(
-    ("aborted_with", "expires_at"),
-    [
-        pytest.param(["me", "other"], 23, id="five failure timeouts after the last peer became ready"),
-        pytest.param(["me"], 35, id="a peer outside the aborted round has not counted its time"),
-    ],
-)
-def test_objections_expire_during_a_round_that_is_later_aborted(aborted_with, expires_at):
-    context, ready = context_at(0.0), msgspec.structs.replace(report(), ready=True)
-    trigger = RoundTrigger(context, Mock(), Mock(), Mock(live=lambda: {"me": ready, "other": ready}), Mock())
-
-    def has_expired_at(now):
-        context.transport.now.return_value = now
-        return trigger.have_objections_expired()
-
-    trigger.note_readiness(ready)
-    context.transport.now.return_value = 3.0
-    trigger.note_readiness(ready, "other")
-    trigger.note_abort(aborted_with)
-    assert [has_expired_at(now) for now in (15, expires_at - 0.1, expires_at)] == [False, False, True]
