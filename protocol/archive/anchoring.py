@@ -33,7 +33,7 @@ class Anchoring:
     """Signs anchors for one archive, and hands them to the peers.
 
     A head is anchored about one interval after the archive reached it, and only if it is still on the archive's chain.
-    A short-lived fork is therefore never anchored, nor one that the archive is just leaving.
+    A short-lived fork is therefore never anchored.
 
     Args:
         peer: The archive's peer, whose key signs.

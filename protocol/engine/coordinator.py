@@ -87,9 +87,10 @@ class Coordinator:
 
     async def call(self, due: Due) -> None:
         """Invite peers, collect their answers, seal the roster and take part in the round."""
+        # Our snapshot would have to wait for a first step.
         awaits_first_step = due is Due.ROUND and self._island_control.is_at_first_step
-        if (awaits_first_step or self._election.is_slow_outsider()) and self._me not in self._election.voids:
-            self._election.pass_turn()  # The round would have to wait for that step, or for our link.
+        if (awaits_first_step or self._election.should_pass()) and self._me not in self._election.voids:
+            self._election.pass_turn()
             return
         began = self._transport.now()
         idle_candidates = self._trigger.idle_before(self._me)

@@ -205,12 +205,16 @@ class LeaderElection:
             slot = head.outer_step
         return slot.to_bytes(32, "big")
 
-    def is_slow_outsider(self) -> bool:
-        """Return whether our uplink is slow, but the order cannot show that because the last roster lacks us."""
-        if self._me in self._last_roster or not self._context.manifest.trains_through:
+    def should_pass(self) -> bool:
+        """Return whether this peer should pass its turn for a reason that the order cannot show."""
+        context = self._context
+        if not context.manifest.trains_through:
             return False
+        if self.rosters.own_entry is None and context.last_round > context.head.round:
+            # It has restarted since a round on this base, which it may have led. The others have then moved it back.
+            return True
         usual = median_low([member.upload for member in self.rosters.members if member.upload] or [0.0])
-        return 0 < 2 * self._context.rates.upload < usual
+        return self._me not in self._last_roster and 0 < 2 * context.rates.upload < usual
 
     def reported_to(self, peers: Iterable[PeerId]) -> None:
         """Record that these candidates were sent a report, to which each owes an answer."""

@@ -440,9 +440,6 @@ class Peer:
                     await self._applier.recall()
             self._flights.leave(self.head)
             await self._new_head(restored=True)
-            if self.head != self._context.genesis:
-                # Its last round may have failed with it. The others have then moved it back, and two peers would call.
-                self._election.void(self._context.me)
             self.transport.guard(self._standing)
             await self.messenger.start()
             await self.transport.serve(REDUCE, self._runner.serve)

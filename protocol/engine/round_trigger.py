@@ -192,7 +192,7 @@ class RoundTrigger:
             return None
         # A failed call of ours skips the round for leases. So does a narrow round, since any commit renews objections.
         may_lease = not (self._is_call_unsealed or is_narrow)
-        if trainers and self._late_peers.should_wait(everyone):
+        if trainers and self._late_peers.should_wait(everyone, self._election.slow):
             self.quorum_since = None
             # The others train during that wait, so a peer without samples need not idle through it either.
             return Due.LEASES if may_lease and self._lease_rounds.is_needed_before_round(live) else None

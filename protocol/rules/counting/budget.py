@@ -89,8 +89,8 @@ def has_passed(body: Body, every: int, manifest: Manifest) -> bool:
 def stretch_of(outer_step: int, tokens: float, manifest: Manifest) -> float:
     """Return the factor on the next round's tokens that makes up for those that earlier rounds lacked or added.
 
-    If five rounds have counted the tokens of 4.75, the next one gets 1.25 times its planned tokens. An elastic run
-    makes up for half of the difference in each round but the last, so that long and short rounds do not alternate.
+    If five rounds have counted the tokens of 4.75, the next one gets 1.25 times its planned tokens. In an elastic run
+    it gets 1.125 unless it is the last, so that long and short rounds do not alternate.
     """
     start = manifest.start
     fragments = manifest.round.fragments

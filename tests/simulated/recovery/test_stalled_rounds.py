@@ -98,20 +98,30 @@ def test_a_member_without_a_partition_leads_only_after_the_reducers(monkeypatch)
     play(swarm, main())
 
 
-def test_a_restarted_coordinator_goes_back_in_the_order_as_it_does_for_the_others():
-    swarm = elastic_swarm([0.3] * 4, **LONG_ROUNDS)
+@pytest.mark.parametrize("was_sealed", [True, False], ids=["during its round", "between rounds"])
+def test_a_restarted_first_candidate_passes_its_turn_only_if_its_round_may_have_failed(monkeypatch, was_sealed):
+    swarm, invite, callers = elastic_swarm([2.0] * 4), Coordinator._invite, []
+    monkeypatch.setattr(LeaderElection, "_rank", lambda _, peer: peer.encode())
+
+    def note_caller(coordinator, *args, **options):
+        callers.append(coordinator._me)
+        return invite(coordinator, *args, **options)
 
     async def main():
         seal = await next_seal(swarm)
-        name = swarm.name_of(seal.coordinator)
-        swarm.crash(name)
-        swarm.restart(name)
-        await until(lambda: swarm.named("resumed") and len(swarm.life(name).peer._election.ordered()) == 4)
-        restarted = swarm.life(name).peer
-        assert restarted.head == seal.base
-        assert restarted._election.ordered()[-1] == seal.coordinator
+        assert seal.coordinator == "sim-p0"
+        if not was_sealed:
+            await until(lambda: swarm.life("p0").peer.head.height > seal.base.height)
+            await asyncio.sleep(0.2)
+        await until(lambda: not was_sealed or round_of(swarm.life("p1").peer))
+        height = swarm.best.height
+        swarm.crash("p0")
+        monkeypatch.setattr(Coordinator, "_invite", note_caller)
+        swarm.restart("p0")
+        await until(lambda: swarm.best.height > height)
 
     play(swarm, main())
+    assert ("sim-p0" in callers) != was_sealed
 
 
 def test_a_slow_node_that_returns_after_many_rounds_does_not_coordinate(monkeypatch):

@@ -25,6 +25,7 @@ def context_at(now, **rules):
     context.genesis = GENESIS
     context.base_since = 0.0
     context.rates.upload = 0.0
+    context.last_round = 10
     context.transport.now.return_value = now
     context.elapsed = context.transport.now
     context.agenda = Agenda(context.transport.now)
