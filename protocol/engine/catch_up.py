@@ -133,7 +133,7 @@ class CatchUp:
             plan = await self._fetcher.plan(donors, self._context.head, starts, self._store.download_cost)
             if plan is not None:
                 holders = having(plan, plan.base)
-                if self._head_tracker.split.postpones(plan, holders):
+                if self._head_tracker.split.postpones(plan, holders, self._trigger.pending_tokens()):
                     self._disbelieve(holders, longer=False)
                     plan = None
                     claimants = []  # The other claims have not been judged, so they remain.

@@ -83,6 +83,8 @@ class Coordinator:
         """The seconds for which a round that has a quorum waits for a peer that may never answer."""
         self._awaited_head_check: asyncio.Task[None] | None = None
         """The last check of better heads that one of our matchmakings waited for."""
+        self._undecided_call: Calling | None = None
+        """Our call from its start until it is sealed or given up. It takes no answers during the last part of that."""
         training.on_overdue = self._step_aside
 
     async def call(self, due: Due) -> None:
@@ -98,6 +100,7 @@ class Coordinator:
         own_report = live.pop(self._me)
         chosen = self._choose(due, live, began)
         calling, call = self._invite(chosen, live, leases=due is Due.LEASES)
+        self._undecided_call = calling
         self._trigger.rest(began)
         keep_alives = asyncio.get_running_loop().create_task(self._send_keep_alives(calling))
         must_withdraw = False
@@ -123,6 +126,7 @@ class Coordinator:
             # Blame the candidates ahead of us only now: had we yielded, another peer would have called after all.
             self._election.pass_over(idle_candidates)
             if await self._may_seal(calling, call, own_entry, chosen):
+                self._undecided_call = None
                 sealed = self._seal(calling, own_entry)
                 self._trigger.note_sealed()
                 if due is Due.LEASES:
@@ -135,6 +139,7 @@ class Coordinator:
             await self._trigger.stand_back(error)
         finally:
             keep_alives.cancel()
+            self._undecided_call = None
             self._call_state.end_call()
             self._release(calling)
             if must_withdraw:
@@ -250,7 +255,7 @@ class Coordinator:
             self._penalties.excuse(peer, Role.MEMBER)
         if calling is None or calling.nonce != message.call:
             # That call is over, so a peer that joins it now must not wait for a seal.
-            if isinstance(message, Enter):
+            if isinstance(message, Enter) and not self._may_be_sealed(peer, message):
                 self._messenger.post(peer, Release(message.call))
             return
         match message:
@@ -266,6 +271,11 @@ class Coordinator:
                 if message.head == calling.base and peer in calling.invited:
                     calling.refused.add(peer)
                 calling.answer(peer)
+
+    def _may_be_sealed(self, peer: PeerId, entry: Enter) -> bool:
+        """Return whether a member only repeats its entry, while we are deciding whether to seal its roster."""
+        calling = self._undecided_call
+        return calling is not None and calling.nonce == entry.call and peer in calling.entered
 
     def _admit(self, calling: Calling, peer: PeerId, message: Enter) -> None:
         """Add a peer to the roster, or release it if its entry is invalid."""

@@ -32,12 +32,13 @@ class SplitWatch:
         """Record that this peer has left its chain."""
         self._fork_head = None
 
-    def postpones(self, plan: Plan, holders: list[PeerId]) -> bool:
+    def postpones(self, plan: Plan, holders: list[PeerId], pending: int = 0) -> bool:
         """Return whether to stay on our own chain for now, because both it and the plan's fork are growing apart.
 
         Args:
             plan: A verified sync plan.
             holders: The serving peers that claim a head on the plan's chain.
+            pending: The tokens that the next round on our own chain would average.
         """
         context = self._context
         if context.island is None or not self._is_heavier_fork(plan) or self._is_decided(plan):
@@ -46,6 +47,9 @@ class SplitWatch:
             return False  # A node of that fork is within reach, so we could join its rounds.
         if plan.head.weight == context.head.weight:
             return True  # That chain has only granted more leases, and switching would drop our steps for nothing.
+        may_win = context.guide.newest is None or context.guide.holds(context.head.id)
+        if may_win and context.head.weight + pending > plan.head.weight:
+            return True  # Switching would drop more work than that chain is ahead by.
         period = context.period.longer()
         if period is None:
             return False
@@ -87,4 +91,8 @@ class SplitWatch:
 
     def _may_train(self, peer: PeerId) -> bool:
         known = self._context.directory.known.get(peer)
-        return known is None or known.record is None or known.record.state not in ("serving", "observing")
+        if known is None or known.record is None:
+            return True
+        # An archive or observer is "joining" too while it catches up, but has never taken a step.
+        only_follows = known.record.state == "joining" and not known.record.step_time
+        return not only_follows and known.record.state not in ("serving", "observing")

@@ -21,7 +21,7 @@ from atoll.protocol.engine.round_runner import RoundRunner
 from atoll.protocol.engine.round_trigger import Due, RoundTrigger
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.sim.loop import run
-from atoll.protocol.wire.control_messages import MAX_FAILURES, Busy, Call, Enter, Refuse
+from atoll.protocol.wire.control_messages import MAX_FAILURES, Busy, Call, Enter, Refuse, Release
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import Member, Part, Seal
 
@@ -589,3 +589,16 @@ def test_a_slow_coordinator_does_not_take_the_partition_of_its_only_member(own_u
     leader.runner._unfit[SECOND] = None
     own, other = (entry_of(peer, Mock(leases=False)) for peer in (LEADER, SECOND))
     assert leader.runner.unfit([replace(own, upload=own_upload), other]) == unfit
+
+
+def test_a_member_that_repeats_its_entry_just_before_the_seal_is_not_released():
+    leader = Candidate(LEADER, overlap=50)
+
+    async def examine_a_better_head(roster_size):
+        call = next(message for _, message in leader.sent if isinstance(message, Call))
+        leader.router.receive(LAST, Enter(call.call, entry_of(LAST, call), []))
+        return False
+
+    leader.coordinator._is_left_behind = examine_a_better_head
+    assert LAST in leader.call().peers
+    assert [message for _, message in leader.sent if isinstance(message, Release)] == []
