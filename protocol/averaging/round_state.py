@@ -176,11 +176,11 @@ class RoundState:
         """
         seal = self.seal
         coordinator = self.peers.index(PeerId(seal.coordinator))
-        proven = {part.reducer for part in seal.parts if self.around.manifest.trains_through}
+        preferred = {part.reducer for part in seal.parts if self.around.manifest.trains_through}
 
         def priority(member: int) -> tuple[bool, bool, bytes]:
-            lot = rank(seal.run, seal.base.id, self.peers[member])
-            return member not in proven, not seal.members[member].reachable, lot
+            tie_break = rank(seal.run, seal.base.id, self.peers[member])
+            return member not in preferred, not seal.members[member].reachable, tie_break
 
         others = [member for member in range(len(self.members)) if member != coordinator]
         order = [coordinator, *sorted(others, key=priority)]

@@ -89,7 +89,7 @@ class Coordinator:
 
     async def call(self, due: Due) -> None:
         """Invite peers, collect their answers, seal the roster and take part in the round."""
-        # Our snapshot would have to wait for a first step.
+        # The round would have to wait for our snapshot until that step has ended.
         awaits_first_step = due is Due.ROUND and self._island_control.is_at_first_step
         if (awaits_first_step or self._election.should_pass()) and self._me not in self._election.voids:
             self._election.pass_turn()

@@ -213,8 +213,9 @@ class LeaderElection:
         if self.rosters.own_entry is None and context.last_round > context.head.round:
             # It has restarted since a round on this base, which it may have led. The others have then moved it back.
             return True
-        usual = median_low([member.upload for member in self.rosters.members if member.upload] or [0.0])
-        return self._me not in self._last_roster and 0 < 2 * context.rates.upload < usual
+        # A slow uplink moves a peer back only through a recent roster, so a peer that has been away does it itself.
+        usual_upload = median_low([member.upload for member in self.rosters.members if member.upload] or [0.0])
+        return self._me not in self._last_roster and 0 < 2 * context.rates.upload < usual_upload
 
     def reported_to(self, peers: Iterable[PeerId]) -> None:
         """Record that these candidates were sent a report, to which each owes an answer."""

@@ -33,7 +33,7 @@ class SplitWatch:
         self._fork_head = None
 
     def postpones(self, plan: Plan, holders: list[PeerId], pending: int = 0) -> bool:
-        """Return whether to stay on our own chain for now, because both it and the plan's fork are growing apart.
+        """Return whether to stay on our own chain for now, because the plan's fork is out of reach and ours may grow.
 
         Args:
             plan: A verified sync plan.
