@@ -193,6 +193,13 @@ class Context:
                 audience.append(peer)
         return audience
 
+    def stated_upload(self, peer: PeerId) -> float:
+        """Return the upload rate in a peer's record, or 0 if it states none. The peer may be this one."""
+        if peer == self.me:
+            return self.transport.caps.relay or self.rates.upload
+        known = self.directory.known.get(peer)
+        return known.record.upload if known is not None and known.record is not None else 0.0
+
     def is_direct(self, peer: PeerId) -> bool:
         """Return whether this peer and ``peer`` can connect without the relay, because one of them is reachable."""
         return self.reachable or not self.directory.hidden(peer)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Sequence
 
 from atoll.protocol.base import waits
 from atoll.protocol.membership.backoff import Backoff
 from atoll.protocol.rules.cost import slow_uplinks
-from atoll.protocol.sync.fetcher import Plan
+from atoll.protocol.rules.deadline import ASSUMED
+from atoll.protocol.sync.fetcher import Forerunner, Plan
 from atoll.protocol.wire.messages import GENESIS, Body, Head, better
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId
@@ -71,6 +73,20 @@ class HeadTracker:
         spared = {*slow_uplinks(body.seal.members), *self._context.messenger.unreachable()}
         claimants = (peer for peer, head in self.claimed.items() if head.height >= body.height)
         return [peer for peer in claimants if peer not in spared and peer not in self.doubts]
+
+    def forerunner(self, donors: Sequence[PeerId]) -> Forerunner | None:
+        """Return the peer that should fetch a commit before we do, if its ``donors`` all have slow uplinks.
+
+        Otherwise each fast peer would take its own copy over those links, and none would have it before the others.
+        """
+        context = self._context
+        supply = sum(context.stated_upload(peer) or ASSUMED for peer in donors)
+        present = [peer for peer in [context.me, *self.claimed] if not context.messenger.failing(peer)]
+        fast = [peer for peer in present if context.stated_upload(peer) > 2 * supply > 0]
+        # The fast peers must be many, or one that states a huge rate could delay the downloads of an ordinary run.
+        if 3 * len(fast) < len(self.claimed) + 1 or min(fast) == context.me:
+            return None
+        return Forerunner(min(fast), supply)
 
     def told(self, peer: PeerId, record: Record) -> None:
         """Take the head and anchor from a peer's record."""

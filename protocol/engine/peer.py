@@ -195,6 +195,7 @@ class Peer:
             guide=self.guide,
             joins=lambda: self.head == self._context.genesis,
             holders=lambda body: self._head_tracker.holders(body),
+            forerunner=lambda donors: self._head_tracker.forerunner(donors),
         )
         self._prober = Prober(
             transport,
@@ -620,7 +621,7 @@ class Peer:
             head=self.head,
             step_time=progress.step_time,
             tokens=self.contributed,
-            upload=self.transport.caps.relay or self.rates.upload,
+            upload=self._context.stated_upload(self._context.me),
             download=self.rates.download,
             version=self.version,
             reachable=self._context.reachable,

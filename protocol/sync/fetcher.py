@@ -7,9 +7,10 @@ checkpoint blobs and averaged chunks that the plan needs. Unverified data never 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from statistics import median_high
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from atoll.protocol.base import waits
 from atoll.protocol.base.disk import Buffer
@@ -52,10 +53,14 @@ __all__ = [
     "Blobs",
     "Differs",
     "Fetcher",
+    "Forerunner",
     "Plan",
     "Start",
     "Step",
 ]
+
+FORERUNNER_MARGIN = 1.8
+"""The time that a :class:`Forerunner` gets, as a multiple of its ideal. It is asked after 0.6, 1.2 and 1.8 times."""
 
 
 class Blobs(Protocol):
@@ -63,6 +68,18 @@ class Blobs(Protocol):
 
     def have(self, index: int) -> bool: ...
     def write(self, index: int, blob: Buffer) -> None: ...
+
+
+class Forerunner(NamedTuple):
+    """A peer with a fast uplink that is fetching the same commit, from donors with ``supply`` bytes per second."""
+
+    peer: PeerId
+    supply: float
+
+    def delays(self, donors: Sequence[PeerId], size: int) -> dict[PeerId, float]:
+        """Return the delays of a download. This peer is retried after each of its own, and the donors come last."""
+        pause = FORERUNNER_MARGIN * size / self.supply / RETRIES
+        return dict.fromkeys(donors, (RETRIES + 1) * pause) | {self.peer: pause}
 
 
 class Fetcher(Planner):
@@ -80,6 +97,7 @@ class Fetcher(Planner):
         guide: The caller's anchor tracker, or None to ignore anchors.
         joins: Returns whether the caller has no state yet, and can therefore wait for a download slot.
         holders: Returns the peers that claim to have applied a commit. A download of its averages adds them.
+        forerunner: Returns the peer whose download of averages from these donors should precede ours, if any.
     """
 
     def __init__(
@@ -96,9 +114,11 @@ class Fetcher(Planner):
         guide: AnchorTracker | None = None,
         joins: Callable[[], bool] = lambda: False,
         holders: Callable[[Body], Sequence[PeerId]] = lambda body: (),
+        forerunner: Callable[[Sequence[PeerId]], Forerunner | None] = lambda donors: None,
     ) -> None:
         super().__init__(transport, manifest, layout, signer, report=report, guide=guide, joins=joins)
         self._holders = holders
+        self._forerunner = forerunner
         self.unfinished: dict[bytes, bytes] = {}
         """The averages that the last download got before it failed, by hash. Slow donors must not send them twice."""
         self._downloader = Downloader(
@@ -165,9 +185,13 @@ class Fetcher(Planner):
         if delays is None:
             delays = self._sparing_slow_uplinks(body, sum(piece.limit for piece in pieces))
             is_new = False  # The commit may be old, and then a donor that lacks a chunk will never get it.
+        collect = partial(self._downloader.collect, deliver=found.__setitem__, holders=partial(self._holders, body))
         try:
-            holders = partial(self._holders, body)
-            await self._downloader.collect(pieces, donors, found.__setitem__, delays, is_new=is_new, holders=holders)
+            first = await collect(pieces, donors, delays=delays, is_new=is_new, until=self._forerunner)
+            if first is not None:
+                missing = [replace(piece, holders=0) for piece in pieces if piece.index not in found]
+                delays = first.delays(donors, sum(piece.limit for piece in missing))
+                await collect(missing, list(delays), delays=delays)
         except BaseException:
             self.unfinished = {body.chunks[index].hash: data for index, data in found.copy().items()}
             raise

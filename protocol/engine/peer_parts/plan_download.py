@@ -128,14 +128,10 @@ class PlanDownload:
             if peer not in planned and not better(head, claimed) and not self._messenger.failing(peer)
         ]
         donors = [*planned, *latecomers][: max(len(planned), MAX_DONORS)]
-        uploads = {peer: self._stated_upload(peer) or ASSUMED for peer in donors}
+        uploads = {peer: self._context.stated_upload(peer) or ASSUMED for peer in donors}
         usual = median_high(uploads.values() or [ASSUMED])
         delay = 2 * size / (self._context.rates.download or ASSUMED) + waits.LATENCY(self._silence)
         return {peer: delay if 2 * upload < usual else 0.0 for peer, upload in uploads.items()}
-
-    def _stated_upload(self, peer: PeerId) -> float:
-        known = self._context.directory.known.get(peer)
-        return known.record.upload if known is not None and known.record is not None else 0.0
 
     async def _download(self, plan: Plan, donors: Sequence[PeerId], work: Coroutine[Any, Any, T]) -> T:
         """Run one download of a sync plan, unless this peer is leaving or an anchor overrules the plan.

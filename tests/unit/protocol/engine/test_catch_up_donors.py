@@ -24,7 +24,7 @@ def catch_up_with(heights, uploads):
     context.guide.newest = None
     context.rates.download = 1e6
     context.messenger.failing = lambda peer: peer == "unreachable"
-    context.directory.known = {peer: Mock(record=Mock(upload=upload)) for peer, upload in uploads.items()}
+    context.stated_upload = lambda peer: uploads.get(peer, 0.0)
     claimed = {"planned": head_at(12)} | {peer: head_at(height) for peer, height in heights.items()}
     other_parts = [Mock()] * 10
     return CatchUp(context, Mock(claimed=claimed), *other_parts, arrived=AsyncMock()), context

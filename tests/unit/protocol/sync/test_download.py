@@ -100,7 +100,7 @@ def test_by_default_a_commits_members_with_slow_uplinks_are_asked_last():
     fetcher._downloader = Mock(collect=AsyncMock(side_effect=TransportError("no donors")))
     with pytest.raises(TransportError):
         run(fetcher.chunks(replace(body, seal=replace(body.seal, members=members)), list("0123")))
-    delays = fetcher._downloader.collect.call_args.args[3]
+    delays = fetcher._downloader.collect.call_args.kwargs["delays"]
     assert list(delays) == ["3"]
     assert delays["3"] > 0
     assert fetcher._downloader.collect.call_args.kwargs["is_new"] is False
