@@ -94,6 +94,8 @@ class Calling:
     """Maps each peer that joined another coordinator's round to that coordinator."""
     invited: list[PeerId] = field(default_factory=list, kw_only=True)
     """The peers that were invited to be members, including those that seem to be at another head."""
+    returning: set[PeerId] = field(default_factory=set, kw_only=True)
+    """The invited peers that are out of touch, but whose outage may just have ended."""
     refused: set[PeerId] = field(default_factory=set, kw_only=True)
     """The invited peers that have refused although they are at the base."""
     unanswered: set[PeerId] = field(default_factory=set, kw_only=True)

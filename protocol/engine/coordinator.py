@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
 from atoll.protocol.base import waits
@@ -120,7 +120,7 @@ class Coordinator:
                 self._election.note_unwanted()
                 self._take_back(calling)
                 return
-            if self._election.has_lost_relay(calling):
+            if self._election.has_lost_relay(calling) or self._trigger.is_cut_off():
                 self._take_back(calling)
                 return
             # Blame the candidates ahead of us only now: had we yielded, another peer would have called after all.
@@ -203,10 +203,10 @@ class Coordinator:
             The record in which the answers are collected, and the invitation.
         """
         head = self._context.head
-        unreported = [
-            peer for peer in self._directory.candidates() if peer not in live and not self._messenger.failing(peer)
-        ]
-        invited = [*chosen, *unreported][: self._manifest.round.max_group - 1]
+        unreported = [peer for peer in self._directory.candidates() if peer not in live]
+        returning = self._may_be_returning(chosen).intersection(unreported)
+        reachable = [peer for peer in unreported if peer in returning or not self._messenger.failing(peer)]
+        invited = [*chosen, *reachable][: self._manifest.round.max_group - 1]
         fragment = self._layout.due(head.outer_step) if leases else self._context.fragment
         calling = Calling(
             nonce=self._transport.nonce(),
@@ -214,6 +214,7 @@ class Coordinator:
             base=head,
             expected={peer for peer in invited if peer in live or self._head_tracker.is_here(peer)},
             invited=invited,
+            returning=returning.intersection(invited),
             leases=leases,
             fragment=fragment,
             seen=Shown(self._manifest, self._layout, self._signer),
@@ -224,6 +225,15 @@ class Coordinator:
         if self._manifest.round.helpers and not leases:
             self._invite_helpers(calling, call)
         return calling, call
+
+    def _may_be_returning(self, chosen: list[PeerId]) -> set[PeerId]:
+        """Return the recent contributors if one of them is back after an absence, and otherwise nobody.
+
+        An outage may have ended. The others' reports can then stay stuck for long, but an invitation reconnects them.
+        """
+        recent = {PeerId(peer) for roster in self._rosters.contributors for peer in roster}
+        absent = recent - {member.peer for member in self._rosters.members}
+        return recent if self._manifest.trains_through and not absent.isdisjoint(chosen) else set()
 
     def reported(self, peer: PeerId, report: Report) -> None:
         """Invite a peer that turns up at our head during a call, as after a split, if the roster has room for it."""
@@ -392,10 +402,21 @@ class Coordinator:
 
     async def _await_others(self, calling: Calling, began: float) -> None:
         """Wait briefly for helpers, and for peers that may have just reached our head. The round can do without."""
-        seconds_left = max(began + waits.BRIEF(self._silence) - self._transport.now(), 0)
+        await self._await_answers(
+            calling,
+            began + waits.BRIEF(self._silence),
+            lambda: [peer for peer in self._may_still_answer(calling) if not self._messenger.failing(peer)],
+        )
+        await self._await_answers(
+            calling,
+            began + waits.SLOW_ANSWER(self._silence),
+            lambda: calling.returning - calling.answered - calling.busy.keys(),
+        )
+
+    async def _await_answers(self, calling: Calling, until: float, missing: Callable[[], Collection[PeerId]]) -> None:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds_left):
-                while any(not self._messenger.failing(peer) for peer in self._may_still_answer(calling)):
+            async with asyncio.timeout(max(until - self._transport.now(), 0)):
+                while missing():
                     calling.changed.clear()
                     await calling.changed.wait()
 

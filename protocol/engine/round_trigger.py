@@ -117,7 +117,7 @@ class RoundTrigger:
             return None
         live = self._peer_progress.live()
         due = self._due_round(live)
-        if self._may_be_cut_off(live):
+        if self.is_cut_off() and self._is_our_turn():
             self._election.pass_turn()
         if due is None or not self._leads(live):
             return None
@@ -319,19 +319,20 @@ class RoundTrigger:
                 return False
         return True
 
-    def _may_be_cut_off(self, live: dict[PeerId, Report]) -> bool:
-        """Return whether it is our turn, but we have lost touch with much of the last roster, and another may not have.
+    def is_cut_off(self) -> bool:
+        """Return whether we should pass our turn, having lost touch with much of the last roster. Another may not have.
 
         We would leave those members out. Without their tokens, we would also call long after the round is due.
         """
-        if not self._manifest.trains_through or self._me in self._election.voids or len(live) < 2:
+        if not self._manifest.trains_through or self._me in self._election.voids:
             return False
         members = [PeerId(member.peer) for member in self._rosters.members]
         lost = sum(self._is_out_of_touch(peer) for peer in members if peer != self._me)
         # Count a third of all candidates, because a dishonest quarter could be a third of a roster that it chose.
         is_much = 2 * lost >= len(members) or (lost >= 2 and 3 * lost >= len(self._election.ordered()))
-        if self._me not in members or not is_much:
-            return False
+        return self._me in members and is_much and len(self._peer_progress.live()) > 1
+
+    def _is_our_turn(self) -> bool:
         ahead = takewhile(lambda peer: peer != self._me, self._election.ordered())
         return not any(map(self._may_still_call, ahead))
 

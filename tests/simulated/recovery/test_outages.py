@@ -295,3 +295,73 @@ def test_a_candidate_that_cannot_reach_a_third_of_the_members_lets_others_lead()
 
     seals = [seal for seal in play(swarm, main())[since[0] + 1 :] if seal.parts]
     assert all({"p1", "p2"} <= contributors(swarm, seal) for seal in seals)
+
+
+def test_a_coordinator_that_notices_a_cut_during_its_call_seals_no_pair(monkeypatch):
+    swarm, call, struck = elastic_swarm([0.3] * 6), Coordinator.call, []
+
+    async def call_cut_off(coordinator, due):
+        if not struck:
+            name = swarm.name_of(coordinator._me)
+            struck.append(coordinator._context.head)
+            swarm.network.cut(name, others(swarm, name)[1:])
+        await call(coordinator, due)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        monkeypatch.setattr(Coordinator, "call", call_cut_off)
+        await until(lambda: struck and swarm.best.outer_step > struck[0].outer_step)
+
+    assert len(contributors(swarm, play(swarm, main())[-1])) >= 5
+
+
+def test_a_round_after_an_outage_waits_for_a_contributor_that_reconnects_a_little_later(monkeypatch):
+    swarm, call, last_cut, bases = elastic_swarm([0.3] * 5), Coordinator.call, [], []
+
+    async def call_and_heal(coordinator, due):
+        if not bases and "sim-p3" in coordinator._peer_progress.live():
+            bases.append(coordinator._context.head)
+            last_cut[0].heal()
+        await call(coordinator, due)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        await asyncio.sleep(0.5)
+        height = swarm.best.height
+        cuts = [swarm.network.cut(name, others(swarm, name)) for name in ("p3", "p4")]
+        await until(lambda: swarm.best.height > height)
+        leader = swarm.name_of(swarm.commits[swarm.best.id].body.seal.coordinator)
+        last_cut.append(swarm.network.cut("p4", leader))
+        swarm.network.link("p4", leader, latency=SILENCE / 16)
+        monkeypatch.setattr(Coordinator, "call", call_and_heal)
+        for cut in cuts:
+            cut.heal()
+        await until(lambda: bases and swarm.best.height > bases[0].height)
+
+    assert "p4" in contributors(swarm, play(swarm, main())[-1])
+
+
+def test_fast_peers_take_one_copy_of_a_commit_that_only_slow_uplinks_have():
+    swarm = elastic_swarm([0.5] * 6, parameters=1 << 17, chunk=1 << 12, bandwidth=320_000)
+    slow, fast = ["p0", "p1"], ["p2", "p3", "p4", "p5"]
+    for name in slow:
+        swarm.hosts[name].bandwidth(upload=16_000, download=320_000)
+
+    def served():
+        return sum(swarm.life(name).peer.donor.bytes_given for name in slow)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 3)
+        await asyncio.sleep(1)
+        for name in fast:
+            swarm.crash(name)
+        outer_step = swarm.best.outer_step
+        await until(lambda: swarm.best.outer_step > outer_step)
+        before, head = served(), swarm.best
+        for name in fast:
+            swarm.restart(name)
+        await asyncio.sleep(0.5)
+        await until(lambda: all(swarm.life(name).peer.head.outer_step >= head.outer_step for name in fast))
+        assert served() - before < 2 * (1 << 17)
+
+    play(swarm, main())
