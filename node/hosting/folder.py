@@ -136,14 +136,16 @@ class HostFolder:
 
         The bootstrap peer has no model code. It would fetch them from the volunteers, and not help before it has them.
         """
+        has_all = True
         for chain in manifest.chains:
             with looking_in(self.files):
                 state = local_initial(chain)
             if state is None:
-                return False
+                has_all = False
+                continue
             with contextlib.closing(FolderDisk(self.path / chain.subfolder / HISTORY_FOLDER)) as disk:
                 write_initial(disk, chain, state.params)
-        return True
+        return has_all
 
     def delegate(self, manifest: Manifest, key: Path, public: str) -> None:
         """Let this server anchor, unless it has a delegation that is in force. ``public`` is its multiaddress."""

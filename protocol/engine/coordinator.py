@@ -111,6 +111,7 @@ class Coordinator:
                 return  # The island was late, so this peer has stepped aside.
             await self._collect(calling, call, own_entry, live, began)
             await self._await_others(calling, began)
+            await self._await_returning(calling, call, began)
             await self._ask_again(calling, call, began)
             self._call_state.end_call()
             self._drop_departed(calling)
@@ -204,15 +205,15 @@ class Coordinator:
         """
         head = self._context.head
         unreported = [peer for peer in self._directory.candidates() if peer not in live]
-        returning = self._may_be_returning(chosen).intersection(unreported)
-        reachable = [peer for peer in unreported if peer in returning or not self._messenger.failing(peer)]
-        invited = [*chosen, *reachable][: self._manifest.round.max_group - 1]
+        reachable = [peer for peer in unreported if not self._messenger.failing(peer)]
+        returning = set() if leases else self._may_be_returning(chosen).intersection(unreported)
+        invited = [*chosen, *reachable, *sorted(returning.difference(reachable))][: self._manifest.round.max_group - 1]
         fragment = self._layout.due(head.outer_step) if leases else self._context.fragment
         calling = Calling(
             nonce=self._transport.nonce(),
             round=self._context.next_round,
             base=head,
-            expected={peer for peer in invited if peer in live or self._head_tracker.is_here(peer)},
+            expected={peer for peer in invited if peer in live or self._head_tracker.is_here(peer)} - returning,
             invited=invited,
             returning=returning.intersection(invited),
             leases=leases,
@@ -402,16 +403,20 @@ class Coordinator:
 
     async def _await_others(self, calling: Calling, began: float) -> None:
         """Wait briefly for helpers, and for peers that may have just reached our head. The round can do without."""
-        await self._await_answers(
-            calling,
-            began + waits.BRIEF(self._silence),
-            lambda: [peer for peer in self._may_still_answer(calling) if not self._messenger.failing(peer)],
-        )
-        await self._await_answers(
-            calling,
-            began + waits.SLOW_ANSWER(self._silence),
-            lambda: calling.returning - calling.answered - calling.busy.keys(),
-        )
+
+        def missing() -> list[PeerId]:
+            return [peer for peer in self._may_still_answer(calling) if not self._messenger.failing(peer)]
+
+        await self._await_answers(calling, began + waits.BRIEF(self._silence), missing)
+
+    async def _await_returning(self, calling: Calling, call: Call, began: float) -> None:
+        """Give the peers whose outage may just have ended the time to reconnect, unless the call is pointless."""
+
+        def missing() -> set[PeerId]:
+            is_pointless = self._is_outdated(call) or self._gives_way(calling)
+            return set() if is_pointless else calling.returning - calling.answered - calling.busy.keys()
+
+        await self._await_answers(calling, began + waits.SLOW_ANSWER(self._silence), missing)
 
     async def _await_answers(self, calling: Calling, until: float, missing: Callable[[], Collection[PeerId]]) -> None:
         with contextlib.suppress(TimeoutError):

@@ -165,7 +165,9 @@ class Peer:
             store,
             admits=lambda peer: self._admits(peer) or peer == manifest.owner,
             busy=lambda: self._flights.busy,
-            recent=self._flights.recent,
+            recent=lambda chunk_hash: (
+                self._flights.recent(chunk_hash) or self._context.fetcher.unfinished.get(chunk_hash)
+            ),
             member=self._flights.has,
             refused=self._refuse,
             warn=warn,
@@ -195,7 +197,7 @@ class Peer:
             guide=self.guide,
             joins=lambda: self.head == self._context.genesis,
             holders=lambda body: self._head_tracker.holders(body),
-            forerunner=lambda donors: self._head_tracker.forerunner(donors),
+            forerunners=lambda donors: self._head_tracker.forerunners(donors),
         )
         self._prober = Prober(
             transport,

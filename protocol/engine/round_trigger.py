@@ -250,7 +250,9 @@ class RoundTrigger:
         """Return the tokens that a round of the live peers would average now, or 0 if they are too few for one."""
         trainers = self._trainers_of(self._peer_progress.live())
         arriving = [self._rosters.arriving(peer, report).tokens for peer, report in trainers.items() if report.tokens]
-        return sum(arriving) if len(arriving) >= max(self._rules.quorum, self._rules.contributors) else 0
+        if len(arriving) < max(self._rules.quorum, self._rules.contributors):
+            return 0
+        return sum(min(tokens, self._rules.weight_cap) for tokens in sorted(arriving)[-self._rules.max_group :])
 
     def _seconds_until_due(self, trainers: dict[PeerId, Report]) -> float:
         """Return the seconds until the schedule is fulfilled: 0 if it is or nobody trains, and infinity if unknown."""
@@ -320,9 +322,9 @@ class RoundTrigger:
         return True
 
     def is_cut_off(self) -> bool:
-        """Return whether we should pass our turn, having lost touch with much of the last roster. Another may not have.
+        """Return whether we should pass our turn, because we have lost touch with much of the last roster.
 
-        We would leave those members out. Without their tokens, we would also call long after the round is due.
+        Another candidate may still reach those members. We would leave them out, and call long after the round is due.
         """
         if not self._manifest.trains_through or self._me in self._election.voids:
             return False

@@ -47,14 +47,16 @@ class SplitWatch:
             return False  # A node of that fork is within reach, so we could join its rounds.
         if plan.head.weight == context.head.weight:
             return True  # That chain has only granted more leases, and switching would drop our steps for nothing.
-        may_win = context.guide.newest is None or context.guide.holds(context.head.id)
-        if may_win and context.head.weight + pending > plan.head.weight:
-            return True  # Switching would drop more work than that chain is ahead by.
         period = context.period.longer()
+        patience = self._rounds * (period or 0.0) + waits.STOPPED_CHAIN(context.silence)
+        may_win = context.guide.newest is None or context.guide.holds(context.head.id)
+        # Reports can be false, so they count only until even a narrow roster should have committed.
+        may_commit = context.elapsed() <= patience + waits.AFTER_OBJECTION(context.silence)
+        if may_win and may_commit and context.head.weight + pending > plan.head.weight:
+            return True  # Switching would drop more work than that chain is ahead by.
         if period is None:
             return False
         now = context.transport.now()
-        patience = self._rounds * period + waits.STOPPED_CHAIN(context.silence)
         if context.elapsed() > patience:
             return False  # Our own chain has stopped.
         is_new_split = self._fork_head is None

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from statistics import median_high
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from atoll.protocol.base import waits
 from atoll.protocol.base.disk import Buffer
@@ -18,6 +18,7 @@ from atoll.protocol.base.errors import (
     Fault,
 )
 from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.membership.backoff import Backoff
 from atoll.protocol.rules.averaged_chunk import size_limit
 from atoll.protocol.rules.cost import links_of, slow_uplinks
 from atoll.protocol.rules.deadline import SLOWEST
@@ -35,6 +36,7 @@ from atoll.protocol.wire.transport import PeerId, Transport
 
 from .anchor_gossip import AnchorTracker
 from .download import RETRIES, RETRIES_OF_A_JOINER, STEAL_AFTER, Downloader, Piece
+from .forerunner import Forerunner, trail
 from .log_reader import LINEAGE_RATE, MAX_LOG, WAY
 from .messages import (
     GetBlob,
@@ -53,14 +55,10 @@ __all__ = [
     "Blobs",
     "Differs",
     "Fetcher",
-    "Forerunner",
     "Plan",
     "Start",
     "Step",
 ]
-
-FORERUNNER_MARGIN = 1.8
-"""The time that a :class:`Forerunner` gets, as a multiple of its ideal. It is asked after 0.6, 1.2 and 1.8 times."""
 
 
 class Blobs(Protocol):
@@ -68,18 +66,6 @@ class Blobs(Protocol):
 
     def have(self, index: int) -> bool: ...
     def write(self, index: int, blob: Buffer) -> None: ...
-
-
-class Forerunner(NamedTuple):
-    """A peer with a fast uplink that is fetching the same commit, from donors with ``supply`` bytes per second."""
-
-    peer: PeerId
-    supply: float
-
-    def delays(self, donors: Sequence[PeerId], size: int) -> dict[PeerId, float]:
-        """Return the delays of a download. This peer is retried after each of its own, and the donors come last."""
-        pause = FORERUNNER_MARGIN * size / self.supply / RETRIES
-        return dict.fromkeys(donors, (RETRIES + 1) * pause) | {self.peer: pause}
 
 
 class Fetcher(Planner):
@@ -97,7 +83,7 @@ class Fetcher(Planner):
         guide: The caller's anchor tracker, or None to ignore anchors.
         joins: Returns whether the caller has no state yet, and can therefore wait for a download slot.
         holders: Returns the peers that claim to have applied a commit. A download of its averages adds them.
-        forerunner: Returns the peer whose download of averages from these donors should precede ours, if any.
+        forerunners: Returns the peers whose download of averages from these donors should precede ours, in order.
     """
 
     def __init__(
@@ -114,13 +100,18 @@ class Fetcher(Planner):
         guide: AnchorTracker | None = None,
         joins: Callable[[], bool] = lambda: False,
         holders: Callable[[Body], Sequence[PeerId]] = lambda body: (),
-        forerunner: Callable[[Sequence[PeerId]], Forerunner | None] = lambda donors: None,
+        forerunners: Callable[[Sequence[PeerId]], Sequence[Forerunner]] = lambda donors: (),
     ) -> None:
         super().__init__(transport, manifest, layout, signer, report=report, guide=guide, joins=joins)
         self._holders = holders
-        self._forerunner = forerunner
+        self._forerunners = forerunners
+        self._not_fetching = Backoff(
+            transport.now, waits.FIRST_DISTRUST(self._silence), waits.LONGEST_DISTRUST(self._silence)
+        )
+        """The forerunners that have not delivered in time."""
         self.unfinished: dict[bytes, bytes] = {}
-        """The averages that the last download got before it failed, by hash. Slow donors must not send them twice."""
+        """The averages that the current download has, or that the last one got before it failed, by hash. Slow donors
+        must not send them twice, to us or to the peers that trail us."""
         self._downloader = Downloader(
             transport, silence=self._silence, patience=self._patience, parallel=parallel, window=window,
             progress=progress, joins=joins, trusted=self._trusted, drop=self._drop,
@@ -185,18 +176,24 @@ class Fetcher(Planner):
         if delays is None:
             delays = self._sparing_slow_uplinks(body, sum(piece.limit for piece in pieces))
             is_new = False  # The commit may be old, and then a donor that lacks a chunk will never get it.
-        collect = partial(self._downloader.collect, deliver=found.__setitem__, holders=partial(self._holders, body))
-        try:
-            first = await collect(pieces, donors, delays=delays, is_new=is_new, until=self._forerunner)
-            if first is not None:
-                missing = [replace(piece, holders=0) for piece in pieces if piece.index not in found]
-                delays = first.delays(donors, sum(piece.limit for piece in missing))
-                await collect(missing, list(delays), delays=delays)
-        except BaseException:
-            self.unfinished = {body.chunks[index].hash: data for index, data in found.copy().items()}
-            raise
+        received = self.unfinished = {body.chunks[index].hash: data for index, data in found.items()}
+
+        def deliver(index: int, data: bytes) -> None:
+            found[index] = received[body.chunks[index].hash] = data
+
+        def missing() -> list[Piece]:
+            return [replace(piece, holders=0) for piece in pieces if piece.index not in found]
+
+        collect = partial(self._downloader.collect, delays=delays, is_new=is_new, holders=partial(self._holders, body))
+        first = await collect(pieces, donors, deliver, until=self._first_forerunner)
+        if first is not None and not await trail(self._downloader, first, missing(), deliver):
+            self._not_fetching.add(first.peer)
+            await collect(missing(), donors, deliver)
         self.unfinished = {}
         return [found[index] for index in range(len(body.chunks))]
+
+    def _first_forerunner(self, donors: Sequence[PeerId]) -> Forerunner | None:
+        return next((first for first in self._forerunners(donors) if first.peer not in self._not_fetching), None)
 
     def _sparing_slow_uplinks(self, body: Body, size: int) -> dict[PeerId, float]:
         """Return delays for a commit's members with slow uplinks, which need them for their next contributions."""

@@ -18,11 +18,9 @@ from .magnitudes import Floats, Gauge
 
 EXAMINE_EVERY = 16
 """A reducer examines one chunk in so many, counted back from its last, to which slow members contribute too."""
-SAME_GAP = 1e-3
-"""Two vectors count as the same if their *gap*, 1 − |cosine|, is below this."""
-REPLAYED_GAP = 1e-4
-"""The limit for a repeat of the previous average. It is tighter, because the work of a member that has missed that
-round rightly points the same way."""
+SAME_GAP = 1e-4
+"""Two vectors count as the same if their *gap*, 1 − |cosine|, is below this. It is tight, because the work of members
+that have missed a round points almost the same way as that round's average."""
 APART_GAP = 0.05
 """Sameness proves nothing unless the median gap exceeds this. Weight decay alone moves everybody in one direction."""
 
@@ -60,7 +58,7 @@ def marks_of(gauge: Gauge, index: int, arrived: Mapping[int, BytesLike], previou
         repeats_earlier = is_same[:place].any()
         # It counts as a copy only if at most a third of the contributors, besides the original, share it.
         is_rare = is_same.sum() <= count // 3 + 1
-        if most_differ_from_previous and gaps_to_previous[place] < REPLAYED_GAP:
+        if most_differ_from_previous and gaps_to_previous[place] < SAME_GAP:
             marks[members[row]] = Mark.AVERAGE
         elif most_pairs_differ and repeats_earlier and is_rare:
             marks[members[row]] = Mark.COPY

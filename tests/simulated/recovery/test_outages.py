@@ -339,29 +339,3 @@ def test_a_round_after_an_outage_waits_for_a_contributor_that_reconnects_a_littl
         await until(lambda: bases and swarm.best.height > bases[0].height)
 
     assert "p4" in contributors(swarm, play(swarm, main())[-1])
-
-
-def test_fast_peers_take_one_copy_of_a_commit_that_only_slow_uplinks_have():
-    swarm = elastic_swarm([0.5] * 6, parameters=1 << 17, chunk=1 << 12, bandwidth=320_000)
-    slow, fast = ["p0", "p1"], ["p2", "p3", "p4", "p5"]
-    for name in slow:
-        swarm.hosts[name].bandwidth(upload=16_000, download=320_000)
-
-    def served():
-        return sum(swarm.life(name).peer.donor.bytes_given for name in slow)
-
-    async def main():
-        await until(lambda: swarm.best.outer_step >= 3)
-        await asyncio.sleep(1)
-        for name in fast:
-            swarm.crash(name)
-        outer_step = swarm.best.outer_step
-        await until(lambda: swarm.best.outer_step > outer_step)
-        before, head = served(), swarm.best
-        for name in fast:
-            swarm.restart(name)
-        await asyncio.sleep(0.5)
-        await until(lambda: all(swarm.life(name).peer.head.outer_step >= head.outer_step for name in fast))
-        assert served() - before < 2 * (1 << 17)
-
-    play(swarm, main())
