@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from itertools import pairwise
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -90,6 +91,8 @@ class Restorer:
     def points(self, head: Head, digest: bytes | None, *, is_held: bool) -> dict[int, Base]:
         """Return the restorable states up to ``head`` by outer step.
 
+        A step that a commit has skipped has the state before that commit.
+
         Args:
             head: The newest commit.
             digest: The digest of the state after it, if that is known.
@@ -113,6 +116,10 @@ class Restorer:
             is_reached = is_replayed or self._has_state(link.head.id) or (is_held and link is links[-1])
             if is_reached and after is not None:
                 found[link.head.outer_step] = Base(chain.run_id, link.head, after, link.tokens, link.cursor)
+        heads = [link.head for link in links]
+        for parent, child in pairwise([chain.start.head, *heads] if lowest == 1 else heads):
+            if parent.outer_step in found:
+                found |= dict.fromkeys(range(parent.outer_step + 1, child.outer_step), found[parent.outer_step])
         return found
 
     def rebuild(self, base: Base) -> GlobalState | None:

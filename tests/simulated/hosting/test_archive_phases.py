@@ -25,6 +25,7 @@ from atoll.protocol.wire.delegation import Delegation, grant, grant_to_text
 
 from ..lanes import staged_manifest
 from ..steered import SIGNER
+from ..support.elastic_swarms import elastic_manifest
 from ..support.served_run import (
     ENDLESS,
     ServedRun,
@@ -75,6 +76,37 @@ def test_a_rewind_into_an_earlier_phase_and_what_verify_credits(tmp_path):
     records = tmp_path / "phases" / "records"
     records.write_bytes(records.read_bytes().replace(b"rewind", b"resume"))
     assert "transition" in {problem.part for problem in run.verified().report.problems}
+
+
+@pytest.mark.slow
+def test_a_rewind_to_a_skipped_outer_step_continues_from_the_state_before(tmp_path):
+    run = ServedRun(tmp_path, elastic_manifest())
+
+    async def train_a_long_round():
+        cut = run.network.cut("p0", "p1")
+        await asyncio.sleep(8)
+        before = run.outer_step()
+        cut.heal()
+        await run.train(1)
+        assert run.outer_step() > before + 1
+        await run.train(2)
+        return before
+
+    async def main():
+        await run.train(2)
+        before = await train_a_long_round()
+        await run.change("set", outer={"lr": 0.3})
+        await run.train(2)
+        await train_a_long_round()
+        found = await run.points(before + 1)
+        assert len(found.ranges) == 1
+        assert [base.head.outer_step for base in found.bases] == [before]
+        await run.start_from("rewind", found.bases)
+        await run.train(2)
+
+    run.play(main)
+    run.check()
+    assert run.verified().report.problems == []
 
 
 @pytest.mark.parametrize("field", ["digest", "tokens"])

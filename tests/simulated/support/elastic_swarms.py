@@ -11,17 +11,21 @@ LONG_ROUNDS = {"parameters": 16384, "bandwidth": 8_000}
 """Averaging takes about three seconds."""
 
 
-def elastic_swarm(steps, *, nodes=2, parameters=1024, rules=None, rounds=1000, chunk=1024, kind=Swarm, **options):
-    """Return a swarm with the rules of a new run. With two planned nodes, any two peers make a valid roster."""
+def elastic_manifest(*, nodes=2, parameters=1024, rules=None, rounds=1000, chunk=1024):
+    """Return a run with the rules of a new one. With two planned nodes, any two peers make a valid roster."""
     each = STEPS * BATCH
     usual = {
         "nodes": nodes, "max_group": 8, "by": "tokens", "every": nodes * each * TOKENS, "grace": 0.0, "robust": True,
         "allowance": 1, "pace": "majority", "stale": "shorten", "weight_cap": 32 * each * TOKENS, "overlap": STEPS,
     }  # fmt: skip
-    run = manifest(
+    return manifest(
         round=usual | (rules or {}), model={"context": TOKENS}, inner={"batch": BATCH},
         budget={"rounds": rounds, "by": "tokens"}, parameters=parameters, state={"chunk": chunk},
     )  # fmt: skip
+
+
+def elastic_swarm(steps, *, nodes=2, parameters=1024, rules=None, rounds=1000, chunk=1024, kind=Swarm, **options):
+    run = elastic_manifest(nodes=nodes, parameters=parameters, rules=rules, rounds=rounds, chunk=chunk)
     swarm = kind(run, steps={f"p{number}": step for number, step in enumerate(steps)}, **options)
     for name in swarm.steps:
         swarm.add(name)
