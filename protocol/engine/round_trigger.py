@@ -98,7 +98,7 @@ class RoundTrigger:
         self.quorum_since: float | None = None
         """The time since which a regular round has been due on this base, and not held back for missing peers."""
         self._starved_since: float | None = None
-        """The time since which a lease-only round has been due while we have no samples, or too few peers train."""
+        """The time since which a lease-only round has been due that this peer would take over."""
         self.alone_since = core.transport.now()
         """The time since which no other peer has been live at our head."""
         self._looking_since: float | None = None
@@ -178,9 +178,9 @@ class RoundTrigger:
             if not self._lease_rounds.is_needed_while_waiting(live, trainers, wait, now):
                 return None
             is_idle = self._me in live and not live[self._me].leased
-            if is_idle or (wait == math.inf and self._needs_quorum_of_trainers()):
-                # We have no samples, or too few peers train for a regular round to become due. Record since when, so
-                # that we can call the lease round ourselves if the earlier candidates do not.
+            if is_idle or self._has_idle_outsider(live) or (wait == math.inf and self._needs_quorum_of_trainers()):
+                # We or an outsider have no samples, or too few peers train for a regular round to become due. Record
+                # since when, so that we can call the lease round ourselves if the earlier candidates do not.
                 self._starved_since = now if starved_since is None else starved_since
             return Due.LEASES
 
@@ -266,6 +266,14 @@ class RoundTrigger:
         """Return whether a round needs a quorum of peers with tokens. With too few trainers, none then becomes due."""
         return isinstance(self._schedule, StageSchedule) or self._rules.contributors > 1
 
+    def _has_idle_outsider(self, live: dict[PeerId, Report]) -> bool:
+        """Return whether a live peer needs samples and was not in the last roster, although we were."""
+        members = {member.peer for member in self._rosters.members}
+        if not (self._manifest.trains_through and self._me in members):
+            return False
+        now = self._transport.now()
+        return any(not live[peer].leased and self.may_call_for(peer, now) for peer in live if peer not in members)
+
     def _is_narrow(self, live: dict[PeerId, Report]) -> bool:
         """Return whether a round of these peers would omit half of the recent contributors. Members would object."""
         contributors = {peer for peer, report in live.items() if report.tokens}
@@ -314,6 +322,9 @@ class RoundTrigger:
                 continue
             # The order must not block anyone, so we take over from a live candidate that lets a due round wait.
             due_since = self._due_since(now)
+            if self._starved_since is not None and self._has_idle_outsider(live):
+                # The candidate would have invited us at once, so it probably does not hear that peer.
+                return self._reached(due_since + waits.BRIEF(self._silence))
             if not self._context.penalties.has(peer, Role.CANDIDATE):
                 return self._reached(due_since + waits.TAKE_OVER(self._silence) + self._grace_period(live))
             # This candidate has missed its turn before, so we wait only a moment for its call.

@@ -339,3 +339,21 @@ def test_a_round_after_an_outage_waits_for_a_contributor_that_reconnects_a_littl
         await until(lambda: bases and swarm.best.height > bases[0].height)
 
     assert "p4" in contributors(swarm, play(swarm, main())[-1])
+
+
+def test_a_newcomer_that_the_first_candidate_does_not_hear_soon_gets_samples_from_another():
+    swarm = elastic_swarm([1.5] * 4)
+    swarm.crash("p3")
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        await asyncio.sleep(0.5)
+        order = swarm.life("p0").peer._election.ordered()
+        swarm.network.cut("p3", swarm.name_of(next(peer for peer in order if peer != "sim-p3")))
+        swarm.restart("p3")
+        await until(lambda: swarm.lives["p3"] and swarm.life("p3").peer.head == swarm.best)
+        began = swarm.network.loop.time()
+        await until(lambda: swarm.life("p3").island.progress().leased)
+        assert swarm.network.loop.time() - began < 2 * SILENCE
+
+    play(swarm, main())
