@@ -338,7 +338,7 @@ class Coordinator:
                 is_stuck = peer in live and live[peer].eta >= STUCK
                 if (is_stuck or (is_late and may_never_answer)) and self._is_quorum(calling, own_entry):
                     is_excused = is_stuck or peer in calling.busy or self._is_silent(peer)
-                    if (peer in self._election.slow or self._penalties.has(peer, Role.MEMBER)) and not is_excused:
+                    if self._is_doubtful(peer) and not is_excused:
                         calling.unanswered.add(peer)  # It gets no penalty, but counts in ``_is_unwanted``.
                     calling.answer(peer)
                 # Stop waiting for a peer that is busy with a penalised coordinator. An honest coordinator would have
@@ -387,8 +387,10 @@ class Coordinator:
         if peer not in live:
             return True
         has_stopped = self._manifest.trains_through and live[peer].leased > 0 and not live[peer].tokens
-        is_doubtful = peer in self._election.slow or peer in self._election.voids
-        return has_stopped or is_doubtful or self._penalties.has(peer, Role.MEMBER)
+        return has_stopped or self._is_doubtful(peer)
+
+    def _is_doubtful(self, peer: PeerId) -> bool:
+        return peer in self._election.slow or peer in self._election.voids or self._penalties.has(peer, Role.MEMBER)
 
     def _blame_unanswered(self, calling: Calling, heard_after: float) -> None:
         """Stop relying on the peers that were heard late in the call, but have not answered it.
@@ -489,7 +491,7 @@ class Coordinator:
         missing = self._objectors(calling)
         # Peers that we hear but that do not answer count as refusals: our link may work in one direction only. They do
         # not count once another peer's call has failed on this base, because the fault is then more likely theirs.
-        if not self._election.voids:
+        if not self._election.has_call_failed():
             missing |= calling.unanswered
         # Right after a commit, few peers are known to be at our head until they answer.
         peers_with_us = len({*calling.expected, *calling.entered, *calling.refused, *calling.busy}) + 1

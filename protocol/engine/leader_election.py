@@ -424,6 +424,10 @@ class LeaderElection:
         self._seen_failures[coordinator] += 1
         self.voids[coordinator] = max(self.voids.get(coordinator, 0), self._seen_failures[coordinator])
 
+    def has_call_failed(self) -> bool:
+        """Return whether we have seen a call fail on this base. A peer that only passes its turn has made none."""
+        return any(peer in self.callers or peer in self._seen_failures for peer in self.voids)
+
     def passed(self, candidate: PeerId, failures: int) -> None:
         """Raise our count of a candidate's failures to the number that it reports, which includes those we saw."""
         self.voids[candidate] = max(self.voids.get(candidate, 0), failures)

@@ -357,3 +357,24 @@ def test_a_newcomer_that_the_first_candidate_does_not_hear_soon_gets_samples_fro
         assert swarm.network.loop.time() - began < 2 * SILENCE
 
     play(swarm, main())
+
+
+def test_a_coordinator_that_two_peers_do_not_hear_seals_no_pair_after_one_of_them_has_passed(monkeypatch):
+    swarm, call, struck = elastic_swarm([0.3] * 4), Coordinator.call, []
+
+    async def call_unheard(coordinator, due):
+        if not struck:
+            name = swarm.name_of(coordinator._me)
+            struck.append(coordinator._context.head)
+            unreached = others(swarm, name)[1:]
+            swarm.network.cut(name, unreached, one_way=True)
+            swarm.life(unreached[0]).peer._election.pass_turn()
+            await asyncio.sleep(0.1)
+        await call(coordinator, due)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 2)
+        monkeypatch.setattr(Coordinator, "call", call_unheard)
+        await until(lambda: struck and swarm.best.height > struck[0].height)
+
+    assert len(contributors(swarm, play(swarm, main())[-1])) >= 3
