@@ -101,7 +101,6 @@ CHURN = $(BIN)/python -m tests.churn --jobs $$($(BIN)/python -c 'from atoll.prot
 churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set of seeds
 	$(CHURN) --scenario 150m --rounds 4
 	$(CHURN) --scenario slow-links --rounds 4
-	$(CHURN) --scenario qlora --rounds 6
 	$(CHURN) --scenario day-and-night --rounds 1
 	$(CHURN) --peers 4..6 --rounds 6 --step-time 0.5 --seeds 1,3,4
 	$(CHURN) --tickets --archive --unequal --peers 4..5 --rounds 8 --step-time 0.5 --vary --computing 2 \

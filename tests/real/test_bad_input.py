@@ -173,6 +173,7 @@ def test_manifest_that_is_missing_or_unsigned(world: World) -> None:
     world.refused(MANIFEST, ["not signed", f"manifest sign {path} --key"], "bootstrap", "--manifest", str(path))
 
 
+@pytest.mark.long
 def test_swarm_of_fewer_nodes_than_its_quorum(world: World) -> None:
     world.refused(
         MANIFEST, ["quorum = 2", "--nodes 1"], "swarm", "--nodes", "1", "--manifest", "run.toml", "--out", "o"
@@ -277,6 +278,7 @@ def test_data_of_a_node(world: World, make: Callable[[Path], Path], words: list[
     assert (world.folder / "data" / "identity.key").exists(), "what it was is not lost"
 
 
+@pytest.mark.long
 def test_data_shorter_than_a_sequence(world: World) -> None:
     short = world.folder / "short.txt"
     short.write_text("too short for anything\n" * 4)
@@ -285,6 +287,7 @@ def test_data_shorter_than_a_sequence(world: World) -> None:
     world.refused(DATA, ["bytes", "sequence of 33"], *world.node(address, state=state, data=short))
 
 
+@pytest.mark.long
 def test_standard_library_that_differs(world: World) -> None:
     pinned = {"source": "stdlib", "files": "ab" * 32, "python": "3.11.99", "count": 700}
     raw = world.manifest.model_dump() | {"data": pinned, "signature": ""}
@@ -481,6 +484,7 @@ def test_disk(world: World, options: str, words: list[str], command: str) -> Non
     assert any(word in line.lower() for word in words), line
 
 
+@pytest.mark.long
 def test_a_disk_that_fills_later_does_not_stop_a_node(world: World) -> None:
     """Room for some commits: the node goes on with the run, warns, and leaves in order."""
     manifest = small_manifest(world.folder / "text", round={"quorum": 1})

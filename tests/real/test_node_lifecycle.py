@@ -148,6 +148,7 @@ def half_written(folder: Path) -> list[str]:
 # ---------------------------------------------------------------------- a whole run
 
 
+@pytest.mark.long
 def test_commit_events_account_for_the_trainers_time(swarm: Swarm) -> None:
     a = node(swarm, "a")
     before = len(a.all("commit"))
@@ -162,6 +163,7 @@ def test_commit_events_account_for_the_trainers_time(swarm: Swarm) -> None:
 # ---------------------------------------------------------------------- coming and going
 
 
+@pytest.mark.long
 def test_a_late_joiner_catches_up_and_contributes(swarm: Swarm) -> None:
     a = swarm.nodes["a"]
     a.wait("a few rounds", lambda: a.round >= 3)
@@ -229,7 +231,7 @@ def test_a_killed_node_goes_on_with_the_steps_that_it_had_saved(swarm: Swarm) ->
     agree(swarm)
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("daemon", [True, False], ids=["with p2pd", "without p2pd"])
 def test_a_suspended_node_rejoins_when_it_is_resumed(swarm: Swarm, daemon: bool) -> None:
     a, victim = swarm.nodes["a"], node(swarm, "c")
@@ -266,6 +268,7 @@ def test_a_killed_p2pd_is_started_again(swarm: Swarm) -> None:
     agree(swarm)
 
 
+@pytest.mark.long
 def test_a_killed_trainer_is_started_again(swarm: Swarm) -> None:
     victim = node(swarm, "c")
     before = victim.trainer()
@@ -381,6 +384,7 @@ def test_sigterm_while_averaging_shuts_the_node_down_cleanly(swarm: Swarm) -> No
     agree(swarm)
 
 
+@pytest.mark.long
 def test_repeated_signals_do_not_break_the_shutdown(swarm: Swarm) -> None:
     """Whoever presses Ctrl-C again, because leaving takes a second or two, must not break the leaving."""
     victim = node(swarm, "d")

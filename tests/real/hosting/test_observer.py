@@ -16,6 +16,7 @@ from ..harness import LEAVE, Process, Swarm, disagreements, place, small_manifes
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
+@pytest.mark.long
 def test_the_observer_restarts_after_sigterm(tmp_path):
     def logged(kind):
         return [event for event in read_events(host.state / "observer" / "events.jsonl") if event["event"] == kind]

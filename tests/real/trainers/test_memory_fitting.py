@@ -23,6 +23,7 @@ from .processes import child_with, run, start, until
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
+@pytest.mark.long
 def test_a_trainer_says_what_it_chose_and_why_it_did_not_compile(tmp_path, monkeypatch):
     child_with("def compile(*_, **__): raise OSError('no compiler')\ntorch.compile = compile", tmp_path, monkeypatch)
     model = ModelConfig.from_table({"width": 32, "heads": 2, "ffn": 64, "layers": 8, "context": 256})

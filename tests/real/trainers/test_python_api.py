@@ -123,6 +123,7 @@ def test_peers_learn_and_end_with_the_same_weights(lab, dtype, options):  # noqa
     assert len(set(seen)) == len(seen) > 500
 
 
+@pytest.mark.long
 def test_ordinary_mistakes_are_reported_and_the_page_shows_the_loop(lab):  # noqa: F811
     base, loaded = WithCopy(), {}
     marks = {"averaged": "ema", "local": "own", "share_frozen": False}

@@ -507,6 +507,7 @@ def test_a_roster_that_gives_one_reducer_too_many_partitions_is_refused(monkeypa
     assert [name for _, name, _ in swarm.named("void") if name in HONEST] == []
 
 
+@pytest.mark.long
 def test_uniformly_slow_links_get_at_most_half_of_the_members_dropped() -> None:
     """Two of ten die, and the others are late, most of all in turns: that is the links, and nobody's fault."""
     rate, names = 60e3, [f"p{i}" for i in range(10)]
@@ -542,6 +543,7 @@ def test_uniformly_slow_links_get_at_most_half_of_the_members_dropped() -> None:
     assert min(counts) >= 4, "at most half of the others were left out"
 
 
+@pytest.mark.long
 def test_a_reassignment_that_gives_one_reducer_too_many_partitions_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     names = [*HONEST, HOSTILE, "p4"]
     swarm = Swarm(manifest(parameters=100 * 128, budget={"rounds": 40}, round={"quorum": 3}), seed=1)

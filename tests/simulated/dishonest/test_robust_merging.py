@@ -84,8 +84,7 @@ def test_status_names_an_offender_from_the_commit_log():
     assert "sim-p2: heavily in " in render(snapshot, 0.0).renderables[-1].plain
 
 
-@pytest.mark.long_after(1)
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("rules", [{}, {"fragments": 2, "overlap": 15}])
 def test_groups_share_the_step_and_a_joiner_and_a_restart_keep_up(rules):
     rounds = 70 // rules.get("fragments", 1)

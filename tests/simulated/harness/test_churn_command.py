@@ -135,6 +135,7 @@ def dies(args: argparse.Namespace, seed: int) -> churn.Result:
     return churn.simulate(args, seed)
 
 
+@pytest.mark.long
 def test_seeds_of_a_killed_worker_are_reported_and_run_on_the_next_call(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -263,6 +264,7 @@ def test_an_unrelated_output_file_is_not_overwritten(
     assert file.read_bytes() == content
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("jobs", "number"), [("1", signal.SIGTERM), ("2", signal.SIGINT)])
 def test_a_signal_ends_the_command_without_waiting_for_running_seeds(jobs: str, number: int, tmp_path: Path) -> None:
     """Seed 0 has one peer, and is done at once; the others have hundreds, and would take many minutes."""

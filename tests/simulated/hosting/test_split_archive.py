@@ -49,6 +49,7 @@ def test_the_smaller_side_keeps_its_chain_until_the_sides_meet(anchors):
     split(lambda swarm, cut, theirs: cut.heal(), anchors=anchors)
 
 
+@pytest.mark.long
 def test_it_continues_the_archives_chain_once_the_larger_side_has_gone():
     split(lambda swarm, cut, theirs: [swarm.crash(name) for name in LEFT])
 

@@ -348,7 +348,7 @@ def test_a_roster_needs_a_genuine_badge_for_every_member():
     assert not manifest().admits_member(first), "released nodes would reject a badge in a run without tickets"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_tickets_end_under_churn():
     assert churn.main(["--protocol", "3", "--tickets", "--peers", "5", "--rounds", "20", "--seeds", "1..2"]) == 0
 

@@ -579,6 +579,7 @@ def test_a_request_during_a_checkpoint_write_protects_the_log_from_pruning() -> 
     assert kept <= asked
 
 
+@pytest.mark.long
 def test_a_slow_disk_delays_only_its_own_peer() -> None:
     """It says so, and takes part again and again."""
     swarm = Swarm(manifest(state={"checkpoint_every": 4}, budget={"rounds": 10**6}))
@@ -626,6 +627,7 @@ def test_catch_up_downloads_the_next_commit_while_it_applies_one() -> None:
     print(f"contributed {back[0] - 60:.0f} s after it came back")
 
 
+@pytest.mark.long
 def test_stopping_a_peer_interrupts_its_download_and_keeps_the_pieces() -> None:
     """Ctrl-C in the middle of a download of minutes took as long as that, and heard no second signal."""
     state = {"chunk": 8192, "checkpoint_every": 2}

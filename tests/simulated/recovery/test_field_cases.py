@@ -237,6 +237,7 @@ def test_a_state_download_slows_rounds_only_by_a_bounded_factor(monkeypatch: pyt
     assert came[0] - 70.7 < 10
 
 
+@pytest.mark.long
 def test_peers_with_unequal_speeds_and_distant_start_times_train_together() -> None:
     swarm = Swarm(manifest(budget={"rounds": 10**6}, round={"quorum": 1}), steps={"slow": 0.4, "fast": 0.1})
     swarm.add("slow")

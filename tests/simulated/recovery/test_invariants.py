@@ -101,7 +101,7 @@ def test_an_invitation_that_arrives_while_its_base_commit_is_applied_is_kept() -
         assert (peer._call_state.take_invitation() is not None) == kept
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_peer_without_samples_gets_into_a_roster_within_bounded_rounds() -> None:
     """With a few tokens, and nothing to make more of them with, it comes behind all others who wait for a place."""
     swarm = build(16, round={"max_group": 3, "inner_steps": 4, "first_lease": 32}, budget={"rounds": 40})
@@ -330,7 +330,7 @@ def test_a_peer_reports_a_missing_quorum_while_it_still_has_samples() -> None:
     assert not any("reason" in fields for fields in after)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_peer_that_receives_no_reports_does_not_claim_a_missing_quorum() -> None:
     """Reports go to those who may lead, so most peers hear none; with T of a second they wait for them longest."""
     swarm = build(8, seed=7, budget={"rounds": 10**6}, round={"quorum": 4, "silence": 1.0})

@@ -264,6 +264,7 @@ def test_a_member_that_keeps_calling_rounds_for_leases_does_not_stall_the_run(li
     assert sum(seal.leases for seal in seals) < 60
 
 
+@pytest.mark.long
 def test_a_coordinator_that_the_others_have_penalised_does_not_keep_refusing_their_calls_as_out_of_turn():
     swarm = elastic_swarm([0.3] * 4, nodes=4, rules={"quorum": 2})
     assert swarm.manifest.round.contributors > 1

@@ -275,6 +275,7 @@ def with_slow_link(name, peers):
     return swarm
 
 
+@pytest.mark.long
 def test_a_slow_member_gets_the_seal_from_another_if_the_coordinator_has_left(monkeypatch):
     swarm, offer_seal = with_slow_link("p3", 4), RoundRunner.offer_seal
 
@@ -295,6 +296,7 @@ def test_a_slow_member_gets_the_seal_from_another_if_the_coordinator_has_left(mo
     play(swarm, main())
 
 
+@pytest.mark.long
 def test_a_slow_member_has_most_averages_when_its_round_commits(monkeypatch):
     swarm, committed, missing = with_slow_link("p3", 4), Round.committed, []
     swarm.hosts["p3"].bandwidth(upload=16_000, download=60_000)

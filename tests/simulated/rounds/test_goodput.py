@@ -48,6 +48,7 @@ def downloading_for(share):
     return replace(USUAL, down=size / (share * period))
 
 
+@pytest.mark.long
 def test_a_roster_without_late_members_is_not_rejected():
     late = downloading_for(0.9)
     assert violations(trial_of([USUAL, USUAL, USUAL, late, late, late]), "aborted", "penalised") == []
@@ -131,6 +132,7 @@ def first_round_seconds(cards, *, has_helper):
     return swarm.committed_at[hash_of(first)] - swarm.sealed_at[hash_of(first.seal)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("has_helper", "most"), [(True, 75), (False, 90)], ids=["it contributes", "it also reduces"])
 def test_a_link_that_proves_slow_does_not_set_the_length_of_the_first_round(has_helper, most, monkeypatch):
     monkeypatch.setattr(uplink_probe, "TRIES", 0)
@@ -154,6 +156,7 @@ def test_a_link_that_is_little_slower_than_the_others_delivers_all_of_its_first_
     assert contributed(first.seal, first.chunks, trial.swarm.layout) == [1.0] * 4
 
 
+@pytest.mark.long
 def test_an_open_port_whose_uplink_just_fits_into_a_round_does_not_coordinate():
     trial = trial_of([USUAL] * 4 + [replace(USUAL, up=15 * MBIT, is_open=True)])
     assert violations(trial, "penalised") == []

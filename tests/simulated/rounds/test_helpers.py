@@ -92,6 +92,7 @@ def test_a_server_that_is_slower_than_it_states_delays_one_round():
     assert max(seconds[1:]) < 1.15 * ALONE
 
 
+@pytest.mark.long
 def test_a_server_keeps_its_share_although_it_waits_for_slow_members():
     swarm = homes(relay=20, helps=True, slow=1, rules={"inner_steps": 40, "overlap": 40})
     rounds(swarm, 3)

@@ -38,6 +38,7 @@ def test_open_ports_do_not_slow_the_rounds(ports, relay, punches, rules):
     assert told(swarm, "void") == []
 
 
+@pytest.mark.long
 def test_an_open_port_relieves_a_slow_relay():
     without, with_one = (homes(6, ports, relay=2) for ports in (0, 1))
     assert rounds(with_one, 2)[-1] < 0.7 * rounds(without, 2)[-1]
@@ -156,6 +157,7 @@ def test_a_round_that_is_called_far_too_early_is_not_committed():
     assert all(sorted(member.steps for member in body.seal.members)[1] >= 40 for body in swarm.bodies())
 
 
+@pytest.mark.long
 def test_a_slow_member_recovers_from_one_late_portion():
     trial = trial_of("--peers 5 --planned 5 --open 5 --averaging 30 --rounds 12")
     swarm, host, stated = trial.swarm, trial.swarm.hosts["p0"], []

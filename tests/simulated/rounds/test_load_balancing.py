@@ -125,6 +125,7 @@ def test_partitions_follow_unequal_link_rates_and_rounds_get_shorter() -> None:
     assert swarm.named("refused") == []
 
 
+@pytest.mark.long
 def test_equal_links_get_equal_partitions() -> None:
     swarm = Links({"p0": SLOW, "p1": SLOW, "p2": SLOW, "p3": SLOW}, rounds=4)
     swarm.play()
@@ -158,6 +159,7 @@ def test_fast_links_are_not_measured() -> None:
     assert swarm.named("probe") == []
 
 
+@pytest.mark.long
 def test_an_overstated_link_rate_slows_rounds_only_within_the_bound() -> None:
     """Twice the time of equal parts, since nobody counts as more than twice the median; and no round is void."""
     swarm = Links({"p0": SLOW, "p1": SLOW, "p2": SLOW, "p3": SLOW}, rounds=5, claims=1e15)
@@ -183,7 +185,7 @@ def test_an_understated_link_rate_only_extends_the_round_deadline() -> None:
         assert body.seal.deadline <= 8 + 4 * equal_parts(3, 16e3) * 1.02
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("whose", ["p0", "p1"])
 def test_partitions_adapt_when_a_link_slows_down(whose: str) -> None:
     """To a quarter, the fast one or a slow one, after three rounds: parts and statements are right again from the

@@ -49,7 +49,7 @@ def test_it_coordinates_most_rounds_if_it_reaches_everybody():
     assert 2 * sum(seal.coordinator == "sim-p4" for seal in seals) > len(seals)
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("height", [9, 5], ids=["in the turn of another", "in its turn"])
 def test_nobody_is_left_out_after_the_relay_has_died(height):
     swarm = swarm_with_one_port()

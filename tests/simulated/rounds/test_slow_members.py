@@ -154,6 +154,7 @@ def test_false_receipts_do_not_choose_the_rates_that_others_state(monkeypatch):
     assert swarm.named("refused") == []
 
 
+@pytest.mark.long
 def test_a_member_is_slow_only_while_its_link_is():
     swarm = shaped((LINK, LINK))
 
