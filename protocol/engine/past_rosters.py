@@ -27,7 +27,7 @@ from atoll.protocol.base.refusal_log import Refusals
 from atoll.protocol.diloco.robust import counted_within
 from atoll.protocol.diloco.round_schedule import Schedule
 from atoll.protocol.membership.seats import ROTATION
-from atoll.protocol.rules.counting.budget import STRETCH, has_passed, stretch_of, tokens_left
+from atoll.protocol.rules.counting.budget import STRETCH, has_passed, steps_per_round, stretch_of, tokens_left
 from atoll.protocol.rules.counting.contributions import averaged_of
 from atoll.protocol.rules.counting.work import OPEN_SPEED, Work, token_multiple, work_of
 from atoll.protocol.rules.manifest import Manifest
@@ -103,6 +103,8 @@ class PastRosters:
         """For each of the last commits, each member's share clipped beyond the expected noise, or 1 if it rode free."""
         self._suspects: set[str] = set()
         """The members whose tokens are not believed, because they were clipped heavily or rode free."""
+        self._steps_per_round = 0.0
+        """The median member's steps for the planned tokens of a round, by the last commit that averaged."""
         self._disbelieved = 0.0
         """The tokens that the chain counts and this process does not: those of suspects, and beyond a peer's multiple.
         It stays 0 with a budget by tokens, as in a hosted run."""
@@ -348,6 +350,7 @@ class PastRosters:
         work = dict(zip((member.peer for member in members), work_of(body, manifest), strict=True))
         self._note_speeds(self._whole_rounds_in(work))
         self._work = work
+        self._steps_per_round = steps_per_round(body, manifest)
         self._on_time = {member.peer for member in members if member.steps}
         slow = (members[number] for number in body.seal.slow)
         self._slow = {member.peer: max(member.steps, 1) for member in slow if member.weight}
@@ -394,7 +397,8 @@ class PastRosters:
         if self._manifest.protocol < 5 or self._context.replica is None:
             return 1.0  # Older runs keep the size of their rounds.
         position = self._context.replica.position
-        return stretch_of(position.head.outer_step, position.tokens - self._disbelieved, self._manifest)
+        tokens = position.tokens - self._disbelieved
+        return stretch_of(position.head.outer_step, tokens, self._manifest, self._steps_per_round)
 
     @property
     def can_wait(self) -> bool:

@@ -25,6 +25,8 @@ STRETCH = 0.6, 1.5
 """The smallest and the largest factor on a round's planned tokens that may bring the run back to its budget."""
 LAST_STRETCH = 0.05, 2.0
 """The same for the last round that trains. The range is wider, since no later round can make up for this one."""
+SKIPPING_STRETCH = 2 * STRETCH[0]
+"""The factor for a round that is meant to skip one. Each of its two outer steps gets the tokens of a shortest round."""
 NEARLY_DONE = Fraction(1, 50)
 """The most of its budget that a run may leave untrained by skipping its last round."""
 
@@ -86,11 +88,20 @@ def has_passed(body: Body, every: int, manifest: Manifest) -> bool:
     return body.outer_step // every > before // every
 
 
-def stretch_of(outer_step: int, tokens: float, manifest: Manifest) -> float:
+def steps_per_round(body: Body, manifest: Manifest) -> float:
+    """Return the median member's steps in a round with the planned tokens, judging by a commit that averaged."""
+    median_steps = median_high([member.steps for member in contributors_of(body)] or [0])
+    return median_steps * manifest.round.every / manifest.round.fragments / max(sum(credited(body, manifest)), 1)
+
+
+def stretch_of(outer_step: int, tokens: float, manifest: Manifest, usual_steps: float = 0.0) -> float:
     """Return the factor on the next round's tokens that makes up for those that earlier rounds lacked or added.
 
     If five rounds have counted the tokens of 4.75, the next one gets 1.25 times its planned tokens. In an elastic run
     it gets 1.125 unless it is the last, so that long and short rounds do not alternate.
+
+    An elastic run that is a whole round ahead makes the next one long enough to skip a round, if ``usual_steps`` from
+    :func:`steps_per_round` allow that. Slow links may not permit shorter rounds, and the run would then stay ahead.
     """
     start = manifest.start
     fragments = manifest.round.fragments
@@ -104,6 +115,10 @@ def stretch_of(outer_step: int, tokens: float, manifest: Manifest) -> float:
     smallest, largest = LAST_STRETCH if is_last else STRETCH
     missing = planned_rounds - counted_rounds
     if manifest.is_elastic and not is_last:
+        rounds_left = (manifest.regular_steps - outer_step) / fragments + missing
+        can_skip = SKIPPING_STRETCH * usual_steps > manifest.round.inner_steps + 1
+        if missing <= -1 and can_skip and rounds_left > 2 * SKIPPING_STRETCH:
+            return SKIPPING_STRETCH
         missing /= 2
     return min(max(1 + missing, smallest), largest)
 

@@ -6,7 +6,7 @@ import pytest
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.rules.attestation import Mark
 from atoll.protocol.rules.commits import check_body
-from atoll.protocol.rules.counting.budget import has_passed, stretch_of, tokens_left
+from atoll.protocol.rules.counting.budget import has_passed, steps_per_round, stretch_of, tokens_left
 from atoll.protocol.rules.counting.work import Work, credited, work_of
 
 from .counted_runs import EVERY, ROUNDS, commit, run_of
@@ -142,6 +142,24 @@ def test_a_budget_of_steps_passes_only_the_step_that_it_takes(has_chunks, passed
 )
 def test_the_next_round_makes_up_for_the_last_ones(fragments, step, tokens, stretch):
     assert stretch_of(step, tokens, run_of(fragments)) == pytest.approx(stretch)
+
+
+@pytest.mark.parametrize("fragments", [1, 2])
+@pytest.mark.parametrize(
+    ("rounds", "ahead", "steps", "stretch"),
+    [
+        pytest.param(5, 1.5, 50, 1.2, id="it skips"),
+        pytest.param(5, 0.5, 50, 0.75, id="less than a round ahead"),
+        pytest.param(5, 1.5, 30, 0.6, id="too few steps to skip"),
+        pytest.param(17, 1.5, 50, 0.6, id="too little of the budget left"),
+    ],
+)
+def test_a_run_that_is_a_round_ahead_trains_one_that_can_skip(fragments, rounds, ahead, steps, stretch):
+    run = run_of(fragments, rules={"inner_steps": 50})
+    usual_steps = steps_per_round(commit(run, [100] * 4, steps=[steps] * 4), run)
+    assert usual_steps == pytest.approx(steps)
+    tokens = (rounds + ahead - (fragments - 1) / (2 * fragments)) * EVERY
+    assert stretch_of(rounds * fragments, tokens, run, usual_steps) == pytest.approx(stretch)
 
 
 def test_a_run_that_cannot_skip_outer_steps_makes_up_for_everything_at_once():
