@@ -117,7 +117,7 @@ class RoundTrigger:
             return None
         live = self._peer_progress.live()
         due = self._due_round(live)
-        if self.is_cut_off() and self._is_our_turn():
+        if self.is_cut_off() and not self._earlier_callers():
             self._election.pass_turn()
         if due is None or not self._leads(live):
             return None
@@ -267,12 +267,17 @@ class RoundTrigger:
         return isinstance(self._schedule, StageSchedule) or self._rules.contributors > 1
 
     def _has_idle_outsider(self, live: dict[PeerId, Report]) -> bool:
-        """Return whether a live peer needs samples and was not in the last roster, although we were."""
+        """Return whether we should call for a peer without samples that the first candidate may not hear.
+
+        Only the second candidate does so, and not after two rounds for leases. Each candidate has its own pauses, so
+        one peer that misses those rounds would otherwise cause many.
+        """
         members = {member.peer for member in self._rosters.members}
-        if not (self._manifest.trains_through and self._me in members):
+        if not (self._manifest.trains_through and self._me in members) or self._election.lease_rounds > 1:
             return False
         now = self._transport.now()
-        return any(not live[peer].leased and self.may_call_for(peer, now) for peer in live if peer not in members)
+        outsiders = [peer for peer in live if peer not in members and not live[peer].leased]
+        return any(self.may_call_for(peer, now) for peer in outsiders) and len(self._earlier_callers()) == 1
 
     def _is_narrow(self, live: dict[PeerId, Report]) -> bool:
         """Return whether a round of these peers would omit half of the recent contributors. Members would object."""
@@ -345,9 +350,9 @@ class RoundTrigger:
         is_much = 2 * lost >= len(members) or (lost >= 2 and 3 * lost >= len(self._election.ordered()))
         return self._me in members and is_much and len(self._peer_progress.live()) > 1
 
-    def _is_our_turn(self) -> bool:
+    def _earlier_callers(self) -> list[PeerId]:
         ahead = takewhile(lambda peer: peer != self._me, self._election.ordered())
-        return not any(map(self._may_still_call, ahead))
+        return list(filter(self._may_still_call, ahead))
 
     def _is_out_of_touch(self, peer: PeerId) -> bool:
         return self._messenger.silent_for(peer, float("-inf")) > self._silence or self._messenger.is_undialable(peer)

@@ -186,14 +186,20 @@ class Fetcher(Planner):
 
         collect = partial(self._downloader.collect, delays=delays, is_new=is_new, holders=partial(self._holders, body))
         first = await collect(pieces, donors, deliver, until=self._first_forerunner)
-        if first is not None and not await trail(self._downloader, first, missing(), deliver):
-            self._not_fetching.add(first.peer)
+        if first is not None:
+            if not await trail(self._downloader, first, missing(), deliver, partial(self._is_needed, first, body)):
+                self._not_fetching.add(first.peer)
             await collect(missing(), donors, deliver)
         self.unfinished = {}
         return [found[index] for index in range(len(body.chunks))]
 
     def _first_forerunner(self, donors: Sequence[PeerId]) -> Forerunner | None:
         return next((first for first in self._forerunners(donors) if first.peer not in self._not_fetching), None)
+
+    def _is_needed(self, forerunner: Forerunner, body: Body) -> bool:
+        """Return whether the other peers that have a commit are still too slow to serve it."""
+        holders = [peer for peer in self._holders(body) if peer != forerunner.peer]
+        return not holders or bool(self._forerunners(holders))
 
     def _sparing_slow_uplinks(self, body: Body, size: int) -> dict[PeerId, float]:
         """Return delays for a commit's members with slow uplinks, which need them for their next contributions."""

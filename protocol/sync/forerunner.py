@@ -26,9 +26,13 @@ class Forerunner(NamedTuple):
 
 
 async def trail(
-    downloader: Downloader, forerunner: Forerunner, pieces: Sequence[Piece], deliver: Callable[[int, bytes], None]
+    downloader: Downloader,
+    forerunner: Forerunner,
+    pieces: Sequence[Piece],
+    deliver: Callable[[int, bytes], None],
+    is_needed: Callable[[], bool],
 ) -> bool:
-    """Fetch pieces from a forerunner as it gets them, and return whether all have arrived.
+    """Fetch pieces from a forerunner as it gets them, while it ``is_needed``. Return whether it has kept up.
 
     Nothing shows in advance that it is downloading. It is therefore given up once it has delivered nothing for a
     failure timeout, or is that far behind its ``rate``.
@@ -36,7 +40,7 @@ async def trail(
     now, silence = downloader.transport.now, downloader.silence
     on_time_until = delivered_at = now()
     missing = list(pieces)
-    while missing:
+    while missing and is_needed():
         seconds_left = min(delivered_at, on_time_until) + silence - now()
         if seconds_left <= 0:
             return False
