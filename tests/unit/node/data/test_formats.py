@@ -334,7 +334,8 @@ def test_conversations_without_a_template_are_refused(tmp_path, tokenizer):
     ],
 )
 def test_a_template_is_sandboxed_and_bounded(tokenizer, monkeypatch, text, message):
-    monkeypatch.setattr(templates, "MAX_SECONDS", 1.0)
+    if "took more" in message:  # On a slow machine, the other templates can take a second too.
+        monkeypatch.setattr(templates, "MAX_SECONDS", 1.0)
     with pytest.raises(DataError, match=message):
         chat_prompt(tokenizer, CHAT[:1], config(chat_template=text))
 
