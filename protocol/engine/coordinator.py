@@ -390,6 +390,7 @@ class Coordinator:
         return has_stopped or self._is_doubtful(peer)
 
     def _is_doubtful(self, peer: PeerId) -> bool:
+        """Return whether a peer is slow, has passed its turn, or has ignored invitations before."""
         return peer in self._election.slow or peer in self._election.voids or self._penalties.has(peer, Role.MEMBER)
 
     def _blame_unanswered(self, calling: Calling, heard_after: float) -> None:

@@ -98,7 +98,7 @@ class RoundTrigger:
         self.quorum_since: float | None = None
         """The time since which a regular round has been due on this base, and not held back for missing peers."""
         self._starved_since: float | None = None
-        """The time since which a lease-only round has been due that this peer would take over."""
+        """The time since which a lease-only round has been due, if this peer would call it in another's place."""
         self.alone_since = core.transport.now()
         """The time since which no other peer has been live at our head."""
         self._looking_since: float | None = None
