@@ -161,6 +161,7 @@ async def exchange(
     course: Course | None = None,
     notary: Notary | None = None,
     gate: Callable[[int], Awaitable[None]] | None = None,
+    on_keep_alive: Callable[[], None] = lambda: None,
 ) -> None:
     """Run the member's side of a reduce stream: send our chunks of a partition and receive its averages.
 
@@ -181,6 +182,7 @@ async def exchange(
         course: The order of the partition, if the round has slow members.
         notary: Signs the contributions and verifies the averages, in a run with ``round.check``.
         gate: Awaited with each position before its contribution is sent.
+        on_keep_alive: Called whenever the reducer says that its next average is not finished yet.
 
     Raises:
         StreamClosed: The stream broke.
@@ -254,6 +256,7 @@ async def exchange(
                 async with asyncio.timeout(silence if progress.whole else None):
                     frame = await stream.receive_view(limit)
                     while len(frame) == 1 and frame[0] == ALIVE:
+                        on_keep_alive()
                         frame = await stream.receive_view(limit)
             except TimeoutError:
                 raise PeerSlow(f"all averages of a part, and no end in {silence:.1f} s") from None

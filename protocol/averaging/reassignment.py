@@ -67,6 +67,8 @@ class Reassignment(RoundState, ABC):
         """The partitions that this peer reduces, by key."""
         self._progress: dict[tuple[int, int], float] = {}
         """Per partition, the time of its latest average."""
+        self._kept_alive_at: dict[Part, float] = {}
+        """Per partition, the time of the latest keep-alive on its stream."""
         self.faulty: dict[PeerId, None] = {}
         """Reducers that this peer itself saw fail, regardless of what others report."""
 
@@ -96,12 +98,30 @@ class Reassignment(RoundState, ABC):
         A reducer may wait one failure timeout for a member, plus twice a chunk's transfer time, and the spare time for
         slow members. Waiting much longer would leave another reducer no time to average the partition again.
         """
-        member_count = len(self.members)
-        codec = self.around.replica.codec
-        sizes = [codec.encoded_size(self._chunks.size(index)) for index in chunks_of(part)]
-        whole_partition = transfer_seconds(sum(sizes), member_count, self.times.rate)
-        one_chunk = chunk_seconds(max(sizes, default=0), member_count, self.times.rate)
-        return waits.REDUCER(self.silence) + max(whole_partition, 3 * one_chunk) + self.times.spare
+        whole_partition = transfer_seconds(sum(self._sizes(part)), len(self.members), self.times.rate)
+        return waits.REDUCER(self.silence) + max(whole_partition, self._time_for_chunk(part)) + self.times.spare
+
+    def _sizes(self, part: Part) -> list[int]:
+        return [self.around.replica.codec.encoded_size(self._chunks.size(index)) for index in chunks_of(part)]
+
+    def _time_for_chunk(self, part: Part) -> float:
+        """Return the seconds that one chunk may take to reach its reducer and return: three times the ideal."""
+        return 3 * chunk_seconds(max(self._sizes(part), default=0), len(self.members), self.times.rate)
+
+    def _note_keep_alive(self, part: Part) -> None:
+        self._kept_alive_at[part] = self.around.transport.now()
+
+    def _is_clogged(self, part: Part) -> bool:
+        """Return whether a partition's stream has brought no whole frame, although one is overdue.
+
+        A reducer that waits for a member sends keep-alives, so its own link must be the cause. Such a link still passes
+        pings and a few bytes, and its reducer is therefore never silent.
+        """
+        if part.reducer == self.me or self.me in self._maybe_slow:
+            return False
+        average_at = self._progress.get((part.first, part.count), self.started)
+        frame_at = max(average_at, self._kept_alive_at.get(part, self.started), self._running_since())
+        return self.around.transport.now() - frame_at > waits.SUSPICIOUS(self.silence) + self._time_for_chunk(part)
 
     def _late_parts(self) -> list[Part]:
         """Return the partitions that progress so slowly that no other reducer could finish them in time.
@@ -118,7 +138,8 @@ class Reassignment(RoundState, ABC):
         arrived = {part: sum(self.chunks[index] is not None for index in chunks_of(part)) for part in self.seal.parts}
         are_most_done = 2 * sum(count == part.count for part, count in arrived.items()) > len(arrived)
         start = began + waits.PARTITION_START(self.silence)
-        if are_most_done and self.around.manifest.trains_through:
+        are_stragglers = are_most_done and self.around.manifest.trains_through
+        if are_stragglers:
             # A reducer waits for late and for slow members at the same time, so only the longer wait can excuse it.
             # Half of the spare time is part of the time that it allows late members for their chunks.
             longest_wait = max(self.times.ideal + self.times.spare, self.silence + self.times.spare / 2)
@@ -128,7 +149,7 @@ class Reassignment(RoundState, ABC):
             next_due = start + allowed * (count + 1) / part.count
             if are_most_done and 2 * count < part.count and self._is_unmeasured(part.reducer):
                 next_due = began + self.silence  # Its partition was sized by a guess, which has proved far too high.
-            if count < part.count and now > next_due:
+            if count < part.count and (now > next_due or (are_stragglers and self._is_clogged(part))):
                 late.append(part)
         if len(late) > 1 and 2 * len(late) > len(self.seal.parts):
             return []

@@ -19,6 +19,7 @@ Where the result is ignored, only that timer is wanted. See docs/spec/protocol.m
 from __future__ import annotations
 
 import math
+from collections.abc import Container
 from enum import Enum
 from itertools import takewhile
 from statistics import median_low
@@ -455,9 +456,9 @@ class RoundTrigger:
         if may_matter and report.head == self._context.head:
             self._context.agenda.wake.set()
 
-    def note_round(self, seconds: float, ideal: float) -> None:
-        """Record the ``seconds`` that a round took to average, and its ``ideal`` transfer time."""
-        self._late_peers.note_round(seconds, ideal)
+    def note_round(self, seconds: float, ideal: float, stragglers: Container[PeerId] = ()) -> None:
+        """Record the ``seconds`` that a round took, its ``ideal`` transfer time, and the reducers that held it up."""
+        self._late_peers.note_round(seconds, ideal, stragglers)
 
     def note_abort(self) -> None:
         """Give the next candidate a moment to call. The time to take over may have run out during the aborted round."""

@@ -56,6 +56,8 @@ class LatePeers:
         self._reached = context.agenda.reached
         self._round_seconds = 0.0
         """The duration of the last round that averaged with this peer."""
+        self._stragglers: Container[PeerId] = ()
+        """The reducers that have held up that round. The next one does not wait for them again."""
         self._asked_at = float("-inf")
         """When this peer last asked the late peers for a sign of life."""
         self._awaited: list[PeerId] = []
@@ -68,8 +70,9 @@ class LatePeers:
         self._not_gaining: set[PeerId] = set()
         """The peers that have advanced during the last outer step, but no more than the run has."""
 
-    def note_round(self, seconds: float, ideal: float) -> None:
-        """Record the ``seconds`` that a round took to average, and its ``ideal`` transfer time."""
+    def note_round(self, seconds: float, ideal: float, stragglers: Container[PeerId] = ()) -> None:
+        """Record the ``seconds`` that a round took, its ``ideal`` transfer time, and the reducers that held it up."""
+        self._stragglers = stragglers
         self._round_seconds = min(seconds, LONGEST_TRANSFER * ideal)
 
     def note_head(self) -> None:
@@ -103,7 +106,8 @@ class LatePeers:
         now = context.transport.now()
         if self._due_at is None:
             # A peer that turns up later does not prolong the wait. If it misses this round, the next one waits for it.
-            self._awaited = list(context.directory.recent(self._messenger.unreachable()))
+            recent = context.directory.recent(self._messenger.unreachable())
+            self._awaited = [peer for peer in recent if peer not in self._stragglers]
             self._due_at = now
             self._asked_at = float("-inf")
         had_time_to_answer = now > self._due_at + waits.SLOW_ANSWER(self._silence)
