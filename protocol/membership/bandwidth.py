@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from atoll.protocol.base.rates import UNCAPPED, Caps
@@ -300,8 +300,7 @@ class Rates:
             upload_reading, download_reading = readings
             self._up.read(upload_reading)
             self.has_read |= upload_reading.rate > 0
-            if not self._is_paced_by_others(download_reading):
-                self._down.read(download_reading)
+            self._read_download(download_reading, was_upload_late=upload_reading.is_limit)
         began = ended - account.seconds
         training_seconds = max(began - self._round_ended_at, 0.0)
         self._round_ended_at = ended
@@ -331,15 +330,20 @@ class Rates:
             self._is_surprised = False
             self._surprises = 0
 
-    def _is_paced_by_others(self, download: Reading) -> bool:
-        """Return whether a reading of the download shows only how long this peer has waited for a slower member.
+    def _read_download(self, reading: Reading, *, was_upload_late: bool) -> None:
+        """Take a reading of the download, unless it shows only how long this peer has waited for a slower member.
 
         Hardly any downlink is half as fast as its uplink. Stating such a rate would stretch every wait of the next
         round, so it is believed only if this peer did not keep up, or if it raises a rate that was found that way.
         """
-        is_implausible = 2 * download.rate < self._up.stated
-        raises_stated = 0 < self._down.stated < download.rate
-        return is_implausible and not download.is_limit and not raises_stated
+        is_implausible = 2 * reading.rate < self._up.stated
+        raises_stated = 0 < self._down.stated < reading.rate
+        if is_implausible and not reading.is_limit and not raises_stated:
+            return
+        if is_implausible and was_upload_late:
+            # The whole link has failed, and the stated upload takes that for an accident. So must a first download.
+            reading = replace(reading, is_sure=False)
+        self._down.read(reading)
 
     def _justifies_probe(self, members: int, round_seconds: float, training_seconds: float) -> bool:
         """Return whether better rates could save enough time in rounds like this one."""

@@ -144,7 +144,8 @@ def choose_pace(
     # The round waits for the majority, and for each other member that would hardly delay it.
     majority_seconds = _majority_seconds(links, load, majority, everyone, reducers, routes)
     tolerated_delay = max(
-        _spare_seconds(slack, majority_seconds),
+        # A member that needs all of the window at its stated rate would overrun it.
+        _spare_seconds(slack._replace(window=MARGIN * slack.window), majority_seconds),
         TOLERATED_OF_TRANSFER * majority_seconds,
         TOLERATED_OF_SILENCE * silence,
     )

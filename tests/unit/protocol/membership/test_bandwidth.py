@@ -249,6 +249,16 @@ def test_which_download_is_stated_beside_an_upload_of_10_mb(before, reached, is_
     assert rates.download == after
 
 
+@pytest.mark.parametrize(("rounds", "stated"), [(1, 0), (2, MB / 10)], ids=["an accident", "confirmed"])
+def test_a_first_download_during_a_collapse_of_the_whole_link_needs_a_second_reading(rounds, stated) -> None:
+    rates = Rates(0.0)
+    rates.begin(10 * MB)
+    late = Reading(MB / 10, is_sure=True, is_limit=True)
+    for _ in range(rounds):
+        rates.round(account([0, 0, 0], 10.0, MB / 10), 100.0, (late, late))
+    assert rates.download == stated
+
+
 def upload_after(rates, readings):
     """Return the stated upload after rounds with these kinds and rates."""
     whole = account([1e6, 1e6], 1.0, 1e6)

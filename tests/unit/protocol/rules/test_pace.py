@@ -14,7 +14,7 @@ from atoll.protocol.rules.attestation import expected_members
 from atoll.protocol.rules.commits import check_seal
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.pace import Slack, check_pace, course_of
+from atoll.protocol.rules.pace import Load, Slack, check_pace, course_of
 from atoll.protocol.rules.round_times import times_of
 from atoll.protocol.wire.messages import GENESIS, Limit, Member, Pace, Portion, Seal, decode, encode
 
@@ -241,3 +241,11 @@ def test_no_link_sets_the_pace_of_a_round_that_mostly_waits_for_a_slow_member(wi
     rates = {0: FAST, 1: FAST, 2: FAST / 2}
     assert list(seal.slow) == [3]
     assert _pacer(seal, rates, transfer_seconds=6.0, period=30.0) == (seal.members[2].peer if is_named else None)
+
+
+@pytest.mark.parametrize(("share_needed", "slow"), [(0.85, []), (0.97, [3])])
+def test_a_member_that_would_need_all_of_the_window_gets_a_portion(share_needed, slow):
+    run, upload = new_run(), FAST / 20
+    load = Load.of(run.layout.wire(0), run.codec.format, [])
+    window = load.contribution / upload / share_needed
+    assert list(sealed(FAST, FAST, FAST, upload, slack=Slack(window, 0, window), run=run).slow) == slow
