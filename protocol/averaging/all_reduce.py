@@ -132,6 +132,8 @@ class Progress:
     """The index just past the partition's last chunk."""
     written: bool = False
     """Whether this member has sent the end frame on the current stream."""
+    awaited_since: float | None = None
+    """Since when the next frame has been awaited. None while this member connects, or is busy with the last one."""
 
     @classmethod
     def of(cls, part: Part) -> Progress:
@@ -161,7 +163,6 @@ async def exchange(
     course: Course | None = None,
     notary: Notary | None = None,
     gate: Callable[[int], Awaitable[None]] | None = None,
-    on_keep_alive: Callable[[], None] = lambda: None,
 ) -> None:
     """Run the member's side of a reduce stream: send our chunks of a partition and receive its averages.
 
@@ -182,7 +183,6 @@ async def exchange(
         course: The order of the partition, if the round has slow members.
         notary: Signs the contributions and verifies the averages, in a run with ``round.check``.
         gate: Awaited with each position before its contribution is sent.
-        on_keep_alive: Called whenever the reducer says that its next average is not finished yet.
 
     Raises:
         StreamClosed: The stream broke.
@@ -250,14 +250,20 @@ async def exchange(
             averaged = check(data, chunk, members, codec, layout.size(chunk), merging)
             return averaged, data, digest
 
+        async def receive() -> memoryview:
+            progress.awaited_since = transport.now()
+            try:
+                return await stream.receive_view(limit)
+            finally:
+                progress.awaited_since = None
+
         while True:
             try:
                 # While averages are missing, the round's leader decides when the reducer has failed.
                 async with asyncio.timeout(silence if progress.whole else None):
-                    frame = await stream.receive_view(limit)
+                    frame = await receive()
                     while len(frame) == 1 and frame[0] == ALIVE:
-                        on_keep_alive()
-                        frame = await stream.receive_view(limit)
+                        frame = await receive()
             except TimeoutError:
                 raise PeerSlow(f"all averages of a part, and no end in {silence:.1f} s") from None
             kind, index = unpack_header(frame, stream)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
@@ -16,6 +17,7 @@ from atoll.protocol.wire.control_messages import Reassign
 from atoll.protocol.wire.messages import Part
 from atoll.protocol.wire.transport import PeerId
 
+from .all_reduce import Progress
 from .reducer import Reducer
 from .roster_builder import rates_of
 from .round_state import RoundState, chunks_of
@@ -67,8 +69,8 @@ class Reassignment(RoundState, ABC):
         """The partitions that this peer reduces, by key."""
         self._progress: dict[tuple[int, int], float] = {}
         """Per partition, the time of its latest average."""
-        self._kept_alive_at: dict[Part, float] = {}
-        """Per partition, the time of the latest keep-alive on its stream."""
+        self._exchanges: dict[asyncio.Task[None], Progress] = {}
+        """The task and the progress of each partition that another peer reduces."""
         self.faulty: dict[PeerId, None] = {}
         """Reducers that this peer itself saw fail, regardless of what others report."""
 
@@ -108,20 +110,20 @@ class Reassignment(RoundState, ABC):
         """Return the seconds that one chunk may take to reach its reducer and return: three times the ideal."""
         return 3 * chunk_seconds(max(self._sizes(part), default=0), len(self.members), self.times.rate)
 
-    def _note_keep_alive(self, part: Part) -> None:
-        self._kept_alive_at[part] = self.around.transport.now()
-
     def _is_clogged(self, part: Part) -> bool:
-        """Return whether a partition's stream has brought no whole frame, although one is overdue.
+        """Return whether the next frame on the open stream from a member's partition is overdue.
 
-        A reducer that waits for a member sends keep-alives, so its own link must be the cause. Such a link still passes
-        pings and a few bytes, and its reducer is therefore never silent.
+        A reducer that waits for a member sends keep-alives, so a link must be the cause. A link that has collapsed
+        still passes pings and a few bytes, and its reducer is therefore never silent.
         """
-        if part.reducer == self.me or self.me in self._maybe_slow:
+        if not self.around.manifest.trains_through or self.me in self._maybe_slow or part.reducer >= len(self.members):
             return False
-        average_at = self._progress.get((part.first, part.count), self.started)
-        frame_at = max(average_at, self._kept_alive_at.get(part, self.started), self._running_since())
-        return self.around.transport.now() - frame_at > waits.SUSPICIOUS(self.silence) + self._time_for_chunk(part)
+        task = self._work.get((part.first, part.count))
+        progress = None if task is None else self._exchanges.get(task)
+        if progress is None or progress.awaited_since is None:
+            return False
+        waited = self.around.transport.now() - max(progress.awaited_since, self._running_since())
+        return waited > waits.SUSPICIOUS(self.silence) + self._time_for_chunk(part)
 
     def _late_parts(self) -> list[Part]:
         """Return the partitions that progress so slowly that no other reducer could finish them in time.
@@ -138,8 +140,7 @@ class Reassignment(RoundState, ABC):
         arrived = {part: sum(self.chunks[index] is not None for index in chunks_of(part)) for part in self.seal.parts}
         are_most_done = 2 * sum(count == part.count for part, count in arrived.items()) > len(arrived)
         start = began + waits.PARTITION_START(self.silence)
-        are_stragglers = are_most_done and self.around.manifest.trains_through
-        if are_stragglers:
+        if are_most_done and self.around.manifest.trains_through:
             # A reducer waits for late and for slow members at the same time, so only the longer wait can excuse it.
             # Half of the spare time is part of the time that it allows late members for their chunks.
             longest_wait = max(self.times.ideal + self.times.spare, self.silence + self.times.spare / 2)
@@ -149,7 +150,7 @@ class Reassignment(RoundState, ABC):
             next_due = start + allowed * (count + 1) / part.count
             if are_most_done and 2 * count < part.count and self._is_unmeasured(part.reducer):
                 next_due = began + self.silence  # Its partition was sized by a guess, which has proved far too high.
-            if count < part.count and (now > next_due or (are_stragglers and self._is_clogged(part))):
+            if count < part.count and (now > next_due or (are_most_done and self._is_clogged(part))):
                 late.append(part)
         if len(late) > 1 and 2 * len(late) > len(self.seal.parts):
             return []
@@ -380,7 +381,8 @@ class Reassignment(RoundState, ABC):
         reducer = self.peers[self._reducer_of[key]]
         self.failed_reducers[reducer] = None
         has_stalled = self.around.transport.now() - self._progress[key] > self.silence
-        if has_stalled and not self._is_only_late(self._reducer_of[key]):
+        is_clogged = self._is_clogged(Part(self._reducer_of[key], *key))
+        if (has_stalled or is_clogged) and not self._is_only_late(self._reducer_of[key]):
             self.faulty[reducer] = None
 
     def _stop_work(self, key: tuple[int, int]) -> None:

@@ -59,8 +59,6 @@ class Round(Reassignment, Voting):
 
     def _set_up(self) -> None:
         super()._set_up()
-        self._exchanges: dict[asyncio.Task[None], Progress] = {}
-        """The task and the progress of each partition that another peer reduces."""
         self._streams: dict[int, Stream] = {}
         """The open reduce streams, by their ``id``."""
         self._sent = 0
@@ -463,7 +461,6 @@ class Round(Reassignment, Voting):
                     course=self._course(part),
                     notary=self._notary,
                     gate=self._gate(part),
-                    on_keep_alive=lambda: self._note_keep_alive(part),
                 )
                 return
             except (PeerMisbehaved, PeerSlow) as error:

@@ -57,7 +57,9 @@ class LatePeers:
         self._round_seconds = 0.0
         """The duration of the last round that averaged with this peer."""
         self._stragglers: Container[PeerId] = ()
-        """The reducers that have held up that round. The next one does not wait for them again."""
+        """The reducers that have held up that round, until its commit is applied."""
+        self._not_awaited: Container[PeerId] = ()
+        """The stragglers of the last outer step. The next round does not wait for them again."""
         self._asked_at = float("-inf")
         """When this peer last asked the late peers for a sign of life."""
         self._awaited: list[PeerId] = []
@@ -88,6 +90,7 @@ class LatePeers:
         self._not_gaining = {
             peer for peer, before in self._noted_heights.items() if 0 < heights.get(peer, 0) - before <= new_commits
         }
+        self._not_awaited, self._stragglers = self._stragglers, ()
         self.forget_lateness()
         self._noted_head = head
         self._noted_heights = heights
@@ -107,7 +110,7 @@ class LatePeers:
         if self._due_at is None:
             # A peer that turns up later does not prolong the wait. If it misses this round, the next one waits for it.
             recent = context.directory.recent(self._messenger.unreachable())
-            self._awaited = [peer for peer in recent if peer not in self._stragglers]
+            self._awaited = [peer for peer in recent if peer not in self._not_awaited]
             self._due_at = now
             self._asked_at = float("-inf")
         had_time_to_answer = now > self._due_at + waits.SLOW_ANSWER(self._silence)

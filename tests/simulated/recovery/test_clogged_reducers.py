@@ -7,10 +7,12 @@ import asyncio
 import pytest
 
 from atoll.protocol.averaging.reducer import Reducer
+from atoll.protocol.engine.conduct.penalties import Role
 from atoll.protocol.engine.trigger.late_peers import LatePeers
 
 from ..support.elastic_swarms import elastic_swarm, play, until
 from ..support.small_swarms import SILENCE
+from ..swarm import round_of
 
 pytestmark = pytest.mark.slow
 
@@ -44,6 +46,10 @@ async def next_commit(swarm):
     return swarm.network.loop.time()
 
 
+def penalised_reducers(swarm):
+    return [peer for name in swarm.steps for peer in swarm.life(name).peer._context.penalties.of(Role.REDUCER)]
+
+
 def five_nodes():
     return elastic_swarm([0.1] * 5, parameters=65536, chunk=4096, bandwidth=640_000)
 
@@ -51,16 +57,33 @@ def five_nodes():
 def test_a_clogged_reducer_is_replaced_within_a_failure_timeout(monkeypatch):
     swarm = five_nodes()
     collapsed = before_a_last_chunk(monkeypatch, swarm, collapse)
-    play(swarm, until(lambda: swarm.named("reassign")))
+
+    async def main():
+        await until(lambda: swarm.named("reassign"))
+        await next_commit(swarm)
+        await asyncio.sleep(0.2)
+        return penalised_reducers(swarm)
+
+    assert len(swarm.network.run(main(), limit=600)) == 4  # Any of the others may coordinate next.
     assert 0 < swarm.named("reassign")[0][0] - collapsed[0] < SILENCE
 
 
-def test_a_reducer_that_sends_keep_alives_keeps_its_partition_for_longer(monkeypatch):
+@pytest.mark.parametrize("is_reset", [False, True], ids=["on one stream", "across a reset"])
+def test_a_reducer_that_sends_keep_alives_keeps_its_partition_for_longer(monkeypatch, is_reset):
     swarm = five_nodes()
-    resumed = before_a_last_chunk(monkeypatch, swarm, lambda _: asyncio.sleep(1.2 * SILENCE))
+
+    async def wait(host):
+        await asyncio.sleep(0.3 * SILENCE)
+        leader = swarm.life(swarm.name_of(list(swarm.seals.values())[-1].coordinator)).peer
+        for stream in list(round_of(leader)._streams.values()):
+            if is_reset and stream.peer == host.peer_id:
+                await stream.close()
+        await asyncio.sleep(0.9 * SILENCE)
+
+    resumed = before_a_last_chunk(monkeypatch, swarm, wait)
 
     async def main():
-        await until(lambda: resumed)
+        await until(lambda: resumed or swarm.named("reassign"))
         await next_commit(swarm)
 
     play(swarm, main())
