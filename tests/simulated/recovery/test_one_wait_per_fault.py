@@ -55,6 +55,23 @@ def test_a_first_candidate_whose_trainer_hangs_lets_the_next_one_call():
     play(swarm, main())
 
 
+def test_a_candidate_whose_trainer_hangs_is_not_waited_for_when_all_have_passed_their_turn():
+    swarm = elastic_swarm([0.3] * 4)
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        await all_at(swarm, 3)
+        await asyncio.sleep(0.1)
+        first, *others = candidates(swarm)
+        swarm.life(first).island.hang()
+        for name in others:
+            swarm.life(name).peer._election.pass_turn()
+        await until(lambda: swarm.life(first).peer._island_control.is_overdue)
+        assert await seconds_to_next_step(swarm) < 1.5 * SILENCE
+
+    play(swarm, main())
+
+
 def test_a_first_candidate_that_hears_only_half_of_the_roster_lets_the_next_one_call():
     swarm, sealed = elastic_swarm([0.3] * 4, rules={"every": 8000}), []
 
