@@ -71,9 +71,11 @@ class HeadTracker:
         return head is not None and self._flights.knows(head, self._context.head)
 
     def holders(self, body: Body) -> list[PeerId]:
-        """Return the peers that claim a head at or above a commit, except for its members with slow uplinks."""
+        """Return the peers whose claimed heads may include a commit, except for its members with slow uplinks."""
         spared = {*slow_uplinks(body.seal.members), *self._context.messenger.unreachable()}
-        claimants = (peer for peer, head in self.claimed.items() if head.height >= body.height)
+        # A lighter head is on another fork, however long that is.
+        heavy = {peer: head for peer, head in self.claimed.items() if head.weight >= body.weight}
+        claimants = (peer for peer, head in heavy.items() if head.height >= body.height)
         return [peer for peer in claimants if peer not in spared and peer not in self.doubts]
 
     def forerunners(self, donors: Sequence[PeerId]) -> list[Forerunner]:

@@ -9,7 +9,7 @@ from atoll.protocol.engine.head_tracker import HeadTracker
 from atoll.protocol.engine.peer_parts.plan_download import having
 from atoll.protocol.membership.backoff import Backoff
 from atoll.protocol.sync.fetcher import Plan
-from atoll.protocol.wire.messages import Head
+from atoll.protocol.wire.messages import Head, Member
 from atoll.protocol.wire.transport import PeerId
 
 PEER = PeerId("somebody")
@@ -79,3 +79,13 @@ def test_only_those_who_say_that_they_have_a_part_of_the_way_answer_for_it() -> 
     plan = Plan(path[0], path[2], None, [], list(offered), path=path, offered=offered)
     assert having(plan, path[1]) == ["far", "there"]
     assert having(plan, path[0]) == ["far"]
+
+
+def test_a_longer_but_lighter_fork_does_not_hold_a_commit() -> None:
+    found = heads()
+    found._context.messenger = SimpleNamespace(unreachable=list)
+    found.learn(PeerId("on a fork"), Head(bytes([1]) * 32, height=12, weight=900, round=12, outer_step=12))
+    found.learn(PEER, Head(bytes([2]) * 32, height=12, weight=1000, round=12, outer_step=11))
+    member = Member("coordinator", bytes(16), 1, 1, 0, 1e6, 1e6, True)
+    body: Any = SimpleNamespace(height=11, weight=1000, seal=SimpleNamespace(members=[member]))
+    assert found.holders(body) == [PEER]
