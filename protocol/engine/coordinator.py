@@ -121,7 +121,8 @@ class Coordinator:
                 self._election.note_unwanted()
                 self._take_back(calling)
                 return
-            if self._election.has_lost_relay(calling) or self._trigger.is_cut_off():
+            has_lost_relay = self._election.has_lost_relay(calling, is_first_call=self._trigger.is_first_call)
+            if has_lost_relay or self._trigger.is_cut_off():
                 self._take_back(calling)
                 return
             # Blame the candidates ahead of us only now: had we yielded, another peer would have called after all.

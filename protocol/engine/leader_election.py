@@ -510,13 +510,14 @@ class LeaderElection:
         self._lease_rounds_led.clear()
         self._last_deadline = seal.deadline
 
-    def has_lost_relay(self, calling: Calling) -> bool:
+    def has_lost_relay(self, calling: Calling, *, is_first_call: bool = False) -> bool:
         """Return whether our call from behind NAT lacks most such peers, and a reachable one should try instead."""
         open_ports = [peer for peer, member in calling.entered.items() if member.reachable]
         if self._context.reachable or not (open_ports and self._context.manifest.trains_through):
             return False
-        if self.voids.get(self._me, 0) > min(MOST_PASSES, *(self.voids.get(peer, 0) for peer in open_ports)):
-            return False  # That peer comes before us already, and has not called.
+        passes = min(MOST_PASSES, *(self.voids.get(peer, 0) for peer in open_ports))
+        if self.voids.get(self._me, 0) > passes and not is_first_call:
+            return False  # That peer has had its chance to call before us, and has not used it.
         missed = self._last_roster.keys() - {self._me, *calling.entered, *calling.busy, *calling.refused}
         hidden_missed = sum(not self._last_roster[peer] for peer in missed)
         hidden_entered = len(calling.entered) - len(open_ports)

@@ -485,6 +485,11 @@ class RoundTrigger:
         self._failed_calls += 1
         self._is_call_unsealed = True
 
+    @property
+    def is_first_call(self) -> bool:
+        """Whether our current invitation is the first on this base. Passing a turn is no invitation."""
+        return self._failed_calls <= 1
+
     def note_sealed(self) -> None:
         """Record that our invitation has led to a roster. If its round is aborted, one for leases may come next."""
         self._is_call_unsealed = False

@@ -6,6 +6,8 @@ import asyncio
 
 import pytest
 
+from atoll.protocol.engine.round_trigger import Due
+
 from ..support.elastic_swarms import BATCH, STEPS, TOKENS, contributors, play, until
 from ..support.home_links import homes
 
@@ -62,3 +64,25 @@ def test_nobody_is_left_out_after_the_relay_has_died(height):
 
     seals = [seal for seal in play(swarm, main()) if seal.parts]
     assert {len(contributors(swarm, seal)) for seal in seals} == {5}
+
+
+def test_a_caller_that_has_passed_its_turn_and_reaches_only_the_open_port_withdraws(monkeypatch):
+    swarm = swarm_with_one_port()
+
+    async def main():
+        await until(lambda: swarm.best.outer_step >= 1)
+        caller, open_port = swarm.life("p0").peer, swarm.life("p4").peer
+        await until(lambda: caller.head == open_port.head == swarm.best)
+        outer_step, call_once = swarm.best.outer_step, [Due.ROUND]
+        with monkeypatch.context() as patched:
+            for name in swarm.steps:
+                patched.setattr(swarm.life(name).peer._trigger, "due", lambda: None)
+            await until(lambda: open_port._peer_progress.own().ready)
+            swarm.network.cut("p0", ["p1", "p2", "p3"])
+            caller._election.pass_turn()
+            patched.setattr(caller._trigger, "due", lambda: call_once.pop() if call_once else None)
+            caller._context.agenda.wake.set()
+            await until(lambda: open_port._call_state.whose == "sim-p0")
+        await until(lambda: swarm.best.outer_step > outer_step)
+
+    assert contributors(swarm, play(swarm, main())[-1]) >= {"p1", "p2", "p3", "p4"}
