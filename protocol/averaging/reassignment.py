@@ -111,7 +111,7 @@ class Reassignment(RoundState, ABC):
         return 3 * chunk_seconds(max(self._sizes(part), default=0), len(self.members), self.times.rate)
 
     def _is_clogged(self, part: Part) -> bool:
-        """Return whether the next frame on the open stream from a member's partition is overdue.
+        """Return whether a member's next frame on an open stream is overdue, while most partitions are complete.
 
         A reducer that waits for a member sends keep-alives, so a link must be the cause. A link that has collapsed
         still passes pings and a few bytes, and its reducer is therefore never silent.
@@ -123,7 +123,11 @@ class Reassignment(RoundState, ABC):
         if progress is None or progress.awaited_since is None:
             return False
         waited = self.around.transport.now() - max(progress.awaited_since, self._running_since())
-        return waited > waits.SUSPICIOUS(self.silence) + self._time_for_chunk(part)
+        return waited > waits.SUSPICIOUS(self.silence) + self._time_for_chunk(part) and self._are_most_done()
+
+    def _are_most_done(self) -> bool:
+        done = sum(all(self.chunks[index] is not None for index in chunks_of(part)) for part in self.seal.parts)
+        return 2 * done > len(self.seal.parts)
 
     def _late_parts(self) -> list[Part]:
         """Return the partitions that progress so slowly that no other reducer could finish them in time.
@@ -138,7 +142,7 @@ class Reassignment(RoundState, ABC):
         allowed = 0.75 * transfer_budget
 
         arrived = {part: sum(self.chunks[index] is not None for index in chunks_of(part)) for part in self.seal.parts}
-        are_most_done = 2 * sum(count == part.count for part, count in arrived.items()) > len(arrived)
+        are_most_done = self._are_most_done()
         start = began + waits.PARTITION_START(self.silence)
         if are_most_done and self.around.manifest.trains_through:
             # A reducer waits for late and for slow members at the same time, so only the longer wait can excuse it.
@@ -150,7 +154,7 @@ class Reassignment(RoundState, ABC):
             next_due = start + allowed * (count + 1) / part.count
             if are_most_done and 2 * count < part.count and self._is_unmeasured(part.reducer):
                 next_due = began + self.silence  # Its partition was sized by a guess, which has proved far too high.
-            if count < part.count and (now > next_due or (are_most_done and self._is_clogged(part))):
+            if count < part.count and (now > next_due or self._is_clogged(part)):
                 late.append(part)
         if len(late) > 1 and 2 * len(late) > len(self.seal.parts):
             return []

@@ -515,8 +515,8 @@ class LeaderElection:
         open_ports = [peer for peer, member in calling.entered.items() if member.reachable]
         if self._context.reachable or not (open_ports and self._context.manifest.trains_through):
             return False
-        passes = min(MOST_PASSES, *(self.voids.get(peer, 0) for peer in open_ports))
-        if self.voids.get(self._me, 0) > passes and not is_first_call:
+        failures = min(MOST_PASSES, *(self.voids.get(peer, 0) for peer in open_ports))
+        if self.voids.get(self._me, 0) > failures and not is_first_call:
             return False  # That peer has had its chance to call before us, and has not used it.
         missed = self._last_roster.keys() - {self._me, *calling.entered, *calling.busy, *calling.refused}
         hidden_missed = sum(not self._last_roster[peer] for peer in missed)

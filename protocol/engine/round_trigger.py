@@ -487,7 +487,7 @@ class RoundTrigger:
 
     @property
     def is_first_call(self) -> bool:
-        """Whether our current invitation is the first on this base. Passing a turn is no invitation."""
+        """Whether our current invitation is the first on this base. :meth:`rest` has already counted it as failed."""
         return self._failed_calls <= 1
 
     def note_sealed(self) -> None:

@@ -66,23 +66,27 @@ def test_nobody_is_left_out_after_the_relay_has_died(height):
     assert {len(contributors(swarm, seal)) for seal in seals} == {5}
 
 
-def test_a_caller_that_has_passed_its_turn_and_reaches_only_the_open_port_withdraws(monkeypatch):
+@pytest.mark.parametrize(("calls", "coordinator"), [(1, "sim-p4"), (2, "sim-p0")], ids=["it calls", "it never does"])
+def test_a_caller_that_has_passed_and_reaches_only_the_open_port_yields_to_it_once(monkeypatch, calls, coordinator):
     swarm = swarm_with_one_port()
 
     async def main():
         await until(lambda: swarm.best.outer_step >= 1)
         caller, open_port = swarm.life("p0").peer, swarm.life("p4").peer
         await until(lambda: caller.head == open_port.head == swarm.best)
-        outer_step, call_once = swarm.best.outer_step, [Due.ROUND]
+        outer_step, to_call = swarm.best.outer_step, [Due.ROUND] * calls
         with monkeypatch.context() as patched:
             for name in swarm.steps:
                 patched.setattr(swarm.life(name).peer._trigger, "due", lambda: None)
             await until(lambda: open_port._peer_progress.own().ready)
             swarm.network.cut("p0", ["p1", "p2", "p3"])
             caller._election.pass_turn()
-            patched.setattr(caller._trigger, "due", lambda: call_once.pop() if call_once else None)
+            patched.setattr(caller._trigger, "due", lambda: to_call.pop() if to_call else None)
             caller._context.agenda.wake.set()
             await until(lambda: open_port._call_state.whose == "sim-p0")
+            await until(lambda: calls == 1 or swarm.best.outer_step > outer_step or swarm.network.loop.time() > 60)
         await until(lambda: swarm.best.outer_step > outer_step)
 
-    assert contributors(swarm, play(swarm, main())[-1]) >= {"p1", "p2", "p3", "p4"}
+    last = play(swarm, main())[-1]
+    assert last.coordinator == coordinator
+    assert len(last.members) == (5 if calls == 1 else 2)

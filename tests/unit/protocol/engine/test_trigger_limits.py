@@ -89,3 +89,16 @@ def test_the_time_in_which_slow_members_may_upload(steps, due_tokens, stretch, s
     trigger = RoundTrigger(context, Mock(), Mock(), Mock(live=lambda: live), Mock(accounts=Mock(inner_steps=50)))
     latency = 0.4
     assert trigger.slack().window == pytest.approx(DELAY * seconds + latency)
+
+
+def test_only_the_next_round_does_not_wait_for_a_reducer_that_has_stalled():
+    context = context_at(1.0, overlap=50)
+    context.directory.recent.return_value = ["late"]
+    late_peers = LatePeers(context, Mock(claimed={"late": head_at(9)}), planned_interval=lambda: 60.0)
+    late_peers.note_round(20, 20, stragglers=["late"])
+    waits = []
+    for height in 10, 11:
+        context.head = head_at(height)
+        late_peers.note_head()
+        waits.append(late_peers.should_wait({"me": report()}))
+    assert waits == [False, True]
