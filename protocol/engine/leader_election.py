@@ -511,7 +511,10 @@ class LeaderElection:
         self._last_deadline = seal.deadline
 
     def has_lost_relay(self, calling: Calling, *, is_first_call: bool = False) -> bool:
-        """Return whether our call from behind NAT lacks most such peers, and a reachable one should try instead."""
+        """Return whether our call from behind NAT lacks most such peers, and a reachable one should try instead.
+
+        ``is_first_call`` says that we have not called on this base before, although we may have passed our turn.
+        """
         open_ports = [peer for peer, member in calling.entered.items() if member.reachable]
         if self._context.reachable or not (open_ports and self._context.manifest.trains_through):
             return False

@@ -341,7 +341,7 @@ class Rates:
         if is_implausible and not reading.is_limit and not raises_stated:
             return
         if is_implausible and was_upload_late:
-            # The whole link has failed, and the stated upload takes that for an accident. So must a first download.
+            # Both directions were late, which may be a brief outage. State this rate only after a second reading.
             reading = replace(reading, is_sure=False)
         self._down.read(reading)
 
