@@ -27,6 +27,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Coroutine, Iterable, Mapping
+from itertools import permutations
 from typing import Any, TypeVar
 
 from atoll.protocol.base.errors import SimulationError
@@ -220,7 +221,8 @@ class SimNetwork(WireObserver):
     ) -> Cut:
         """Block traffic from ``source`` to ``target``, and back unless ``one_way``. Each may be one host or several.
 
-        Data in transit stalls. It arrives after the cut is healed, unless its stream has timed out by then.
+        Data in transit stalls. It arrives after the cut is healed, unless its stream has timed out by then. A host that
+        is cut off from the relay loses its circuits too.
         """
         links = []
         for a in _names(source):
@@ -255,6 +257,7 @@ class SimNetwork(WireObserver):
 
     def _apply_cuts(self) -> None:
         cut = {link for made in self._cuts for link in made.links}
+        cut |= self._broken_circuits(cut)
         for (a, b), link in self._links.items():
             if link in cut and not link.cut:
                 link.cut = True
@@ -266,6 +269,18 @@ class SimNetwork(WireObserver):
             for wire in list(host.transport.nic.wires.values()):
                 wire.check_silence()
         self.changed()
+
+    def _broken_circuits(self, cut: set[Link]) -> set[Link]:
+        """Return the links between hosts whose traffic passes through the relay, on a way that is ``cut``."""
+        if self.relay is None:
+            return set()
+        relay = self.relay.host.name
+        return {
+            self.link_between(source.name, target.name)
+            for source, target in permutations(self.hosts.values(), 2)
+            if (self._links.get((source.name, relay)) in cut or self._links.get((relay, target.name)) in cut)
+            and self.relay.carries(source, target)
+        }
 
     def circuit_addresses(self) -> list[str]:
         """Return the addresses that a host behind NAT announces."""

@@ -75,6 +75,22 @@ def test_circuits_break_with_the_relay_and_return_with_it():
     run(main)
 
 
+def test_a_host_that_is_cut_off_from_the_relay_keeps_only_its_direct_streams():
+    async def main(connect, network):
+        relayed, direct = await connect("a", "b"), await connect("a", "c")
+        cut = network.cut("a", "relay")
+        for stream in (relayed, direct):
+            await stream.send(b"x")
+        assert await asyncio.wait_for(direct.receive(), 1) == b"x"
+        answer = asyncio.ensure_future(relayed.receive())
+        await asyncio.sleep(5)
+        assert not answer.done()
+        cut.heal()
+        assert await asyncio.wait_for(answer, 10) == b"x"
+
+    run(main, reachable="c")
+
+
 def test_the_default_limits_are_those_of_the_real_relay():
     async def main(connect, network):
         assert (network.relay.max_streams, network.relay.max_per_peer) == (real.MAX_STREAMS, real.MAX_PER_PEER)
