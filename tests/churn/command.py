@@ -120,7 +120,9 @@ def tell(result: Result, path: Path | None, *, has_peers: bool = False) -> None:
             print(f"  {name}: {reached}{describe_time(shares) or 'stood by'}")
         for violation in result.violations[:10]:
             print(f"  VIOLATED: {violation}")
-        if result.violations:
+        for remark in result.remarks[:10]:
+            print(f"  slow: {remark}")
+        if result.violations or result.remarks:
             print(f"  replay: {result.replay}", flush=True)
 
 

@@ -13,19 +13,18 @@ from atoll.protocol.diloco.overlap import Merge
 from atoll.protocol.rules.versions import NEWEST_PROTOCOL
 
 from ..commands import add_faults
-from ..simulated.faults import KINDS, NAMED
-from ..simulated.liars import EVASIONS, LIES, RIDES
+from ..simulated.schedules import KINDS, NAMED
 from .manifests import manifest_of
-from .scenarios import SCENARIOS, world_of
-from .settings import draw, draw_sizes
+from .scenarios import SCENARIOS, world_named
+from .settings import CONDUCTS, SOME, draw, draw_sizes
 
 DESCRIPTION = """Run simulated swarms under faults, check the protocol's invariants, and report what the faults cost.
 
 By default the run is one that `atoll host` would plan, and its peers are volunteers at home. The exit code is 1 after
-a violation, 2 for a mistake in the command and 130 after Ctrl-C."""
+a violation (slowness is none), 2 for a mistake in the command and 130 after Ctrl-C."""
 PARAMETERS = {"home": 1 << 14, "plain": 128}
 WITH_SCENARIO = {"scenario", "rounds", "set", "faults", "every", "back", "dishonest"}
-WITH_SCENARIO |= {"ledger", "seed", "seeds", "expect", "json", "jobs"}
+WITH_SCENARIO |= {"ledger", "luck", "seed", "seeds", "expect", "json", "jobs"}
 LEAST_PARAMS = 1 << 14
 """The smallest model for slow links. With a smaller one, they would mostly carry control messages."""
 
@@ -55,7 +54,7 @@ def expectation(text: str) -> tuple[int, str]:
 def _add_run(add) -> None:
     add(
         "--scenario", choices=list(SCENARIOS),
-        help="a real model on real cards and links, without faults unless --faults names some; "
+        help="a real model on real cards and links, with the faults that --faults names; "
         + "; ".join(f"{name}: {scenario.about}" for name, scenario in SCENARIOS.items()),
     )  # fmt: skip
     add(
@@ -101,7 +100,10 @@ def _add_swarm(add) -> None:
         help="slow the links until averaging takes this percentage of the training time [10..30 at home]",
     )  # fmt: skip
     add("--unequal", action="store_true", help="give a third of the peers slow uplinks, which half of them declare")
-    add("--dishonest", choices=[*LIES, *EVASIONS, *RIDES], help="how the last peer, which opens a port first, cheats")
+    add(
+        "--dishonest", choices=[*CONDUCTS, SOME],
+        help=f"how the last peer, which opens a port first, cheats; {SOME}: in every fourth seed, each way in turn",
+    )  # fmt: skip
     add("--keep", type=at_least(0, float), help="seconds between savings of progress, or 0 [a quarter of a round]")
     add(
         "--computing", type=at_least(0, float), default=0.0, metavar="N",
@@ -127,6 +129,11 @@ def _parser() -> argparse.ArgumentParser:
     length.add_argument("--rounds", type=at_least(1), help="instead of hours: about as long as so many rounds take")
     seeds.add_argument("--seed", type=int, default=0)
     seeds.add_argument("--seeds", type=numbers, metavar="A..B,C", help="many seeds, instead of --seed")
+    add("--luck", type=at_least(0), default=0, metavar="N", help="change the network's random numbers, not the faults")
+    add(
+        "--score", action="store_true",
+        help="go on until a budget is finished: the tokens that the peers can train while faults strike",
+    )  # fmt: skip
     add("--ledger", action="store_true", help="print where each peer's time went")
     add(
         "--expect", type=expectation, action="append", default=[], metavar="SEED:TEXT",
@@ -144,7 +151,7 @@ def _with_scenario(parser: argparse.ArgumentParser, args: argparse.Namespace, wo
     args.faults = args.faults if "faults" in given else []
     args.rounds = args.rounds or SCENARIOS[args.scenario].rounds
     try:
-        world_of(SCENARIOS[args.scenario], args.rounds, tuple(args.set))
+        world_named(args.scenario, args.seed, args.rounds, tuple(args.set))
     except (AtollError, ValueError) as error:
         parser.error(f"these options make no run: {error}")
     return args
@@ -178,6 +185,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--dishonest needs a run with checks and without --changes": (
             args.dishonest and (args.changes or (args.protocol and not args.check))
         ),
+        "--score needs a run that does not change; leave out --changes": args.score and args.changes,
         "--expect names a seed that is not run": any(seed not in seeds for seed, _ in args.expect),
     }
     for name in drawn if args.vary else []:

@@ -9,6 +9,7 @@ from atoll.protocol.rules.commits import contributed
 
 from ..simulated.accounts import SAMPLE_EVERY, Accounts
 from ..simulated.ideal import Progress
+from .scores import Scores
 
 
 @dataclass
@@ -21,6 +22,10 @@ class Result:
     settings: dict[str, Any] = field(default_factory=dict)
     """Everything that shapes the run, including what was drawn from the seed."""
     faults: dict[str, int] = field(default_factory=dict)
+    conditions: str = ""
+    """A hash of the peers' links and of the schedule of faults. Only results with the same one can be paired."""
+    scores: Scores | None = None
+    """The scores, if the trial went on until a budget was finished."""
     progress: Progress = field(default_factory=Progress)
     """The ledger of the healthy time, and the shares of the ideal that were reached."""
     budget: float | None = None
@@ -68,6 +73,9 @@ class Result:
     cpu_seconds: float = 0.0
     trace: str = ""
     violations: list[str] = field(default_factory=list)
+    """The bugs, which fail the seed."""
+    remarks: list[str] = field(default_factory=list)
+    """Where the run was slow. That lowers its scores, and does not fail the seed."""
     replay: str = ""
     code: str = ""
     """The hash of the code that ran (:func:`.command.code`)."""
@@ -150,7 +158,10 @@ def describe(result: Result) -> str:
     settings, start = result.settings, f"seed {result.seed}, {result.peers} peers"
     if "planned" in settings:
         start += f" ({settings['planned']} planned, {settings['hidden']} behind NAT)"
-    start += f": {_judged(result)}"
+    start += ": "
+    if (scores := result.scores) is not None:
+        start += f"of all present compute, {describe_time(scores.present)}; budget after {scores.seconds:.0f} s; "
+    start += _judged(result)
     if scenes := settings.get("scenes"):
         return (
             f"{start}; changes {', '.join(scenes)}; {sum(result.faults.values())} "

@@ -6,6 +6,7 @@ import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from itertools import takewhile
 from typing import Any
 
 from atoll.node.organiser.drafts.new_draft import make_draft
@@ -17,6 +18,7 @@ from atoll.protocol.rules.manifest import Manifest
 
 from ..simulated.ideal import UNIT_TOKENS
 from ..simulated.real_scale import RealScale
+from ..simulated.schedules import ORDINARY, Planned, draw_schedule
 from .homes import Machines
 from .manifests import shrunk
 
@@ -25,6 +27,13 @@ SERVER = 100 * MBIT
 """The rate at which the server of ``atoll host`` relays and helps by default."""
 DAY = 60
 """The rounds in a day. A real one has hundreds, so volunteers come and go here more often than they would."""
+ORDINARY_ROUND = 90.0
+"""The seconds that count as a round in the scenario ``ordinary``. They are about those that the planner chooses, and
+are fixed so that a change of the planner changes neither the length of the run nor its faults."""
+ORDINARY_EVERY = 2.0
+"""The mean rounds between two of its faults."""
+ORDINARY_BACK = 0.3, 4.0
+"""The fewest and the most rounds that one of them lasts."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +80,7 @@ class World:
     latency: float = 0.05
     hours: dict[str, tuple[float, float]] = field(default_factory=dict)
     """For the peers that pause, the virtual second of the day at which each starts, and the seconds that it trains."""
+    faults: tuple[Planned, ...] = ()
 
 
 def _mixed(count: int, hours: bool = False) -> tuple[Card, ...]:
@@ -100,6 +110,13 @@ SCENARIOS = {
         "the same plan, but a third of the links are ten times slower", PRETRAINING, TWELVE, with_slow_third(TWELVE)
     ),
     "qlora": Scenario("QLoRA of 8B among ten friends with tickets", QLORA, FRIENDS, FRIENDS, has_tickets=True),
+    "ordinary": Scenario(
+        "150m on ten to twelve mixed cards that come and go, with a third of slow links if the seed is odd",
+        PRETRAINING,
+        TWELVE,
+        TWELVE,
+        rounds=10,
+    ),
     "day-and-night": Scenario(
         "100 volunteers with a day and a night, in a run of 150m that is planned for 16",
         PRETRAINING,
@@ -108,6 +125,29 @@ SCENARIOS = {
         rounds=DAY,
     ),
 }
+
+
+def world_named(name: str, seed: int, rounds: int, settings: tuple[str, ...] = ()) -> World:
+    """Return the run of one of :data:`SCENARIOS`. Only that of ``ordinary`` depends on the seed."""
+    scenario = SCENARIOS[name]
+    if name != "ordinary":
+        return world_of(scenario, rounds, settings)
+    planned = scenario.planned[: 10 + seed % 3]
+    cards = tuple(random.Random(f"cards {seed}").sample(planned, len(planned)))
+    scenario = replace(scenario, planned=planned, cards=with_slow_third(cards) if seed % 2 else cards)
+    seconds = rounds * ORDINARY_ROUND
+    cycle = _plan(tuple(scenario.plan.items()), planned, settings).found.cycle
+    world = world_of(scenario, max(round(seconds / cycle), 1), settings)
+    shortest, longest = (ORDINARY_ROUND * count for count in ORDINARY_BACK)
+    faults = draw_schedule(
+        list(world.machines.hosts),
+        seed,
+        kinds=ORDINARY,
+        every=ORDINARY_EVERY * ORDINARY_ROUND,
+        back=(shortest, longest),
+        down=len(cards) // 3,
+    )
+    return replace(world, faults=tuple(takewhile(lambda fault: fault.at < seconds, faults)))
 
 
 def world_of(scenario: Scenario, rounds: int, settings: tuple[str, ...] = ()) -> World:

@@ -11,6 +11,7 @@ from atoll.node.organiser.drafts.scaling import default_quorum
 from atoll.protocol.rules.manifest import rounds_in_flight
 
 from ..simulated import sizes
+from ..simulated.liars import EVASIONS, LIES, RIDES
 from ..simulated.sizes import Sizes
 from .homes import draw_home
 
@@ -18,6 +19,15 @@ MAX_GROUP = 64
 """The default ``round.max_group`` with ``--protocol``."""
 CHUNK = 64
 """The fewest elements in a chunk."""
+CONDUCTS = (*LIES, *EVASIONS, *RIDES)
+SOME = "some"
+
+
+def conduct_of(args: argparse.Namespace, seed: int) -> str | None:
+    """Return how the last peer of a seed cheats, or None if it is honest."""
+    if args.dishonest != SOME:
+        return args.dishonest
+    return None if seed % 4 else CONDUCTS[seed // 4 % len(CONDUCTS)]
 
 
 def draw(args: argparse.Namespace, seed: int) -> dict[str, Any]:

@@ -10,7 +10,10 @@ import traceback
 from collections import Counter
 from contextlib import nullcontext
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
+
+from blake3 import blake3
 
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.sim.loop import current_process
@@ -19,9 +22,10 @@ from atoll.protocol.wire.messages import hash_of
 from ..simulated import fairness, ideal, sizes
 from ..simulated.accounts import RECOVERS, SAMPLE_EVERY, Accounts
 from ..simulated.archive import Archived, with_owner
-from ..simulated.faults import Chaos
+from ..simulated.faults import Faults
 from ..simulated.lanes import staged_manifest
-from ..simulated.liars import Dishonest
+from ..simulated.liars import RIDES, Dishonest
+from ..simulated.schedules import draw_schedule
 from ..simulated.server import Server
 from ..simulated.steered import SCENES, Organiser, SteeredRun, steerable
 from ..simulated.swarm import Swarm
@@ -30,8 +34,9 @@ from ..simulated.time_ledger import TimeLedger
 from . import homes
 from .manifests import manifest_of
 from .result import Result, conclude
-from .scenarios import DAY, SCENARIOS, world_of
-from .settings import computing_seconds, draw, draw_sizes, makers, round_seconds
+from .scenarios import DAY, SCENARIOS, world_named
+from .scores import reached_at, score
+from .settings import computing_seconds, conduct_of, draw, draw_sizes, makers, round_seconds
 
 POISONED = -10.0
 """With ``--robust``, the value towards which the last peer trains its weights. The others train towards 1."""
@@ -39,6 +44,8 @@ CALM = 6
 """The rounds without faults at the end, within which all peers must be together again and have contributed."""
 ERASING = "lost-disk", "old-disk", "corrupt-disk"
 PATIENCE = 6
+"""A run that needs this many times the planned time for its budget counts as one that never finishes."""
+NEVER_FINISHES = f"the run has not finished in {PATIENCE} times its planned time"
 LOOKS = 23.3
 """How often the ledger looks at each peer in a round. An odd number keeps it from always meeting the same phase."""
 CHECKED_MEANS = 4
@@ -73,7 +80,7 @@ class Trial:
             self.play()
         relay = self.swarm.network.relay
         if relay is not None and relay.refusals:
-            self.swarm.violations.append(f"the relay was full, and refused {relay.refusals} circuits")
+            self.result.remarks.append(f"the relay was full, and refused {relay.refusals} circuits")
         self.result.relay_streams = relay.most_streams if relay is not None else 0
         self.result.faults = dict(Counter(strike.kind for strike in self.chaos.log)) if self.chaos else {}
         self.result.trace = self.swarm.network.trace.hexdigest()
@@ -90,7 +97,7 @@ class Trial:
         links = self.links = self.machines.links
         self.last = f"p{settings['peers'] - 1}"
         found = {
-            "seed": self.seed,
+            "seed": self.seed + (self.args.luck << 32),
             "latency": settings["latency"],
             "jitter": settings["jitter"],
             "bandwidth": math.inf if self.is_home else settings["bandwidth"],
@@ -110,10 +117,26 @@ class Trial:
             }
         return found
 
-    def strike(self, every, length):
-        """Start the faults. A round takes ``length`` seconds."""
-        back, kinds, down = self.settings["back"], tuple(self.args.faults), max(self.settings["peers"] // 2, 1)
-        self.chaos = Chaos(self.swarm, self.seed, every, (back / 2, back * 1.5), down, kinds, (3 * length, 15 * length))
+    def storm(self, every):
+        """Return the endless schedule of the faults that the options name, one in ``every`` seconds."""
+        back, length = self.settings["back"], self.length
+        return draw_schedule(
+            list(self.machines.hosts),
+            self.seed,
+            kinds=self.args.faults,
+            every=every,
+            back=(back / 2, back * 1.5),
+            split=(3 * length, 15 * length),
+            down=max(self.settings["peers"] // 2, 1),
+        )
+
+    def strike(self, schedule, until):
+        """Start the faults that are due before the virtual second ``until``, and note what the seed has to face."""
+        faults = list(takewhile(lambda fault: fault.at < until, schedule))
+        conditions = self.machines.hosts, self.conduct, until, faults
+        self.result.conditions = blake3(repr(conditions).encode()).hexdigest()[:12]
+        if faults or self.args.faults:
+            self.chaos = Faults(self.swarm, faults)
 
     def take_time(self, on_work):
         """Give each offloaded call a duration, and report it with ``on_work(name, seconds)``."""
@@ -141,8 +164,8 @@ class Trial:
 
     def open_ledger(self):
         """Start the ledger of the peers that train honestly."""
-        names = [name for name in self.machines.steps if name not in self.dishonest]
-        self.ledger = TimeLedger(self.swarm, names, self.ideal_of(self.manifest).period(self.machines.steps) / LOOKS)
+        every = self.ideal_of(self.manifest).period(self.machines.steps) / LOOKS
+        self.ledger = TimeLedger(self.swarm, self.honest, every)
 
     def calm_period(self, manifest):
         """Return the seconds after the last fault that are needed to judge the swarm without faults."""
@@ -162,22 +185,34 @@ class Trial:
         strikes = self.chaos.log if self.chaos is not None else []
         erased = [(strike.victims[0], strike.at) for strike in strikes if strike.kind in ERASING]
         faults, end = ideal.faults_of(swarm.network, self.chaos), end or swarm.network.loop.time()
-        judge = ideal.Judge(self.ledger, self.machines.volunteers(), faults, ideal_at, absences, erased)
+        is_working = self.conduct not in RIDES and not self.settings.get("robust")
+        dishonest = dict.fromkeys(self.dishonest, is_working)
+        judge = ideal.Judge(self.ledger, self.machines.volunteers(), faults, ideal_at, absences, erased, dishonest)
         self.result.progress = judge.progress(calm_since, settled_until(swarm.swarms()[-1]), end)
-        swarm.violations += self.result.progress.shortfalls(self.limits)
+        swarm.violations += self.result.progress.failures()
+        self.result.remarks += self.result.progress.shortfalls(self.limits)
 
     @property
     def limits(self):
         return ideal.NEW_RUN if self.args.protocol is None else ideal.OLDER_RUN
 
     @property
-    def liar(self):
-        return self.last if self.args.dishonest else None
+    def conduct(self):
+        return conduct_of(self.args, self.seed)
 
     @property
     def dishonest(self):
         """The peers that lie or send bad updates."""
-        return {self.last} if self.args.dishonest or self.settings.get("robust") else set()
+        return {self.last} if self.conduct or self.settings.get("robust") else set()
+
+    @property
+    def honest(self):
+        return [name for name in self.machines.steps if name not in self.dishonest]
+
+    @property
+    def token_rate(self):
+        """The tokens per second that the honest peers can train."""
+        return sum(self.batch * ideal.UNIT_TOKENS / self.machines.steps[name] for name in self.honest)
 
 
 class FixedTrial(Trial):
@@ -199,12 +234,12 @@ class FixedTrial(Trial):
 
     def assemble(self, run, has_tickets):
         """Start the peers and the server of a signed run."""
-        args, settings = self.args, self.settings
+        settings = self.settings
         conditions = self.conditions(random.Random(f"speeds {self.seed}"))
         kind = TicketSwarm if has_tickets else Swarm
-        if args.dishonest:
+        if self.conduct:
             kind = DishonestTicketSwarm if has_tickets else Dishonest
-            conditions |= {"conduct": {self.liar: args.dishonest}, "hides_rate": args.dishonest == "empty"}
+            conditions |= {"conduct": {self.last: self.conduct}, "hides_rate": self.conduct == "empty"}
         swarm = self.swarm = kind(run, log=False, rests=self.is_home and run.has_seats, **conditions)
         if self.is_home:
             homes.add_relay(swarm.network, settings)
@@ -222,8 +257,7 @@ class FixedTrial(Trial):
     def play(self):
         settings, swarm, result, rules = self.settings, self.swarm, self.result, self.manifest.round
         seconds, lacks_quorum = result.seconds, self.lacks_quorum()
-        if self.args.faults:
-            self.strike(settings["every"], self.length)
+        self.strike(self.storm(settings["every"]), seconds)
         look = inner = self.length * max(settings["uneven"], 1.0) * (1 + settings["grace"])
         needed = makers(settings["peers"]) if rules.by == "tokens" else 1
         if self.is_home:  # The bound on the time to a commit must hold for the slowest quorum.
@@ -299,12 +333,30 @@ class FixedTrial(Trial):
             blame = fairness.Blame(swarm, self.dishonest)
             until = self.calm_period(self.manifest) + (ended if has_faults else 0)
             await asyncio.sleep(max(until - loop.time(), 2 * look))
-            swarm.violations += blame.stop()
+            self.result.remarks += blame.stop()
             self.check_budget()
+        if self.args.score:
+            await self.finish_budget(look)
         end = loop.time()
         await self.land_round()
         calm_since = ended + RECOVERS * rules.silence if has_faults else 0
         self.check_progress(lambda _: self.manifest, calm_since, swarm.rests_taken, end)
+        if self.args.score:
+            seconds = reached_at(swarm, self.honest, ended * self.token_rate) or end
+            self.result.scores = score(self.ledger, self.machines.steps, seconds, ended)
+
+    async def finish_budget(self, look):
+        """Wait until the chain holds what the peers can train while faults strike, and the work until then has landed.
+
+        The run's own budget is out of reach, because the checks after the faults need it to go on.
+        """
+        swarm, loop, planned = self.swarm, self.swarm.network.loop, self.result.seconds
+        while (finished := reached_at(swarm, self.honest, planned * self.token_rate)) is None:
+            if loop.time() >= PATIENCE * planned:
+                swarm.violations.append(NEVER_FINISHES)
+                return
+            await asyncio.sleep(look)
+        await asyncio.sleep(max(finished + ideal.PENDING * look - loop.time(), 0))
 
     async def land_round(self):
         """Wait briefly for the round in flight. Its work would seem lost only because the trial ends."""
@@ -321,12 +373,16 @@ class FixedTrial(Trial):
         return [name for name in self.machines.steps if not best.share(name, best.period(self.machines.steps))]
 
     def check_budget(self):
-        self.result.budget, wrong = fairness.check_budget(self.swarm, self.dishonest)
-        self.swarm.violations += wrong
+        self.result.budget, violations, remarks = fairness.check_budget(self.swarm, self.dishonest)
+        self.swarm.violations += violations
+        self.result.remarks += remarks
 
 
 class ScenarioTrial(FixedTrial):
-    """A :class:`.scenarios.World`, from its start to the end of its budget. Faults strike in its first half."""
+    """A :class:`.scenarios.World`, from its start to the end of its budget.
+
+    If the options name faults, those strike in its first half, in place of the world's own.
+    """
 
     def __init__(self, args, seed, world, *, has_tickets=False):
         self.args, self.seed, self.world, self.has_tickets = args, seed, world, has_tickets
@@ -365,25 +421,37 @@ class ScenarioTrial(FixedTrial):
             self.keep_hours(name, *hours)
         self.open_ledger()
 
+        if self.args.faults:
+            ended = planned / 2
+            self.strike(self.storm(self.settings["every"]), ended)
+        else:
+            ended = max((fault.until for fault in self.world.faults), default=0.0)
+            self.strike(self.world.faults, ended)
+
         def is_finished():
             return swarm.best.outer_step >= self.manifest.outer_steps
 
+        async def run_until(moment):
+            while not is_finished() and loop.time() < moment:  # noqa: ASYNC110
+                await asyncio.sleep(min(rules.silence, moment - loop.time() + 1e-6))
+
         async def main():
             calm_since = 0.0
-            if self.args.faults:
-                self.strike(self.settings["every"], self.length)
-                await asyncio.sleep(planned / 2)
+            if self.chaos is not None:
+                await run_until(ended)
                 self.chaos.stop()
-                await asyncio.sleep(RECOVERS * rules.silence)
-                calm_since = loop.time()
+                calm_since = ended + RECOVERS * rules.silence
+                await run_until(calm_since)
             blame = fairness.Blame(swarm, self.dishonest)
-            while not is_finished() and loop.time() < PATIENCE * planned:  # noqa: ASYNC110
-                await asyncio.sleep(rules.silence)
+            await run_until(PATIENCE * planned)
             if not is_finished():
-                swarm.violations.append(f"the run has not finished in {PATIENCE} times its planned time")
-            swarm.violations += blame.stop()
+                swarm.violations.append(NEVER_FINISHES)
+            self.result.remarks += blame.stop()
             self.check_budget()
             self.check_progress(lambda _: self.manifest, calm_since, swarm.rests_taken)
+            seconds = swarm.committed_at[swarm.best.id] if is_finished() else loop.time()
+            fewest = self.manifest.budget.rounds * rules.every / self.token_rate if rules.by == "tokens" else planned
+            self.result.scores = score(self.ledger, self.machines.steps, seconds, fewest)
             self.result.seconds, self.result.outer_steps = loop.time(), swarm.best.outer_step
             self.result.commits, self.result.rosters = len(swarm.commits), len(swarm.seals)
 
@@ -421,7 +489,7 @@ class SteeredTrial(Trial):
 
     def play(self):
         steered, loop = self.swarm, self.swarm.network.loop
-        self.strike(self.settings["every"] / 2 if self.args.faults else 1e12, self.length)
+        self.chaos = Faults(steered, self.storm(self.settings["every"] / 2))
         self.take_time(lambda *_: None)
         if "stages" not in self.settings:
             self.open_ledger()
@@ -452,9 +520,8 @@ class SteeredTrial(Trial):
 def prepare(args, seed):
     """Return the trial of a seed, ready to run."""
     if args.scenario is not None:
-        scenario = SCENARIOS[args.scenario]
-        world = world_of(scenario, args.rounds, tuple(args.set))
-        return ScenarioTrial(args, seed, world, has_tickets=scenario.has_tickets)
+        world = world_named(args.scenario, seed, args.rounds, tuple(args.set))
+        return ScenarioTrial(args, seed, world, has_tickets=SCENARIOS[args.scenario].has_tickets)
     return (SteeredTrial if args.changes else FixedTrial)(args, seed)
 
 

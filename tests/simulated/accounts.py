@@ -20,7 +20,7 @@ from .bound import Commit as Made
 from .bound import Fault, Stall, round_seconds, stalls
 
 if TYPE_CHECKING:
-    from .faults import Chaos
+    from .faults import Faults, Strike
     from .swarm import Swarm
 
 SAMPLE_EVERY = 1.0
@@ -52,7 +52,7 @@ class Accounts:
     peers together until ``end``."""
 
     swarm: Swarm
-    chaos: Chaos | None
+    chaos: Faults | None
     inner: float
     """Seconds of the inner steps of a round and grace, for the slowest peer."""
     fetching: bool = False
@@ -280,7 +280,7 @@ class Accounts:
         deadline = max(self.seals.values(), default=4 * rules.silence) + PIECES * self.computing
         voids = sorted(at for at, _ in self.voids)
         if self.chaos is not None:
-            faults = [Fault(s.at, s.until, frozenset(s.victims), s.kind == "split") for s in self.chaos.log]
+            faults = [Fault(s.at, s.until, frozenset(s.victims), self._stay_connected(s)) for s in self.chaos.log]
         else:
             faults = swarm.network.faults
 
@@ -315,6 +315,12 @@ class Accounts:
             founding=waits.LOOKING(rules.silence) + MEETING, needs=needs,
             able=lambda group: len(group) == 1 or has_relay or any(swarm.hosts[name].reachable for name in group),
         )  # fmt: skip
+
+    def _stay_connected(self, strike: Strike) -> bool:
+        """Return whether the victims of a fault still reach each other. Two behind NAT need the relay for that."""
+        if strike.is_without_server:
+            return sum(not self.swarm.hosts[name].reachable for name in strike.victims) < 2
+        return strike.kind == "split"
 
     def averaging(self) -> float:
         """Median seconds from a seal to its commit."""

@@ -49,6 +49,8 @@ class Fault(NamedTuple):
     until: float
     victims: frozenset[str]
     apart: bool = False
+    is_without_server: bool = False
+    """Whether victims that are apart have lost the run's server too."""
 
 
 @dataclass(frozen=True)

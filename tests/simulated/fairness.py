@@ -8,7 +8,7 @@ from atoll.protocol.wire.messages import hash_of
 from .time_ledger import allowed_tokens
 
 BUDGET = 0.03
-"""The share by which a run may miss its budget, in either direction."""
+"""A finished run that misses its budget by more than this share, in either direction, is remarked on."""
 
 
 def penalties_of(peer):
@@ -56,42 +56,50 @@ class Blame:
         return swarm.sealed_at[bytes.fromhex(roster)] >= self._since and names.isdisjoint(self._dishonest)
 
 
-def averaged_tokens(swarm, names):
-    """Return the tokens that these peers have trained and the final chain has averaged, by their islands' count.
+def averaged_by_commit(swarm, names):
+    """Yield the virtual second of each commit of the final chain, and the tokens of these peers that it has averaged.
 
-    Tokens beyond a member's allowance are cut from its update, so the ledger does not count them as merged either.
-    Nor does it count the steps that have missed a round and were scaled away, which a member leaves out of its weight.
+    The tokens are those that the islands have counted. Tokens beyond a member's allowance are cut from its update, so
+    the ledger does not count them as merged either. Nor does it count the steps that have missed a round and were
+    scaled away, which a member leaves out of its weight.
     """
-    total = 0.0
     for commit in swarm.chain(swarm.best_head().id):
-        body, roster = commit.body, swarm.commit_rosters[hash_of(commit.body)].hex()
+        body, commit_id, total = commit.body, hash_of(commit.body), 0.0
+        roster = swarm.commit_rosters[commit_id].hex()
         for number, share in enumerate(contributed(body.seal, body.chunks, swarm.layout)):
             name = swarm.name_of(body.seal.members[number].peer)
             if name in names and (brought := swarm.contributions.get((name, roster))) is not None:
                 trained = brought.count * swarm.life(name).island.tokens_per_unit
                 stated = body.seal.members[number].weight
                 total += share * swarm.share(body) * min(trained, stated, allowed_tokens(swarm, body, number))
-    return total
+        yield swarm.committed_at[commit_id], total
+
+
+def averaged_tokens(swarm, names):
+    """Return the tokens that these peers have trained and the final chain has averaged."""
+    return sum(tokens for _, tokens in averaged_by_commit(swarm, names))
 
 
 def check_budget(swarm, dishonest=()):
-    """Return the share of its token budget that a run has trained, and what is wrong with it, as sentences.
+    """Return the share of its token budget that a run has trained, its violations, and remarks on it.
 
-    The budget of an unfinished run is as much as its schedule has used, and a round may still make up for an error.
-    The work of ``dishonest`` peers may count or not. The share is None if the run has no budget in tokens.
+    Missing the budget by more than one round is a violation. The budget of an unfinished run is as much as its schedule
+    has used. The work of ``dishonest`` peers may count or not. The share is None if the run has no budget in tokens.
     """
     manifest, head = swarm.manifest, swarm.best_head()
     rules = manifest.round
     if rules.by != "tokens" or not rules.nodes or head.outer_step < rules.fragments:
-        return None, []
+        return None, [], []
     is_finished = head.outer_step >= manifest.outer_steps
     # The first round of all fragments but one is shorter, and the closing rounds make up for that.
     rounds = manifest.budget.rounds if is_finished else (head.outer_step - (rules.fragments - 1) / 2) / rules.fragments
     budget = rounds * rules.every
-    allowed = BUDGET * budget if is_finished else max(BUDGET * budget, rules.every)
     most = averaged_tokens(swarm, swarm.hosts)
     least = averaged_tokens(swarm, swarm.hosts.keys() - set(dishonest))
-    if least <= budget + allowed and most >= budget - allowed:
-        return most / budget, []
-    share = (least if least > budget else most) / budget
-    return share, [f"the run has trained {share:.0%} of its budget{'' if is_finished else ' so far'}"]
+    nearest = min(max(budget, least), most)
+    sentence = f"the run has trained {nearest / budget:.0%} of its budget{'' if is_finished else ' so far'}"
+    if abs(nearest - budget) > rules.every:
+        return nearest / budget, [sentence], []
+    if is_finished and abs(nearest - budget) > BUDGET * budget:
+        return nearest / budget, [], [sentence]
+    return most / budget, [], []

@@ -1,77 +1,49 @@
-"""Seeded schedules of faults for a simulated swarm."""
+"""Injects a schedule of faults into a simulated swarm, and undoes each after its time."""
 
 from __future__ import annotations
 
+import math
 import random
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
+from .schedules import Planned, draw_schedule
 from .swarm import Life, Swarm
 
-KINDS = (
-    "crash", "power", "freeze", "cut", "one-way", "island", "slow", "clock", "old-disk", "corrupt-disk", "split",
-)  # fmt: skip
-"""crash: SIGKILL. power: the machine is gone without a word. freeze: SIGSTOP. cut: nothing between a peer and some
-others. one-way: nothing from it to them. island: its trainer dies. slow: its links have a tenth to a fiftieth of their
-bandwidth. clock: its wall clock jumps by minutes. old-disk: it crashes and comes back with what its disk held a while
-ago. corrupt-disk: it crashes and comes back with flipped bits, shortened or missing files. split: nothing between two
-halves of the swarm, for minutes."""
-NAMED = ("hang", "lost-disk", "full-disk")
-"""Kinds that strike only where they are named, so that a seed's other faults stay what they were. hang: a trainer makes
-no step and answers nothing, until its peer notices and starts another. lost-disk: it crashes and comes back with an
-empty disk; not while fewer than two others have the state. full-disk: nothing more fits on it, for as long as a split
-lasts."""
 FAST = 1e6
 """Bytes per second of a link of unlimited bandwidth, for slowing it down."""
-LASTING = frozenset({"slow", "clock", "island", "full-disk"})
-"""Kinds that leave a peer in the swarm."""
 
 
 @dataclass
 class Strike:
-    """One fault. ``until``: when it was undone; infinity while it lasts."""
+    """One fault that has struck. ``until``: when it was undone; infinity while it lasts."""
 
     at: float
     kind: str
     victims: tuple[str, ...]
     until: float = float("inf")
+    is_without_server: bool = False
+    """Whether a split has cut the victims off from the run's server."""
 
 
-@dataclass
-class Chaos:
-    """Injects faults into a swarm at random moments, and undoes each after a while.
+class Faults:
+    """Follows a schedule. A fault that finds nothing to strike is left out, and changes none of the later ones."""
 
-    every: mean seconds between two faults while all are up. A fault is drawn among all peers, and passes when it meets
-    one that is gone already: so each that is up fails at the same rate, however many there are.
-    back: seconds after which a crashed peer returns, or a cut heals.
-    split: the same for a split.
-    At most ``down`` peers are gone at once, so that a quorum can remain, and at most one split lasts.
-    """
-
-    swarm: Swarm
-    seed: int
-    every: float = 8.0
-    back: tuple[float, float] = (1.0, 15.0)
-    down: int = 1
-    kinds: tuple[str, ...] = ("crash", "power", "freeze", "cut", "one-way", "island")
-    split: tuple[float, float] = (60.0, 300.0)
-    log: list[Strike] = field(default_factory=list)
-
-    def __post_init__(self) -> None:
-        self.swarm.chaos = self
-        self.random = random.Random(f"chaos {self.seed}")
-        self.gone: dict[str, Strike] = {}
-        """Who cannot take part now, and why."""
-        self.stopped = False
+    def __init__(self, swarm: Swarm, schedule: Iterable[Planned]) -> None:
+        self.swarm = swarm
+        self.log: list[Strike] = []
+        self._schedule = iter(schedule)
+        self._is_stopped = False
         self._undo: dict[int, Callable[[], object]] = {}
         self._copies: dict[str, dict[str, bytes]] = {}
         self._slowed: dict[str, tuple[float, float, list[float]]] = {}
         """By peer: its links as they were, and by what they are divided now."""
-        self._schedule()
+        swarm.chaos = self
+        self._await_next()
 
     def stop(self) -> None:
         """No more faults, and none left."""
-        self.stopped = True
+        self._is_stopped = True
         for number in list(self._undo):
             self._end(number)
 
@@ -79,53 +51,35 @@ class Chaos:
         """Whether a fault of that peer lasted beyond ``since``."""
         return any(name in strike.victims and strike.until > since for strike in self.log)
 
-    def _schedule(self) -> None:
-        loop = self.swarm.network.loop
-        loop.kernel_at(loop.time() + self.random.expovariate(1 / self.every), self._strike)
+    def _await_next(self) -> None:
+        if (fault := next(self._schedule, None)) is not None:
+            self.swarm.network.loop.kernel_at(fault.at, self._strike, fault)
 
-    def _strike(self) -> None:
-        if self.stopped:
+    def _strike(self, fault: Planned) -> None:
+        if self._is_stopped:
             return
-        self._schedule()
-        kind = self.random.choice(self.kinds)
-        if self.random.random() < 0.3:
-            self._copy_disks()
-        everyone = [name for name in self.swarm.hosts if name != "archive"]
-        names = [name for name in everyone if name not in self.gone]
-        if kind == "split":
-            if len(names) < 4 or any(strike.kind == "split" for strike in self._lasting()):
-                return
-            side = self.random.sample(names, self.random.randint(2, len(names) - 2))
-            rest = [name for name in self.swarm.hosts if name not in side]
-            self._begin(kind, tuple(side), self.swarm.network.cut(side, rest).heal, self.split)
-            return
-        if len(names) < 2 or (kind not in LASTING and len(self.gone) >= self.down):
-            return
-        victim = self.random.choice(everyone)
-        if victim in self.gone or not self.swarm.life(victim).running:
-            return
-        undo = self._do(kind, victim)
-        if undo is not None:
-            self._begin(kind, (victim,), undo, {"hang": None, "full-disk": self.split}.get(kind, self.back))
+        self._await_next()
+        swarm, rng, victim = self.swarm, random.Random(fault.seed), fault.victims[0]
+        if rng.random() < 0.3:
+            self._copy_disks(rng)
+        if fault.kind == "split":
+            hosts = swarm.network.hosts if fault.is_without_server else swarm.hosts
+            rest = [name for name in hosts if name not in fault.victims]
+            self._begin(fault, swarm.network.cut(fault.victims, rest).heal)
+        elif swarm.life(victim).running or swarm.is_resting(victim):
+            undo = self._do(fault.kind, victim, rng)
+            if undo is not None:
+                self._begin(fault, undo)
 
-    def _lasting(self) -> list[Strike]:
-        return [self.log[number] for number in self._undo]
-
-    def _begin(
-        self, kind: str, victims: tuple[str, ...], undo: Callable[[], object], lasts: tuple[float, float] | None
-    ) -> None:
-        """lasts: seconds until it is undone, at least and at most; None where it ends by itself."""
-        loop = self.swarm.network.loop
-        strike = Strike(loop.time(), kind, victims)
-        number = len(self.log)
-        self.log.append(strike)
+    def _begin(self, fault: Planned, undo: Callable[[], object]) -> None:
+        network, number = self.swarm.network, len(self.log)
+        is_without_server = fault.is_without_server and "bootstrap" in network.hosts
+        self.log.append(Strike(network.loop.time(), fault.kind, fault.victims, is_without_server=is_without_server))
         self._undo[number] = undo
-        if kind not in LASTING and kind != "split":
-            self.gone[victims[0]] = strike
-        if lasts is None:
-            self._until_back(number, self.swarm.life(victims[0]))
+        if fault.kind == "hang":
+            self._until_back(number, self.swarm.life(fault.victims[0]))
         else:
-            loop.kernel_at(loop.time() + self.random.uniform(*lasts), self._end, number)
+            network.loop.kernel_at(fault.until, self._end, number)
 
     def _until_back(self, number: int, life: Life) -> None:
         """Until a trainer that hung has been started again, or its peer has died."""
@@ -138,28 +92,25 @@ class Chaos:
     def _end(self, number: int) -> None:
         undo = self._undo.pop(number, None)
         if undo is not None:
-            strike = self.log[number]
-            strike.until = self.swarm.network.loop.time()
-            for victim in strike.victims:
-                if self.gone.get(victim) is strike:
-                    del self.gone[victim]
+            self.log[number].until = self.swarm.network.loop.time()
             undo()
 
-    def _do(self, kind: str, victim: str) -> Callable[[], object] | None:
+    def _do(self, kind: str, victim: str, rng: random.Random) -> Callable[[], object] | None:
         """Strike; what undoes it, None when there was nothing to strike."""
         swarm, host = self.swarm, self.swarm.hosts[victim]
         match kind:
             case "crash" | "power" | "old-disk" | "corrupt-disk" | "lost-disk":
-                if kind == "lost-disk" and sum(self._has_state(name) for name in swarm.hosts if name != victim) < 2:
-                    return None
-                swarm.crash(victim, power_cut=kind == "power" or self.random.random() < 0.3)
+                swarm.crash(victim, power_cut=kind == "power" or rng.random() < 0.3)
                 if kind == "old-disk":
                     swarm.disks[victim].files = dict(self._copies.get(victim, {}))
                 elif kind == "corrupt-disk":
-                    self._corrupt(victim)
-                elif kind == "lost-disk":
+                    self._corrupt(victim, rng)
+                elif kind == "lost-disk" and sum(self._has_state(name) for name in swarm.hosts if name != victim) >= 2:
                     swarm.disks[victim].files = {}
                 return lambda: swarm.restart(victim)
+            case "leave":
+                swarm.pause(victim, "its owner needs it")
+                return lambda: swarm.pause(victim, "")
             case "full-disk":
                 disk = swarm.disks[victim]
                 disk.capacity = sum(map(len, disk.files.values()))
@@ -169,22 +120,22 @@ class Chaos:
                 return host.thaw
             case "cut" | "one-way":
                 others = [name for name in swarm.hosts if name != victim]
-                chosen = self.random.sample(others, self.random.randint(1, len(others)))
+                chosen = rng.sample(others, rng.randint(1, len(others)))
                 return swarm.network.cut(victim, chosen, one_way=kind == "one-way").heal
             case "island":
-                island = swarm.life(victim).island
-                if island is None:
+                life = swarm.life(victim)
+                if not life.running or life.island is None:
                     return None
-                island.fail_next = True
+                life.island.fail_next = True
                 return lambda: None
             case "hang":
-                island = swarm.life(victim).island
-                if island is None or swarm.life(victim).peer.replica is None:
+                life = swarm.life(victim)
+                if not life.running or life.island is None or life.island.hangs or life.peer.replica is None:
                     return None
-                island.hang()
+                life.island.hang()
                 return lambda: None
             case "slow":
-                share = self.random.uniform(10, 50)
+                share = rng.uniform(10, 50)
                 upload, download, shares = self._slowed.setdefault(victim, (host.upload, host.download, []))
 
                 def follow() -> None:
@@ -192,7 +143,7 @@ class Chaos:
                     # Only the worst share applies. With their product, one packet could outlast all of the faults.
                     links = upload, download
                     if shares:
-                        links = min(upload, FAST) / max(shares), min(download, FAST) / max(shares)
+                        links = [(FAST if math.isinf(rate) else rate) / max(shares) for rate in links]
                     host.bandwidth(upload=links[0], download=links[1])
 
                 def over() -> None:
@@ -203,7 +154,7 @@ class Chaos:
                 follow()
                 return over
             case "clock":
-                jump = self.random.choice([-1, 1]) * self.random.uniform(5, 600)
+                jump = rng.choice([-1, 1]) * rng.uniform(5, 600)
                 host.clock_offset += jump
 
                 def back() -> None:
@@ -216,20 +167,37 @@ class Chaos:
         life = self.swarm.life(name)
         return life.running and life.peer.replica is not None and life.peer.head.height > 0
 
-    def _copy_disks(self) -> None:
+    def _copy_disks(self, rng: random.Random) -> None:
         for name, disk in self.swarm.disks.items():
-            if self.random.random() < 0.5:
+            if rng.random() < 0.5:
                 self._copies[name] = {file: bytes(data) for file, data in disk.files.items()}
 
-    def _corrupt(self, victim: str) -> None:
+    def _corrupt(self, victim: str, rng: random.Random) -> None:
         files = self.swarm.disks[victim].files
-        for name in self.random.sample(sorted(files), min(self.random.randint(1, 4), len(files))):
+        for name in rng.sample(sorted(files), min(rng.randint(1, 4), len(files))):
             data = bytearray(files[name])
-            match self.random.choice(["flip", "cut", "remove"]):
+            match rng.choice(["flip", "cut", "remove"]):
                 case "flip" if data:
-                    data[self.random.randrange(len(data))] ^= 1 << self.random.randrange(8)
+                    data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
                     files[name] = bytes(data)
                 case "cut" if data:
-                    files[name] = bytes(data[: self.random.randrange(len(data))])
+                    files[name] = bytes(data[: rng.randrange(len(data))])
                 case _:
                     del files[name]
+
+
+class Chaos(Faults):
+    """Strikes the present peers of a swarm at random, from now on. See :func:`.schedules.draw_schedule`."""
+
+    def __init__(
+        self,
+        swarm: Swarm,
+        seed: int,
+        *,
+        every: float = 8.0,
+        back: tuple[float, float] = (1.0, 15.0),
+        kinds: tuple[str, ...] = ("crash", "power", "freeze", "cut", "one-way", "island"),
+        **limits,
+    ) -> None:
+        names, now = list(swarm.hosts), swarm.network.loop.time()
+        super().__init__(swarm, draw_schedule(names, seed, kinds=kinds, every=every, back=back, since=now, **limits))

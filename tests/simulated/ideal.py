@@ -17,7 +17,7 @@ from atoll.protocol.codecs import averages_codec, get_codec
 
 from .accounts import RECOVERS
 from .bound import Fault
-from .time_ledger import STANDING_BY, Look, shares
+from .time_ledger import HUNG, STANDING_BY, Look, shares
 
 UNIT_TOKENS = 10
 STEP_TOKENS = 4 * UNIT_TOKENS
@@ -35,7 +35,7 @@ STARTS_AGAIN = 45.0
 
 @dataclass(frozen=True)
 class Limits:
-    """The least share of the ideal that a run must reach."""
+    """The share of the ideal below which a run is remarked on as slow."""
 
     period: float
     """For the swarm, in any :data:`PERIOD` rounds."""
@@ -45,6 +45,10 @@ class Limits:
     """For each peer, once the faults have ended."""
 
 
+RECOVERED = 0.1
+"""A run that stays below this share of the ideal once the faults have ended has not recovered."""
+TOLERATED = 0.25
+"""The share of dishonest members up to which a side of a split is expected to work."""
 NEW_RUN = Limits(0.5, 0.75, 0.5)
 OLDER_RUN = Limits(0.25, 0.25, 0.0)
 """Older protocols pause for every round by design."""
@@ -80,13 +84,19 @@ class Progress:
     peers: dict[str, float] = field(default_factory=dict)
     """Each peer's share of its own ideal, once the faults have ended."""
 
+    def failures(self) -> list[str]:
+        """Return a sentence if the run has not recovered from its faults."""
+        if self.calm is None or self.calm >= RECOVERED:
+            return []
+        return [f"the run does not train: without faults it reaches {self.calm:.0%} of the ideal"]
+
     def shortfalls(self, limits: Limits) -> list[str]:
         """Return what is below the limits, as sentences."""
         found = []
         if self.worst_period is not None and self.worst_period < limits.period:
             found.append(
-                f"the run does not train: {PERIOD} rounds from {self.worst_since:.0f} s reach {self.worst_period:.0%} "
-                f"of the ideal; the least is {limits.period:.0%}"
+                f"{PERIOD} rounds from {self.worst_since:.0f} s reach {self.worst_period:.0%} of the ideal; "
+                f"the least is {limits.period:.0%}"
             )
         if self.calm is not None and self.calm < limits.calm:
             found.append(f"without faults the run reaches {self.calm:.0%} of the ideal; the least is {limits.calm:.0%}")
@@ -111,7 +121,10 @@ def faults_of(network, chaos):
     strikes = chaos.log if chaos is not None else []
     splits = {strike.at for strike in strikes if strike.kind == "split"}
     found = [fault._replace(apart=False) for fault in network.faults if fault.at not in splits]
-    return found + [Fault(each.at, each.until, frozenset(each.victims), each.kind == "split") for each in strikes]
+    return found + [
+        Fault(strike.at, strike.until, frozenset(strike.victims), strike.kind == "split", strike.is_without_server)
+        for strike in strikes
+    ]
 
 
 class Ideal:
@@ -160,9 +173,11 @@ class Judge:
         ideal_at: Returns the :class:`Ideal` at a virtual second, or None while the run is not meant to train.
         absences: When peers had no engine without a fault, so that they have to catch up afterwards.
         erased: When peers lost their state, as pairs of a name and a virtual second.
+        dishonest: The peers that cheat, each with whether it still contributes real work.
     """
 
-    def __init__(self, ledger, volunteers, faults, ideal_at, absences=(), erased=()):
+    def __init__(self, ledger, volunteers, faults, ideal_at, absences=(), erased=(), dishonest=None):
+        self._dishonest = dishonest or {}
         self._ledger, self._faults, self._ideal_at = ledger, faults, ideal_at
         self._absences, self._erased = absences, set(erased)
         self._speeds = {name: 1 / machine.step for name, machine in volunteers.items()}
@@ -176,7 +191,7 @@ class Judge:
             if ideal is None or at < STARTS * ideal.manifest.round.silence:
                 continue
             struck = {name for fault in self._faults if fault.at <= at < fault.until for name in fault.victims}
-            looks = [look for look in looks if look.name not in struck]
+            looks = [look for look in looks if look.name not in struck and HUNG not in look.parts]
             if len(looks) < ideal.manifest.round.quorum:
                 continue
             period = ideal.period([look.name for look in looks])
@@ -189,8 +204,11 @@ class Judge:
         """Return a split whose victims are the side that has lost its work.
 
         Any run can keep only one side's work. Either may stay, unless the other could have delivered twice as much.
+        Nothing is expected of a side without the server, which anchors the other one. Nor is anything expected of a
+        side with more than :data:`TOLERATED` dishonest members, whose claims of work nobody can check.
         """
         sides = split.victims, frozenset(self._speeds) - split.victims
+        excused = [side for side in sides if len(side & self._dishonest.keys()) > TOLERATED * len(side)]
         merged, possible = Counter(), Counter()
         others = [fault for fault in self._faults if fault is not split]
         for at, looks in groupby(self._ledger.looks, key=lambda look: look.at):
@@ -199,16 +217,26 @@ class Judge:
                 continue
             struck = {name for fault in others if fault.at <= at < fault.until for name in fault.victims}
             looks = list(looks)
+            healthy = {*(look.name for look in looks), *self._dishonest} - struck
             for side in sides:
                 merged[side] += sum(self._speeds[x.name] * x.parts.get("merged", 0.0) for x in looks if x.name in side)
-                names = [look.name for look in looks if look.name in side - struck]
-                if len(names) >= ideal.manifest.round.quorum:
-                    period = ideal.period(names)
-                    possible[side] += sum(self._speeds[name] * ideal.share(name, period) for name in names)
+                possible[side] += self._deliverable(ideal, sorted(side & healthy))
+        if split.is_without_server:
+            possible[split.victims] = 0.0
         losers, winners = sorted(sides, key=lambda side: (merged[side], possible[side]))
+        if winners in excused:
+            return split._replace(victims=losers | winners)
         # A peer under a fault is not expected to deliver, but may have done so: a full disk does not stop it.
-        is_wrong_side = possible[losers] > 2 * max(possible[winners], merged[winners])
+        is_wrong_side = losers not in excused and possible[losers] > 2 * max(possible[winners], merged[winners])
         return split._replace(victims=winners if is_wrong_side else losers)
+
+    def _deliverable(self, ideal, names):
+        """Return the steps per second of real work that these peers can merge by themselves."""
+        if len(names) < ideal.manifest.round.quorum:
+            return 0.0
+        period = ideal.period(names)
+        working = [name for name in names if self._dishonest.get(name, True)]
+        return sum(self._speeds[name] * ideal.share(name, period) for name in working)
 
     def _due(self, ideal, period, looks):
         """Return the looks at one moment that the ideal run merges, each with the share that it does."""

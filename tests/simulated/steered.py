@@ -85,7 +85,7 @@ class Subfolders(Disks):
 
 
 class SteeredRun:
-    """Peers that follow a steerable run. It offers what :class:`.faults.Chaos` needs of a swarm.
+    """Peers that follow a steerable run. It offers what :class:`.faults.Faults` needs of a swarm.
 
     A peer named ``archive`` follows all chains without training. ``conditions`` are the arguments of :class:`Swarm`.
     """
@@ -138,6 +138,9 @@ class SteeredRun:
 
     def swarms(self):
         return [judge for judge in self.judges.values() if isinstance(judge, Swarm)]
+
+    def is_resting(self, name):
+        return False
 
     def is_standing_by(self, name):
         return bool((life := self.current(name)[1]) and life.peer.standby)

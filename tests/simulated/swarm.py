@@ -45,7 +45,7 @@ from .resting import RestingNode
 from .struck import StruckNetwork
 
 if TYPE_CHECKING:
-    from .faults import Chaos
+    from .faults import Faults
 
 PARAMETERS, CHUNK = 1000, 128
 LAYERS = [[300], [40, 200], [60, 260], [140]]
@@ -240,7 +240,7 @@ class Swarm:
         self.leaving_since = float("inf")
         """When all were told to leave."""
         self.hooks: list[Callable[[str, str, dict[str, Any]], None]] = []
-        self.chaos: Chaos | None = None
+        self.chaos: Faults | None = None
         """What strikes it, if anything."""
         self.nodes: dict[str, RestingNode] = {}
         """With ``rests``, the newest process of each peer."""

@@ -54,6 +54,7 @@ class TicketSwarm(Swarm):
         """The name and the reason of each peer that was refused."""
         self.ends = {}
         """The virtual second at which a ticket ends, by id."""
+        self._revoked = set()
         self._absences = {}
         self.add_bootstrap("bootstrap", BOOTSTRAP)
         self.hooks.append(self._check_roster)
@@ -70,6 +71,7 @@ class TicketSwarm(Swarm):
 
     def revoke(self, invitation):
         self.ends[invitation.ticket.id] = self.network.loop.time()
+        self._revoked.add(invitation.ticket.id)
         self.admissions["bootstrap"].add(make_revocation(self.manifest.run_id, OWNER, invitation.ticket.id))
 
     def add_bootstrap(self, name, signer, others=()):
@@ -95,7 +97,8 @@ class TicketSwarm(Swarm):
 
     async def admit(self, name, transport):
         admission = self.admission_of(name, transport, FastSigner(transport.peer_id))
-        await admission.join("guest" if name == "export" else "member", self.invitations.get(name), 60.0)
+        patience = 60.0 if self.chaos is None else 3600.0  # A split may keep a peer from the server for minutes.
+        await admission.join("guest" if name == "export" else "member", self.invitations.get(name), patience)
         if name in self._absences and admission.badge != self._absences[name][0]:
             self._absences.pop(name)[1].until = self.network.loop.time()
 
@@ -117,9 +120,21 @@ class TicketSwarm(Swarm):
                 self.chaos.log.append(strike := Strike(at, "crash", (name,)))
                 self._absences[name] = self.life(name).peer.transport.admission.badge, strike
 
+    def _end_known_to(self, name, ticket):
+        """Return the virtual second from which a peer can know that a ticket has ended.
+
+        Only the server has a new revocation, so a side of a split without the server learns of it afterwards.
+        """
+        end = self.ends[ticket]
+        if ticket in self._revoked and self.chaos is not None:
+            for strike in self.chaos.log:
+                if strike.is_without_server and name in strike.victims and strike.at < end + SPREADS_IN:
+                    end = max(end, strike.until)
+        return end
+
     def _check_roster(self, name, event, fields):
         members = self.seals[fields["roster"]].members if event == "seal" else []
         for member in members if len(members) > 1 else []:
-            late = self.network.loop.time() - self.ends[decode(member.badge, Badge).claim.ticket.id]
+            late = self.network.loop.time() - self._end_known_to(name, decode(member.badge, Badge).claim.ticket.id)
             if late > SPREADS_IN:
                 self.violations.append(f"{name} is in a roster with {member.peer}, whose ticket ended {late:.0f} s ago")

@@ -26,14 +26,16 @@ head. behind: it was catching up, or its step missed a round and was scaled down
 its update was sent. clipped: robust merging removed it, or it exceeded the allowance. aborted: it stood still for a
 round that failed, or its step went into a fork. lost: its step was never averaged, for example after a crash.
 """
-STANDING_BY = "standing_by"
+STANDING_BY, HUNG = "standing_by", "hung"
+PRESENT = (*KINDS, STANDING_BY, HUNG)
+"""Where the time of any peer can go while its process runs and its owner has not paused it."""
 OPEN_SPEED = 8
 """The multiple of the median member's tokens that counts in a run with a divided batch."""
 
 
 @dataclass
 class Look:
-    """What a running peer did at one moment. ``parts`` divides that moment among :data:`KINDS`, or is standing by."""
+    """What a running peer did at one moment. ``parts`` divides that moment among :data:`PRESENT`."""
 
     at: float
     name: str
@@ -65,7 +67,7 @@ class TimeLedger:
             self._schedule()
 
     def _look_at(self, name, now):
-        """Return what a peer does, or None if it is down, hangs or is paused by its owner."""
+        """Return what a peer does, or None if it is down or is paused by its owner."""
         run = self._run
         if not run.hosts[name].running or name in run.pauses:
             return None
@@ -78,7 +80,7 @@ class TimeLedger:
         if peer.replica is None:
             return Look(now, name, {"behind": 1.0})
         if island.hangs:
-            return None
+            return Look(now, name, {HUNG: 1.0})
         is_behind = peer.head.height < swarm.best.height
         if island.next_unit is None:
             return Look(now, name, {"behind" if is_behind else "no_samples": 1.0})
@@ -98,14 +100,14 @@ class TimeLedger:
                 look.parts = fates.parts_of(look)
 
 
-def shares(looks, weights):
-    """Return the share of each of :data:`KINDS` in some looks. ``weights`` has each peer's speed."""
+def shares(looks, weights, kinds=KINDS):
+    """Return the share of each of ``kinds`` in some looks. ``weights`` has each peer's speed."""
     totals = Counter()
     for look in looks:
         for kind, part in look.parts.items():
             totals[kind] += part * weights[look.name]
-    whole = sum(totals[kind] for kind in KINDS)
-    return {kind: totals[kind] / whole for kind in KINDS} if whole else {}
+    whole = sum(totals[kind] for kind in kinds)
+    return {kind: totals[kind] / whole for kind in kinds} if whole else {}
 
 
 def allowed_tokens(swarm, body, number):

@@ -26,8 +26,9 @@ from ...chaos import field, judge
 from ...chaos.field import Slot
 from ..accounts import Accounts, inner_seconds
 from ..bound import Fault
-from ..faults import Chaos, Strike
+from ..faults import Chaos, Faults, Strike
 from ..island import SimulatedIsland
+from ..schedules import Planned
 from ..support.small_swarms import build, run
 from ..swarm import Life, Swarm, manifest
 
@@ -560,15 +561,13 @@ def test_overlapping_slow_link_faults_restore_the_original_bandwidth() -> None:
     """The first to begin ended first, and the second left the link as slow as the first had made it, for ever."""
     swarm = Swarm(manifest(), bandwidth=1e8)
     swarm.add("p0")
-    chaos, host = Chaos(swarm, 0, every=1e9, kinds=("slow",)), swarm.hosts["p0"]
-    swarm.network.run(asyncio.sleep(0.1))
-    first, second = chaos._do("slow", "p0"), chaos._do("slow", "p0")
-    assert first is not None
-    assert second is not None
-    slowest = host.upload
-    first()
-    assert slowest < host.upload < 1e8
-    second()
+    host, rates = swarm.hosts["p0"], []
+    Faults(swarm, [Planned(1.0, "slow", ("p0",), 2.0, seed=1), Planned(2.0, "slow", ("p0",), 2.0, seed=2)])
+    for at in (1.5, 2.5, 3.5):
+        swarm.network.at(at, lambda: rates.append(host.upload))
+    swarm.network.run(asyncio.sleep(5))
+    first, both, second = rates
+    assert 1e8 / 50 <= both == min(first, second) < max(first, second) <= 1e8 / 10
     assert (host.upload, host.download) == (1e8, 1e8)
 
 

@@ -62,7 +62,7 @@ def test_a_steered_run_must_train_too(is_empty, monkeypatch):
     options = "--changes 1 --peers 4 --planned 4 --open 1 --bandwidth 2e6 --speeds 1 --step-time 0.5 --faults="
     result = simulate(parse([*options.split(), "--latency=0.2"]), 3)
     assert any("does not train" in violation for violation in result.violations) == is_empty, result.violations
-    assert is_empty or result.violations == []
+    assert is_empty or result.violations == result.remarks == []
 
 
 @pytest.mark.long

@@ -16,13 +16,14 @@ from atoll.protocol.wire.ticket import make_badge, make_claim
 
 from ...churn import describe, parse, simulate
 from ...churn.scenarios import SCENARIOS, world_of
+from ...churn.scores import score
 from ...churn.trial import prepare
-from .. import ideal, merged
+from .. import fairness, ideal, merged
 from ..bound import Fault
 from ..real_scale import real_size
 from ..swarm import Swarm, manifest
 from ..tickets import BOOTSTRAP, SECOND
-from ..time_ledger import STANDING_BY, Look, TimeLedger, shares
+from ..time_ledger import HUNG, STANDING_BY, Look, TimeLedger, shares
 
 RUN = manifest(round={"grace": 0.0, "inner_steps": 10}, codec={"name": "float32"})
 """With steps of a second, a round takes 10 s. An update has 4,000 bytes."""
@@ -141,17 +142,75 @@ def test_the_tolerance_of_the_mean_covers_the_clipping_of_nearly_equal_contribut
     assert 0 < worst < 1
 
 
-def test_either_side_of_a_split_may_stay_unless_the_other_has_twice_its_speed():
-    def reached(steps, winners):
-        volunteers = {f"p{number}": ideal.Volunteer(step) for number, step in enumerate(steps)}
-        looks = [
-            Look(at, name, {"merged" if name in winners else "aborted": 1.0})
-            for at in range(200)
-            for name in volunteers
-        ]
-        best, split = ideal.Ideal(RUN, volunteers), Fault(0, 200, frozenset(["p0", "p1"]), apart=True)
-        judge = ideal.Judge(SimpleNamespace(looks=looks, every=1.0), volunteers, [split], lambda _: best)
-        return judge.progress(200, 200, 200).whole
+def reached_in_split(steps, winners, dishonest=None, is_without_server=False):
+    """Return the share of the ideal of a split between the first two peers and the others, or None if none is due."""
+    volunteers = {f"p{number}": ideal.Volunteer(step) for number, step in enumerate(steps)}
+    honest = [name for name in volunteers if name not in (dishonest or {})]
+    looks = [Look(at, name, {"merged" if name in winners else "aborted": 1.0}) for at in range(200) for name in honest]
+    best, split = ideal.Ideal(RUN, volunteers), Fault(0, 200, frozenset(["p0", "p1"]), True, is_without_server)
+    ledger = SimpleNamespace(looks=looks, every=1.0)
+    return ideal.Judge(ledger, volunteers, [split], lambda _: best, dishonest=dishonest).progress(200, 200, 200).whole
 
-    assert reached([1, 1, 1.5, 1.5], ["p0", "p1"]) == reached([1, 1, 1.5, 1.5], ["p2", "p3"]) == 1
-    assert reached([1, 1, 3, 3], ["p2", "p3"]) == reached([1, 1, 1, 1], []) == 0
+
+def test_either_side_of_a_split_may_stay_unless_the_other_has_twice_its_speed():
+    assert reached_in_split([1, 1, 1.5, 1.5], ["p0", "p1"]) == reached_in_split([1, 1, 1.5, 1.5], ["p2", "p3"]) == 1
+    assert reached_in_split([1, 1, 3, 3], ["p2", "p3"]) == reached_in_split([1, 1, 1, 1], []) == 0
+
+
+def test_a_side_without_the_server_need_not_win():
+    assert reached_in_split([1, 1, 3, 3], ["p2", "p3"], is_without_server=True) == 1
+    assert reached_in_split([3, 3, 1, 1], ["p0", "p1"], is_without_server=True) == 0
+
+
+@pytest.mark.parametrize(("is_working", "reached"), [(True, 1), (False, 0)])
+def test_the_real_work_of_a_dishonest_member_counts_for_its_side(is_working, reached):
+    steps = [0.5, 0.5, 2, 2, 2, 0.25]  # The first side makes 4 steps a second, and the other 1.5 without p5.
+    assert reached_in_split(steps, ["p2", "p3", "p4"], {"p5": is_working}) == reached
+
+
+def test_a_side_that_is_more_than_a_quarter_dishonest_may_win_or_lose():
+    assert reached_in_split([0.5, 0.5, 2, 2, 2], ["p2", "p3"], {"p4": False}) is None
+    assert reached_in_split([2, 2, 0.5, 0.5, 0.5], ["p0", "p1"], {"p4": True}) == 1
+
+
+def test_poor_rounds_are_slow_and_a_run_that_stays_idle_has_failed():
+    def parts_at(until):
+        return lambda name, at: {"lost" if 20 <= at < until else "merged": 1.0}
+
+    fault = [Fault(20, 30, frozenset(["p0"]))]
+    poor, idle = judged(parts_at(110), fault), judged(parts_at(200), fault)
+    assert poor.shortfalls(ideal.NEW_RUN)
+    assert poor.failures() == []
+    assert idle.failures() == ["the run does not train: without faults it reaches 0% of the ideal"]
+
+
+@pytest.mark.parametrize(("rounds", "violations", "remarks"), [(10.2, 0, 0), (10.9, 0, 1), (8.9, 1, 0), (11.1, 1, 0)])
+def test_only_a_budget_that_is_missed_by_more_than_a_round_is_a_violation(rounds, violations, remarks, monkeypatch):
+    run = RUN.replace(round={"by": "tokens", "every": 800, "nodes": 2}, inner={"batch": 4}, budget={"rounds": 10})
+    swarm = SimpleNamespace(manifest=run, hosts={}, best_head=lambda: SimpleNamespace(outer_step=run.outer_steps))
+    monkeypatch.setattr(fairness, "averaged_tokens", lambda *_: rounds * 800)
+    share, *found = fairness.check_budget(swarm)
+    assert share == pytest.approx(rounds / 10)
+    assert list(map(len, found)) == [violations, remarks]
+
+
+def test_the_score_excuses_neither_standing_by_nor_a_hung_trainer():
+    kinds = {"p0": "merged", "p1": STANDING_BY, "p2": HUNG}
+    looks = [Look(at, name, {kind if at < 10 else "lost": 1.0}) for at in range(20) for name, kind in kinds.items()]
+    scores = score(SimpleNamespace(looks=looks), {"p0": 1.0, "p1": 0.5, "p2": 1.0}, seconds=10, fewest_seconds=4)
+    assert {kind: share for kind, share in scores.present.items() if share} == {
+        "merged": 0.25,
+        STANDING_BY: 0.5,
+        HUNG: 0.25,
+    }
+
+
+@pytest.mark.slow
+def test_the_two_scores_agree_if_no_peer_is_ever_away():
+    options = "--peers 3 --planned 3 --rounds 6 --step-time 0.5 --faults= --score"
+    result = simulate(parse(options.split()), 1)
+    scores = result.scores
+    assert result.violations == []
+    counted = scores.present["merged"] + scores.present["clipped"]
+    # The budget is finished a fraction of a round after its last step.
+    assert 0 < scores.seconds - scores.fewest_seconds / counted < 10

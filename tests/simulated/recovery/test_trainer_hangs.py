@@ -13,8 +13,8 @@ from atoll.node.islands.trainer.watchdog import SLACK, STEPS
 from ... import churn
 from ..accounts import Accounts
 from ..bound import Fault
-from ..faults import KINDS, NAMED
 from ..island import START
+from ..schedules import KINDS, NAMED
 from ..swarm import Swarm, manifest
 
 pytestmark = pytest.mark.slow

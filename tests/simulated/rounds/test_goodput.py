@@ -32,12 +32,13 @@ def trial_of(cards, *, planned=None, rounds=12, settings=(), **changes):
     return ScenarioTrial(parse(["--faults="]), 1, replace(world, server=server, **changes))
 
 
-def violations(trial, *words):
+def findings(trial, *words):
+    """Run a trial, and return its violations and remarks that contain one of these words."""
     result = trial.run()
-    print(result.progress, *result.violations, sep="\n")
+    print(result.progress, *result.violations, *result.remarks, sep="\n")
     if result.progress.whole is None:
         pytest.fail("the run was too short to be judged")
-    return [text for text in result.violations if any(word in text for word in words)]
+    return [text for text in result.violations + result.remarks if any(word in text for word in words)]
 
 
 def downloading_for(share):
@@ -51,13 +52,13 @@ def downloading_for(share):
 @pytest.mark.long
 def test_a_roster_without_late_members_is_not_rejected():
     late = downloading_for(0.9)
-    assert violations(trial_of([USUAL, USUAL, USUAL, late, late, late]), "aborted", "penalised") == []
+    assert findings(trial_of([USUAL, USUAL, USUAL, late, late, late]), "aborted", "penalised") == []
 
 
 @pytest.mark.long
 def test_a_third_of_slow_members_does_not_make_the_coordinator_unfair():
     slow = replace(USUAL, up=4 * MBIT)
-    assert violations(trial_of([USUAL] * 4 + [slow] * 2), "penalised") == []
+    assert findings(trial_of([USUAL] * 4 + [slow] * 2), "penalised") == []
 
 
 @pytest.mark.parametrize("share", [pytest.param(0.45, marks=pytest.mark.long), 0.7])
@@ -68,7 +69,7 @@ def test_a_peer_whose_download_takes_much_of_a_round_contributes_after_an_absenc
     network, length = trial.swarm.network, trial.length
     network.at(2.5 * length, lambda: trial.swarm.crash("p5"))
     network.at(3.5 * length, lambda: trial.swarm.restart("p5"))
-    assert violations(trial, "p5 reaches") == []
+    assert findings(trial, "p5 reaches") == []
     # After a restart, the simulated weights differ enough from the others' to be clipped for a few rounds.
     time = trial.result.progress.peer_time["p5"]
     assert time["merged"] + time["clipped"] > 0.85
@@ -76,7 +77,7 @@ def test_a_peer_whose_download_takes_much_of_a_round_contributes_after_an_absenc
 
 def test_a_fast_card_on_a_slow_link_does_not_cut_the_budget():
     fast = Card("rtx4090", up=2 * MBIT, down=500 * MBIT)
-    assert violations(trial_of([USUAL] * 3 + [fast]), "budget") == []
+    assert findings(trial_of([USUAL] * 3 + [fast]), "budget") == []
 
 
 @pytest.mark.long
@@ -94,7 +95,7 @@ def test_a_node_that_restarts_after_clipped_members_have_left_trains_as_much_as_
         swarm.restart("p2")
 
     swarm.network.host("owner").run(lambda _: restart_p2())
-    violations(trial)
+    findings(trial)
     ledger, back = trial.ledger, swarm.life("p2").headed_at + 3 * trial.length
     later = [look for look in ledger.looks if look.name == "p2" and look.at > back]
     assert shares(later, {"p2": 1.0})["no_samples"] < 0.02
@@ -103,20 +104,20 @@ def test_a_node_that_restarts_after_clipped_members_have_left_trains_as_much_as_
 @pytest.mark.long
 def test_a_round_that_waits_for_slow_links_does_not_make_fast_ones_look_slow():
     slow = replace(USUAL, up=4 * MBIT, down=20 * MBIT)
-    assert violations(trial_of([USUAL] * 4 + [slow] * 2), "the run reaches", "does not train") == []
+    assert findings(trial_of([USUAL] * 4 + [slow] * 2), "the run reaches", "rounds from", "does not train") == []
 
 
 @pytest.mark.long
 def test_the_only_open_port_does_not_coordinate_if_its_uplink_is_slow():
     trial = trial_of([USUAL] * 4 + [replace(USUAL, up=4 * MBIT, is_open=True)])
-    assert violations(trial, "p4 reaches") == []
+    assert findings(trial, "p4 reaches") == []
     assert [seal.coordinator for seal in trial.swarm.seals.values()].count("sim-p4") <= 3
 
 
 def test_a_seat_that_was_yielded_is_taken_at_once(monkeypatch):
     monkeypatch.setattr(seats, "ROTATION", 3)
     trial = trial_of([USUAL] * 5, planned=3, rounds=20, settings=("round.max_group=3",))
-    violations(trial)
+    findings(trial)
     assert trial.result.progress.time["behind"] < 0.2
     assert trial.result.progress.vacant < 0.01
 
@@ -126,7 +127,7 @@ def first_round_seconds(cards, *, has_helper):
     trial = trial_of(cards, rounds=3)
     swarm = trial.swarm
     trial.server.caps = replace(trial.server.caps, is_helper=has_helper)
-    assert [text for text in trial.run().violations if "penalised" in text] == []
+    assert [text for text in trial.run().remarks if "penalised" in text] == []
     first = next(commit.body for commit in swarm.chain(swarm.best.id) if commit.body.chunks)
     assert bool(first.seal.helpers) == has_helper
     return swarm.committed_at[hash_of(first)] - swarm.sealed_at[hash_of(first.seal)]
@@ -159,7 +160,7 @@ def test_a_link_that_is_little_slower_than_the_others_delivers_all_of_its_first_
 @pytest.mark.long
 def test_an_open_port_whose_uplink_just_fits_into_a_round_does_not_coordinate():
     trial = trial_of([USUAL] * 4 + [replace(USUAL, up=15 * MBIT, is_open=True)])
-    assert violations(trial, "penalised") == []
+    assert findings(trial, "penalised") == []
     seals = list(trial.swarm.seals.values())[3:]
     assert not any(seal.slow for seal in seals)
     # Near its target, the toy model's updates are a few shared noises, so any peer may be an outlier in some round.
