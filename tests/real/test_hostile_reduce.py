@@ -1,7 +1,8 @@
 """One hostile peer of four in the reduction, over libp2p with real daemons on 127.0.0.1.
 
-The cases are those of the simulated network (tests/hostile.py). All run in one swarm, one after the other: each is
-played in one round, which the others must complete.
+The simulated network plays every case of tests/hostile.py. These are the ones that depend on the transport: broken,
+stalled, doubled and oversized streams. All run in one swarm, one after the other: each is played in one round, which
+the others must complete.
 """
 
 from __future__ import annotations
@@ -9,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import re
 import signal
 import time
 import tracemalloc
@@ -42,7 +42,6 @@ from ..hostile import (
     Case,
     HostileRound,
     constant_where_it_is_told,
-    overstate,
     verdict,
 )
 from ..simulated.swarm import Swarm, manifest
@@ -51,6 +50,10 @@ from ..straggler import Straggler
 pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 IN_CI = ("wrong_weight", "averages_with_a_wrong_hash", "pickle_as_average")
+OF_THE_TRANSPORT = (
+    "half_a_chunk", "trickle", "stall_before_the_hello", "huge_message", "two_streams", "pickle_without_a_frame",
+    "bytes_after_the_end", "empty_frames", "half_an_average", "stall_after_half", "close_after_half", "huge_average",
+)  # fmt: skip
 SILENCE = 5.0
 """With less, a busy machine makes honest peers look slow."""
 LIMIT = 60.0
@@ -189,7 +192,7 @@ def little_memory(case: Case) -> Iterator[None]:
         tracemalloc.stop()
 
 
-@pytest.mark.parametrize("case", MEMBER, ids=lambda case: case.name)
+@pytest.mark.parametrize("case", [case for case in MEMBER if case.name in OF_THE_TRANSPORT], ids=lambda case: case.name)
 @pytest.mark.long
 def test_a_round_completes_without_a_hostile_member(swarm: tuple[asyncio.Runner, RealSwarm], case: Case) -> None:
     with little_memory(case):
@@ -198,7 +201,11 @@ def test_a_round_completes_without_a_hostile_member(swarm: tuple[asyncio.Runner,
 
 @pytest.mark.parametrize(
     "case",
-    [pytest.param(case, id=case.name, marks=[] if case.name in IN_CI else pytest.mark.long) for case in REDUCER],
+    [
+        pytest.param(case, id=case.name, marks=[] if case.name in IN_CI else pytest.mark.long)
+        for case in REDUCER
+        if case.name in IN_CI + OF_THE_TRANSPORT
+    ],
 )
 def test_a_round_completes_without_a_hostile_reducer(swarm: tuple[asyncio.Runner, RealSwarm], case: Case) -> None:
     with little_memory(case):
@@ -294,29 +301,6 @@ def test_a_straggler_gets_its_averages_after_the_commit(
             assert (more == 0) is streams
         finally:
             straggler.go_on.set()
-        assert swarm.violations == []
-
-    swarm[0].run(play(swarm[1]))
-
-
-@pytest.mark.long
-def test_a_member_with_a_weight_above_the_cap_is_refused(swarm: tuple[asyncio.Runner, RealSwarm]) -> None:
-    async def play(swarm: RealSwarm) -> None:
-        first, cap = len(swarm.events), swarm.manifest.round.weight_cap
-        stop = overstate(swarm.life(HOSTILE).peer, 100)
-
-        def named() -> list[dict[str, Any]]:
-            return [f for _, n, kind, f in swarm.events[first:] if kind == "refused" and n in HONEST]
-
-        try:
-            await swarm.until("it is refused", named)
-            count = len(swarm.commits)
-            await swarm.until("the others go on", lambda: len(swarm.commits) > count)
-        finally:
-            stop()
-        assert {fields["peer"] for fields in named()} == {swarm.ids[HOSTILE]}
-        # As a member it is not taken in; should it coordinate meanwhile, its seal is refused.
-        assert re.search(f"the limit is {cap}|above the cap {cap}", named()[0]["reason"])
         assert swarm.violations == []
 
     swarm[0].run(play(swarm[1]))
