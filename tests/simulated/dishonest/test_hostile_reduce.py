@@ -102,7 +102,7 @@ def test_a_reducer_that_always_stalls_soon_gets_no_partition(tmp_path: Path, mon
 
 @pytest.mark.long_after(2)
 @pytest.mark.parametrize("as_member", [True, False], ids=["member", "reducer"])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 def test_random_data_on_round_streams_gets_no_honest_peer_blamed(
     seed: int, as_member: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

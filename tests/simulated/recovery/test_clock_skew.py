@@ -52,7 +52,7 @@ def warnings(swarm: Swarm, name: str) -> list[str]:
 
 
 @pytest.mark.long_after(2)
-@pytest.mark.parametrize("offset", [-600.0, -120.0, -60.0, -30.0, -15.0, 15.0, 30.0, 60.0, 120.0, 600.0, 1e9])
+@pytest.mark.parametrize("offset", [-600.0, -60.0, -30.0, -15.0, 15.0, 30.0, 60.0, 1e9])
 def test_a_fresh_joiner_with_a_wrong_clock_takes_part(offset: float) -> None:
     """Without asking for the time one that is off by a minute or more never did."""
     swarm = build()

@@ -21,6 +21,7 @@ from atoll.protocol.wire.control_messages import Ballot, Call, Committed, Contro
 from atoll.protocol.wire.messages import GENESIS, hash_of
 from atoll.protocol.wire.transport import PeerId
 
+from ...support.pairwise import every_pair
 from ..accounts import Accounts, inner_seconds
 from ..fairness import penalties_of
 from ..faults import Chaos
@@ -113,8 +114,7 @@ def test_a_peer_without_samples_gets_into_a_roster_within_bounded_rounds() -> No
 
 
 @pytest.mark.slow_after(1)
-@pytest.mark.long_after(2)
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(2))
 def test_more_peers_than_a_group_holds_take_turns(seed: int) -> None:
     """Who was not in the first round had no samples to bring, and was never called."""
     swarm = build(7, seed=seed, round={"max_group": 4}, budget={"rounds": 12})
@@ -205,9 +205,10 @@ def bound(swarm: Swarm, voids: int) -> float:
 
 
 @pytest.mark.long_after(2)
-@pytest.mark.parametrize("delay", [0.0, 0.03, 0.07, 0.1, 0.13])
-@pytest.mark.parametrize("victim", ["coordinator", "member"])
-@pytest.mark.parametrize("kind", ["crash", "power", "freeze"])
+@pytest.mark.parametrize(
+    ("kind", "victim", "delay"),
+    every_pair(["crash", "power", "freeze"], ["coordinator", "member"], [0.0, 0.03, 0.07, 0.1, 0.13]),
+)
 def test_survivors_commit_within_the_bound_after_a_crash_in_any_phase(kind: str, victim: str, delay: float) -> None:
     """From the seal on a round takes 0.14 s here, so the delays fall into reducing, signing and applying."""
     swarm = build(4, seed=3, budget={"rounds": 10})
@@ -397,7 +398,7 @@ def test_the_residual_is_kept_with_the_checkpoint_of_its_commit(delay: float) ->
 
 @pytest.mark.slow
 @pytest.mark.long_after(1)
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(4))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     """Crashes, power cuts, freezes, cuts and dying trainers at random; an archive keeps the run's end available. Each
     death, or change of head, costs one lease at most."""

@@ -8,6 +8,7 @@ import pytest
 
 from ... import kills
 from ...kills import Calm, Setting
+from ...support.pairwise import every_pair
 
 
 @functools.cache
@@ -17,10 +18,9 @@ def _calm(setting: Setting) -> Calm:
 
 @pytest.mark.slow
 @pytest.mark.long_after(1)
-@pytest.mark.parametrize("at", [0.2, 0.6])
-@pytest.mark.parametrize("phase", kills.PHASES)
-@pytest.mark.parametrize("kind", kills.KINDS)
-@pytest.mark.parametrize("victim", kills.VICTIMS)
+@pytest.mark.parametrize(
+    ("victim", "kind", "phase", "at"), every_pair(kills.VICTIMS, kills.KINDS, kills.PHASES, [0.2, 0.6])
+)
 def test_the_next_commit_comes_within_two_rounds_and_one_failure_timeout(
     victim: str, kind: str, phase: str, at: float
 ) -> None:

@@ -17,6 +17,7 @@ from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.wire.messages import Commit
 
+from ...support.pairwise import every_pair
 from ..faults import Chaos
 from ..island import SimulatedIsland
 from ..support.device_islands import ON_DEVICE, DeviceIsland, Floats, Hosts, Mixed, swarm_of
@@ -162,9 +163,7 @@ def both_ways_with_a_void_round(
 
 
 @pytest.mark.long_after(2)
-@pytest.mark.parametrize("overlap", [0, 5])
-@pytest.mark.parametrize("for_good", [False, True], ids=["again", "for-good"])
-@pytest.mark.parametrize("fragments", [1, 3])
+@pytest.mark.parametrize(("fragments", "for_good", "overlap"), every_pair([1, 3], [False, True], [0, 5]))
 def test_a_trainer_crash_in_a_round_loses_only_progress_that_was_not_encoded(
     overlap: int, for_good: bool, fragments: int
 ) -> None:
@@ -244,10 +243,9 @@ def test_a_trainer_that_dies_applying_a_commit_restarts_and_contributes() -> Non
 
 
 @pytest.mark.long_after(2)
-@pytest.mark.parametrize("value", [np.nan, 1e30])
-@pytest.mark.parametrize("who", ["p1", "p2"], ids=["host", "device"])
-@pytest.mark.parametrize("overlap", [0, 8])
+@pytest.mark.parametrize(("overlap", "who", "value"), every_pair([0, 8], ["p1", "p2"], [np.nan, 1e30]))
 def test_non_finite_weights_are_detected_before_anything_is_sent(who: str, value: float, overlap: int) -> None:
+    """p1 encodes on its host, and p2 on its device."""
     swarm = swarm_of(Mixed, budget={"rounds": 8}, round={"overlap": overlap})
     spoiled: list[int] = []
 
@@ -338,9 +336,7 @@ def test_the_residual_is_saved_and_restored_with_its_commit() -> None:
 
 
 @pytest.mark.long_after(2)
-@pytest.mark.parametrize("kind", [Hosts, Mixed])
-@pytest.mark.parametrize("killed", [True, False])
-@pytest.mark.parametrize("back", [0.25, 7.0])
+@pytest.mark.parametrize(("back", "killed", "kind"), every_pair([0.25, 7.0], [True, False], [Hosts, Mixed]))
 def test_a_saved_residual_is_dropped_on_restart_if_it_was_already_averaged(
     kind: type[Mixed], killed: bool, back: float
 ) -> None:

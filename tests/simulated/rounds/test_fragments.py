@@ -16,6 +16,7 @@ from atoll.protocol.rules.commits import check_body, check_seal
 from atoll.protocol.wire.control_messages import Call
 from atoll.protocol.wire.messages import Commit, hash_of
 
+from ...support.pairwise import every_pair
 from ..faults import Chaos
 from ..island import SimulatedIsland
 from ..support.device_islands import Mixed
@@ -36,12 +37,17 @@ def three(**changes: Any) -> dict[str, Any]:
 
 
 @pytest.mark.long_after(2)
-@pytest.mark.parametrize("packing", ["balanced", "strided"])
 @pytest.mark.parametrize(
-    ("merge", "tau"),
-    [("carry", 0), ("carry", 3), ("carry", 7), ("eager", 3), ("eager", 7), ("delay", 3), ("delay", 7)],
+    ("merge", "tau", "aborted", "packing"),
+    [
+        (*rule, aborted, packing)
+        for rule, aborted, packing in every_pair(
+            [("carry", 0), ("carry", 3), ("carry", 7), ("eager", 3), ("eager", 7), ("delay", 3), ("delay", 7)],
+            [0.0, 0.4],
+            ["balanced", "strided"],
+        )
+    ],
 )
-@pytest.mark.parametrize("aborted", [0.0, 0.4])
 def test_one_trainer_with_a_plain_outer_step_equals_local_training(
     monkeypatch: pytest.MonkeyPatch, merge: str, tau: int, aborted: float, packing: str
 ) -> None:

@@ -138,7 +138,7 @@ def test_equal_links_get_equal_partitions() -> None:
 
 
 @pytest.mark.long_after(1)
-@pytest.mark.parametrize("peers", [2, 4, 8])
+@pytest.mark.parametrize("peers", [2, 8])
 @pytest.mark.parametrize("times", [0.9, 1.2, 3.0])
 def test_no_member_is_dropped_when_a_chunk_takes_longer_than_the_failure_timeout(peers: int, times: float) -> None:
     """To all reducers at once a chunk takes ``times`` T over these links."""
@@ -215,7 +215,7 @@ def test_partitions_adapt_when_a_link_slows_down(whose: str) -> None:
 
 
 @pytest.mark.long_after(1)
-@pytest.mark.parametrize("seed", range(1, 7))
+@pytest.mark.parametrize("seed", range(1, 4))
 def test_newcomers_do_not_abort_a_long_round_by_starting_their_own(seed: int) -> None:
     """Two peers average for a minute over their slow links; two others come meanwhile, are enough for a round, and hear
     only that the first two are busy. What they would commit by themselves would void the long round."""

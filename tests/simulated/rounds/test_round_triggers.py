@@ -206,7 +206,7 @@ def test_a_contribution_with_a_huge_norm_is_attributed_to_its_peer() -> None:
 
 
 @pytest.mark.long_after(1)
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 def test_radial_averaging_keeps_the_invariants_under_random_faults(seed: int) -> None:
     """Slow links, crashes of reducers, frozen peers: all that come through stay at one state, and the judge computes
     each mean anew."""

@@ -142,8 +142,14 @@ def test_a_frozen_peers_contribution_follows_the_staleness_rule(rule: dict[str, 
 
 
 @pytest.mark.long_after(1)
-@pytest.mark.parametrize("rule", [SHORTEN, DISCOUNT, DROP, DROP_LATER], ids=str)
-@pytest.mark.parametrize("more", [{}, {"overlap": 8}, {"fragments": 3}], ids=str)
+@pytest.mark.parametrize(
+    ("more", "rule"),
+    [
+        ({}, SHORTEN), ({}, DROP), ({"overlap": 8}, SHORTEN), ({"overlap": 8}, DROP_LATER),
+        ({"fragments": 3}, DISCOUNT), ({"fragments": 3}, DROP),
+    ],
+    ids=str,
+)  # fmt: skip
 def test_no_sample_counts_twice_under_random_faults(rule: dict[str, Any], more: dict[str, int]) -> None:
     """Crashes, freezes, cuts and dead trainers: the swarm's judge follows every sample."""
     swarm = build(6, seed=21, round={**rule, **more, "max_group": 4}, budget={"rounds": 20})

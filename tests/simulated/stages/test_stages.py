@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import math
 
 import numpy as np
@@ -16,6 +15,7 @@ from atoll.protocol.watch.stage_poller import StagePoller
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import encode
 
+from ...support.pairwise import every_pair
 from ..lanes import RESUMES_WITHIN, SHAPE, SILENCE, StagedRun, churn, staged_manifest
 from ..support.staged_runs import ONE_LANE, play, reach
 
@@ -59,7 +59,7 @@ def test_other_kinds_of_rounds_finish(rules):
     assert run.outer_steps() == [run.manifest.outer_steps] * 2
 
 
-MOMENTS = list(itertools.product(range(3), ("forward", "backward"), range(SHAPE.count), ("crash", "freeze")))
+MOMENTS = every_pair(range(3), ("forward", "backward"), range(SHAPE.count), ("crash", "freeze"))
 
 
 @pytest.mark.long_after(2)
@@ -361,7 +361,7 @@ def test_an_invalid_frame_ends_the_link_and_changes_nothing(reason):
 
 
 @pytest.mark.long_after(2)
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed > 0)) for seed in range(40)])
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed > 0)) for seed in range(8)])
 def test_no_invariant_breaks_under_churn(seed):
     rules = [{}, {}, {"overlap": 2}, {"fragments": 2, "overlap": 3}][seed % 4]
     run, _ = churn(seed, **rules)

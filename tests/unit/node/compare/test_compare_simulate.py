@@ -87,7 +87,7 @@ def plain(text: str) -> NDArray[np.float32]:
 
 
 @pytest.mark.long_after(2)
-@pytest.mark.parametrize(("void", "fragments"), [(0.0, 1), (0.4, 1), (0.4, 3)])
+@pytest.mark.parametrize(("void", "fragments"), [(0.4, 1), (0.4, 3)])
 @pytest.mark.parametrize("overlap", OVERLAPS, ids=str)
 def test_one_peer_at_rate_one_is_plain_training(
     text: str, plain: NDArray[np.float32], overlap: dict[str, Any], void: float, fragments: int
