@@ -5,7 +5,7 @@
 #   VENV     the folder of the environment (default: .venv)
 #   NODES    the number of nodes in `make swarm` (default: 4)
 #   ARGS     extra arguments for `atoll swarm`; with `make test`, pytest runs with these instead of the usual selection
-#   PARTS    the parts of `make test-slow` and `make test-long` (default: other simulated real)
+#   PARTS    the parts of `make test-slow`, `make test-long` and `make test-ci` (default: other simulated real)
 #   REPORTS  the folder for the tests' JUnit reports (default: .reports)
 # pip's own settings (PIP_INDEX_URL, PIP_FIND_LINKS, PIP_CERT, ...) apply.
 
@@ -74,7 +74,7 @@ endif
 PART_real := -n 3 --dist loadgroup tests/real
 # These tests use only a virtual clock, so they pass however little CPU time they get. The harness's tests start processes.
 PART_simulated := $(PER_CORE) --dist worksteal tests/simulated --ignore tests/simulated/harness
-PART_other := $(PER_CORE) --dist worksteal tests/unit tests/cuda tests/simulated/harness
+PART_other := $(PER_CORE) --dist worksteal tests/unit tests/cuda tests/gpu tests/simulated/harness
 # A part runs even if an earlier one fails.
 EACH_PART = @code=0; set -x; \
     $(foreach part,$(PARTS),$(call PYTEST,$(part)) -m $1 $(or $(PART_$(part)),$(error PARTS: there is no part '$(part)')) || code=$$?;) \
@@ -88,6 +88,11 @@ test-slow: $(STAMP) ## run the slow tests: simulations, Hugging Face models, and
 test-long: $(STAMP) ## run the long variants, which CI runs only at night
 	$(call EACH_PART,'long and not quick')
 
+# Each worker collects its tests and imports their libraries once for both tiers.
+.PHONY: test-ci
+test-ci: $(STAMP) ## run the quick and the slow tests together, as CI does
+	$(call EACH_PART,'quick or not long')
+
 .PHONY: test-gpu
 test-gpu: $(STAMP) ## check this machine's GPU within ten minutes, and print a table for a bug report
 	$(BIN)/python -m tests.gpu $(ARGS)
@@ -97,20 +102,31 @@ test-install: wheel ## install from the wheel, a git URL and a zip archive, and 
 	.ci/install_tests $(BIN)/python dist/*.whl
 
 CHURN = $(BIN)/python -m tests.churn --jobs $$($(BIN)/python -c 'from atoll.protocol.base.host_limits import cores; print(cores())')
+EVERY_FAULT = $(CHURN) --tickets --archive --unequal --peers 4..5 --rounds 8 --step-time 0.5 --vary --computing 2 \
+    --faults all,hang,lost-disk,full-disk
+CHANGES = $(CHURN) --changes 2 --unequal --peers 4 --vary --step-time 0.5
+PROTOCOL_3 = $(CHURN) --protocol 3 --rounds 25 --step-time 0.5 --vary
+
 .PHONY: churn
 churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set of seeds
 	$(CHURN) --scenario 150m --rounds 4
+	$(EVERY_FAULT) --seed 3
+	$(CHANGES) --seed 3
+	$(PROTOCOL_3) --peers 3..8 --seed 1
+	$(PROTOCOL_3) --peers 4..8 --overlap 20 --fragments 4 --seed 1
+	$(CHURN) --protocol 4 --changes 3 --peers 4..5 --vary --seed 4
+
+.PHONY: churn-long
+churn-long: $(STAMP) ## simulate the larger swarms and further fixed seeds, which CI runs only at night
 	$(CHURN) --scenario slow-links --rounds 4
 	$(CHURN) --scenario day-and-night --rounds 1
 	$(CHURN) --peers 4..6 --rounds 6 --step-time 0.5 --seeds 1,3,4
-	$(CHURN) --tickets --archive --unequal --peers 4..5 --rounds 8 --step-time 0.5 --vary --computing 2 \
-	    --faults all,hang,lost-disk,full-disk --seeds 3,4
-	$(CHURN) --changes 2 --unequal --peers 4 --vary --step-time 0.5 --seeds 3,5
+	$(EVERY_FAULT) --seed 4
+	$(CHANGES) --seed 5
 	$(CHURN) --peers 16 --planned 2 --rounds 2 --step-time 0.5 --faults= --seed 1
 	$(CHURN) --peers 3 --planned 8 --rounds 4 --seed 1
-	$(CHURN) --protocol 3 --peers 3..8 --rounds 25 --step-time 0.5 --vary --seeds 1..4
-	$(CHURN) --protocol 3 --peers 4..8 --rounds 25 --step-time 0.5 --vary --overlap 20 --fragments 4 --seeds 1..2
-	$(CHURN) --protocol 4 --changes 3 --peers 4..5 --vary --seeds 4
+	$(PROTOCOL_3) --peers 3..8 --seeds 2..4
+	$(PROTOCOL_3) --peers 4..8 --overlap 20 --fragments 4 --seed 2
 
 # The seeds of one night are the date followed by three digits, so no two nights share one.
 FRESH = $(CHURN) --peers 4..6 --rounds 12 --step-time 0.5 --vary --faults all,hang,lost-disk,full-disk --archive --unequal

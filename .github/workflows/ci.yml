@@ -19,7 +19,7 @@ jobs:
   check:
     name: ${{ matrix.steps }}
     runs-on: ubuntu-latest
-    timeout-minutes: 270 # .ci/run has a shorter limit for each step.
+    timeout-minutes: 300 # .ci/run has a shorter limit for each step.
     # As root on Debian, .ci/run installs the programs that the tests need. --init reaps the processes that tests orphan,
     # and --privileged lets tests create network namespaces and small disks.
     container:
@@ -33,7 +33,7 @@ jobs:
       matrix:
         steps: >-
           ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '["long", "fresh"]'
-          || '["quick", "real", "simulated churn", "other", "lint types package"]') }}
+          || '["real", "simulated churn", "other", "lint types package"]') }}
     steps:
       - uses: actions/checkout@v4
         with:

@@ -1,5 +1,6 @@
 """One cache of numba's kernels for all test processes. Compiling them takes about 20 seconds."""
 
+import fcntl
 import os
 import subprocess
 import sys
@@ -20,6 +21,9 @@ def share() -> None:
 
 
 def fill() -> None:
-    """Compile the kernels unless they are in the cache."""
+    """Compile the kernels unless they are in the cache. If another run of the tests is compiling them, wait for it."""
     code = "from atoll.node.runtime.checks.preflight import prepare; prepare()"
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=600)
+    STATE_HOME.mkdir(parents=True, exist_ok=True)
+    with (STATE_HOME / "kernels.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        subprocess.run([sys.executable, "-c", code], check=True, timeout=600)
