@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from atoll.node.islands.encoding import codecs_torch
 from atoll.protocol.codecs import DENSER, get_codec
-from tests.unit.protocol.codecs.vectors import SPECIAL, Floats, long_vector, vectors
+from tests.unit.protocol.codecs.vectors import SPECIAL, Floats, each_special, long_vector, vectors
 
 pytestmark = pytest.mark.slow
 
@@ -40,9 +40,9 @@ def same(name: str, values: Floats, device: str, count: int = 1) -> None:
 
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.parametrize("vector", SPECIAL)
-def test_the_same_bytes_for_special_vectors(device: str, name: str, vector: str) -> None:
-    same(name, SPECIAL[vector], device)
+def test_the_same_bytes_for_special_vectors(device: str, name: str) -> None:
+    for values in each_special():
+        same(name, values, device)
 
 
 @pytest.mark.long_after(3)

@@ -7,7 +7,7 @@ import pytest
 
 from atoll.protocol.codecs import CODECS
 
-from .vectors import ALL, SPECIAL, Floats, decoded, get_codec
+from .vectors import ALL, Floats, decoded, each_special, get_codec
 
 AMPLITUDES = [1e-7, 1e-6, 1e-5, 1e-3, 1.0, 1e3, 1e6]
 SHARES = {
@@ -22,12 +22,10 @@ def lost(name: str, values: Floats) -> np.ndarray:
     return np.abs(back.astype(np.float64) - values)
 
 
-@pytest.mark.slow_after(100)
 @pytest.mark.parametrize("name", ALL)
-@pytest.mark.parametrize("vector", SPECIAL)
-def test_no_value_is_off_by_more_than_the_codec_says(name: str, vector: str) -> None:
-    values = SPECIAL[vector]
-    assert lost(name, values).max() <= get_codec(name).error(float(np.abs(values).max()))
+def test_no_value_is_off_by_more_than_the_codec_says(name: str) -> None:
+    for values in each_special():
+        assert lost(name, values).max() <= get_codec(name).error(float(np.abs(values).max()))
 
 
 @pytest.mark.parametrize("name", ALL)

@@ -32,6 +32,7 @@ from .vectors import (
     averaged,
     compiled,
     decoded,
+    each_special,
     get_codec,
     long_vector,
     sparse_by_the_book,
@@ -109,22 +110,21 @@ def check_union_error(exact: NDArray[np.float64], got: NDArray[np.float64]) -> N
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("_kernels")
-@pytest.mark.parametrize("name", SPECIAL)
-def test_round_trip_of_special_vectors(codec: Codec, name: str) -> None:
-    values = SPECIAL[name]
-    before = values.tobytes()
-    payload = codec.encode(values)
-    assert values.tobytes() == before
-    if codec.fixed:
-        assert len(payload) == codec.encoded_size(values.size)
-    assert len(payload) <= codec.encoded_size(values.size)
-    check_error(codec, values, decoded(codec, payload, values.size))
+def test_round_trip_of_special_vectors(codec: Codec) -> None:
+    for values in each_special():
+        before = values.tobytes()
+        payload = codec.encode(values)
+        assert values.tobytes() == before
+        if codec.fixed:
+            assert len(payload) == codec.encoded_size(values.size)
+        assert len(payload) <= codec.encoded_size(values.size)
+        check_error(codec, values, decoded(codec, payload, values.size))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", SPECIAL)
-def test_both_implementations_write_and_read_the_same_bytes(codec: Codec, name: str) -> None:
-    compare(codec, SPECIAL[name], 123.456)
+def test_both_implementations_write_and_read_the_same_bytes(codec: Codec) -> None:
+    for values in each_special():
+        compare(codec, values, 123.456)
 
 
 def compare(codec: Codec, values: Floats, weight: float) -> None:
@@ -267,12 +267,11 @@ def test_int4_by_the_book(length: int) -> None:
         assert codes[len(part) :] in ([], [7])
 
 
-@pytest.mark.slow_after(150)
+@pytest.mark.slow
 @pytest.mark.usefixtures("_kernels")
-@pytest.mark.parametrize("name", SPECIAL)
-def test_sparse_by_the_book(name: str) -> None:
-    values = SPECIAL[name]
-    assert bytes(get_codec("sparse").encode(values)) == sparse_by_the_book(values)
+def test_sparse_by_the_book() -> None:
+    for values in each_special():
+        assert bytes(get_codec("sparse").encode(values)) == sparse_by_the_book(values)
 
 
 def test_sparse_is_small() -> None:
@@ -327,16 +326,15 @@ def union_by_the_book(values: Floats) -> bytes:
     return bytes(found)
 
 
-@pytest.mark.slow_after(150)
+@pytest.mark.slow
 @pytest.mark.usefixtures("_kernels")
-@pytest.mark.parametrize("name", SPECIAL)
-def test_union_by_the_book(name: str) -> None:
-    values = SPECIAL[name]
-    for every in (1, 2, 3, 16, 64, 1000):
-        some = np.where(np.arange(values.size) % every == every // 2, values, np.float32(0))
-        payload = bytes(get_codec("union").encode(some))
-        assert payload == union_by_the_book(some)
-        check_error(get_codec("union"), some, decoded(get_codec("union"), payload, some.size))
+def test_union_by_the_book() -> None:
+    for values in each_special():
+        for every in (1, 2, 3, 16, 64, 1000):
+            some = np.where(np.arange(values.size) % every == every // 2, values, np.float32(0))
+            payload = bytes(get_codec("union").encode(some))
+            assert payload == union_by_the_book(some)
+            check_error(get_codec("union"), some, decoded(get_codec("union"), payload, some.size))
 
 
 @given(

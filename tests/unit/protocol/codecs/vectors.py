@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import struct
+from collections.abc import Iterator
 
 import numpy as np
 from hypothesis import strategies as st
@@ -69,6 +70,13 @@ def special() -> dict[str, Floats]:
 
 
 SPECIAL = special()
+
+
+def each_special() -> Iterator[Floats]:
+    """Yield the special vectors and print their names, so the output of a failed test ends with the one that failed."""
+    for name, values in SPECIAL.items():
+        print(name)
+        yield values
 
 
 def decoded(codec: Codec, payload: bytes | bytearray | memoryview, n: int) -> Floats:
