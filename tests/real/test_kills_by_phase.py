@@ -27,14 +27,14 @@ CASES = [
 
 
 @pytest.mark.early
-@pytest.mark.parametrize("cases", [CASES[1:2], pytest.param(CASES, marks=pytest.mark.long)], ids=["reducer", "in turn"])
-def test_survivors_commit_within_the_bound_and_killed_nodes_rejoin(cases: list[Case], tmp_path: Path) -> None:
-    moments, quiet, ledger = run(tmp_path, cases)
+@pytest.mark.long
+def test_survivors_commit_within_the_bound_and_killed_nodes_rejoin(tmp_path: Path) -> None:
+    moments, quiet, ledger = run(tmp_path, CASES)
     assert moments.wrong == []
-    assert [death.case for death in moments.deaths] == cases
-    assert len({strike.victim for strike in moments.strikes}) >= min(len(cases), 2)
+    assert [death.case for death in moments.deaths] == CASES
+    assert len({strike.victim for strike in moments.strikes}) >= 2
     # Everybody's first process, and another for each that was killed.
-    assert sum(len(slot.lives) for slot in moments.slots) == 5 + sum(case.how == KILL for case in cases)
+    assert sum(len(slot.lives) for slot in moments.slots) == 5 + sum(case.how == KILL for case in CASES)
     median, allowed = summary(moments, quiet)
     print(f"median {median:.2f} s, 2 × round + T = {allowed:.2f} s; {ledger}")
 
