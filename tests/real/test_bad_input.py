@@ -158,6 +158,7 @@ def test_manifest(world: World, command: str, old: str, new: str, code: int, wor
     assert not (world.folder / "never").exists()
 
 
+@pytest.mark.long
 def test_manifest_of_a_run_that_a_node_cannot_do(world: World) -> None:
     """Signed, and sound for the protocol; the model's table is the node's to judge."""
     raw = world.manifest.model_dump() | {"signature": ""}
@@ -190,7 +191,7 @@ def test_malformed_address(world: World) -> None:
         assert not (world.folder / "malformed").exists()
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("command", ["node", "status --json", "observe"])
 def test_unreachable_address(world: World, command: str) -> None:
     with socket.socket() as nobody:
@@ -204,6 +205,7 @@ def test_unreachable_address(world: World, command: str) -> None:
         world.refused(NETWORK, [f"/ip4/127.0.0.1/tcp/{port}", "refused"], *arguments)
 
 
+@pytest.mark.long
 def test_address_with_another_peers_id(world: World) -> None:
     wrong = str(world.seed().at(STRANGER.peer_id))
     address = str(RunAddress(world.manifest.run_id, [wrong]))
@@ -233,6 +235,7 @@ def test_address_in_a_file_that_is_not_there(world: World) -> None:
     world.refused(USAGE, ["nothing should hold one run address", "it is empty"], "status", "@nothing")
 
 
+@pytest.mark.long
 def test_what_status_tries_is_said_before_it_gives_up(world: World) -> None:
     wrong = str(world.seed().at(STRANGER.peer_id))
     done = world.run(["status", str(RunAddress(world.manifest.run_id, [wrong])), "--timeout", "8"])
@@ -297,11 +300,13 @@ def test_standard_library_that_differs(world: World) -> None:
     world.refused(DATA, words, *world.node(address, state=state, data=None))
 
 
+@pytest.mark.long
 def test_text_that_nobody_here_has_named(world: World) -> None:
     words = ["--data PATH", "not named"]
     world.refused(DATA, words, *world.node(world.swarm.address, state="unnamed", data=None))
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("command", ["manifest new", "swarm"])
 def test_data_of_commands_that_make_runs(world: World, command: str) -> None:
     out = world.folder / "made"
@@ -394,12 +399,14 @@ def test_state_folder_in_use(world: World) -> None:
     world.refused(STATE, words, "bootstrap", "--manifest", "run.toml", "--state", str(world.folder / "bootstrap"))
 
 
+@pytest.mark.long
 def test_state_folder_that_is_a_file(world: World) -> None:
     (world.folder / "file").write_text("precious")
     world.refused(STATE, ["not a folder", "--state"], *world.node(world.swarm.address, state="file"))
     assert (world.folder / "file").read_text() == "precious"
 
 
+@pytest.mark.long
 def test_state_folder_without_permission(world: World) -> None:
     before = []
     if os.geteuid() == 0:
@@ -414,6 +421,7 @@ def test_state_folder_without_permission(world: World) -> None:
     assert list(closed.iterdir()) == []
 
 
+@pytest.mark.long
 def test_identity_that_is_damaged(world: World) -> None:
     state = world.folder / "identity"
     state.mkdir()
@@ -425,6 +433,7 @@ def test_identity_that_is_damaged(world: World) -> None:
 # ---------------------------------------------------------------------- ports, disks, devices
 
 
+@pytest.mark.long
 def test_port_taken_by_a_plain_socket(world: World) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -458,7 +467,7 @@ def can_mount(folder: Path) -> bool:
     return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("options", "words"),
     [
@@ -526,6 +535,7 @@ def cuda() -> bool:
     return shutil.which("nvidia-smi") is not None or Path("/dev/nvidia0").exists()
 
 
+@pytest.mark.long
 @pytest.mark.skipif(cuda(), reason="there is a GPU")
 def test_gpu_that_is_absent(world: World) -> None:
     arguments = world.node(world.swarm.address, state="gpu")

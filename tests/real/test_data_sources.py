@@ -47,7 +47,7 @@ def trains(node):
     assert 0 < node.last("progress")["loss"] < 5.5
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize(
     "files", [{"a.txt": TEXT * 9}, {"train.jsonl.gz": gzip.compress(jsonl()), "val.txt": TEXT}], ids=["text", "files"]
 )

@@ -152,6 +152,7 @@ def swarm_story(process: Process) -> str:
     return process.out.read_text() + process.err.read_text()
 
 
+@pytest.mark.long
 def test_ctrl_c_ends_a_swarm_with_a_report_and_leaves_nothing_behind(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         process = swarm_command(here, "whole")

@@ -101,6 +101,7 @@ def test_new_data_and_a_new_access_list_survive_a_restart(tmp_path):
         check()
 
 
+@pytest.mark.long
 def test_the_last_server_restarts_without_the_first_ones_data_and_tickets_omit_the_removed(tmp_path):
     first = small_manifest(text_folder(tmp_path / "text"), access={"admit": "ticket", "steerable": True})
     first = first.replace(protocol=4).sign(OWNER)

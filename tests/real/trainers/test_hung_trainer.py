@@ -27,6 +27,7 @@ LEAVE = 10.0
 """Seconds within which a process must have ended after SIGTERM."""
 
 
+@pytest.mark.long
 @pytest.mark.early
 def test_a_stopped_trainer_is_started_again_and_both_commit(tmp_path: Path) -> None:
     with place(tmp_path) as here:

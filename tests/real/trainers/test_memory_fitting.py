@@ -46,6 +46,7 @@ def test_a_model_that_cannot_fit_is_refused_at_once():
         asyncio.run(start(device="cpu", options=DeviceOptions(memory=100_000)))
 
 
+@pytest.mark.long
 def test_a_trainer_that_loses_its_gpu_ends_the_node(tmp_path, monkeypatch):
     code = (
         "from atoll.node.training import device\ndevice._best_gpu = lambda: (None, '')\n"

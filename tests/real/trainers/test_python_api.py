@@ -37,7 +37,7 @@ def steps_in(commits):
     return sum(means) / SAMPLES
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"fragments": 2, "overlap": 9}], ids=["plain", "overlapped fragments"])
 def test_a_paused_loop_holds_nobody_up_and_every_step_counts_once(lab, options):  # noqa: F811
     address = lab.start(counter(), codec="float32", settings=EXACT, rounds=9, **options)
@@ -373,6 +373,7 @@ def run_examples(lab, names):  # noqa: F811
         assert "RuntimeWarning: atoll" not in outputs[name]
 
 
+@pytest.mark.long
 def test_the_trl_integration_runs(lab):  # noqa: F811
     run_examples(lab, ["trl_sft"])
 

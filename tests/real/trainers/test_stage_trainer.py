@@ -24,6 +24,7 @@ torch.compile, StageLearner.total_norm = compile, full
 """
 
 
+@pytest.mark.long
 def test_a_stage_fits_its_memory_limit_and_reports_a_shortage(tmp_path, monkeypatch):
     child_with(SABOTAGE, tmp_path, monkeypatch)
     model = {"width": 256, "ffn": 1024, "context": 8}

@@ -51,6 +51,7 @@ def dies_first(pid: int | None) -> bool:
     return not score.exists() or int(score.read_text()) == DIES_FIRST
 
 
+@pytest.mark.long
 def test_it_trains_on_its_lease_and_stands_still_when_frozen() -> None:
     async def body(island: TrainerProcess, events: Events) -> None:
         theta = island.local.copy()
@@ -551,7 +552,6 @@ def test_a_slow_first_step_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> Non
     run(body, device="cpu")
 
 
-@pytest.mark.long
 def test_a_child_that_hangs_is_noticed_though_nobody_asks_it_anything(monkeypatch: pytest.MonkeyPatch) -> None:
     shorten(monkeypatch)
 
