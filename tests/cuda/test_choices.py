@@ -60,6 +60,7 @@ def test_a_card_is_timed_although_nothing_can_be_stored(tmp_path):
         assert learner_with().settings.precision == "float32"
 
 
+@pytest.mark.long
 def test_the_slower_precision_is_used_if_only_that_fits():
     spec, inner = spec_of(LARGE.model_copy(update={"context": 8192})), InnerConfig(batch=1)
     without_tensor_cores("small", has_values=False)
@@ -70,6 +71,7 @@ def test_the_slower_precision_is_used_if_only_that_fits():
     assert (fit.settings.precision, fit.fits) == ("float16", True)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("precision", ["float32", "float16"])
 def test_the_option_sets_the_precision_of_the_passes_and_of_muon(precision):
     assert products_of_a_step(learner_with(precision=precision)) == {getattr(torch, precision)}
@@ -81,6 +83,7 @@ def test_a_precision_that_the_card_lacks_is_refused():
         learner_with(precision="bfloat16")
 
 
+@pytest.mark.long
 def test_a_larger_share_than_the_planned_batch_takes_the_memory_that_was_calculated():
     card.replace(has_values=False)
     learner = learner_with(LARGE.model_copy(update={"vocab": 256}), batch=1, is_batch_variable=True)

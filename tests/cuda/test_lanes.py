@@ -79,6 +79,7 @@ def test_a_stage_that_overflows_lowers_its_scale_and_the_lane_repeats_the_step(i
     assert scales == [2.0**8] * 2
 
 
+@pytest.mark.long
 def test_the_scale_keeps_the_small_gradients_of_a_large_batch():
     norms = []
     for precisions, scale in ((CPUS, None), (T4S, loss_scale.INITIAL), (T4S, 1.0)):
@@ -92,6 +93,7 @@ def test_the_scale_keeps_the_small_gradients_of_a_large_batch():
     assert norms[2] != pytest.approx(norms[0], rel=0.1)
 
 
+@pytest.mark.long
 def test_a_stage_whose_input_exceeds_float16_continues_in_float32(tmp_path):
     model, said = cut(write(tmp_path, "llama"), lora_rank=2), []
     lane = lane_on(["bfloat16", "float16", "bfloat16"], model, on_notice=said.append)

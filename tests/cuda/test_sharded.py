@@ -91,6 +91,7 @@ def sharded_learner(optimizer):
     return learner
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("precision", "optimizer"), [("bfloat16", "muon"), ("float16", "adamw")])
 def test_a_rank_trains_its_shard_and_sends_the_weights_only_between_devices(precision, optimizer):
     card.replace(precision)
@@ -111,6 +112,7 @@ def test_a_rank_trains_its_shard_and_sends_the_weights_only_between_devices(prec
         assert (gains[: 16 // SIZE] != 1).all(), gains
 
 
+@pytest.mark.long
 def test_the_passes_grow_even_if_gathering_the_weights_takes_longer_than_a_pass_may():
     with fake_world() as moved:
         learner, passes = sharded_learner("adamw"), []

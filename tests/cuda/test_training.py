@@ -52,7 +52,7 @@ def shallow(kind, folder, layers=3, **table):
     )
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("precision", CARDS)
 def test_the_self_test_of_the_doctor_passes(precision):
     card.replace(precision)
@@ -79,6 +79,7 @@ def test_packed_sequences_train_and_score_as_on_the_cpu(kind, precision, llama):
     np.testing.assert_allclose(*scores, rtol=0.01)
 
 
+@pytest.mark.long
 def test_adapters_continue_in_float32_beyond_the_range_of_float16(llama):
     card.replace("float16")
     learner = new_learner(tiny(llama, lora_rank=2), INNER)
@@ -103,6 +104,7 @@ def test_a_step_does_no_more_work_than_a_plain_loop_in_the_memory_that_was_calcu
     assert ours.waits <= plain.waits, (ours, plain)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("wire", ["int8", "bfloat16"])
 def test_a_lane_on_the_card_has_the_gradients_of_the_whole_model(wire):
     model = MODEL.model_copy(update={"cuts": "1"})
@@ -126,7 +128,7 @@ def test_a_stage_takes_the_memory_that_was_calculated(kind, index, recompute, tm
     np.testing.assert_allclose(predicted(stage), counted(steps.stage_step(stage)).peak, rtol=0.1)
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["built-in", "qwen"])
 def test_a_stage_avoids_quadratic_attention_on_a_card_without_flash_attention(kind, tmp_path):
     from transformers.integrations import sdpa_attention
@@ -140,6 +142,7 @@ def test_a_stage_avoids_quadratic_attention_on_a_card_without_flash_attention(ki
     assert set(counted(steps.stage_step(steps.new_stage(model, 1, 1))).attention) == {"efficient"}
 
 
+@pytest.mark.long
 def test_the_loss_is_chunked_only_if_the_logits_of_one_sequence_do_not_fit(tmp_path):
     model, inner, said = shallow("qwen", tmp_path, 1), InnerConfig(optimizer="adamw", batch=2), []
     assert new_learner(model, inner).model.logits_at_once is None
@@ -153,6 +156,7 @@ def test_the_loss_is_chunked_only_if_the_logits_of_one_sequence_do_not_fit(tmp_p
     assert (learner.settings.chunked_loss, learner.settings.checkpointing) == (True, False)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("kind", ["built-in", "llama"])
 def test_the_chunked_loss_rounds_the_head_once_and_adds_its_gradients_in_float32(kind, llama):
     learner = new_learner(MODEL if kind == "built-in" else tiny(llama), INNER)
@@ -174,6 +178,7 @@ def test_the_chunked_loss_rounds_the_head_once_and_adds_its_gradients_in_float32
     assert (gradients[1] - gradients[0]).norm() < 0.005 * gradients[0].norm()
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("size", [1e-5, 1, 1e6])
 def test_muon_iterates_in_float16_on_a_t4_at_any_size_of_the_gradient(size):
     card.replace("float16")
@@ -189,6 +194,7 @@ def test_a_base_model_that_exceeds_the_card_is_not_blamed_on_the_host():
         torch.empty(1000, device=CUDA)
 
 
+@pytest.mark.long
 def test_the_benchmark_measures_the_memory_of_the_card():
     card.replace(has_values=False)
     order = benchmark._Order("cuda:0", "10m", 16, "muon", False, DeviceOptions(), 1, 0.0)

@@ -212,7 +212,7 @@ def organiser(tmp_path_factory):
         yield Organiser(folder)
 
 
-@pytest.mark.long_after(12)
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("features", cover(GROUPS), ids=", ".join)
 def test_features_train_together(organiser, features, tmp_path):
     assert organiser.create(features, tmp_path / "run.toml"), (

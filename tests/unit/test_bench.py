@@ -99,7 +99,7 @@ def test_wrong_options_are_named_before_anything_is_measured(
     assert said.replace("{}", str(tmp_path)) in " ".join(capsys.readouterr().err.split())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_stacked_replicas_learn_what_separate_learners_learn() -> None:
     import numpy as np
     from bench.support.replicas import Replicas

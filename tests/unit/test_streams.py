@@ -59,6 +59,7 @@ streams.flush()
 """
 
 
+@pytest.mark.long_after(4)
 @pytest.mark.slow_after(2)
 @pytest.mark.parametrize("read", [True, False])
 @pytest.mark.parametrize("terminal", [True, False])

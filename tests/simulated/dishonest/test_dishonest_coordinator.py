@@ -160,7 +160,7 @@ def test_liars_are_a_minority_of_every_average(change, monkeypatch):
     assert swarm.loss("p7") < 0.5
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_coordinator_that_leaves_out_members_leads_only_in_its_turn(monkeypatch):
     swarm = swarm_of(rounds=16)
     seals = sealing(monkeypatch, with_entries(lambda place, m: m if place < 3 else None))
@@ -204,7 +204,7 @@ def test_a_slow_computer_and_a_slow_link_hold_nobody_up():
         assert [body.seal.members[number].peer for number in body.seal.slow] == ["sim-p4"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_overstated_tokens_win_no_seats():
     swarm = swarm_of(9, 18, quorum=2, max_group=3, outer={"group_scaling": True})
 

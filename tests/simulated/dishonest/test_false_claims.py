@@ -369,7 +369,7 @@ LIES = [
 ]
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("lie", LIES, ids=lambda lie: lie.__name__)
 def test_honest_peers_finish_on_one_head_despite_false_claims(lie: Lie) -> None:
     """With quorum 1 the liar's commits of its own are valid in themselves, so that the deeper checks are reached."""
@@ -419,7 +419,7 @@ def commits_of_short_rounds(lie: Lie | None) -> int:
     return count
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("lie", "share"),
     [
@@ -460,11 +460,12 @@ def trained_until_the_end(lie: Lie | None) -> int:
     return swarm.network.run(main())
 
 
+@pytest.mark.long
 def test_a_peer_that_starts_rounds_early_cannot_use_up_the_round_budget() -> None:
     assert trained_until_the_end(call_at_any_moment) >= 0.6 * trained_until_the_end(None)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("names", [1, 1000])
 @pytest.mark.parametrize("false", ["", "cursor", "leases", "chunks", "names"])
 def test_unavailable_or_false_commits_of_two_colluding_peers_do_not_stop_the_run(names: int, false: str) -> None:

@@ -27,6 +27,7 @@ def test_steps_in_a_narrow_roster_for_leases_make_no_absent_peer_hold_back(has_d
     assert rosters.fewest_steps == 0
 
 
+@pytest.mark.long
 def test_two_members_that_send_as_late_as_a_reducer_allows_do_not_get_it_replaced(monkeypatch):
     rules = {"quorum": 3, "first_lease": 640, "max_lease": 6400, "silence": 10.0}
     swarm = elastic_swarm([0.4] * 8, nodes=8, parameters=65536, bandwidth=6_400_000, latency=0.003, rules=rules)

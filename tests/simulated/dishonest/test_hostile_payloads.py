@@ -33,7 +33,7 @@ def rules(codec: str) -> dict[str, Any]:
     return {"codec": {"name": codec}} | ({} if codec == "lowrank" else {"parameters": ODD})
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("codec", "what"), MEMBER)
 def test_a_malformed_contribution_is_refused(
     codec: str, what: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -46,13 +46,13 @@ def test_a_malformed_contribution_is_refused(
     play(of_a_member(codec, what), swarm, what)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("codec", "what"), REDUCER)
 def test_a_malformed_average_is_refused(codec: str, what: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     play(of_a_reducer(codec, what), Attacked(tmp_path, monkeypatch, **rules(codec)), what)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("what", NORMS)
 def test_a_round_completes_without_a_member_that_sends_malformed_norms(
     what: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -45,7 +45,7 @@ from ..swarm import Swarm, manifest, round_of
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("case", MEMBER, ids=lambda case: case.name)
 def test_a_round_completes_without_a_hostile_member(
     case: Case, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -53,7 +53,7 @@ def test_a_round_completes_without_a_hostile_member(
     completed_without(case, Attacked(tmp_path, monkeypatch))
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("case", REDUCER, ids=lambda case: case.name)
 def test_a_round_completes_without_a_hostile_reducer(
     case: Case, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -80,6 +80,7 @@ def test_a_reducer_that_sends_conflicting_averages_is_named_and_the_run_continue
     assert len(swarm.commits) >= 4
 
 
+@pytest.mark.long
 def test_a_reducer_that_always_stalls_soon_gets_no_partition(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each coordinator has seen it fail, and gives it nothing to reduce for 4, 8, 16 commits."""
     swarm = Attacked(tmp_path, monkeypatch)
@@ -100,7 +101,7 @@ def test_a_reducer_that_always_stalls_soon_gets_no_partition(tmp_path: Path, mon
     assert all(any(member.peer == swarm.ids[HOSTILE] for member in seal.members) for seal in seals)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("as_member", [True, False], ids=["member", "reducer"])
 @pytest.mark.parametrize("seed", range(2))
 def test_random_data_on_round_streams_gets_no_honest_peer_blamed(
@@ -167,7 +168,7 @@ def test_a_roster_that_overstates_its_coordinators_weight_is_refused(
     assert swarm.violations == []
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("codec", ["float16", "int8", "int4", "sparse", "lowrank"])
 def test_an_aborted_round_restores_residuals_and_loses_no_samples(codec: str) -> None:
     """Everybody is cut off from everybody in a round: it ends void. Residuals are as before the freeze, no sample is
@@ -249,6 +250,7 @@ def test_a_non_member_that_knows_the_roster_is_refused() -> None:
     assert sorted(refused) == [(name, "sim-outsider", "hostile") for name in HONEST]
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("role", ["member", "reducer"])
 def test_a_peer_that_sends_each_chunk_just_before_the_timeout_is_dropped(
     role: str, monkeypatch: pytest.MonkeyPatch
@@ -318,6 +320,7 @@ def hold_back(stream: Stream, kind: int, before: Callable[[int], Awaitable[None]
     stream.send = late  # type: ignore[method-assign]
 
 
+@pytest.mark.long
 def test_two_members_that_take_turns_stalling_a_reducer_are_both_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each for less than T: together they would use up the time of the others, whose reducer then seemed to stand
     still."""
@@ -357,6 +360,7 @@ def test_two_members_that_take_turns_stalling_a_reducer_are_both_dropped(monkeyp
     check_honest_whole(swarm, names[:3])
 
 
+@pytest.mark.long
 def test_a_reducer_that_stalls_and_then_delays_its_successor_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     """The part is begun anew late: were it waited for until the cut-off, the others' chunks would miss that, too."""
     rate = 16e6
@@ -432,6 +436,7 @@ def test_a_member_given_less_than_the_failure_timeout_is_not_blamed(
     assert all(f"goes on without {peer}" in warnings for peer in slow)
 
 
+@pytest.mark.long
 def test_repeated_reassignments_do_not_accumulate_averages_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each time to another average: nobody keeps more than two of a chunk, and those that are proposed."""
     swarm = Swarm(manifest(parameters=40 * 128, budget={"rounds": 40}, round={"quorum": 3}), seed=1)
@@ -478,6 +483,7 @@ def test_repeated_reassignments_do_not_accumulate_averages_in_memory(monkeypatch
     assert most[0] <= 40, "one version that is proposed"
 
 
+@pytest.mark.long
 def test_a_roster_that_gives_one_reducer_too_many_partitions_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """The honest could not bring it their contributions, and would be named for it."""
     rules = {"budget": {"rounds": 40}, "round": {"quorum": 3}}

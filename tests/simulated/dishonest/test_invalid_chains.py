@@ -154,6 +154,7 @@ def test_peers_do_not_wait_for_the_state_of_a_chain_proved_invalid() -> None:
     assert {name for _, name, fields in swarm.named("warning") if "is invalid" in fields["message"]} >= set(HONEST)
 
 
+@pytest.mark.long
 def test_peers_do_not_wait_for_a_chain_proved_invalid_on_the_way_to_a_later_head() -> None:
     swarm = Swarm(manifest(budget={"rounds": 10**6}), seed=1)
     for name in ("p3", "accomplice"):
@@ -213,7 +214,7 @@ def test_newcomers_continue_from_the_valid_commits_below_a_false_one() -> None:
     assert swarm.violations == []
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize(("alone", "restarts"), [(False, False), (True, False), (True, True)])
 def test_a_newcomer_that_was_given_a_false_state_gets_the_true_one_from_the_others(alone: bool, restarts: bool) -> None:
     """It took a checkpoint as the liars' commit attests it; the others' next commit on the same one says otherwise.

@@ -69,7 +69,7 @@ def blame_by_honest(swarm):
     return {(swarm.name_of(fields["peer"]), fields["fault"]) for _, name, fields in events if name not in swarm.conduct}
 
 
-@pytest.mark.long_after(3)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_honest_reducers_pass_their_checks(kind, thorough):
     swarm = dishonest(4, {}, run_of(**KINDS[kind]), steps={"p0": 0.3}).play(3)
@@ -79,6 +79,7 @@ def test_honest_reducers_pass_their_checks(kind, thorough):
     assert sum(len(current._passed) for current in swarm.rounds.values()) > 0
 
 
+@pytest.mark.long
 def test_a_member_that_encodes_on_its_device_checks_and_is_checked(thorough):
     swarms = [swarm_of(kind, round={"robust": True, "check": True}, budget={"rounds": 3}) for kind in (Hosts, Mixed)]
     for swarm in swarms:
@@ -87,6 +88,7 @@ def test_a_member_that_encodes_on_its_device_checks_and_is_checked(thorough):
     assert swarms[0].heads() == swarms[1].heads()
 
 
+@pytest.mark.long
 def test_each_stage_checks_its_own_reducers(thorough, monkeypatch):
     passed, note = set(), checking.Checking._pass
     monkeypatch.setattr(
@@ -123,6 +125,7 @@ def test_evidence_leaves_room_for_the_checkpoint_and_says_if_it_is_dropped(monke
     assert dishonest(4, {}).play(1).named("warning") == []
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("codec", ["float32", "int8", "int4"])
 def test_a_reducer_whose_matrix_products_round_differently_is_no_liar(codec, thorough, monkeypatch):
     """Nearly equal contributions magnify the rounding, here that of a dot product of a million values."""
@@ -142,7 +145,7 @@ def test_a_reducer_whose_matrix_products_round_differently_is_no_liar(codec, tho
     finish(swarm)
 
 
-@pytest.mark.long_after(3)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_huge_average_is_found_without_sampling_and_averaged_again(kind, unsampled):
     swarm = dishonest(4, {"p1": "huge"}, run_of(**KINDS[kind])).play(3)
@@ -154,7 +157,7 @@ def test_one_huge_average_is_found_without_sampling_and_averaged_again(kind, uns
     assert {name for name, _ in blame_by_honest(swarm)} == {"p1"}
 
 
-@pytest.mark.long_after(3)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("liar", ["p0", "p1", "p2", "p3"])
 @pytest.mark.parametrize("conduct", ["drop", "forge"])
 def test_a_reducer_cannot_get_rid_of_the_honest_contributions(conduct, liar, unsampled):
@@ -172,6 +175,7 @@ def test_without_checks_a_reducer_can_drop_the_others(monkeypatch):
     assert swarm.loss("p0") > 1000
 
 
+@pytest.mark.long
 def test_a_small_lie_is_found_by_sampling_and_its_finder_tells_the_others(monkeypatch):
     drawn = checking.Checking._is_drawn
     monkeypatch.setattr(checking, "SAMPLED", 3.0)
@@ -188,6 +192,7 @@ def test_a_check_outlasts_its_round(monkeypatch):
     assert swarm.named_after == {"p2": 1}
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("conduct", ["withhold", "empty"])
 def test_a_reducer_that_leaves_no_proof_loses_its_partitions_without_being_named(conduct, unsampled):
     swarm = dishonest(4, {"p1": conduct}).play(4)
@@ -207,6 +212,7 @@ def test_a_reducer_that_refuses_its_evidence_does_not_get_the_time_of_a_slow_lin
     assert swarm.named("reassign")[0][0] - sealed_at < 2 * swarm.manifest.round.silence
 
 
+@pytest.mark.long
 def test_a_member_votes_for_a_replacement_while_its_check_of_the_replaced_average_still_waits(unsampled, monkeypatch):
     fetch = checking.Checking._fetch
 
@@ -253,7 +259,7 @@ def test_a_leader_cannot_propose_an_average_of_a_chunk_that_it_was_not_given(uns
     assert not any(map(swarm.spoiled, swarm.commits.values()))
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize(("peers", "victims"), [(4, ["p3"]), (5, ["p3", "p4"])])
 @pytest.mark.parametrize("after", [0.2, 0.5])
 def test_members_that_crash_midway_make_nobody_look_guilty(peers, victims, after, monkeypatch):
@@ -282,6 +288,7 @@ def slow_swarm(conduct, **more):
     return dishonest(7, conduct, run_of(round={"pace": "majority"}), caps=caps, **more)
 
 
+@pytest.mark.long
 def test_slow_members_are_excused_from_the_chunks_outside_their_portions():
     swarm = slow_swarm({}).play(3)
     assert swarm.violations == swarm.named("refused") == []
@@ -297,6 +304,7 @@ def test_a_correct_merge_of_mostly_dishonest_contributions_gets_no_vote(unsample
     assert swarm.named_after == {}
 
 
+@pytest.mark.long
 def test_a_coordinator_cannot_thin_out_the_chunks_by_calling_members_slow(monkeypatch):
     make_seal, run = coordinator.make_seal, run_of(round={"pace": "majority"})
 
@@ -375,7 +383,7 @@ def test_a_free_rider_is_named_and_the_member_that_it_copies_is_not(conduct, cod
     assert swarm.violations == []
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("frozen", [700, 1000], ids=["frozen layers", "no learning rate"])
 def test_members_whose_weights_stand_still_together_are_no_free_riders(frozen):
     swarm = dishonest(5, {}, frozen=frozen, steps={"p0": 1000.0}).play(5)

@@ -248,7 +248,7 @@ def test_a_repeated_contribution_biases_the_model_only_by_its_weight(monkeypatch
     check_honest_whole(swarm, HONEST)
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("whose", ["another's", "its own"])
 def test_invitations_that_are_withdrawn_at_once_do_not_block_rounds(whose: str) -> None:
     """Whoever is called may call others with the same nonce, and be there first, where it is nearer to them: they must

@@ -94,6 +94,7 @@ def drift_of(swarm: Swarm) -> float:
     return float(params @ sideways(len(params))) / len(params)
 
 
+@pytest.mark.long
 def test_a_slow_node_of_an_older_run_is_clipped_but_not_accused() -> None:
     swarm = trained(5, [SLOW, *[USUAL] * 4], ROUNDS)
     assert clipped_of_slow(swarm) > 0.5
@@ -108,7 +109,7 @@ def test_a_slow_node_is_neither_clipped_nor_accused(changes: dict) -> None:
     assert accused(swarm) == set()
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("protocol", [6, 5])
 def test_slow_nodes_that_poison_are_still_accused(protocol: int) -> None:
     assert accused(trained(protocol, [SLOW] * 2 + [USUAL] * 6, 5, push=30.0)) == {"p0", "p1"}

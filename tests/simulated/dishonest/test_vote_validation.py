@@ -175,7 +175,7 @@ def voted(leader: Leader, body: Body) -> Ballot:
     return Ballot(leader.round.roster_id, body, [Vote(leader.round.me, signature)])
 
 
-@pytest.mark.long_after(7)
+@pytest.mark.long_after(4)
 @pytest.mark.slow_after(2)
 @pytest.mark.parametrize("name", list(FALSE))
 def test_a_member_does_not_vote_for_an_invalid_proposal(name: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -48,7 +48,7 @@ async def be_shown(swarm: Swarm, names: tuple[str, ...]) -> None:
     )
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("stranger", ["is busy", "leaves", "has no blobs"])
 def test_a_strangers_log_holds_up_newcomers_only_for_a_while(stranger: str) -> None:
     swarm = Swarm(owned(budget={"rounds": 10**6}), seed=1)
@@ -76,6 +76,7 @@ def test_a_strangers_log_holds_up_newcomers_only_for_a_while(stranger: str) -> N
     assert sorted(warned) == list(NEWCOMERS)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("evidence", ["access list", "anchor", "bootstrap peer", "own vote"])
 def test_a_newcomer_keeps_waiting_for_a_run_that_no_stranger_can_have_made_up(evidence: str) -> None:
     access = {"admit": "list", "peers": list(IDS.values())} if evidence == "access list" else {}

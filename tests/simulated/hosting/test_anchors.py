@@ -73,6 +73,7 @@ def test_the_lighter_chain_wins_with_the_anchor_when_a_partition_heals() -> None
         assert [fields["held"] for _, who, fields in swarm.named("anchor") if who == name] == [True]
 
 
+@pytest.mark.long
 def test_peers_restore_an_abandoned_fork_from_disk_when_it_is_anchored() -> None:
     """The partition has healed, and all are on the heavier chain, when the organiser anchors the other one."""
     swarm = build(LEFT + RIGHT, budget={"rounds": 60}, state={"checkpoint_every": 50})
@@ -114,6 +115,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
     assert trace(3) == trace(3)
 
 
+@pytest.mark.long
 def test_an_anchor_spreads_over_streams_when_the_dht_is_unavailable() -> None:
     """Records do not arrive: whoever learns an anchor passes it on over streams."""
     swarm = build(LEFT + RIGHT, budget={"rounds": 60})
@@ -132,6 +134,7 @@ def test_an_anchor_spreads_over_streams_when_the_dht_is_unavailable() -> None:
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("height", [2, 1000])
 def test_an_anchor_for_an_unknown_commit_does_not_stop_the_run(height: int) -> None:
     """One that would stand below the present head, and one that would stand far above it."""
@@ -166,6 +169,7 @@ def test_a_later_anchor_replaces_one_for_a_commit_that_nobody_has() -> None:
     assert {swarm.life(name).peer.guide.newest.number for name in LEFT} == {5}  # type: ignore[union-attr]
 
 
+@pytest.mark.long
 def test_a_newcomer_joins_the_anchored_fork_directly() -> None:
     swarm = build(LEFT + RIGHT, budget={"rounds": 100})
 
@@ -185,6 +189,7 @@ def test_a_newcomer_joins_the_anchored_fork_directly() -> None:
     assert left == ["00" * 32], "it was never on the other chain"
 
 
+@pytest.mark.long
 def test_a_restarted_peer_does_not_return_to_the_heavier_unanchored_fork() -> None:
     """A peer of the heavier side is down while the anchor is made. It comes back, goes over, and is down once more:
     its log then holds both forks, and what it remembers as the best head must not be the heavier one."""
@@ -211,6 +216,7 @@ def test_a_restarted_peer_does_not_return_to_the_heavier_unanchored_fork() -> No
     assert joined[-1]["outer_step"] >= swarm.life("p1").peer.head.outer_step - 5
 
 
+@pytest.mark.long
 def test_proof_of_an_anchor_is_passed_on_to_newcomers_after_the_log_is_pruned() -> None:
     swarm = build(LEFT, budget={"rounds": 300}, state={"checkpoint_every": 2})
 
@@ -237,6 +243,7 @@ def test_proof_of_an_anchor_is_passed_on_to_newcomers_after_the_log_is_pruned() 
     assert not [fields for _, _, fields in swarm.named("refused") if fields["fault"] == "hostile"]
 
 
+@pytest.mark.long
 def test_an_anchor_older_than_every_log_is_reported_and_has_no_effect() -> None:
     swarm = build(LEFT, budget={"rounds": 40}, state={"checkpoint_every": 2})
 
@@ -257,6 +264,7 @@ def test_an_anchor_older_than_every_log_is_reported_and_has_no_effect() -> None:
     )
 
 
+@pytest.mark.long
 def test_a_peer_with_a_pruned_log_learns_from_others_that_it_holds_the_anchor() -> None:
     """A peer whose log does not reach down to the anchor holds the chain, and does not know it."""
     swarm = build(LEFT, budget={"rounds": 60}, state={"checkpoint_every": 4})

@@ -99,7 +99,7 @@ def test_an_archive_that_starts_at_a_checkpoint_keeps_the_commits_before_it():
     play(swarm, main)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_archive_keeps_the_commits_that_nodes_prune_while_it_fetches_the_initial_state(monkeypatch):
     swarm = swarm_of()
     fetch = archive.Archive._download_initial
@@ -160,7 +160,7 @@ def test_the_budget_limits_averages_and_checkpoints_but_not_commits():
     play(swarm, main)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_full_disk_costs_old_averages_and_not_the_chain():
     swarm = swarm_of()
     archived = Archived(swarm)
@@ -173,7 +173,7 @@ def test_a_full_disk_costs_old_averages_and_not_the_chain():
     play(swarm, main)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_late_archive_gets_the_commits_of_another():
     swarm = swarm_of()
     Archived(swarm)
@@ -188,8 +188,7 @@ def test_a_late_archive_gets_the_commits_of_another():
     play(swarm, main)
 
 
-@pytest.mark.long_after(1)
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_anchored", [True, False])
 def test_a_long_outage_is_bridged_by_the_bodies_since_the_anchor(is_anchored):
     swarm = swarm_of()
@@ -230,7 +229,7 @@ def test_a_remote_verifier_names_the_commit_with_a_changed_byte():
     play(swarm, main)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_delegated_anchor_beats_a_heavier_fork_and_stays_out_of_records():
     swarm = swarm_of(5)
     archived = Archived(swarm, anchor_every=5.0)

@@ -125,7 +125,7 @@ def test_verify_finds_a_base_that_the_chain_does_not_lead_to(tmp_path, field):
     assert verified.exit_code(complete=False) == verify.FAILED
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_archive_that_was_down_at_a_change_fetches_the_end_of_the_old_phase(tmp_path):
     run = ServedRun(tmp_path)
 
@@ -145,7 +145,7 @@ def test_an_archive_that_was_down_at_a_change_fetches_the_end_of_the_old_phase(t
     assert report.contributors.total() == report.tokens
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_old_states_stay_restorable_within_a_small_budget(tmp_path):
     first = manifest(budget=ENDLESS, state={"checkpoint_every": 2})
     budget = 9 * 8 * first.state.parameters
@@ -180,7 +180,7 @@ def test_few_checkpoints_cover_every_age_of_a_long_run(count):
     assert max(older / newer for older, newer in pairwise(ages)) < 2 * 5000 ** (2 / (count + 1))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_stages_are_rewound_to_one_outer_step(tmp_path):
     run = ServedRun(tmp_path, staged_manifest(2, rounds=10**6, quorum=1))
 
@@ -200,7 +200,7 @@ def test_stages_are_rewound_to_one_outer_step(tmp_path):
     assert verified.digest == last.manifest.whole_digest(last.outer_step, [base.digest for base in last.bases]).hex()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_archive_anchors_in_every_phase_and_pauses_only_if_it_may_and_most_nodes_diverge(tmp_path):
     run = ServedRun(tmp_path, nodes=3)
 
@@ -269,7 +269,7 @@ def test_a_plain_bootstrap_peer_keeps_changes_and_each_phases_anchor_over_a_rest
     assert [event["phase"] for event in run.logged if event["event"] == "phase"] == [1, 1]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_run_with_tickets_is_archived_and_rewound(tmp_path):
     run = ServedRun(tmp_path, manifest(budget=ENDLESS, access={"admit": "ticket"}))
 

@@ -151,7 +151,7 @@ def on_card(found):
     return {peer: (name, provenance.credits[peer]) for peer, name in provenance.contributors.items()}
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("stages", [1, 2])
 def test_every_source_credits_those_who_left_and_exports_the_same_model(make_run, stages):
     run, left, late, exports = make_run(stages), f"p{stages}", f"p{2 * stages}", []
@@ -206,7 +206,7 @@ def test_every_source_credits_those_who_left_and_exports_the_same_model(make_run
     assert on_card(read_weights(run.node(late).parent)) == expected
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("stages", [1, 2])
 def test_on_checkpoint_gets_a_credited_model_after_a_change_and_at_a_stop(make_run, monkeypatch, stages):
     run, seen = make_run(stages), []

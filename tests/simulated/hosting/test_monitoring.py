@@ -124,6 +124,7 @@ def test_the_page_has_rounds_without_watch_and_can_switch_to_other_chains():
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("pace", "words"), [("majority", "% of its work is averaged"), ("slowest", "the link of this node sets the pace")]

@@ -54,9 +54,11 @@ def test_it_continues_the_archives_chain_once_the_larger_side_has_gone():
     split(lambda swarm, cut, theirs: [swarm.crash(name) for name in LEFT])
 
 
+@pytest.mark.long
 def test_it_continues_the_archives_chain_once_its_own_has_stopped():
     split(lambda swarm, cut, theirs: swarm.network.cut("p3", "p4"))
 
 
+@pytest.mark.long
 def test_it_obeys_the_organisers_anchor():
     split(lambda swarm, cut, theirs: [hand_over(swarm, name, sealed(swarm, theirs)) for name in LEFT + RIGHT])

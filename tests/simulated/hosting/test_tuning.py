@@ -55,7 +55,7 @@ def with_a_crash():
     return swarm
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("make", "kinds"),
     [
@@ -92,7 +92,7 @@ def test_the_bar_of_the_status_and_of_the_page_agrees_with_the_ledger(make, kind
     assert all(truth[kind] > 0.005 and survey.use.shares[kind] > 0.005 for kind in kinds), truth
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_run_on_slow_links_is_measured_tuned_and_then_left_alone():
     async def scenario(terminal):
         for host in terminal.run.hosts.values():

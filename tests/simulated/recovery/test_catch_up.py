@@ -50,6 +50,7 @@ def lone(swarm: Swarm, name: str, since: float) -> list[dict[str, Any]]:
     return [fields for at, who, fields in swarm.named("commit") if who == name and at > since and fields["lone"]]
 
 
+@pytest.mark.long
 def test_a_lagging_peer_catches_up_although_some_peers_are_unreachable() -> None:
     """Behind NAT like two others, which it cannot reach, in rounds of 1.25 T by time. It waited 2T for their answer,
     and then went to what had been the head before that: it was behind for ever (seed 6046 of tests.churn)."""
@@ -132,7 +133,7 @@ def test_an_unproven_head_delays_a_new_chain_only_for_a_bounded_time() -> None:
     assert 7 * SILENCE + MEETING <= founded(swarm)[1] - 20 < 8.5 * SILENCE + MEETING
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("wiped", [["p1"], ["p1", "p2"]])
 def test_a_wiped_peer_waits_for_a_slow_peer_behind_nat_and_starts_no_new_chain(wiped: list[str]) -> None:
     """Cut off from the others, with one that is behind NAT and slow: to who came back with an empty disk that seemed
@@ -192,6 +193,7 @@ def test_a_peer_with_a_damaged_head_file_and_no_state_starts_no_new_chain(twice:
     assert contributions(swarm, "p1", 70.0)
 
 
+@pytest.mark.long
 def test_peers_that_all_lost_the_state_print_advice_that_recovers_the_run() -> None:
     """All disks keep is which head there was."""
     swarm = build(3, seed=5, budget={"rounds": 10**6})
@@ -228,6 +230,7 @@ def test_peers_that_all_lost_the_state_print_advice_that_recovers_the_run() -> N
     assert all("the 2 peers in contact" in message for _, message in told), told
 
 
+@pytest.mark.long
 def test_a_peer_makes_no_single_peer_commit_right_after_switching_forks() -> None:
     """It had been alone for long when it came to their head, they had just left that, and there it went on as before:
     alone, at once (seed 5024 of tests.churn)."""
@@ -339,7 +342,7 @@ def test_a_peer_whose_head_advances_while_it_plans_a_catch_up_keeps_its_progress
 FLOAT32 = {"name": "float32"}
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("rules", "every"),
     [({}, 6), ({"overlap": 8}, 6), ({"overlap": 8, "merge": "eager"}, 6), ({"fragments": 3}, 9),
@@ -364,7 +367,7 @@ def test_a_fast_forward_on_the_same_chain_keeps_local_progress(rules: dict[str, 
     assert brought.steps > 30, "the steps of two rounds"
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("gone", [False, True])
 @pytest.mark.parametrize("overlap", [0, 8])
 def test_a_fast_forward_after_leaving_mid_round_keeps_progress_only_with_its_averages(overlap: int, gone: bool) -> None:
@@ -400,6 +403,7 @@ def test_a_fast_forward_drops_progress_that_is_too_stale() -> None:
     assert went["lost_tokens"] > 0
 
 
+@pytest.mark.long
 def test_a_download_that_fails_late_does_not_start_a_new_chain() -> None:
     """The patience that ran while it was fetching a state that there is, is not what the run is begun again after."""
     slow = Limits(rate=60, burst=60, request_cost=0, slowest=10)
@@ -424,7 +428,7 @@ def test_a_download_that_fails_late_does_not_start_a_new_chain() -> None:
     assert not lone(swarm, "p1", 60)
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [5, 6, 7])
 def test_newcomers_wait_for_busy_serving_peers_and_start_no_new_chain(seed: int) -> None:
     """A crowd, and donors that take a minute for a state."""
@@ -447,6 +451,7 @@ def test_newcomers_wait_for_busy_serving_peers_and_start_no_new_chain(seed: int)
     assert max(trained[name] for name in joiners) > 230 + 7 * SILENCE + MEETING, "some had to wait for long"
 
 
+@pytest.mark.long
 def test_an_often_interrupted_download_resumes_without_growing_backoff() -> None:
     """Each time it had waited twice as long before it asked the same donors again, up to 60T, though all went well but
     for the line."""
@@ -514,6 +519,7 @@ def test_a_restart_with_a_damaged_checkpoint_downloads_only_the_damaged_blob() -
     assert swarm.violations == []
 
 
+@pytest.mark.long
 def test_repeated_requests_delay_pruning_only_for_a_bounded_time() -> None:
     """Whoever goes on asking for an old checkpoint, and for the oldest commit, has them for four checkpoints more."""
     swarm = Swarm(manifest(state={"checkpoint_every": 2}, budget={"rounds": 10**6}))
@@ -600,6 +606,7 @@ def test_a_slow_disk_delays_only_its_own_peer() -> None:
     assert len(contributions(swarm, "a", 150)) > len(contributions(swarm, "b", 150)) / 4
 
 
+@pytest.mark.long
 def test_catch_up_downloads_the_next_commit_while_it_applies_one() -> None:
     """A large model, a slow disk and short rounds, each commit taking 0.4 of one to fetch and 0.4 to apply: who had
     missed five of them was back after 26 rounds, 12 now (seeds 115 and 163 of tests.churn with --computing 30)."""

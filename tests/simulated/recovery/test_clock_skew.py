@@ -51,7 +51,7 @@ def warnings(swarm: Swarm, name: str) -> list[str]:
     return [f["message"] for _, who, f in swarm.named("warning") if who == name and "clock" in f["message"]]
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("offset", [-600.0, -60.0, -30.0, -15.0, 15.0, 30.0, 60.0, 1e9])
 def test_a_fresh_joiner_with_a_wrong_clock_takes_part(offset: float) -> None:
     """Without asking for the time one that is off by a minute or more never did."""
@@ -73,6 +73,7 @@ def test_a_fresh_joiner_with_a_wrong_clock_takes_part(offset: float) -> None:
     assert not [name for name in NAMES if warnings(swarm, name)]
 
 
+@pytest.mark.long
 def test_the_clock_correction_is_dropped_once_the_system_clock_is_fixed() -> None:
     swarm = build()
 
@@ -117,6 +118,7 @@ def test_clock_correction_ignores_an_outlier_and_a_malformed_answer() -> None:
     assert swarm.network.run(main()) == pytest.approx(120, abs=1)
 
 
+@pytest.mark.long
 def test_a_peer_with_a_correct_clock_asks_for_the_time_once() -> None:
     swarm = build()
     asked: list[str] = []
@@ -133,7 +135,7 @@ def test_a_peer_with_a_correct_clock_asks_for_the_time_once() -> None:
     assert len(swarm.commits) > 20
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("offset", [15.0, 50.0])
 def test_a_clock_ahead_by_less_than_a_records_lifetime_is_corrected(offset: float) -> None:
     """Records live for 60 s: a clock that is ahead by less takes them for good, and its own are of the future."""
@@ -207,6 +209,7 @@ def test_the_applied_clock_correction_depends_on_the_answers_and_on_isolation(
     assert found == [pytest.approx(applied, abs=5)]
 
 
+@pytest.mark.long
 def test_a_corrected_clock_follows_small_drift_even_when_records_are_valid() -> None:
     """Five minutes at the start, when no record was valid; then it drifts, and others' records are found."""
     network, lonely, applied = SimNetwork(seed=1), True, []
@@ -251,6 +254,7 @@ def test_a_clock_before_the_epoch_does_not_crash_the_peer() -> None:
     assert swarm.violations == []
 
 
+@pytest.mark.long
 def test_a_freeze_during_a_time_request_is_not_taken_for_clock_skew() -> None:
     """The answer seemed to have taken 45 s, and half of that to be the error of its clock."""
     swarm = Swarm(manifest(round={"quorum": 1, "silence": 5.0}, budget={"rounds": 1000}), latency=0.1)

@@ -68,6 +68,7 @@ def test_a_clogged_reducer_is_replaced_within_a_failure_timeout(monkeypatch):
     assert 0 < swarm.named("reassign")[0][0] - collapsed[0] < SILENCE
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_reset", [False, True], ids=["on one stream", "across a reset"])
 def test_a_reducer_that_sends_keep_alives_keeps_its_partition_for_longer(monkeypatch, is_reset):
     swarm = five_nodes()
@@ -90,6 +91,7 @@ def test_a_reducer_that_sends_keep_alives_keeps_its_partition_for_longer(monkeyp
     assert not swarm.named("reassign")
 
 
+@pytest.mark.long
 def test_the_next_round_does_not_wait_for_a_clogged_reducer(monkeypatch):
     swarm, commits = five_nodes(), []
     before_a_last_chunk(monkeypatch, swarm, collapse)

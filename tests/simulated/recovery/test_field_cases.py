@@ -127,7 +127,7 @@ def went_on(swarm: Swarm, before: dict[str, Any]) -> None:
     assert chain[-1].outer_step > before["outer_step"] + 5, "and the run goes on"
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("codec", "steps", "longest", "within"),
     # With int4 following alone takes more than half of that link, so the gap closes by about a half with every turn.
@@ -159,7 +159,7 @@ def test_a_joiner_takes_part_though_the_state_takes_ten_rounds_to_come(
     assert joined[0] - began <= within
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("checkpoint_every", [10, 14])
 def test_a_newcomer_trains_within_the_documented_number_of_rounds(
     checkpoint_every: int, monkeypatch: pytest.MonkeyPatch

@@ -91,7 +91,7 @@ async def goes_on(swarm: Swarm, name: str) -> None:
     await until(swarm, lambda: bool(swarm.lives[name]) and swarm.life(name).peer.head.outer_step > step + 2, 40)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("freed", [False, True])
 @pytest.mark.parametrize("other", ["misses a commit", "is replaced"])
 def test_a_peer_with_a_full_disk_serves_commits_that_it_could_not_write(other: str, freed: bool) -> None:
@@ -123,6 +123,7 @@ def test_a_peer_with_a_full_disk_serves_commits_that_it_could_not_write(other: s
     assert len(swarm.chain(swarm.best.id)) == len(swarm.commits), "no commit is lost"
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("restarted", ["full", "other"])
 def test_a_peer_that_cannot_serve_the_only_state_warns_and_a_restart_helps(
     restarted: str, monkeypatch: pytest.MonkeyPatch
@@ -150,6 +151,7 @@ def test_a_peer_that_cannot_serve_the_only_state_warns_and_a_restart_helps(
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("trains", [False, True], ids=["an observer", "a peer that waits for its trainer"])
 def test_a_peer_with_a_full_disk_warns_once_no_other_peer_has_the_state(
     trains: bool, monkeypatch: pytest.MonkeyPatch
@@ -244,6 +246,7 @@ def test_a_peer_with_a_full_disk_can_switch_to_a_better_fork() -> None:
     assert store.seen == store.best(), "a restart would wait for a head that was never written"
 
 
+@pytest.mark.long
 def test_a_peer_with_a_full_disk_recognises_an_anchor_on_an_unwritten_commit() -> None:
     """Else each anchored head of the others seems better than its own, and it catches up to where it is for ever."""
     swarm = build(["p0", "p1", "p2"], budget={"rounds": 10**6})
@@ -263,6 +266,7 @@ def test_a_peer_with_a_full_disk_recognises_an_anchor_on_an_unwritten_commit() -
     assert swarm.violations == []
 
 
+@pytest.mark.long
 def test_checkpoint_requests_cannot_fill_the_disk_of_a_serving_peer() -> None:
     """Who asked for each new checkpoint had up to five of them kept. Where they did not fit no other was ever written,
     no commit was logged, and they stayed for ever."""
@@ -300,7 +304,7 @@ def test_checkpoint_requests_cannot_fill_the_disk_of_a_serving_peer() -> None:
     assert newest.height >= swarm.life("a").peer.head.height - 3
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("damage", ["flipped", "removed"])
 @pytest.mark.parametrize("files", ["run.json", "head", "log/", "checkpoints/", ""])
 def test_a_peer_restarts_on_a_full_disk_with_damaged_files(files, damage):

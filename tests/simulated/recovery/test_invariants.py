@@ -277,8 +277,7 @@ def test_a_peer_that_switches_forks_reports_the_lost_commits() -> None:
         assert fields["lost_averaged"] > 0
 
 
-@pytest.mark.long_after(1)
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [14, 18])
 def test_a_peer_without_samples_rejoins_a_roster_soon_after_a_partition(seed: int) -> None:
     """Seed 25263: for each side of a partition the other was out of reach, and who went over to the others' chain
@@ -679,7 +678,7 @@ def test_per_peer_tables_stay_within_their_size_limits(monkeypatch: pytest.Monke
     assert swarm.violations == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_peers_that_all_act_as_coordinator_still_commit() -> None:
     """Seed 2 of ``churn --peers 8..12 --rounds 100 --step-time 0.5 --vary``: all orders and counts of void rosters
     differed, everybody called at the moment a quorum was ready, found others busy with calls that came before its own

@@ -19,6 +19,7 @@ from ..support.small_swarms import SILENCE
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("judges", [["p1", "p2", "p3"], ["p1", "p2"]])
 def test_a_coordinator_that_others_have_penalised_seals_no_roster_without_them(judges):
     swarm = elastic_swarm([0.3] * 4)
@@ -126,6 +127,7 @@ def test_a_peer_without_samples_gets_some_before_a_long_round_and_does_not_lower
     assert entry(seals[2], "p3").weight > 0
 
 
+@pytest.mark.long
 def test_peers_outside_a_long_round_start_no_rival_to_it():
     swarm = elastic_swarm([0.5] * 2, parameters=1 << 18, bandwidth=20_000)
 
@@ -197,6 +199,7 @@ def test_a_coordinator_that_restarts_during_its_call_is_not_penalised(monkeypatc
     assert [name for name in swarm.steps if swarm.life(name).peer._context.penalties.of(Role.COORDINATOR)] == []
 
 
+@pytest.mark.long
 def test_a_round_waits_only_briefly_for_a_late_peer_that_is_dead():
     swarm, times = elastic_swarm([0.3] * 4, parameters=65536, bandwidth=20_000), []
 
@@ -248,6 +251,7 @@ def test_a_peer_that_leaves_a_fork_may_call_for_leases_at_once():
     assert is_paused == [True, False]
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("liar", ["p0", "p1"])
 def test_a_member_that_keeps_calling_rounds_for_leases_does_not_stall_the_run(liar):
     swarm = elastic_swarm([0.5] * 4, nodes=4)

@@ -198,6 +198,7 @@ def slow_down(monkeypatch, order, seconds):
     monkeypatch.setattr(SimulatedIsland, order, slowly)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_islands_that_are_always_slow_are_not_taken_for_hung(monkeypatch, seed):
     for order in ("snapshot", "move"):
@@ -224,6 +225,7 @@ def test_a_newcomer_with_a_large_model_is_not_taken_for_hung_while_it_applies_it
     assert overdue == []
 
 
+@pytest.mark.long
 def test_short_rounds_wait_for_a_node_that_is_always_a_little_late(monkeypatch):
     swarm = elastic_swarm([0.1] * 6, nodes=3)
     slow_down(monkeypatch, "snapshot", lambda island: 0.65 * SILENCE * (island is swarm.life("p5").island))

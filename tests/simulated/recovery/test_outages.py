@@ -145,6 +145,7 @@ def test_a_peer_that_turns_up_during_a_call_is_invited(monkeypatch):
     assert overlooked[0] in seal.peers
 
 
+@pytest.mark.long
 def test_a_hidden_member_leaves_a_round_that_needs_the_vote_which_it_withholds(monkeypatch):
     swarm, propose, struck = homes(5, 1, rules={"silence": SILENCE}), Round._propose, []
 
@@ -169,6 +170,7 @@ def test_a_hidden_member_leaves_a_round_that_needs_the_vote_which_it_withholds(m
     assert "p4" in {name for name, event, fields in swarm.told if event == "void" and fields["roster"] in struck}
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("seconds", "is_penalised"), [(2 * SILENCE, False), (6.5 * SILENCE, True)])
 def test_a_coordinator_that_loses_its_power_is_judged_by_the_time_before(monkeypatch, seconds, is_penalised):
     swarm, sealed = elastic_swarm([1.0] * 6, **LONG_ROUNDS), []
@@ -240,6 +242,7 @@ def test_peers_that_have_missed_a_round_keep_as_many_steps_as_its_members_have(m
     assert 0.75 * members < late < 1.25 * members
 
 
+@pytest.mark.long
 def test_a_majority_that_returns_after_many_rounds_does_not_outvote_the_current_members():
     swarm, returned = elastic_swarm([0.1] * 5, rules={"first_lease": 640}), []
 

@@ -20,6 +20,7 @@ from ..swarm import Swarm, manifest
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("seed", [3, 4, 6])
 def test_a_coordinator_that_learns_of_the_run_from_a_refusal_starts_no_new_chain(seed: int) -> None:
     """A quorum of one; the others' news of the first commit has not come through."""

@@ -51,6 +51,7 @@ def crash_after(swarm: Swarm, event: str, step: int, delay: float, back: float, 
     swarm.hooks.append(look)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("power_cut", [False, True])
 @pytest.mark.parametrize("back", [1.0, 25.0])
 def test_a_crash_loses_only_unsaved_inner_steps(power_cut: bool, back: float) -> None:

@@ -51,5 +51,6 @@ def test_they_share_one_copy_of_the_commit():
     assert seconds_until(lambda peer, outer_step: peer.head.outer_step >= outer_step) < 2 * ONE_COPY
 
 
+@pytest.mark.long
 def test_they_soon_give_up_a_forerunner_that_cannot_download():
     assert seconds_until(lambda peer, _: peer._context.fetcher.unfinished, cut_off=["p2"]) < 3 * SILENCE

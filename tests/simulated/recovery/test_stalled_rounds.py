@@ -76,6 +76,7 @@ def hold_up_a_reducer(monkeypatch, swarm, seconds_per_chunk, upload=None):
     return reassigned_at - swarm.sealed_at[hash_of(sealed[0])], swarm.committed_at[swarm.best.id] - reassigned_at
 
 
+@pytest.mark.long
 def test_the_time_for_slow_members_does_not_add_to_the_wait_for_a_trickling_reducer(monkeypatch):
     swarm = elastic_swarm([0.3] * 5, parameters=65536, bandwidth=640_000)
     swarm.hosts["p4"].bandwidth(upload=16_000, download=640_000)
@@ -124,6 +125,7 @@ def test_a_restarted_first_candidate_passes_its_turn_only_if_its_round_may_have_
     assert ("sim-p0" in callers) != was_sealed
 
 
+@pytest.mark.long
 def test_a_slow_node_that_returns_after_many_rounds_does_not_coordinate(monkeypatch):
     swarm = elastic_swarm([0.3] * 4, parameters=16384, bandwidth=64_000)
     swarm.hosts["p3"].bandwidth(upload=8_000, download=640_000)
@@ -145,6 +147,7 @@ def test_a_slow_node_that_returns_after_many_rounds_does_not_coordinate(monkeypa
     play(swarm, main())
 
 
+@pytest.mark.long
 def test_a_reducer_whose_link_has_collapsed_is_not_waited_for_again_as_a_contributor(monkeypatch):
     swarm = elastic_swarm([2.0] * 5, parameters=65536, bandwidth=640_000)
     # Slow links give a round such a deadline. With a short one, the cut-off ends the second wait.
@@ -177,6 +180,7 @@ def test_a_voter_soon_follows_another_that_has_stopped_waiting_for_a_vote(monkey
     play(swarm, main())
 
 
+@pytest.mark.long
 def test_the_slow_link_of_a_crashed_member_does_not_prolong_the_wait_for_a_vote(monkeypatch):
     swarm = elastic_swarm([3.0] * 4, parameters=65536, bandwidth=640_000)
     swarm.hosts["p3"].bandwidth(upload=16_000, download=640_000)

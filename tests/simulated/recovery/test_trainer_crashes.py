@@ -19,6 +19,7 @@ from ..swarm import Swarm
 STEP = 0.1
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("overlap", [0, 5])
 @pytest.mark.parametrize("leads", [True, False])
@@ -100,8 +101,7 @@ def test_a_peer_reports_a_missing_quorum_while_another_waits_for_memory() -> Non
     assert swarm.violations == []
 
 
-@pytest.mark.long_after(3)
-@pytest.mark.slow_after(1)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("overlap", [0, 5])
 @pytest.mark.parametrize("sound", [0, 1, 2])
 def test_trainers_that_produce_no_tokens_do_not_trigger_extra_rounds(sound: int, overlap: int) -> None:

@@ -49,7 +49,7 @@ def several(**changes: Any) -> dict[str, Any]:
     return changes
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("merge", "tau"), [("carry", 14), ("carry", 21), ("eager", 14), ("delay", 14)])
 @pytest.mark.parametrize("aborted", [0.0, 0.4])
 def test_one_trainer_with_a_plain_outer_step_equals_local_training(
@@ -119,7 +119,7 @@ def test_concurrent_rounds_remove_idle_time_when_rounds_outlast_their_interval()
         assert several_of_them.link <= 1
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("merge", ALL)
 def test_peers_agree_and_learn_with_every_merge_rule(merge: str) -> None:
     sections = several(round={"overlap": 20, "merge": merge}, budget={"rounds": 8})
@@ -166,6 +166,7 @@ def test_an_aborted_round_is_retried_before_later_rounds_in_flight_commit(monkey
     assert {fields["round"] for _, _, fields in swarm.named("void")} == {failed["round"]}
 
 
+@pytest.mark.long
 def test_an_aborted_round_can_commit_late_while_another_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
     swarm = Swarm(manifest(**several(budget={"rounds": 6})), latency=0.25)
     finish, failed = Round.run, set[str]()
@@ -189,6 +190,7 @@ def test_an_aborted_round_can_commit_late_while_another_is_in_flight(monkeypatch
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("merge", ["carry", "delay"])
 def test_a_trainer_that_dies_applying_a_commit_recovers_with_rounds_in_flight(merge: str) -> None:
     swarm = Swarm(manifest(**several(round={"merge": merge}, budget={"rounds": 6})), latency=0.25)
@@ -213,6 +215,7 @@ def test_a_trainer_that_dies_applying_a_commit_recovers_with_rounds_in_flight(me
     assert swarm.violations == []
 
 
+@pytest.mark.long
 def test_a_member_left_out_of_a_commit_keeps_its_residual_if_its_trainer_dies(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -251,6 +254,7 @@ def test_a_member_left_out_of_a_commit_keeps_its_residual_if_its_trainer_dies(
     assert after == before
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("victim", ["coordinator", "member"])
 def test_a_crash_with_rounds_in_flight_delays_commits_within_the_bound(victim: str) -> None:
     swarm = Swarm(manifest(**several(budget={"rounds": 6})), latency=0.15, seed=3)
@@ -283,6 +287,7 @@ def test_a_crash_with_rounds_in_flight_delays_commits_within_the_bound(victim: s
     assert max(b - a for a, b in pairwise(times)) <= (voids + 1) * (deadline + 6.0) + 3.0
 
 
+@pytest.mark.long
 def test_new_and_restarted_peers_contribute_to_every_fragment() -> None:
     swarm = Swarm(manifest(**several(budget={"rounds": 9})), latency=0.15)
 
@@ -362,6 +367,7 @@ def test_messages_for_an_invalid_outer_step_slot_or_parent_are_refused() -> None
         check_seal(wrong, rules, layout)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("left", [0, 1])
 def test_the_run_finishes_when_peers_restart_during_its_final_rounds(left: int) -> None:
     swarm = build(2, **several(budget={"rounds": 3}))
@@ -379,7 +385,7 @@ def test_the_run_finishes_when_peers_restart_during_its_final_rounds(left: int) 
     assert swarm.violations == []
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     merge = [*ALL, "carry"][seed]
@@ -399,6 +405,7 @@ def test_invariants_hold_under_random_faults(seed: int) -> None:
         assert island is None or np.isfinite(island.local).all()
 
 
+@pytest.mark.long
 def test_a_member_that_never_votes_delays_the_next_slot_within_the_bound(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -38,7 +38,7 @@ def test_a_message_waiting_for_a_dial_uses_an_incoming_connection(monkeypatch: p
     assert message in heard
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("max_group", [6, 5])
 @pytest.mark.parametrize("stale", ["drop", "keep"], ids=["with nothing to bring", "ready"])
 def test_a_peer_left_out_of_rounds_reports_to_all_although_the_head_advances(stale: str, max_group: int) -> None:
@@ -105,6 +105,7 @@ def test_a_peer_frozen_near_the_end_does_not_wait_for_silent_peers() -> None:
     assert swarm.violations == []
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("quorum", [1, 2])
 def test_a_peer_restarted_near_the_end_waits_for_peers_that_return_later(quorum: int) -> None:
     """It had heard nobody in this life, and left: the last to come back waited for ever, or ended on a fork."""

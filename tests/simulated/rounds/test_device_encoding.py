@@ -85,7 +85,7 @@ def both_ways(codec: str, rules: dict[str, Any], seed: int) -> tuple[list[Any], 
     return found, steps
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize(("codec", "every", "rules"), [("float32", 12, {"fragments": 3}), ("int8", 14, {"overlap": 8})])
 def test_a_fast_forward_keeps_local_progress_on_the_device(codec: str, every: int, rules: dict[str, Any]) -> None:
     swarm = swarm_of(
@@ -96,6 +96,7 @@ def test_a_fast_forward_keeps_local_progress_on_the_device(codec: str, every: in
     np.testing.assert_allclose(now, was, atol=1e-6)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("overlap", [0, 5])
 def test_one_trainer_with_a_plain_outer_step_equals_local_training(overlap: int) -> None:
     """Beside a peer that brings nothing, so that rounds take time."""
@@ -111,6 +112,7 @@ def test_one_trainer_with_a_plain_outer_step_equals_local_training(overlap: int)
     assert np.abs(off).max() < 1e-5
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("overlap", [0, 5])
 def test_a_late_commit_of_an_aborted_round_is_identical_on_device_and_host(
     overlap: int, monkeypatch: pytest.MonkeyPatch
@@ -162,7 +164,7 @@ def both_ways_with_a_void_round(
     return found, steps
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("fragments", "for_good", "overlap"), every_pair([1, 3], [False, True], [0, 5]))
 def test_a_trainer_crash_in_a_round_loses_only_progress_that_was_not_encoded(
     overlap: int, for_good: bool, fragments: int
@@ -190,6 +192,7 @@ def test_a_trainer_crash_in_a_round_loses_only_progress_that_was_not_encoded(
         assert swarm.life("p2").peer.replica.residual.any()
 
 
+@pytest.mark.long
 def test_progress_dropped_for_lack_of_memory_is_reported_with_that_cause(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -215,6 +218,7 @@ def test_progress_dropped_for_lack_of_memory_is_reported_with_that_cause(
     assert told()[0].startswith("there was not enough memory to separate")
 
 
+@pytest.mark.long
 def test_stale_progress_is_dropped_on_the_device_during_overlap() -> None:
     rules = {"stale": "drop", "max_group": 2, "overlap": 8}
     swarm = swarm_of(Mixed, 5, seed=9, round=rules, budget={"rounds": 16})
@@ -242,7 +246,7 @@ def test_a_trainer_that_dies_applying_a_commit_restarts_and_contributes() -> Non
     assert all(fields["contributors"].get("sim-p2") == 1 for fields in late)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("overlap", "who", "value"), every_pair([0, 8], ["p1", "p2"], [np.nan, 1e30]))
 def test_non_finite_weights_are_detected_before_anything_is_sent(who: str, value: float, overlap: int) -> None:
     """p1 encodes on its host, and p2 on its device."""
@@ -275,7 +279,7 @@ def test_non_finite_weights_are_detected_before_anything_is_sent(who: str, value
     assert np.isfinite(island().local).all()
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long
 @pytest.mark.parametrize("beta", [0.0, 1.0])
 @pytest.mark.parametrize("codec", ["float16", "int8", "int4"])  # a manifest refuses sparse without error feedback
 def test_without_error_feedback_there_is_no_residual(codec: str, beta: float) -> None:
@@ -335,7 +339,7 @@ def test_the_residual_is_saved_and_restored_with_its_commit() -> None:
     assert swarm.violations == []
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("back", "killed", "kind"), every_pair([0.25, 7.0], [True, False], [Hosts, Mixed]))
 def test_a_saved_residual_is_dropped_on_restart_if_it_was_already_averaged(
     kind: type[Mixed], killed: bool, back: float
@@ -394,6 +398,7 @@ def residuals_of_another_life(kind: type[Mixed], killed: bool, back: float, seed
     return found
 
 
+@pytest.mark.long
 def test_the_residual_is_saved_as_on_the_host_after_a_lease_only_commit() -> None:
     """A newcomer's leases are a commit that an island is not told of, but no other state."""
     found = []
@@ -459,7 +464,7 @@ def test_a_failed_device_read_skips_saving_and_the_peer_continues() -> None:
     assert all(fields["contributors"].get("sim-p2") == 1 for fields in late)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     swarm = swarm_of(Mixed, 4, seed=seed, round={"overlap": 4 * (seed % 2), "quorum": 2}, budget={"rounds": 10})

@@ -106,6 +106,7 @@ def test_the_budget_holds_if_nodes_train_a_round_before_its_call_reaches_them(ru
     assert warned_of_overshoot(swarm) == []
 
 
+@pytest.mark.long
 def test_every_node_warns_if_too_few_rounds_remain_to_return_to_the_budget():
     run = planned(2, rounds=4, robust=False, allowance=0)
     swarm = started(run, [0.002] * 3)
@@ -119,7 +120,7 @@ def test_every_node_warns_if_too_few_rounds_remain_to_return_to_the_budget():
     assert all(f"trained {excess:.0%} more" in fields["message"] for _, _, fields in swarm.named("warning"))
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_a_node_beyond_the_open_limit_keeps_training_and_is_told_what_counts(fragments):
     swarm = started(planned(rounds=8, fragments=fragments), [0.01, 0.8, 0.8, 0.8])
@@ -129,6 +130,7 @@ def test_a_node_beyond_the_open_limit_keeps_training_and_is_told_what_counts(fra
     assert merged_shares_of(body, swarm.manifest)[swarm.hosts["p0"].peer_id].limit == "speed"
 
 
+@pytest.mark.long
 def test_a_node_is_told_the_remedy_if_most_members_are_too_slow_for_a_batch_of_one():
     swarm = started(planned(rounds=8, batch=1), [0.07, 0.4, 0.4, 0.4])
     play(swarm)
@@ -137,6 +139,7 @@ def test_a_node_is_told_the_remedy_if_most_members_are_too_slow_for_a_batch_of_o
     assert "`atoll run set round.allowance=" in fields["message"]
 
 
+@pytest.mark.long
 def test_clipped_members_cannot_use_up_the_budget():
     swarm = started(planned(8, rounds=12, quorum=3), [0.1] * 2 + [0.4] * 6, targets={"p0": -30.0, "p1": -30.0})
     liars = {swarm.hosts[name].peer_id for name in ("p0", "p1")}
@@ -163,6 +166,7 @@ def test_members_leave_a_roster_that_omits_most_of_them():
     assert min(len(body.seal.members) for body in bodies[1:]) > 3
 
 
+@pytest.mark.long
 def test_members_that_have_restarted_and_bring_nothing_do_not_count_as_omitted():
     swarm = started(planned(6, rounds=100, silence=10.0), [1.6] * 3 + [0.4] * 3, keep_every=0.0)
 
@@ -178,6 +182,7 @@ def test_members_that_have_restarted_and_bring_nothing_do_not_count_as_omitted()
     assert [fields for _, _, fields in swarm.named("void") if "leaves out most" in fields["reason"]] == []
 
 
+@pytest.mark.long
 def test_a_crowd_stands_by_and_takes_over_and_the_fast_ones_stay(monkeypatch):
     monkeypatch.setattr(seats, "ROTATION", 6)
     monkeypatch.setattr(seats, "STARTS_IN", 20.0)
@@ -218,6 +223,7 @@ def test_those_who_stand_by_do_not_train_a_finished_run_again():
     assert (swarm.standing_by, [len(lives) for lives in swarm.lives.values()]) == ({}, [1] * 4)
 
 
+@pytest.mark.long
 def test_newcomers_to_groups_that_take_turns_start_together():
     run = manifest(round={"max_group": 4, "helpers": True}, outer={"group_scaling": True}, budget={"rounds": 4})
     swarm = started(run, [0.1] * 12)
@@ -225,6 +231,7 @@ def test_newcomers_to_groups_that_take_turns_start_together():
     assert all(swarm.life(name).island.used for name in swarm.hosts)
 
 
+@pytest.mark.long
 def test_a_single_lane_makes_up_for_rounding_to_micro_batches():
     rules = {"inner_steps": 4, "first_lease": 72, "max_lease": 512, "quorum": 1}
     run = staged_manifest(2, rounds=16, batch=3, **rules)
@@ -285,6 +292,7 @@ def test_boxes_warn_if_their_lanes_train_a_round_before_its_call_reaches_them():
         assert int(re.search(r"trained (\d+)% more", message)[1]) == pytest.approx(100 * excess, abs=5)
 
 
+@pytest.mark.long
 def test_a_reversed_update_is_removed_from_its_own_stage_only(monkeypatch):
     update = FakeStage.update
 

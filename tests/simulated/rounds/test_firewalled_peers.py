@@ -40,7 +40,7 @@ def test_all_peers_join_every_round_although_few_are_reachable(reachable: int) -
     assert swarm.violations == []
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [0, 11])
 def test_no_round_is_aborted_when_one_of_two_reachable_coordinators_dies(seed: int) -> None:
     swarm = hidden(5, 2, seed)
@@ -61,6 +61,7 @@ def test_no_round_is_aborted_when_one_of_two_reachable_coordinators_dies(seed: i
     assert swarm.violations == []
 
 
+@pytest.mark.long
 def test_a_peer_that_becomes_unreachable_does_not_stall_matchmaking() -> None:
     """It put itself last at once, while the others still thought that it led: each waited for the other to call, for 3T
     and grace. Now one T is lost at most, for some others have read the news sooner."""

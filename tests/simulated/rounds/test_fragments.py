@@ -36,7 +36,7 @@ def three(**changes: Any) -> dict[str, Any]:
     return changes
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("merge", "tau", "aborted", "packing"),
     [
@@ -130,7 +130,7 @@ def test_each_fragment_has_a_round_every_h_steps_at_staggered_times() -> None:
     assert 0.7 <= min(gaps) <= max(gaps) < 2.1
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("tau", [0, 7])
 def test_the_peak_of_the_traffic_falls_by_the_number_of_fragments(tau: int) -> None:
     """The same model, the same inner steps, float32: bytes of the largest round, and of all together."""
@@ -161,7 +161,7 @@ def test_the_peak_of_the_traffic_falls_by_the_number_of_fragments(tau: int) -> N
     assert 1.0 < total[3] / total[1] < (4 + 2 / 3) / 4 * 1.1
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("merge", ALL)
 def test_peers_agree_and_learn_with_every_merge_rule(merge: str) -> None:
     swarm = build(3, **three(round={"overlap": 5, "merge": merge}, budget={"rounds": 5}))
@@ -213,6 +213,7 @@ def test_a_peer_that_comes_back_replays_the_rounds_of_all_fragments() -> None:
     assert len(set(swarm.heads().values())) == 1
 
 
+@pytest.mark.long
 def test_a_newcomer_contributes_to_every_fragment() -> None:
     swarm = build(3, **three(round={"overlap": 5}, budget={"rounds": 8}))
 
@@ -259,7 +260,7 @@ def test_messages_for_a_fragment_out_of_turn_are_refused() -> None:
             check_body(msgspec.structs.replace(body, fragment=fragment), rules, layout)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("left", [0, 1, 2])
 def test_the_run_finishes_when_peers_restart_during_its_final_rounds(left: int) -> None:
     """Peers that come back then have nothing to hand over, and no fragment has a round without anything: they train."""
@@ -278,7 +279,7 @@ def test_the_run_finishes_when_peers_restart_during_its_final_rounds(left: int) 
     assert swarm.violations == []
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     merge = [*ALL, "carry"][seed]
@@ -313,6 +314,7 @@ def finished_with_long_rounds(bandwidth, kind=Swarm):
     return swarm, [commit.body for commit in swarm.chain(swarm.best.id) if commit.body.chunks], warnings
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("kind", [Swarm, Mixed], ids=["host", "device"])
 def test_the_closing_rounds_average_the_current_weights_after_a_commit_has_skipped_to_them(kind):
     _, bodies, warnings = finished_with_long_rounds(5000, kind)
@@ -322,6 +324,7 @@ def test_the_closing_rounds_average_the_current_weights_after_a_commit_has_skipp
     assert min(member.steps for member in first_closing.seal.members) > 2 * STEPS
 
 
+@pytest.mark.long
 def test_members_do_not_train_the_budget_of_a_peer_that_misses_single_rounds():
     swarm, bodies, _ = finished_with_long_rounds(3500)
     assert any(len(body.seal.members) == 2 for body in bodies)

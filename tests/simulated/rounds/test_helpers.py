@@ -49,6 +49,7 @@ def test_the_server_shortens_the_rounds_and_downloads_no_average():
     assert told(swarm, "commit")[-1]["helpers"] == {swarm.server.host.peer_id: 1}
 
 
+@pytest.mark.long
 def test_a_round_does_not_wait_for_the_proposal_of_a_leader_that_the_helper_has_left_out(monkeypatch):
     swarm, take = homes(relay=20, helps=True), Round._take
 
@@ -64,6 +65,7 @@ def test_a_round_does_not_wait_for_the_proposal_of_a_leader_that_the_helper_has_
     assert seconds < swarm.manifest.round.silence + 0.6 * ALONE
 
 
+@pytest.mark.long
 def test_a_server_with_a_low_cap_takes_a_part_and_keeps_to_its_cap():
     swarm = homes(relay=3, helps=True, ports=6)
     swarm.server.host.bandwidth(upload=100 * UPLINK, download=100 * UPLINK)
@@ -74,6 +76,7 @@ def test_a_server_with_a_low_cap_takes_a_part_and_keeps_to_its_cap():
     assert max(size / took for size, took in zip(sent, seconds, strict=True)) < 1.05 * 3 * UPLINK
 
 
+@pytest.mark.long
 def test_a_stranger_earns_its_share():
     swarm = homes()
     add_helper(swarm, 20, states=1000)
@@ -84,6 +87,7 @@ def test_a_stranger_earns_its_share():
     assert seconds[-1] < 0.6 * ALONE
 
 
+@pytest.mark.long
 def test_a_server_that_is_slower_than_it_states_delays_one_round():
     swarm = homes(relay=20, helps=True, ports=6)
     swarm.server.host.bandwidth(upload=2 * UPLINK, download=2 * UPLINK)
@@ -100,6 +104,7 @@ def test_a_server_keeps_its_share_although_it_waits_for_slow_members():
     assert helped(swarm) == [1, 1, 1]
 
 
+@pytest.mark.long
 def test_a_server_keeps_its_share_although_it_has_waited_for_a_dead_member(monkeypatch):
     swarm = homes(relay=20, helps=True, rules={"silence": 8.0})
 
@@ -144,6 +149,7 @@ def test_the_members_take_over_from_a_failed_helper_within_the_round(fault, monk
     assert after < 1.2 * ALONE
 
 
+@pytest.mark.long
 def test_a_helper_that_has_restarted_says_so_and_is_replaced_at_once(monkeypatch):
     swarm, restarted_at = homes(), []
     helper = add_helper(swarm, 20)
@@ -200,6 +206,7 @@ def test_a_lying_helper_is_proven_and_replaced(monkeypatch):
     assert helped(swarm) == [1, 0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_vouched", [True, False])
 def test_only_the_organisers_helper_can_name_a_free_rider_alone(is_vouched, monkeypatch):
     swarm = homes(relay=20, helps=is_vouched, conduct={"p0": "zero"})
@@ -211,6 +218,7 @@ def test_only_the_organisers_helper_can_name_a_free_rider_alone(is_vouched, monk
     assert swarm.riders() == ({"p0": "zero"} if is_vouched else {})
 
 
+@pytest.mark.long
 def test_a_helper_serves_several_rounds_in_flight():
     layers = {"chunk": 2048, "layers": [[PARAMETERS // 4]] * 4}
     swarm = homes(4, relay=20, helps=True, rules={"fragments": 4, "overlap": 8}, state=layers)

@@ -54,6 +54,7 @@ def test_a_hidden_member_gives_up_with_the_last_reachable_one():
     assert second - first < swarm.manifest.round.silence
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("ports", [0, 1])
 def test_nobody_waits_for_a_hidden_peer_whose_record_is_unreadable(ports):

@@ -27,7 +27,7 @@ def trial_of(options):
     return prepare(parse(f"{QUIET} {options}".split()), 1)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("ports", "relay", "punches", "rules"),
     [(0, 50, 0, {}), (1, 50, 0, {}), (2, 50, 0, {}), (1, 2, 1, {}), (1, 50, 0, {"helpers": False})],
@@ -45,6 +45,7 @@ def test_an_open_port_relieves_a_slow_relay():
     assert told(with_one, "void") == told(without, "void") == []
 
 
+@pytest.mark.long
 def test_eight_peers_commit_with_one_open_port_and_no_relay():
     swarm = homes(8, 1)
     swarm.network.relay = None
@@ -59,6 +60,7 @@ def test_the_open_port_takes_over_when_the_relay_dies():
     assert all(any(entry.contributors) for entry in swarm.bodies()[-1].chunks)
 
 
+@pytest.mark.long
 def test_in_a_run_of_the_first_protocol_no_relayed_member_takes_over_a_partition():
     first = {"robust": False, "check": False, "allowance": 0, "pace": "slowest", "helpers": False}
     swarm = homes(6, 1, relay=2, rules=first)
@@ -103,6 +105,7 @@ def test_empty_averages_use_up_no_outer_step_and_count_against_their_reducer(mon
     assert any(cheat in fields["reason"] for fields in voids)
 
 
+@pytest.mark.long
 def test_the_nodes_say_why_nothing_is_committed(monkeypatch):
     swarm = homes(4, 1, conduct={"p3": "empty"})
     swarm.network.relay = None
@@ -112,6 +115,7 @@ def test_the_nodes_say_why_nothing_is_committed(monkeypatch):
     assert warned >= {"p0", "p1", "p2"}
 
 
+@pytest.mark.long
 def test_a_coordinator_that_takes_all_chunks_is_passed_over(monkeypatch):
     swarm = homes(8, 1)
     cheat = greedy(swarm, monkeypatch, taking_all)
@@ -189,6 +193,7 @@ def test_a_slow_uplink_is_not_taken_for_a_slow_download():
     assert not any(link["behind"] or link["needed_download"] > link["download"] > 0 for link in links)
 
 
+@pytest.mark.long
 def test_a_peer_outside_the_round_talks_to_few_others():
     """A relay must carry 300 volunteers, of whom 210 are behind NAT."""
     trial = trial_of(

@@ -137,7 +137,7 @@ def test_equal_links_get_equal_partitions() -> None:
     assert len(swarm.named("probe")) == 4
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("peers", [2, 8])
 @pytest.mark.parametrize("times", [0.9, 1.2, 3.0])
 def test_no_member_is_dropped_when_a_chunk_takes_longer_than_the_failure_timeout(peers: int, times: float) -> None:
@@ -214,7 +214,7 @@ def test_partitions_adapt_when_a_link_slows_down(whose: str) -> None:
     assert swarm.named("reassign") == []
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_newcomers_do_not_abort_a_long_round_by_starting_their_own(seed: int) -> None:
     """Two peers average for a minute over their slow links; two others come meanwhile, are enough for a round, and hear

@@ -35,6 +35,7 @@ def test_peers_agree_and_learn_with_the_lowrank_codec(fragments: int, merge: str
     assert swarm.loss("p0") < 0.4 * float(np.mean((start_params() - 1.0) ** 2))
 
 
+@pytest.mark.long
 def test_lowrank_averages_take_only_the_size_of_their_factors() -> None:
     sent: dict[str, int] = {}
     for codec in ("int4", "lowrank"):
@@ -115,6 +116,7 @@ def ranks(swarm: Swarm) -> list[tuple[int, int]]:
     return [(body.outer_step, body.seal.rank) for body in chain if body.chunks]
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_the_adaptive_rank_follows_the_momentum_and_is_recorded_in_commits(fragments: int) -> None:
     swarm = build(3, **adaptive(round={"fragments": fragments}))
@@ -131,6 +133,7 @@ def test_the_adaptive_rank_follows_the_momentum_and_is_recorded_in_commits(fragm
     assert len({swarm.life(f"p{i}").peer.replica.params.tobytes() for i in range(3)}) == 1
 
 
+@pytest.mark.long
 def test_a_joiner_and_a_restarted_peer_know_the_rank_in_force() -> None:
     swarm = build(3, **adaptive(budget={"rounds": 30}))
 
@@ -165,6 +168,7 @@ def test_a_joiner_and_a_restarted_peer_know_the_rank_in_force() -> None:
     assert max(contributed) > 24
 
 
+@pytest.mark.long
 def test_rounds_become_shorter_as_the_rank_falls() -> None:
     swarm = build(3, steps={}, **adaptive(round={"inner_steps": 40, "least_steps": 10}))
     run(swarm)

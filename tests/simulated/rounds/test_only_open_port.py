@@ -66,6 +66,7 @@ def test_nobody_is_left_out_after_the_relay_has_died(height):
     assert {len(contributors(swarm, seal)) for seal in seals} == {5}
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("calls", "coordinator"), [(1, "sim-p4"), (2, "sim-p0")], ids=["it calls", "it never does"])
 def test_a_caller_that_has_passed_and_reaches_only_the_open_port_yields_to_it_once(monkeypatch, calls, coordinator):
     swarm = swarm_with_one_port()

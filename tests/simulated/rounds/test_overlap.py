@@ -176,8 +176,7 @@ def test_a_joiner_takes_part_in_a_run_with_overlap() -> None:
     assert [f for _, _, f in swarm.named("commit") if f["contributors"].get("sim-late", 0) > 0]
 
 
-@pytest.mark.slow
-@pytest.mark.long_after(2)
+@pytest.mark.long
 @pytest.mark.parametrize(("seed", "merge"), list(enumerate([*ALL, "carry"])))
 def test_invariants_hold_under_random_faults(seed: int, merge: str) -> None:
     swarm = build(4 + seed % 3, seed=seed, round={"overlap": 2 + 4 * (seed % 4), "merge": merge}, budget={"rounds": 10})

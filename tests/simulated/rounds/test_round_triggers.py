@@ -38,7 +38,7 @@ def outer_steps(swarm: Swarm) -> list[tuple[float, int, list[int]]]:
     return found
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("rule", ["tokens", "tokens2/steps", "equal"])
 def test_contributions_are_weighted_by_the_manifests_rule(rule: str) -> None:
     """Two of four train at a quarter of the others' pace. The swarm's judge computes every mean anew, by the rule."""
@@ -51,6 +51,7 @@ def test_contributions_are_weighted_by_the_manifests_rule(rule: str) -> None:
     assert chain[-1].tokens == sum(member.weight for body in chain for member in body.seal.members)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_token_triggered_rounds_hold_the_requested_number_of_tokens(fragments: int) -> None:
     """A round holds what was asked for, and what was made while it was told and called; the slow bring what they
@@ -69,6 +70,7 @@ def test_token_triggered_rounds_hold_the_requested_number_of_tokens(fragments: i
         assert max(steps) > 4 * min(steps) > 0
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_time_triggered_rounds_keep_their_interval(fragments: int) -> None:
     """One outer step every so many seconds, whatever was done until then."""
@@ -85,7 +87,7 @@ def test_time_triggered_rounds_keep_their_interval(fragments: int) -> None:
         assert max(steps) > 4 * min(steps) > 0
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     "rule", [{"by": "tokens", "every": 3200}, {"by": "time", "every": 5.0}], ids=["tokens", "time"]
 )
@@ -128,6 +130,7 @@ def test_token_triggered_rounds_start_when_all_leases_are_used_up() -> None:
     assert len(outer_steps(swarm)) == 5
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("by", ["tokens", "time"])
 def test_overstated_token_reports_speed_up_rounds_only_up_to_the_weight_cap(by: str) -> None:
     """Reports are claims: one peer that states a thousand times its tokens counts for weight_cap in the sum, and for
@@ -205,7 +208,7 @@ def test_a_contribution_with_a_huge_norm_is_attributed_to_its_peer() -> None:
     assert all(f["fault"] == "hostile" and f["peer"] == "sim-p3" for _, _, f in swarm.named("refused"))
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_radial_averaging_keeps_the_invariants_under_random_faults(seed: int) -> None:
     """Slow links, crashes of reducers, frozen peers: all that come through stay at one state, and the judge computes
@@ -228,7 +231,7 @@ def test_radial_averaging_keeps_the_invariants_under_random_faults(seed: int) ->
     assert len(outer_steps(swarm)) == 14
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("factor", [1e-3, float("nan"), -1.0, 1e30])
 def test_a_member_that_states_false_norms_is_left_out(factor: float) -> None:
     """It is named, and the round goes on without it."""

@@ -93,12 +93,14 @@ def test_a_slow_uplink_delays_nobody_and_sends_a_rotating_portion(alone, is_decl
     assert told["pacer"] is None
 
 
+@pytest.mark.long
 def test_a_run_at_the_slowest_pace_waits_for_everything(alone):
     swarm = play(shaped((LINK / 8, LINK), is_declared=True, pace="slowest"), 55)
     assert averaging(swarm, 0) > 4 * averaging(alone, 20)
     assert swarm.name_of(link_of(swarm, "a")["pacer"]) == "d"
 
 
+@pytest.mark.long
 def test_the_vote_does_not_wait_for_a_slow_download_during_which_its_member_trains(alone):
     swarm = play(shaped((LINK, LINK / 4)), 80)
     assert averaging(swarm, 40) < averaging(alone, 20) + 0.4
@@ -109,6 +111,7 @@ def test_the_vote_does_not_wait_for_a_slow_download_during_which_its_member_trai
     assert not link_of(swarm, "d")["behind"]
 
 
+@pytest.mark.long
 def test_a_peer_that_cannot_download_the_averages_in_time_says_so(alone):
     swarm = play(shaped((LINK, LINK / 12)), 100)
     assert averaging(swarm, 50) < averaging(alone, 20) + 0.4
@@ -118,12 +121,14 @@ def test_a_peer_that_cannot_download_the_averages_in_time_says_so(alone):
     assert not link_of(swarm, "a")["behind"]
 
 
+@pytest.mark.long
 def test_a_link_that_carries_no_chunk_in_a_round_is_waited_for_now_and_then(alone):
     swarm = play(shaped((LINK / 40, LINK), is_declared=True), 110)
     assert statistics.fmean(fields["seconds"] for fields in commits(swarm, 20)) < averaging(alone, 20) + 0.4
     assert swarm.life("d").peer.contributed > 0
 
 
+@pytest.mark.long
 def test_members_that_restart_in_a_long_round_are_not_waited_for():
     swarm = shaped((LINK / 8, LINK), is_declared=True, pace="slowest")
 
@@ -189,7 +194,7 @@ def lengths_of_portions(monkeypatch, swarm, seconds):
     return lengths
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("stale", ["keep", "shorten", "drop"])
 def test_a_portion_holds_only_the_steps_that_it_states(monkeypatch, stale):
     swarm = capped(codec={"name": "float32"}, round={"stale": stale}, budget={"rounds": 20})
@@ -197,6 +202,7 @@ def test_a_portion_holds_only_the_steps_that_it_states(monkeypatch, stale):
     assert (min(lengths), max(lengths)) == pytest.approx((1, 1), abs=1e-3)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("kind", [Hosts, Mixed])
 def test_a_reducer_cannot_erase_the_work_of_fast_members_with_an_empty_chunk(monkeypatch, kind):
     swarm, finish = kind(manifest(codec={"name": "float32"}, round={"pace": "majority"})), Reducer._finish
@@ -222,6 +228,7 @@ def test_a_reducer_cannot_erase_the_work_of_fast_members_with_an_empty_chunk(mon
         assert lengths == pytest.approx([first.steps + second.steps, second.steps], rel=1e-3)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("kind", [Hosts, Mixed])
 def test_no_work_piles_up_in_chunks_that_nobody_has_sent(monkeypatch, kind):
     swarm = capped(kind, codec={"name": "float32"}, round={"by": "tokens", "every": 600, "grace": 0.0})
@@ -235,7 +242,7 @@ def test_no_work_piles_up_in_chunks_that_nobody_has_sent(monkeypatch, kind):
     assert (min(lengths), max(lengths)) == pytest.approx((1, 1), abs=1e-3)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     "changes",
     [
@@ -267,6 +274,7 @@ def test_a_slow_member_does_not_wait_for_a_reducer_that_has_left_the_round():
     assert all(fields["took_part"] and fields["seconds"] < 0.5 for fields in own)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rules", [{"inner_steps": 21}, {"overlap": 2, "fragments": 2}], ids=str)
 def test_a_slow_member_that_encodes_on_its_device_gives_the_same_bits(rules):
     hosts, mixed = (play(capped(kind, round=rules, budget={"rounds": 5}), 25) for kind in (Hosts, Mixed))
@@ -279,6 +287,7 @@ def test_a_slow_member_that_encodes_on_its_device_gives_the_same_bits(rules):
     assert sum(one.parent == other.parent for one, other in alike) >= 3
 
 
+@pytest.mark.long
 def test_a_stage_has_slow_members_of_its_own():
     run = StagedRun(staged_manifest(2, pace="majority"))
     arguments = run._arguments
@@ -294,6 +303,7 @@ def test_a_stage_has_slow_members_of_its_own():
     assert {event.stage for event in run.events if event.kind == "commit" and "slow" in event.fields} == {1}
 
 
+@pytest.mark.long
 def test_the_owner_can_change_the_pace_of_a_live_run():
     run = SteeredRun(steerable(manifest(budget={"rounds": 100}, codec={"name": "float32"})))
     run.add("a")

@@ -54,7 +54,7 @@ class Ages:
             assert not (fields.get("stale_tokens") and (has or share)), "what is dropped is gone, and was not averaged"
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("rule", RULES, ids=str)
 @pytest.mark.parametrize("more", [{}, {"overlap": 8}, {"fragments": 2}, {"fragments": 2, "overlap": 6}], ids=str)
 def test_every_step_is_averaged_once_or_dropped(rule: dict[str, Any], more: dict[str, int]) -> None:
@@ -110,7 +110,7 @@ def test_a_stale_contribution_is_discounted_by_its_age() -> None:
     assert sum(count for age, count in seen.items() if age) > 3
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("rule", RULES, ids=str)
 def test_a_frozen_peers_contribution_follows_the_staleness_rule(rule: dict[str, Any]) -> None:
     """A peer stands still for three rounds, in the middle of its steps, and catches up commit by commit."""
@@ -158,7 +158,7 @@ def test_no_sample_counts_twice_under_random_faults(rule: dict[str, Any], more: 
     assert chaos.log
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize(("count", "group", "merge"), [(4, 2, "eager"), (6, 3, "carry")])
 def test_shortening_a_stale_contribution_adds_no_idle_time_with_overlap(
     count: int, group: int, merge: str, monkeypatch: pytest.MonkeyPatch

@@ -30,6 +30,7 @@ def cuts(lane):
     return sum(one.partition("/")[0] != other.partition("/")[0] for one, other in pairwise(lane))
 
 
+@pytest.mark.long_after(7)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
 @pytest.mark.parametrize(
     ("stages", "sizes", "expected"),
@@ -127,8 +128,7 @@ def test_a_lane_of_two_boxes_forms_again_after_any_node_restarts_and_credits_the
         assert list(map(box_of_member, peer.store.commit(peer.head.id).body.seal.members)) == [run.boxes[name].peers[0]]
 
 
-@pytest.mark.long_after(1)
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("pace", ["slowest", "majority"])
 def test_the_rounds_of_a_box_share_its_link_and_meet_their_deadlines(pace):
     rate, stages = 4e6, 4

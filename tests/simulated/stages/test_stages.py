@@ -332,6 +332,7 @@ INVALID = {
 }
 
 
+@pytest.mark.long_after(6)
 @pytest.mark.slow_after(2)
 @pytest.mark.parametrize("reason", INVALID)
 def test_an_invalid_frame_ends_the_link_and_changes_nothing(reason):

@@ -42,6 +42,7 @@ def recorded(monkeypatch):
     monkeypatch.setattr(callback, "join", Recorder)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("options", [{}, {"data_seed": 3}])
 def test_the_trainer_gets_an_order_of_its_own_and_reports_loss_and_tokens(tmp_path, options):
     from transformers import Trainer, TrainingArguments

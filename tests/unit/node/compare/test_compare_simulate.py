@@ -86,7 +86,7 @@ def plain(text: str) -> NDArray[np.float32]:
     return final(manifest(text, **LONE), Scenario(method="data-parallel", peers=1))
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("void", "fragments"), [(0.4, 1), (0.4, 3)])
 @pytest.mark.parametrize("overlap", OVERLAPS, ids=str)
 def test_one_peer_at_rate_one_is_plain_training(
@@ -97,7 +97,7 @@ def test_one_peer_at_rate_one_is_plain_training(
     assert np.abs(found - plain).max() < 1e-6
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("packing", ["balanced", "strided"])
 @pytest.mark.parametrize("overlap", [{}, {"overlap": 1}, {"overlap": 2, "merge": "eager", "eager": 1.0}], ids=str)
 def test_one_peer_with_the_manifest_s_fragments_is_plain_training(
@@ -108,7 +108,7 @@ def test_one_peer_with_the_manifest_s_fragments_is_plain_training(
     assert np.abs(found - plain).max() < 1e-6
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("stale", ["shorten", "discount", "drop"])
 def test_a_void_round_makes_nothing_old(text: str, plain: NDArray[np.float32], stale: str) -> None:
     """Only commits do; and of one peer none misses anything."""
@@ -174,12 +174,14 @@ def test_fragments_divide_the_peak_of_the_traffic(text: str) -> None:
     assert ticks[3] == ticks[1]
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("overlap", [{"overlap": 2, "merge": "overwrite"}, {"overlap": 2, "merge": "mix"}], ids=str)
 def test_rules_that_lose_steps_differ(text: str, plain: NDArray[np.float32], overlap: dict[str, Any]) -> None:
     found = final(manifest(text, **LONE, round=overlap), Scenario(peers=1))
     assert np.abs(found - plain).max() > 1e-3
 
 
+@pytest.mark.long
 def test_the_outer_optimizers_are_the_protocol_s(text: str) -> None:
     """Delayed Nesterov of period 1 is Nesterov, plain SGD is Nesterov without momentum, and a longer period differs."""
 
@@ -191,6 +193,7 @@ def test_the_outer_optimizers_are_the_protocol_s(text: str) -> None:
     assert run(optimizer="delayed-nesterov", period=2) != run(momentum=0.6)
 
 
+@pytest.mark.long
 def test_groups_hold_those_with_the_most_tokens(text: str) -> None:
     found = manifest(text, round={"max_group": 1})
     result = simulate(found, Scenario(peers=2), 0, lambda done, total: None)
@@ -210,6 +213,7 @@ def test_a_contribution_that_was_lost_is_in_the_next(text: str, plain: NDArray[n
     assert np.abs(runs["keep"] - runs["drop"]).max() > 1e-3
 
 
+@pytest.mark.long
 def test_runs_repeat_to_the_bit_and_seeds_matter_only_where_something_is_drawn(text: str) -> None:
     found = manifest(text, codec="int4")
     scenario = Scenario(peers=3, lost=0.3, speeds=(1, 1, 2), deaths=((1, 0.3, 0.6),))
@@ -243,6 +247,7 @@ def test_the_dead_are_missed_and_return_with_the_global_parameters(text: str) ->
     assert dead["commits"] == whole["commits"]
 
 
+@pytest.mark.long
 def test_the_time_of_the_dead_is_made_up_for_at_equal_tokens(text: str) -> None:
     deaths = ((1, 0.25, 0.5), (1, 0.4, 0.75), (0, 0.9, 1.0))
     scenario = Scenario(peers=2, deaths=deaths)
@@ -286,7 +291,7 @@ def test_who_waits_has_the_tokens_that_were_asked_for(text: str, speeds: tuple[f
     assert wanted.tokens == pytest.approx(result["tokens"], rel=0.03)
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize(
     "rules", [{"overlap": 3}, {"overlap": STEPS, "merge": "eager"}, {"fragments": 2, "overlap": 2}]
 )
@@ -321,11 +326,13 @@ def test_steps_in_vain_are_no_contribution(text: str, monkeypatch: pytest.Monkey
     assert entered == [[1]] * len(entered)
 
 
+@pytest.mark.long
 def test_experiments_learn(text: str) -> None:
     result = simulate(manifest(text, codec="int8"), Scenario(peers=2, rank=2), 0, lambda done, total: None)
     assert result["loss"] < result["curve"][0]["loss"] - 0.3
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_norms_and_directions_learn(text: str, fragments: int) -> None:
     rules = {"average": "radial", "fragments": fragments}
@@ -385,7 +392,7 @@ def test_rounds_by_time(text: str) -> None:
     assert round_ticks(nobody, manifest(text, round=rules).round, 64) == 10, "somebody has something"
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("sections", "circumstances"),
     [
@@ -415,7 +422,7 @@ def test_how_long_a_run_takes_is_known_before_it(
     assert rounds_within(found, scenario, 7, link, took - 0.01) < ROUNDS
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("rules", "circumstances"),
     [
@@ -449,6 +456,7 @@ def test_schedules_span_the_run(text: str, rules: dict[str, Any], circumstances:
     assert sum(progress == 1 for progress in found) <= len(found) / run.schedule
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.parametrize("overlap", [0, 1, STEPS // 2, STEPS])
 @pytest.mark.parametrize(("rules", "circumstances"), [({}, {}), ({"fragments": 3}, {}), ({}, {"fragments": 3})])
 def test_rounds_that_need_not_be_counted(
@@ -537,6 +545,7 @@ def test_rank_and_length_of_rounds_are_estimated_anew(text: str, least: int) -> 
     assert (again["digest"] == found["digest"]) == (least == 0)
 
 
+@pytest.mark.long
 def test_a_run_whose_rounds_get_shorter_is_made_a_few_times_at_most(text: str) -> None:
     """The schedule changes the ranks, and these the number of rounds: they went back and forth for ever."""
     begun: list[int] = []
@@ -547,6 +556,7 @@ def test_a_run_whose_rounds_get_shorter_is_made_a_few_times_at_most(text: str) -
     assert simulate(run, dead, 0, lambda done, total: None)["commits"] == 0
 
 
+@pytest.mark.long
 def test_a_rank_is_estimated_between_two_rounds(text: str) -> None:
     """Rounds of several fragments were in flight, and one was decoded with the rank that another had changed."""
     run = estimating(text, 1, 0.3, least_steps=6, fragments=3, overlap=2)

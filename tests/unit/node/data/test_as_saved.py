@@ -59,6 +59,7 @@ def write_all(rows, folder):
     saved.to_parquet(folder / "datasets.parquet")
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TABLES)
 def test_every_writer_gives_the_same_examples(tmp_path, name):

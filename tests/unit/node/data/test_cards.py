@@ -42,6 +42,7 @@ def used(survey, split):
     return sorted(file.name.removesuffix(".jsonl") for file in survey.selection.files if file.split == split)
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("card", CARDS)
 def test_the_splits_are_those_of_load_dataset(card, tmp_path):

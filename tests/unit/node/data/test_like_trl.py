@@ -104,6 +104,7 @@ def prepared_by_trl(folder, rows, tokenizer, is_all):
     return {name: (found[0]["input_ids"], found[0]["labels"]) for name, found in trainer.eval_dataset.items()}
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(("family", "loss_on"), [*((family, "answers") for family in FAMILIES), ("chatml", "all")])
 def test_tokens_and_labels_are_those_of_trl(tmp_path, tokenizer, family, loss_on):
     pairs = cases(family)

@@ -55,8 +55,7 @@ def hosted(words, state):
     return Manifest.load(f"{state}/run.toml")
 
 
-@pytest.mark.slow
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("model", ["--preset demo --tokenizer base", "--model base --lora 2", "--model base"])
 def test_a_hosted_run_takes_a_tokenizer_validation_data_and_earlier_weights(model, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)

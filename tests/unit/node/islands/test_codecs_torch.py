@@ -45,7 +45,7 @@ def test_the_same_bytes_for_special_vectors(device: str, name: str) -> None:
         same(name, values, device)
 
 
-@pytest.mark.long_after(3)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("name", NAMES)
 @given(values=vectors)
 @settings(max_examples=80, deadline=None)
@@ -66,6 +66,7 @@ def test_numbers_of_a_diverged_training_are_not_sent(device: str, name: str, bad
         assert not bool(codecs_torch.encode_rows(name, values)[1])
 
 
+@pytest.mark.long_after(3)
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("name", NAMES)
 @given(

@@ -41,7 +41,7 @@ class LikeAGpu(TorchDispatchMode):
         return func(*args, **kwargs)
 
 
-@pytest.mark.long_after(3)
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("is_frugal", [False, True])
 @pytest.mark.parametrize("kind", ["muon", "adamw", "hf", "lora"])
 def test_a_learner_keeps_every_tensor_on_its_device(kind, is_frugal, llama):
@@ -68,6 +68,7 @@ def test_a_tensor_that_stays_on_the_cpu_is_caught():
         train(learner, 1)
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("codec", codecs_torch.SUPPORTED)
 def test_a_round_keeps_every_tensor_on_its_device(codec):
     count = 3 * 4096 + 37

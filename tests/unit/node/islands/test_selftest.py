@@ -21,8 +21,7 @@ def test_the_cpu_passes():
     assert "11 of 11 checks passed" in str(result)
 
 
-@pytest.mark.long_after(1)
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("precision", ["bfloat16", "float16"])
 def test_the_tolerances_admit_half_precision(precision):
     assert precision in selftest._like_the_cpu(CPU, "muon", precision=precision, checkpointing=True, optimizer_bits=8)

@@ -92,6 +92,7 @@ def test_a_model_that_sees_later_tokens_is_refused(llama, tmp_path):
         pinned(write_small(tmp_path, "bert-generation"), tokenizer=str(llama))
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("family", ["qwen3_moe", "deepseek_v3"])
 def test_routers_and_routed_experts_get_adapters_only_if_asked(family, tmp_path):
     transformers.AutoModelForCausalLM.from_config(tiny_models.any_config(family)).save_pretrained(tmp_path)
@@ -117,7 +118,7 @@ def test_a_plan_has_the_parameters_that_transformers_counts(family, tmp_path):
     assert shape_of(model=str(tmp_path), lora=8, **unset).frozen == expected
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize("more", [[], ["--set", "model.lora_targets=all-linear"]])
 def test_the_plan_and_a_node_without_torch_agree_with_the_signed_run(more, small_corpus, tmp_path, capsys, monkeypatch):
     base, file = tiny_models.write_model(tmp_path / "base", "qwen2_moe"), tmp_path / "run.toml"
@@ -138,6 +139,7 @@ with looking_in(pathlib.Path({str(tmp_path / "run.files")!r})):
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == f"{spec.total_parameters} False\n"
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_trained_experts_compute_in_the_precision_of_autocast(dtype, tmp_path, monkeypatch):
     spec = spec_of(pinned(tiny_models.write_model(tmp_path, "qwen3_moe")))

@@ -91,7 +91,7 @@ def test_only_the_language_model_is_trained_and_the_export_is_whole(family, tmp_
             cut_model(config.to_table(), 2)
 
 
-@pytest.mark.long_after(1)
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("family", "table"),
     [("mistral3", {}), ("qwen3_5", {"lora_rank": 2, "base_dtype": "bfloat16"}), ("mamba", {"lora_rank": 2})],
@@ -101,6 +101,7 @@ def test_the_trainer_lowers_the_loss_and_the_result_generates_text(family, table
     assert sample(trained(config)[0], config, "the reef", 3, 0).startswith("the reef")
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("table", [{}, {"lora_rank": 2}])
 def test_an_older_run_keeps_its_text_only_tensors_and_is_exported_whole(table, tmp_path, capsys):
     config, out = pinned(write(tmp_path / "base", "qwen3_5"), **table), tmp_path / "out"
@@ -121,6 +122,7 @@ def test_an_older_run_keeps_the_tower_among_its_tensors_or_is_told_what_it_needs
         pinned(write(tmp_path / "b", "mistral3"))
 
 
+@pytest.mark.long_after(4)
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
@@ -145,6 +147,7 @@ def test_a_balancing_loss_that_the_architecture_lacks_is_refused(llama):
         pinned(llama, router_aux_loss_coef=0.01)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("kind", ["full", "lora", "stages"])
 def test_an_export_has_the_bases_dtype_unless_that_loses_changes(kind, tmp_path, capsys):
     base = tiny_models.write_model(tmp_path / "base", dtype=torch.bfloat16)

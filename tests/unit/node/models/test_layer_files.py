@@ -211,7 +211,7 @@ def test_a_missing_layer_is_found_at_signing(sign, llama, tmp_path):
         sign(folder, lora_rank=2)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("before", "stages"), [("1,3", None), ("1,3", 1), ("1,3", 2), (None, 2)])
 def test_continued_adapters_keep_their_base_although_its_folder_has_changed(sign, llama, tmp_path, before, stages):

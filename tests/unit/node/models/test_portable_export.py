@@ -50,6 +50,7 @@ def write_as_version_4(folder, family="llama", **options):
     return folder
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("table", [{}, {"lora_rank": 2}])
 def test_what_training_did_not_change_is_copied_with_the_usual_permissions(table, tmp_path):
     base, out, mask = write_as_version_4(tmp_path / "base"), tmp_path / "out", os.umask(0o027)
@@ -161,6 +162,7 @@ def test_evaluate_names_what_is_missing(llama, tmp_path, monkeypatch, capsys):
         assert advice in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_evaluate_scores_an_adapter_without_rounding_it_into_a_16_bit_base(tmp_path, monkeypatch):
     config = pinned(tiny_models.write_model(tmp_path / "base", dtype=torch.bfloat16), lora_rank=2, lora_tokens="3")
     export_model(checkpoint(config, spec_of(config).initial()), tmp_path / "out")

@@ -91,7 +91,7 @@ def load(folder):
     return transformers.AutoModelForCausalLM.from_pretrained(folder)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("family", ["llama", "gpt2", "gpt_neox", "qwen3_moe"])
 def test_a_transformers_model_loads_with_its_tokenizer_and_as_a_state_dict(made, tmp_path, family):
     folder = tiny_models.write_model(tmp_path / "model", family, tied=family != "gpt_neox")
@@ -115,7 +115,7 @@ def test_frozen_layers_that_the_run_does_not_share_come_from_the_base(made, llam
     made.check("--base", llama)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")
 @pytest.mark.parametrize("kind", ADAPTERS)
 @pytest.mark.parametrize("is_shared", [True, False])

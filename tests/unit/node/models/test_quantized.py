@@ -68,6 +68,7 @@ def write(folder, family):
     return loader, loader.from_pretrained(folder / "plain")(input_ids=TOKENS).logits
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("family", "table", "stages"),
     [("deepseek_v3", {}, 1), ("mistral3", {"lora_rank": 2}, 1), ("gpt_oss", {"lora_rank": 2}, 2), ("gpt_oss", {}, 2)],

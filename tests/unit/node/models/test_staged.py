@@ -116,7 +116,7 @@ def test_a_model_with_a_bottleneck_is_not_exported_as_a_llama(tmp_path):
         spec.export(spec.initial(), tmp_path)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES[:7])
 def test_the_stages_of_protocol_3_compute_and_export_a_hugging_face_model(tmp_path, data, family):

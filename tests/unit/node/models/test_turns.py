@@ -136,6 +136,7 @@ def test_a_built_in_model_gets_rows_for_the_markers(new, tmp_path):
     assert (tokenizer.encode("<|turn|><|done|>"), tables.model.vocab) == ([TURN, DONE], DONE + 1)
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("data", "stop"),
     [({}, 0), ({"packing": "best-fit"}, DONE), ({"chat_template": TEMPLATE + "{{ eos_token }}"}, DONE)],
@@ -162,6 +163,7 @@ def test_markers_do_not_take_the_ids_of_tokens_that_only_the_settings_list(tmp_p
     assert tokenizer.encode("<think><|turn|><|done|>") == [290, 291, 292]
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("targets", ["q_proj,embed_tokens,lm_head", "lm_head", "embed_tokens"])
 def test_a_merge_of_adapters_on_tied_tables_equals_the_adapter(targets, llama, tmp_path):
     params, network = moved(config := pinned(llama, lora_rank=2, lora_targets=targets))

@@ -18,7 +18,7 @@ def rows_of(table):
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines() if line.startswith("|")]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_doctor_measures_a_preset_in_another_process(monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(doctor, "survey_devices", Survey)
     monkeypatch.setattr(doctor, "prepare", lambda *_: None)

@@ -36,7 +36,7 @@ def test_a_cpu_keeps_the_plain_settings():
     assert (str(learner.settings), learner.model.logits_at_once) == ("float32, micro-batch 4", None)
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("kind", ["built-in", "gpt2", "lora"])
 def test_checkpointing_keeps_less_and_gives_the_same_bits(kind, llama, tmp_path):
     model = MODEL if kind == "built-in" else pinned(llama, lora_rank=2)
@@ -221,7 +221,7 @@ def test_a_failed_compilation_is_explained_and_training_goes_on(monkeypatch):
     assert train(learner) == train(make())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("is_tight", "largest"), [(False, 4), (True, 1)])
 def test_a_share_beyond_the_planned_batch_runs_compiled(monkeypatch, is_tight, largest):
     runs, inner, spec = [], InnerConfig(optimizer="adamw", batch=1), spec_of(MODEL)
@@ -238,7 +238,7 @@ def test_a_share_beyond_the_planned_batch_runs_compiled(monkeypatch, is_tight, l
     assert learner.micro_batch == largest
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("batch", "micro_batch", "ram"), [(8, 1, 1 << 40), (1, None, 1000)], ids=["killed", "full"])
 def test_a_cpu_that_is_short_of_memory_compiles_no_larger_pass(monkeypatch, batch, micro_batch, ram):
     sizes = set()

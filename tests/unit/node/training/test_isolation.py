@@ -96,7 +96,7 @@ def test_a_batch_never_predicts_padding_or_across_examples_and_still_unpacks_in_
     assert (mask.tolist(), batch.positions.tolist()) == ([[True, True, False, True, False]], positions[:1].tolist())
 
 
-@pytest.mark.long_after(12)
+@pytest.mark.long_after(4)
 @pytest.mark.parametrize(
     "family", [name if name in QUICK else pytest.param(name, marks=pytest.mark.slow) for name in ISOLATING + MULTIMODAL]
 )
@@ -111,6 +111,7 @@ def test_a_packed_batch_has_the_loss_and_gradients_of_separate_examples(family):
         assert (network(tokens[:, :-1]) - network(tokens[:, :-1], positions)).abs().max() > 1e-3
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("family", "more"),
     [("mamba", {}), ("lfm2", {"layer_types": ["conv", "full_attention"]}), ("bloom", {}), ("falcon", {"alibi": True})],
@@ -126,6 +127,7 @@ def test_other_architectures_refuse_packed_batches_and_accept_padded_ones(family
         assert_same(loss_of(network, single), separate_loss(model, single))
 
 
+@pytest.mark.long
 def test_the_configuration_alone_says_whether_a_model_isolates(llama):
     assert can_isolate(MODEL)
     assert can_isolate(pinned(llama))
@@ -194,7 +196,7 @@ def test_the_validation_loss_of_a_new_run_on_conversations_is_that_of_transforme
     assert evaluator.loss(spec_of(tables.model).initial()) == pytest.approx(np.mean(losses), abs=1e-5)
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("options", "rate"),
     [([], 1.0), (["--tokens", "9k"], 1.0), (["--set", "outer.momentum=0.9"], 0.7), (["--set", "outer.lr=0.5"], 0.5)],
@@ -236,6 +238,7 @@ def test_masks_are_compiled_before_the_first_step(monkeypatch, tmp_path, family)
         assert len(runs) >= 2 * 2 * 2, "two steps of two passes through two blocks"
 
 
+@pytest.mark.long
 def test_the_memory_of_masks_is_not_underestimated():
     config = MODEL.model_copy(update={"context": 512})
     network, shape = make(config).model, ModelShape.from_spec(spec_of(config))
@@ -259,7 +262,7 @@ def test_the_memory_of_masks_is_not_underestimated():
 # --- the balancing loss
 
 
-@pytest.mark.long_after(2)
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("family", ["mixtral", "gpt_oss", "jamba"])
 @pytest.mark.parametrize("layout", ["full", "padded", "positions"])
 def test_the_training_loss_is_that_of_transformers_with_its_balancing_loss(family, layout):

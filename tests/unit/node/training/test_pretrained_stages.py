@@ -67,7 +67,7 @@ def reference_step(model, batch, is_mixture):
     return total
 
 
-@pytest.mark.long_after(8)
+@pytest.mark.long_after(3)
 @pytest.mark.parametrize(
     ("family", "has_adapters"),
     [
@@ -99,6 +99,7 @@ def test_a_lane_has_the_loss_and_the_gradients_of_its_export(tmp_path, family, h
         assert sum(p.numel() for p in stage.model.parameters()) == spec.stage(index).total_parameters
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("family", "table"),
     [

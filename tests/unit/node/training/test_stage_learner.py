@@ -181,7 +181,7 @@ def test_checkpointing_keeps_the_bits_of_a_hugging_face_stage(llama):
     assert frugal.weights.tobytes() == plain.weights.tobytes()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_stage_is_compiled_before_its_first_step(monkeypatch):
     graphs, runs = [], []
 

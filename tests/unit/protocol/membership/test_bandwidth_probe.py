@@ -107,6 +107,7 @@ class World:
         return rates.upload / MBIT, rates.download / MBIT, ended - began
 
 
+@pytest.mark.long_after(5)
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("latency", [0.001, 0.02, 0.15])
 @pytest.mark.parametrize(
