@@ -5,7 +5,7 @@
 #   VENV     the folder of the environment (default: .venv)
 #   NODES    the number of nodes in `make swarm` (default: 4)
 #   ARGS     extra arguments for `atoll swarm`; with `make test`, pytest runs with these instead of the usual selection
-#   PARTS    the parts of `make test-slow`, `make test-long` and `make test-ci` (default: other simulated real)
+#   PARTS    the parts of `make test-slow` and `make test-long` (default: other simulated real)
 #   REPORTS  the folder for the tests' JUnit reports (default: .reports)
 # pip's own settings (PIP_INDEX_URL, PIP_FIND_LINKS, PIP_CERT, ...) apply.
 
@@ -88,11 +88,6 @@ test-slow: $(STAMP) ## run the slow tests: simulations, Hugging Face models, and
 test-long: $(STAMP) ## run the long variants, which CI runs only at night
 	$(call EACH_PART,'long and not quick')
 
-# Each worker collects its tests and imports their libraries once for both tiers.
-.PHONY: test-ci
-test-ci: $(STAMP) ## run the quick and the slow tests together, as CI does
-	$(call EACH_PART,'quick or not long')
-
 .PHONY: test-gpu
 test-gpu: $(STAMP) ## check this machine's GPU within ten minutes, and print a table for a bug report
 	$(BIN)/python -m tests.gpu $(ARGS)
@@ -109,7 +104,7 @@ PROTOCOL_3 = $(CHURN) --protocol 3 --rounds 25 --step-time 0.5 --vary
 
 .PHONY: churn
 churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set of seeds
-	$(CHURN) --scenario 150m --rounds 4
+	$(CHURN) --scenario ordinary --rounds 4 --seed 6
 	$(EVERY_FAULT) --seed 3
 	$(CHANGES) --seed 3
 	$(PROTOCOL_3) --peers 3..8 --seed 1
@@ -118,6 +113,7 @@ churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set o
 
 .PHONY: churn-long
 churn-long: $(STAMP) ## simulate the larger swarms and further fixed seeds, which CI runs only at night
+	$(CHURN) --scenario 150m --rounds 4
 	$(CHURN) --scenario slow-links --rounds 4
 	$(CHURN) --scenario day-and-night --rounds 1
 	$(CHURN) --peers 4..6 --rounds 6 --step-time 0.5 --seeds 1,3,4

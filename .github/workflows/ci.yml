@@ -33,7 +33,7 @@ jobs:
       matrix:
         steps: >-
           ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '["long", "fresh"]'
-          || '["real", "simulated churn", "other", "lint types package"]') }}
+          || '["quick", "real", "simulated churn", "other", "lint types package"]') }}
     steps:
       - uses: actions/checkout@v4
         with:

@@ -25,6 +25,7 @@ from ... import churn
 from ...churn import command as batch
 from ...churn.settings import draw
 from ..accounts import Accounts
+from ..ideal import Progress
 from ..sizes import scaled
 
 pytestmark = pytest.mark.slow
@@ -117,6 +118,7 @@ def test_the_code_hash_covers_the_protocol_and_the_simulator_but_no_tests(
         assert len(seen) == count, f"{path} counts for nothing"
 
 
+@pytest.mark.long
 def test_results_do_not_depend_on_the_number_of_jobs(tmp_path: Path) -> None:
     found = []
     for jobs in ("1", "2"):
@@ -152,6 +154,7 @@ def test_seeds_of_a_killed_worker_are_reported_and_run_on_the_next_call(
     assert sorted(json.loads(line)["seed"] for line in file.read_text().splitlines()) == [1, 2, 3]
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize("judge", ["check_progress", "lost_leases", "watch"])
 def test_an_exception_in_a_check_fails_only_its_own_seed(
     judge: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -182,6 +185,13 @@ def test_a_violation_exits_with_1_and_prints_the_replay_command(
     assert f"replay: python -m tests.churn {' '.join(SHORT)} --faults crash --seed 1" in capsys.readouterr().out
 
 
+def test_a_slow_seed_is_remarked_on_and_passes(monkeypatch, capsys):
+    monkeypatch.setattr(Progress, "shortfalls", lambda *_: ["five poor rounds"])
+    assert churn.main([*SHORT, "--seed", "1"]) == 0
+    assert "  slow: five poor rounds\n  replay: " in capsys.readouterr().out
+
+
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(("found", "code"), [(["another fork"], 0), ([], 1), (["another fork", "a stall"], 1)])
 def test_an_expected_violation_must_occur_and_hides_no_other(found, code, monkeypatch):
     monkeypatch.setattr(Accounts, "check_progress", lambda self, end: found)
@@ -297,6 +307,7 @@ def test_a_signal_ends_the_command_without_waiting_for_running_seeds(jobs: str, 
     assert [row["seed"] for row in batch.read_rows(file)] == [0]
 
 
+@pytest.mark.long
 def test_averaging_takes_the_requested_share_of_time_and_wiped_peers_rejoin() -> None:
     sized = [
         "--protocol=3",

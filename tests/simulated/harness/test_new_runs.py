@@ -34,7 +34,7 @@ def test_the_manifest_is_that_of_atoll_host_apart_from_the_initial_weights(tmp_p
     assert (hosted.round.nodes, hosted.round.quorum) == (8, 3)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_default_swarms_look_like_real_ones():
     args, crowds = parse(["--peers", "8"]), []
     for seed in range(20):

@@ -61,7 +61,8 @@ def test_a_third_of_slow_members_does_not_make_the_coordinator_unfair():
     assert findings(trial_of([USUAL] * 4 + [slow] * 2), "penalised") == []
 
 
-@pytest.mark.parametrize("share", [pytest.param(0.45, marks=pytest.mark.long), 0.7])
+@pytest.mark.long
+@pytest.mark.parametrize("share", [0.45, 0.7])
 def test_a_peer_whose_download_takes_much_of_a_round_contributes_after_an_absence(share):
     # The others need more than half of a round to average, so a download that starts at the commit ends too late.
     usual = replace(USUAL, up=18 * MBIT)
@@ -114,6 +115,7 @@ def test_the_only_open_port_does_not_coordinate_if_its_uplink_is_slow():
     assert [seal.coordinator for seal in trial.swarm.seals.values()].count("sim-p4") <= 3
 
 
+@pytest.mark.long
 def test_a_seat_that_was_yielded_is_taken_at_once(monkeypatch):
     monkeypatch.setattr(seats, "ROTATION", 3)
     trial = trial_of([USUAL] * 5, planned=3, rounds=20, settings=("round.max_group=3",))

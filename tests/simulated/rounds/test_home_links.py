@@ -176,7 +176,8 @@ def test_a_slow_member_recovers_from_one_late_portion():
                 swarm.network.at(swarm.network.loop.time() + 3, lambda: host.bandwidth(upload=upload))
 
     swarm.hooks.append(delay_one_portion)
-    assert [text for text in trial.run().violations if "ideal" not in text] == []
+    result = trial.run()
+    assert [text for text in result.violations + result.remarks if "ideal" not in text] == []
     assert len(stated) >= 6
     assert min(stated[1:]) > max(0.49 * stated[1], upload / 8), stated  # A late portion at most halves the rate.
     assert stated[-1] > min(stated), stated
