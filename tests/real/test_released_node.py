@@ -8,12 +8,15 @@ import subprocess
 import sys
 
 import pytest
+from safetensors.numpy import load_file
 
 from atoll.node.organiser.exports.saved_weights import read_weights
 from atoll.protocol.rules.manifest import Manifest
 
+from ..releases.driver import ROUNDS
 from ..releases.json_fields import lost
-from ..releases.released import COMMITS, CURRENT, FIXTURES, ROUNDS, RUNS, extract, runs_in
+from ..releases.released import COMMITS, CURRENT, FIXTURES, extract
+from ..releases.runs import RUNS, runs_in
 from .harness import disagreements
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
@@ -65,7 +68,10 @@ def test_a_node_of_each_release_and_a_current_node_reach_the_same_state(tmp_path
     assert lost_fields("plain", runs.outputs) == []
 
 
-@pytest.mark.parametrize(("version", "protocol"), [pytest.param("0.3.0", 4, marks=pytest.mark.long), ("0.4.0", 5)])
+@pytest.mark.parametrize(
+    ("version", "protocol"),
+    [pytest.param("0.3.0", 4, marks=pytest.mark.long), pytest.param("0.4.0", 5, marks=pytest.mark.long), ("0.5.0", 6)],
+)
 def test_a_released_node_and_a_current_node_follow_a_change_of_a_run_that_the_release_has_planned(
     tmp_path, sources, version, protocol
 ):
@@ -139,6 +145,41 @@ def test_a_released_node_and_a_current_node_train_the_same_token_rows(tmp_path, 
     assert disagreements(nodes) == []
     assert [contributors(node) for node in nodes] == [{each.peer for each in nodes}] * 2
     assert lost_fields("tuned", runs.outputs, "0.4.0") == []
+
+
+@pytest.mark.long
+def test_a_released_node_and_a_current_node_skip_the_same_outer_steps(tmp_path, sources):
+    with runs_in(tmp_path, sources) as runs:
+        nodes = runs.counted({"first": CURRENT, "0.5.0": "0.5.0"}, maker="0.5.0")
+    assert disagreements(nodes) == []
+    for node in nodes:
+        outer_steps = {event["outer_step"] for event in node.all("digest")}
+        assert len(outer_steps) < max(outer_steps)
+        assert contributors(node) == {each.peer for each in nodes}
+    assert runs.outputs["verify"][0]["ok"]
+    assert lost_fields("counted", runs.outputs, "0.5.0") == []
+
+
+@pytest.mark.long
+def test_a_released_node_follows_the_change_that_run_tune_signs(tmp_path, sources):
+    with runs_in(tmp_path, sources) as runs:
+        nodes = runs.replanned({"first": CURRENT, "0.5.0": "0.5.0"}, maker="0.5.0")
+    first_commits = [node.all("commit", phase=1, averaged=True)[0] for node in nodes]
+    assert first_commits[0]["id"] == first_commits[1]["id"]
+    digests = [node.all("digest", commit=first_commits[0]["id"])[0]["digest"] for node in nodes]
+    assert digests[0] == digests[1]
+    assert lost_fields("replanned", runs.outputs, "0.5.0") == []
+
+
+@pytest.mark.long
+def test_a_released_loop_and_a_current_loop_end_with_the_same_weights_and_buffers(tmp_path, sources):
+    with runs_in(tmp_path, sources) as runs:
+        loops = runs.loops({"first": CURRENT, "0.5.0": "0.5.0"}, maker="0.5.0")
+    current, released = (load_file(tmp_path / f"{loop.name}.safetensors") for loop in loops)
+    for name in released.keys() - {"1.num_batches_tracked"}:  # Each loop counts its own batches.
+        assert current[name].tobytes() == released[name].tobytes(), name
+    assert [contributors(loop) for loop in loops] == [{each.peer for each in loops}] * 2
+    assert lost_fields("loops", runs.outputs, "0.5.0") == []
 
 
 @pytest.mark.long

@@ -7,7 +7,7 @@ import re
 KINDS = {str: "string", int: "number", float: "number", bool: "boolean", dict: "object", list: "array"}
 FIELD = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,39}")
 NAMES = ("first", "second", "third", "bootstrap", "observer")
-"""Keys that are data although they look like fields: the names of the processes in tests/releases/released.py."""
+"""Keys that are data although they look like fields: the names of the processes in tests/releases/runs.py."""
 
 
 def members(values):

@@ -36,8 +36,9 @@ from atoll.protocol.watch.history import History
 from atoll.protocol.wire.identity import Ed25519Signer
 
 from ...real.harness import START
+from ...releases.driver import free_address
 from ...releases.json_fields import is_part
-from ...releases.released import free_address, runs_in
+from ...releases.runs import runs_in
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v4"
 EXPECTED = json.loads((FIXTURES / "expected.json").read_text())

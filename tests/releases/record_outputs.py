@@ -1,0 +1,33 @@
+"""Performs runs with a release: ``python -m tests.releases.record_outputs VERSION FOLDER [RUN ...]``.
+
+Each run leaves its files in ``FOLDER/RUN``. The fields of its output are written to ``FOLDER/RUN.json``, to be copied
+to ``tests/fixtures/vN/outputs/``.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+from .json_fields import fields
+from .released import extract
+from .runs import RUNS, runs_in
+
+BY_CHANCE = ("event warning ", "event refused ", "event void ", "event lowest_loss ", "event resumed of an observer")
+"""The beginnings of the labels of events that depend on the machine's speed, so that a later run need not have them."""
+
+
+def record(version, folder, names):
+    sources = {version: extract(version, folder / "sources")}
+    for name in names:
+        with runs_in(folder / name, sources, version) as runs:
+            getattr(runs, name)({"first": version, "second": version})
+        outputs = {label: found for label, found in runs.outputs.items() if not label.startswith(BY_CHANCE)}
+        lines = [f"{json.dumps(label)}: {json.dumps(fields(found))}" for label, found in sorted(outputs.items())]
+        (folder / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
+if __name__ == "__main__":
+    possible = [name for name, first in RUNS.items() if first <= sys.argv[1]]
+    record(sys.argv[1], Path(sys.argv[2]).resolve(), sys.argv[3:] or possible)

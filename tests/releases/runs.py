@@ -1,0 +1,331 @@
+"""Small runs that call every command with ``--json``, with the code of a release or with the current code.
+
+``record_outputs`` performs them with a release. ``tests/real/test_released_node.py`` performs them with the current
+code and compares.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import tomllib
+from pathlib import Path
+
+from ..real.harness import LOOPBACK, START, place, until
+from .driver import HERE, ROUNDS, SMALL, Driver, reach, write_rows
+from .released import CURRENT, TREE
+
+RUNS = {
+    "plain": "0.1.0",
+    "tools": "0.1.0",
+    "stages": "0.2.0",
+    "hosted": "0.3.0",
+    "steered": "0.3.0",
+    "boxes": "0.3.0",
+    "volunteers": "0.4.0",
+    "tuned": "0.4.0",
+    "counted": "0.5.0",
+    "replanned": "0.5.0",
+    "loops": "0.5.0",
+}
+"""The first release that can perform each run."""
+STAGES = 'robust = true\n[stages]\ncount = 2\n[access]\nadmit = "ticket"\n'
+TEMPLATE = (
+    "{% for m in messages %}{{ '<|user|>' if m.role == 'user' else '<|bot|>' }}{{ m.content }}<|done|>{% endfor %}"
+    "{% if add_generation_prompt %}<|bot|>{% endif %}"
+)
+"""A chat template whose markers the base model of the run ``tuned`` lacks."""
+COUNTED_ROUNDS = 24
+"""The budget of the run ``counted``, in planned rounds."""
+CARD = """\
+---
+configs:
+- config_name: default
+  data_files:
+  - split: train
+    path: "**/part-*.jsonl"
+  - split: train_extra
+    path: extra.jsonl
+---
+"""
+"""A card for which the third data reader skips ``extra.jsonl`` and the folder ``__old``, and the second does not."""
+
+
+def write_quiz():
+    """Write the folder ``quiz``, with multiple choices, nested answers and two files that its card leaves out."""
+    Path("quiz/__old").mkdir(parents=True)
+    Path("quiz/README.md").write_text(CARD)
+    numbers = range(200)  # Allotments need an epoch that is longer than the largest lease, of 80 sequences.
+    choices = ({"question": f"{n}?", "choices": ["ev", "od"], "answer": n % 2} for n in numbers)
+    write_rows("quiz/part-choices.jsonl", choices)
+    nested = ({"instruction": f"{n}+", "instances": [{"input": "1", "output": str(n + 1)}]} for n in numbers)
+    write_rows("quiz/part-nested.jsonl", nested)
+    write_rows("quiz/extra.jsonl", [{"text": "In a split that is not loaded."}])
+    write_rows("quiz/__old/part-old.jsonl", [{"text": "In a folder that no pattern enters."}])
+
+
+class Runs(Driver):
+    """Each method performs one of :data:`RUNS`. Its argument ``versions`` gives the version of each node by name."""
+
+    def plain(self, versions):
+        """Train a run of protocol 1 with one node of each version, and return the nodes."""
+        self.sign(protocol=1, quorum=len(versions))
+        bootstrap, address = self.serve("bootstrap")
+        nodes = [self.join("node", name, address, version=version) for name, version in versions.items()]
+        observer = self.join("observe", "observer", address)
+        for node in nodes:
+            node.wait_for("checkpoint", 2 * START, outer_step=ROUNDS)
+        observer.wait_for("evaluation", outer_step=ROUNDS)
+        self.json("anchor", "anchor", address, "--key", "owner.key")
+        self.json("status ADDRESS", "status", address)
+        self.json("status --state", "status", "--state", nodes[0].name)
+        # An observer leaves a finished run after a few seconds, so on a busy machine it returns for the anchor.
+        until("the observer's anchor or end", lambda: observer.code is not None or observer.all("anchor"), START)
+        if not observer.all("anchor"):
+            self.stop("an observer", observer)
+            observer = self.join("observe", "observer", address)
+        for peer in (bootstrap, observer, *nodes):
+            peer.wait_for("anchor")
+        if not self.is_first_release:
+            self.browse(
+                bootstrap, lambda run: run["state"] == "finished" and run["train_loss"] and run["validation_loss"]
+            )
+            self.json("doctor ADDRESS", "doctor", address, "--no-self-test", "--data", "text.txt", "--state", "other")
+            self.json("verify", "verify", address)
+        self.stop("a node", *nodes)
+        self.stop("an observer", observer)
+        self.stop("a bootstrap peer", bootstrap)
+        self.json("generate", "generate", f"{nodes[0].name}/checkpoints", "--length", 4, "--device", "cpu")
+        if not self.is_first_release:
+            self.json("export", "export", nodes[0].name, "-o", "model")
+        return nodes
+
+    def stages(self, versions):
+        """Train a run with tickets and an archive, in one lane with a stage of each version. Return the nodes."""
+        self.sign(protocol=3, quorum=1, more=STAGES)
+        archive, address = self.serve("archive", "--archive", "--anchor-every", 1)
+        owner = (address, "--key", "owner.key")
+        self.json("anchor delegate", "anchor", "delegate", *owner, "-o", "archive/delegation")
+        invitation = self.json("ticket issue", "ticket", "issue", *owner, "--uses", 2, "--label", "lane")["invitation"]
+        nodes = [
+            self.join("node", name, invitation, "--stage", stage, version=version)
+            for stage, (name, version) in enumerate(versions.items())
+        ]
+        self.command("ticket", "issue", *owner, "--label", "revoked", "--expires", "1d")
+        self.json("ticket revoke", "ticket", "revoke", *owner, "revoked")
+        for stage, node in enumerate(nodes):
+            node.wait_for("checkpoint", 2 * START, outer_step=ROUNDS)
+            archive.wait_for("digest", stage=stage, outer_step=ROUNDS)
+            node.wait_for("anchor", held=True)
+        self.json("ticket list", "ticket", "list", *owner)
+        self.json("status ADDRESS", "status", invitation)
+        self.json("status --state", "status", "--state", nodes[0].name)
+        self.json("anchor", "anchor", *owner)
+        self.browse(archive, lambda run: run["state"] == "finished" and run["train_loss"])
+        self.stop("a node", *nodes)
+        self.stop("an archive", archive)
+        self.json("verify", "verify", "archive")
+        self.json("export", "export", "archive", "-o", "model")
+        return nodes
+
+    def hosted(self, versions, maker=None):
+        """Train a run of ``atoll host`` with one node of each version, extend it, and return the nodes."""
+        host, address = self.host("--no-observer", maker=maker)
+        nodes = [self.join("node", name, address, version=version, data=()) for name, version in versions.items()]
+        reach([host, *nodes], ROUNDS, phase=0)
+        self.steer("extend", address, "--rounds", ROUNDS, "inner.schedule_done=0.5")
+        reach([host, *nodes], 2 * ROUNDS, phase=1)
+        self.json("run history", "run", "history", address)
+        self.json("status ADDRESS", "status", address)
+        self.browse(host, lambda run: run["state"] == "finished" and run["train_loss"])
+        self.stop("a node", *nodes)
+        self.stop("a host", host)
+        self.json("verify", "verify", "host")
+        return nodes
+
+    def steered(self, versions, maker=None):
+        """Call every ``atoll run`` command on a hosted run with an observer. The last node is banned, with a rewind."""
+        scoring = ("--on-checkpoint", """/bin/sh -c "echo '{\\"score\\": 1}'" """, "--on-checkpoint-every", 1)
+        # The group needs room for the quorum below, which exceeds the number of nodes.
+        plan = ("--data", f"{HERE}/sums.jsonl", f"--set=round.max_group={len(versions) + 1}")
+        host, address = self.host("--observer", "--device", "cpu", *scoring, maker=maker, plan=plan)
+        nodes = [self.join("node", name, address, version=version, data=()) for name, version in versions.items()]
+        reach([host, *nodes], ROUNDS, phase=0)
+        # The quorum is out of reach, so that the run does not end before it is paused.
+        self.steer("extend", address, "--rounds", 2, "inner.schedule_done=0.5", f"round.quorum={len(nodes) + 1}")
+        self.steer("stop", address, "--dry-run")
+        self.steer("pause", address)
+        self.steer("set", address, f"round.quorum={len(nodes)}", "inner.lr=0.001")
+        reach([host, *nodes], ROUNDS + 2, self.steer("resume", address)["phase"])
+        self.steer("rewind", address, "--to", ROUNDS, "--dry-run")
+        self.steer("announce", address, "Please upgrade", "--min-version", "0.3.0")
+        ban = self.steer("ban", address, nodes[-1].peer, "--reason", "a false average", "--rewind", ROUNDS + 1)
+        # If a commit has skipped that outer step, the run returns to the one before it.
+        reach([host, *nodes[:-1]], ban["outer_step"], ban["phase"])
+        assert nodes[-1].ended(START) == 4, nodes[-1].story()
+        self.steer("unban", address, nodes[-1].peer, "--dry-run")
+        self.json("run bans", "run", "bans", address)
+        self.json("run history", "run", "history", address)
+        self.json("status ADDRESS", "status", address)
+        self.browse(host, lambda run: run["announcement"] and run["validation_loss"])
+        self.stop("a node", *nodes[:-1])
+        self.stop("a host", host)
+        self.json("host --service", "host", "--state", f"{HERE}/host", "--service", "systemd")
+        self.json("verify", "verify", "host")
+        return nodes
+
+    def boxes(self, versions, maker=None):
+        """Train a new run of two stages with one box of each version, and return the boxes."""
+        stages = ("--stages", 2, "--rounds", ROUNDS, "--quorum", len(versions), "--data", f"{HERE}/text.txt")
+        self.command("manifest", "new", *SMALL, *stages, "--name", "released", version=maker)
+        self.command("manifest", "sign", "run.toml", "--key", "owner.key", version=maker)
+        bootstrap, address = self.serve("bootstrap")
+        boxes = [self.join("node", name, address, "--processes", 2, version=of) for name, of in versions.items()]
+        for box in boxes:
+            box.wait_for("checkpoint", 2 * START, outer_step=ROUNDS)
+            box.wait("its last stage", lambda box=box: list(box.state.glob(f"node-1/*/checkpoints/*{ROUNDS}.json")))
+        self.json("status ADDRESS", "status", address)
+        self.json("status --state", "status", "--state", boxes[0].name)
+        self.stop("a box", *boxes)
+        self.stop("a bootstrap peer", bootstrap)
+        self.json("export", "export", boxes[0].name, "-o", "model")
+        return boxes
+
+    def volunteers(self, versions, maker=None, helper=None):
+        """Train a hosted mixture with tickets and a helper, change its weights, and pause the first node.
+
+        Two nodes get a third, because a round of two uses no helper. Returns the nodes and the helper.
+        """
+        versions = versions | ({"third": None} if len(versions) == 2 else {})
+        write_rows("words.jsonl", ({"text": f"{number} is {number:b} in binary."} for number in range(150)))
+        plan = ("--data", f"{HERE}/sums.jsonl:3", "--data", f"{HERE}/words.jsonl:1", "--admit", "ticket")
+        plan += (f"--set=round.quorum={len(versions)}", "--set=state.chunk=1024")
+        host, address = self.host("--no-observer", "--no-helper", maker=maker, nodes=len(versions), plan=plan)
+        owner = (address, "--key", "host/owner.key")
+        fast = self.json("ticket issue", "ticket", "issue", *owner, "--speed", 8, "--label", "fast")["invitation"]
+        usual = self.json("ticket issue", "ticket", "issue", *owner, "--uses", len(versions))["invitation"]
+        common = ("--state", "helper", "--listen", LOOPBACK, "--log", "quiet")
+        helping = self.start("helper", "helper", usual, *common, version=helper)
+        helping.wait_for("digest")
+        limits = ("--max-upload", "1Mbit", "--max-traffic", "1GB")
+        nodes = [
+            self.join("node", name, usual if number else fast, *limits, version=version, data=())
+            for number, (name, version) in enumerate(versions.items())
+        ]
+        reach([host, helping, *nodes], ROUNDS, phase=0)
+        self.steer("extend", address, "--rounds", ROUNDS, "inner.schedule_done=0.5", "data.weights=1,3")
+        reach([host, helping, *nodes], 2 * ROUNDS, phase=1)
+        helping.wait_for("helped")
+        for node in nodes[:2]:
+            self.json("pause", "pause", "--state", node.name)
+            node.wait_for("rest", step="left")
+        self.json("resume", "resume", "--state", nodes[1].name)
+        nodes[1].wait_for("resumed")
+        self.json("status --state", "status", "--state", nodes[0].name)
+        self.json("ticket list", "ticket", "list", *owner)
+        self.json("run history", "run", "history", usual)
+        self.stop("a node", *nodes)
+        self.stop("a helper", helping)
+        self.stop("a host", host)
+        self.json("verify", "verify", "host")
+        return nodes, helping
+
+    def tuned(self, versions, maker=None):
+        """Train LoRA and the rows of a template's new markers with one node of each version, and return the nodes."""
+        shutil.copytree(TREE / "tests/fixtures/v2/export/base", "base")
+        Path("template.jinja").write_text(TEMPLATE)
+        turns = ((("user", f"reef {number}"), ("assistant", "the tide")) for number in range(100))
+        write_rows("chats.jsonl", ({"messages": [{"role": role, "content": text} for role, text in t]} for t in turns))
+        model = ("--model", "base", "--lora", 2, "--context", 16, "--chat-template", "template.jinja")
+        rounds = ("--rounds", ROUNDS, "--quorum", len(versions), "--batch", 2, "--inner-steps", 5)
+        rounds += ("--nodes", len(versions), "--set=round.silence=10")
+        data = ("--data", f"{HERE}/chats.jsonl")
+        self.command("manifest", "new", *model, *rounds, *data, "--name", "released", version=maker)
+        self.command("manifest", "sign", "run.toml", "--key", "owner.key", version=maker)
+        # Signing names the folders by paths of this machine, which stored files must not have. Once their files are
+        # pinned, it keeps any name.
+        signed = Path("run.toml").read_text()
+        folders = tomllib.loads(signed)["model"]
+        Path("run.toml").write_text(signed.replace(folders["tokenizer"], "tokenizer").replace(folders["name"], "base"))
+        self.command("manifest", "sign", "run.toml", "--key", "owner.key", version=maker)
+        bootstrap, address = self.serve("bootstrap")
+        nodes = [self.join("node", name, address, version=version, data=data) for name, version in versions.items()]
+        for node in nodes:
+            node.wait_for("checkpoint", 2 * START, outer_step=ROUNDS)
+        self.stop("a node", *nodes)
+        self.stop("a bootstrap peer", bootstrap)
+        self.json("export", "export", nodes[0].name, "-o", f"{HERE}/export")
+        return nodes
+
+    def counted(self, versions, maker=None):
+        """Train a budget of counted tokens on the quiz, in rounds that skip outer steps. Return the nodes."""
+        write_quiz()
+        # So few files get allotments only on request. An epoch of the quiz has 192 sequences.
+        plan = ("--data", f"{HERE}/quiz", "--set=data.epoch_units=192", "--overlap", 5, "--set=round.quorum=2")
+        host, address = self.host("--no-observer", maker=maker, rounds=COUNTED_ROUNDS, plan=plan)
+        # At this rate a round outlasts its five planned steps several times, and the nodes train through it.
+        nodes = [
+            self.join("node", name, address, "--max-upload", "400kbit", version=version, data=())
+            for name, version in versions.items()
+        ]
+        reach([host, *nodes], COUNTED_ROUNDS, phase=0)
+        for node in nodes:
+            node.wait_for("checkpoint", outer_step=COUNTED_ROUNDS)
+        host.wait_for("anchor", outer_step=COUNTED_ROUNDS)
+        self.json("status ADDRESS", "status", address)
+        self.stop("a node", *nodes)
+        self.stop("a host", host)
+        self.json("verify", "verify", "host")
+        return nodes
+
+    def replanned(self, versions, maker=None):
+        """Apply ``atoll run tune`` to a live run whose nodes mostly wait for its short rounds. Return the nodes."""
+        plan = ("--data", f"{HERE}/sums.jsonl", "--overlap", 0, "--set=round.quorum=2")
+        host, address = self.host("--no-observer", maker=maker, rounds=2000, plan=plan)
+        nodes = [
+            self.join("node", name, address, "--max-upload", "200kbit", version=version, data=())
+            for name, version in versions.items()
+        ]
+        nodes[0].wait_for("digest", 2 * START, round=6)  # A run cannot be measured in its first rounds.
+        self.measure("plan ADDRESS", "plan", address)
+        tuning = self.measure("run tune", "run", "tune", address, "--key", "host/owner.key", "--yes")
+        assert tuning["advice"]["settings"], tuning["advice"]["explanation"]
+        commit = nodes[0].wait_for("commit", phase=1, averaged=True)
+        reach([host, *nodes], commit["outer_step"], phase=1)
+        self.stop("a node", *nodes)
+        self.stop("a host", host)
+        return nodes
+
+    def loops(self, versions, maker=None):
+        """Train a module with buffers through the Python API, with one loop of each version. Return the loops."""
+        shutil.copy(Path(__file__).with_name("own_loop.py"), "own_loop.py")
+        creator = self.start("creator", "create", version=maker, module="own_loop")
+        assert creator.ended(START) == 0, creator.story()
+        bootstrap, address = self.serve("bootstrap")
+        loops = [
+            self.start(name, "join", address, name, version=version, module="own_loop")
+            for name, version in versions.items()
+        ]
+        for loop in loops:
+            assert loop.ended(2 * START) == 0, loop.story()
+        self.stop("a loop", *loops)
+        self.stop("a bootstrap peer", bootstrap)
+        self.json("export", "export", loops[0].name, "-o", f"{HERE}/export")
+        return loops
+
+    def tools(self, versions=None):
+        """Call the commands that need no running run."""
+        self.sign(protocol=1, quorum=1)
+        self.json("swarm", "swarm", "-m", "run.toml", "-n", 1, "--data", "text.txt", "--device", "cpu", "-o", "swarm")
+        self.json("compare", "compare", "run.toml", "--seeds", 1, "--peers", 2, "--jobs", 1, "-o", "compare")
+        if not self.is_first_release:
+            self.json("doctor", "doctor", "--no-self-test")
+            self.json("data show", "data", "show", "text.txt")
+            self.json("plan", "plan", "--preset", "60m", "--nodes", 4, "--gpu", "4090", "--up", "100Mbit")
+
+
+@contextlib.contextmanager
+def runs_in(folder, sources, version=CURRENT):
+    folder.mkdir(parents=True, exist_ok=True)
+    with contextlib.chdir(folder), place(folder) as here:
+        yield Runs(here, sources, version)
