@@ -173,7 +173,8 @@ RARELY_IMPORTED := /site-packages/(.*/tests?|transformers/models/[^/]+|torch/(te
 # Creates or updates the environment. The stamp is written last, so an interrupted installation is repeated (from scratch
 # if this Makefile created the environment). An environment that is only out of date is updated in place.
 # The MADE mark is written first, because the user may press Ctrl-C during any of the later steps.
-$(STAMP): pyproject.toml constraints.txt
+# The installed metadata has the version, which is in __init__.py.
+$(STAMP): pyproject.toml constraints.txt $(wildcard src/atoll/__init__.py)
 	@set -eu; \
 	suitable() { "$$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; }; \
 	python='$(PYTHON)'; \

@@ -205,7 +205,8 @@ class Runs(Driver):
         fast = self.json("ticket issue", "ticket", "issue", *owner, "--speed", 8, "--label", "fast")["invitation"]
         usual = self.json("ticket issue", "ticket", "issue", *owner, "--uses", len(versions))["invitation"]
         common = ("--state", "helper", "--listen", LOOPBACK, "--log", "quiet")
-        helping = self.start("helper", "helper", usual, *common, version=helper)
+        shutil.copy(Path(__file__).with_name("staying.py"), "staying.py")
+        helping = self.start("helper", "helper", usual, *common, version=helper, module="staying")
         helping.wait_for("digest")
         limits = ("--max-upload", "1Mbit", "--max-traffic", "1GB")
         nodes = [
