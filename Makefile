@@ -113,13 +113,13 @@ churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set o
 
 .PHONY: churn-long
 churn-long: $(STAMP) ## simulate the larger swarms and further fixed seeds, which CI runs only at night
-	$(CHURN) --scenario 150m --rounds 4
-	$(CHURN) --scenario slow-links --rounds 4
-	$(CHURN) --scenario day-and-night --rounds 1
+	$(CHURN) --scenario 150m --rounds 4 --strict
+	$(CHURN) --scenario slow-links --rounds 4 --strict
+	$(CHURN) --scenario day-and-night --rounds 1 --strict
 	$(CHURN) --peers 4..6 --rounds 6 --step-time 0.5 --seeds 1,3,4
 	$(EVERY_FAULT) --seed 4
 	$(CHANGES) --seed 5
-	$(CHURN) --peers 16 --planned 2 --rounds 2 --step-time 0.5 --faults= --seed 1
+	$(CHURN) --peers 16 --planned 2 --rounds 2 --step-time 0.5 --faults= --seed 1 --strict
 	$(CHURN) --peers 3 --planned 8 --rounds 4 --seed 1
 	$(PROTOCOL_3) --peers 3..8 --seeds 2..4
 	$(PROTOCOL_3) --peers 4..8 --overlap 20 --fragments 4 --seed 2

@@ -24,7 +24,7 @@ By default the run is one that `atoll host` would plan, and its peers are volunt
 a violation (slowness is none), 2 for a mistake in the command and 130 after Ctrl-C."""
 PARAMETERS = {"home": 1 << 14, "plain": 128}
 WITH_SCENARIO = {"scenario", "rounds", "set", "faults", "every", "back", "dishonest"}
-WITH_SCENARIO |= {"ledger", "luck", "seed", "seeds", "expect", "json", "jobs"}
+WITH_SCENARIO |= {"ledger", "luck", "strict", "seed", "seeds", "expect", "json", "jobs"}
 LEAST_PARAMS = 1 << 14
 """The smallest model for slow links. With a smaller one, they would mostly carry control messages."""
 
@@ -134,6 +134,7 @@ def _parser() -> argparse.ArgumentParser:
         "--score", action="store_true",
         help="go on until a budget is finished: the tokens that the peers can train while faults strike",
     )  # fmt: skip
+    add("--strict", action="store_true", help="let a remark on slowness fail a seed too")
     add("--ledger", action="store_true", help="print where each peer's time went")
     add(
         "--expect", type=expectation, action="append", default=[], metavar="SEED:TEXT",

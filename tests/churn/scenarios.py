@@ -29,7 +29,7 @@ DAY = 60
 """The rounds in a day. A real one has hundreds, so volunteers come and go here more often than they would."""
 ORDINARY_ROUND = 90.0
 """The seconds that count as a round in the scenario ``ordinary``. They are about those that the planner chooses, and
-are fixed so that a change of the planner changes neither the length of the run nor its faults."""
+are fixed so that a change of the planner does not change the faults. The budget is rounded to the planned rounds."""
 ORDINARY_EVERY = 2.0
 """The mean rounds between two of its faults."""
 ORDINARY_BACK = 0.3, 4.0

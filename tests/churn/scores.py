@@ -18,13 +18,15 @@ class Scores:
     """The virtual seconds until the budget was finished, or until the trial gave up."""
     fewest_seconds: float
     """The seconds in which the peers would train the budget if none was ever away and all work was merged."""
+    trained: float = 1.0
+    """The share of the budget that was really trained, up to all of it. A run that stops short is not faster."""
 
 
-def score(ledger, steps, seconds, fewest_seconds):
+def score(ledger, steps, seconds, fewest_seconds, trained=1.0):
     """Return the scores of a closed ledger, for a budget that took ``seconds``. ``steps`` has the peers' step times."""
     speeds = {name: 1 / step for name, step in steps.items()}
     looks = [look for look in ledger.looks if look.at < seconds]
-    return Scores(shares(looks, speeds, PRESENT), seconds, fewest_seconds)
+    return Scores(shares(looks, speeds, PRESENT), seconds, fewest_seconds, min(trained, 1.0))
 
 
 def reached_at(swarm, names, budget):

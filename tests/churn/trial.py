@@ -451,7 +451,7 @@ class ScenarioTrial(FixedTrial):
             self.check_progress(lambda _: self.manifest, calm_since, swarm.rests_taken)
             seconds = swarm.committed_at[swarm.best.id] if is_finished() else loop.time()
             fewest = self.manifest.budget.rounds * rules.every / self.token_rate if rules.by == "tokens" else planned
-            self.result.scores = score(self.ledger, self.machines.steps, seconds, fewest)
+            self.result.scores = score(self.ledger, self.machines.steps, seconds, fewest, self.result.budget or 1.0)
             self.result.seconds, self.result.outer_steps = loop.time(), swarm.best.outer_step
             self.result.commits, self.result.rosters = len(swarm.commits), len(swarm.seals)
 
@@ -543,6 +543,9 @@ def simulate(args, seed):
         trial.run()
     except Exception as error:
         result.violations.append(f"the seed ended with {last_line(error)}")
+    if args.strict:
+        result.violations += result.remarks
+        result.remarks = []
     result.cpu_seconds = round(time.process_time() - began, 2)
     return result
 

@@ -67,6 +67,8 @@ def compare(args: argparse.Namespace) -> int:
     # Both sides are checked and copied first, so that a mistake costs no time, and later edits do not count.
     get_baseline = prepare(args, args.baseline, sets, [])
     get_candidate = prepare(args, args.candidate, sets, changes)
+    if args.save is not None:
+        sides.check_replaceable(args.save, sets)
     baseline = get_baseline()
     if args.save is not None:
         sides.save(baseline, args.save)
@@ -78,6 +80,11 @@ def compare(args: argparse.Namespace) -> int:
         warnings.append(
             "different versions of the simulator have scored the two sides. If its changes can affect a score, "
             f"name the commit in place of its saved results: {baseline.commit or candidate.commit}"
+        )
+    if any(comparison.other_budget for comparison in found.values()):
+        warnings.append(
+            "the two sides have rounds of different sizes, and therefore different budgets. In runs this short, that "
+            "alone moves both scores, because the first and the last rounds lose time"
         )
     if args.json:
         sets_found = {name: asdict(comparison) for name, comparison in found.items()}
@@ -102,7 +109,7 @@ def prepare(
         saved = sides.load(path, sets)
         return lambda: saved
     sets = [replace(each, options=(*each.options, *changes)) for each in sets]
-    if changes and name is None:
+    if changes:
         for each in sets:
             churn.parse([*each.options, f"--seed={each.seeds[0]}"])
     return partial(sides.run, name or WORKING_TREE, tree_of(name), sets, args.cache, args.jobs)

@@ -44,10 +44,13 @@ class Comparison:
     """For each side, the seeds without scores, which are left out on both."""
     failed: tuple[list[int], list[int]]
     """For each side, the seeds with a violation. Their scores count."""
+    other_budget: list[int]
+    """The seeds whose budgets differ, because each side has a whole number of its own rounds."""
 
     @property
     def new_failures(self) -> list[int]:
-        return [seed for seed in self.failed[1] if seed not in self.failed[0]]
+        """The seeds that fail, or have no scores, only with the candidate."""
+        return sorted({seed for before, after in (self.failed, self.unscored) for seed in after if seed not in before})
 
 
 def compare(baseline: dict[int, Outcome], candidate: dict[int, Outcome]) -> Comparison:
@@ -78,6 +81,7 @@ def compare(baseline: dict[int, Outcome], candidate: dict[int, Outcome]) -> Comp
         losses={seed: gains[seed] for seed in worst},
         unscored=tuple([seed for seed in side if side[seed].merged is None] for side in (baseline, candidate)),
         failed=tuple([seed for seed in side if side[seed].violations] for side in (baseline, candidate)),
+        other_budget=[seed for seed, (before, after) in pairs.items() if before.budget != after.budget],
     )
 
 

@@ -22,6 +22,6 @@ STORM = (
 SETS = {
     # Six seeds have each number of cards with and without slow links.
     "ordinary": SeedSet("ordinary", ("--scenario", "ordinary"), range(1, 13)),
-    # Forty seeds have each way of cheating once.
-    "storms": SeedSet("storms", tuple(STORM.split()), range(1, 41)),
+    # Forty seeds have each way of cheating once. Too few peers for a quorum come in seed 35.
+    "storms": SeedSet("storms", tuple(STORM.split()), [seed for seed in range(1, 42) if seed != 35]),
 }

@@ -32,6 +32,8 @@ class Outcome(msgspec.Struct):
     """The time to finish the budget, as a multiple of the shortest that is possible."""
     violations: list[str]
     replay: str
+    budget: float | None = None
+    """The budget, as the shortest time in seconds that is possible for it."""
 
 
 class Side(msgspec.Struct):
@@ -50,10 +52,7 @@ def file_of(name: str) -> Path | None:
 
 def load(path: Path, sets: Sequence[SeedSet]) -> Side:
     """Return the saved outcomes of the seeds in ``sets``."""
-    try:
-        saved = msgspec.json.decode(path.read_text(encoding="utf-8-sig"), type=Side)
-    except (OSError, ValueError) as error:
-        raise CannotCompare(f"cannot read {path} ({error}); name a file that --save has written") from None
+    saved = _read(path)
     for wanted in sets:
         if missing := [seed for seed in wanted.seeds if seed not in saved.sets.get(wanted.name, {})]:
             raise CannotCompare(
@@ -62,6 +61,20 @@ def load(path: Path, sets: Sequence[SeedSet]) -> Side:
             )
     chosen = {wanted.name: {seed: saved.sets[wanted.name][seed] for seed in wanted.seeds} for wanted in sets}
     return Side(saved.commit, saved.simulator, chosen)
+
+
+def _read(path: Path) -> Side:
+    try:
+        return msgspec.json.decode(path.read_text(encoding="utf-8-sig"), type=Side)
+    except (OSError, ValueError) as error:
+        raise CannotCompare(f"{path} is not a file that --save has written ({error}); name another") from None
+
+
+def check_replaceable(path: Path, sets: Sequence[SeedSet]) -> None:
+    """Raise :class:`CannotCompare` if saving the seeds in ``sets`` would lose something that the file holds."""
+    seeds = {wanted.name: set(wanted.seeds) for wanted in sets}
+    if path.is_file() and any(held.keys() - seeds.get(name, set()) for name, held in _read(path).sets.items()):
+        raise CannotCompare(f"{path} holds seeds that this comparison leaves out; delete it, or name another file")
 
 
 def save(side: Side, path: Path) -> None:
@@ -83,7 +96,8 @@ def run(name: str, tree: Tree, sets: Sequence[SeedSet], cache: Path, jobs: int) 
                 if len(outcomes) < len(wanted.seeds):
                     raise CannotCompare(
                         f"the simulator cannot run the set {wanted.name} with {name}: {said}\n"
-                        "If it no longer fits that commit, use --save in a checkout of the commit, and name that file."
+                        "If it no longer fits that commit, name a recorded release, or a file that --save has written "
+                        "in a checkout of the commit. Commits before 0.5.0 cannot be compared."
                     )
             side.sets[wanted.name] = outcomes
     return side
@@ -123,8 +137,9 @@ def _outcomes_in(file: Path, wanted: SeedSet) -> dict[int, Outcome]:
 
 
 def _outcome_of(row: dict[str, Any]) -> Outcome:
-    merged = time = None
+    outcome = Outcome(row["conditions"], None, None, row["violations"], row["replay"])
     if (scores := row["scores"]) is not None:
-        merged = round(100 * scores["present"].get("merged", 0.0), 3)
-        time = round(scores["seconds"] / scores["fewest_seconds"], 5)
-    return Outcome(row["conditions"], merged, time, row["violations"], row["replay"])
+        outcome.merged = round(100 * scores["present"].get("merged", 0.0), 3)
+        outcome.time = round(scores["seconds"] / (scores["fewest_seconds"] * scores["trained"]), 5)
+        outcome.budget = round(scores["fewest_seconds"], 1)
+    return outcome

@@ -1,4 +1,4 @@
-"""Draws schedules of faults. A schedule follows from its seed alone, so every version of atoll meets the same one."""
+"""Draws schedules of faults. A schedule follows from its seed alone, so it is the same for every version of atoll."""
 
 from __future__ import annotations
 

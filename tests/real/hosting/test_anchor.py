@@ -25,7 +25,6 @@ pytestmark = [
 STRANGER = Ed25519Signer.from_seed(bytes([9]) * 32)
 
 
-@pytest.mark.long
 def test_the_owner_anchors_a_commit_and_everybody_keeps_it(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         swarm = Swarm(here, small_manifest(text_folder(tmp_path / "text"), budget={"rounds": 100_000}))

@@ -189,6 +189,7 @@ def test_a_slow_seed_is_remarked_on_and_passes(monkeypatch, capsys):
     monkeypatch.setattr(Progress, "shortfalls", lambda *_: ["five poor rounds"])
     assert churn.main([*SHORT, "--seed", "1"]) == 0
     assert "  slow: five poor rounds\n  replay: " in capsys.readouterr().out
+    assert churn.main([*SHORT, "--seed", "1", "--strict"]) == 1
 
 
 @pytest.mark.long_after(1)
@@ -325,7 +326,7 @@ def test_averaging_takes_the_requested_share_of_time_and_wiped_peers_rejoin() ->
     args = churn.parse([*sized, "--faults", "lost-disk", "--every", "25", "--back", "5", "--latency", "0.01"])
     result = churn.simulate(args, 5)
     print(churn.describe(result))
-    assert result.violations == []
+    assert result.violations == result.remarks == []
     assert set(result.faults) == {"lost-disk"}
     assert 0.2 < result.averaging < 0.5
     assert result.joined

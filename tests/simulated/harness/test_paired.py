@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 import subprocess
+from dataclasses import asdict
+from types import SimpleNamespace
 
 import pytest
 
+from ...churn.scores import score
 from ...paired import command, report, sides, trees
 from ...paired.sets import SETS, SeedSet
 from ...paired.sides import Outcome, Side
@@ -63,18 +66,31 @@ def test_only_a_new_failure_fails_the_command(before, after, code, tmp_path, cap
     assert ("replay: replay 2" in said) == bool(after)
 
 
-def test_a_seed_without_scores_is_named_and_left_out_on_both_sides(tmp_path, capsys):
+def test_a_seed_that_loses_its_scores_is_left_out_and_fails_the_command(tmp_path, capsys):
     files = saved(tmp_path, "a", outcomes([80, 10])), saved(tmp_path, "b", outcomes([70, None], [1.0, None]))
-    assert command.main([*files, "--only=storms", "--seeds=1..2", "--json"]) == 0
+    assert command.main([*files, "--only=storms", "--seeds=1..2", "--json"]) == 1
     found = json.loads(capsys.readouterr().out)["sets"]["storms"]
     assert (found["pairs"], found["unscored"]) == (1, [[], [2]])
     assert (found["merged"]["mean"], found["merged"]["interval"]) == ([80, 70], None)
 
 
-def test_results_of_another_simulator_give_a_warning(tmp_path, capsys):
-    files = saved(tmp_path, "a", outcomes([80])), saved(tmp_path, "b", outcomes([80]), simulator="other")
-    assert command.main([*files, "--only=storms", "--seeds=1"]) == 0
-    assert "different versions of the simulator" in capsys.readouterr().err
+def test_results_of_another_simulator_or_budget_give_a_warning(tmp_path, capsys):
+    def warnings_against(found, simulator):
+        files = saved(tmp_path, "a", outcomes([80])), saved(tmp_path, "b", found, simulator)
+        assert command.main([*files, "--only=storms", "--seeds=1"]) == 0
+        return capsys.readouterr().err
+
+    assert warnings_against(outcomes([80]), "one") == ""
+    assert "different versions of the simulator" in warnings_against(outcomes([80]), "other")
+    assert "different budgets" in warnings_against({1: Outcome("same", 80, 1, [], "", budget=9)}, "one")
+
+
+def test_a_run_that_stops_short_of_its_budget_is_not_faster():
+    def time_of(seconds, trained):
+        scores = score(SimpleNamespace(looks=[]), {}, seconds, 100, trained)
+        return sides._outcome_of({"conditions": "", "violations": [], "replay": "", "scores": asdict(scores)}).time
+
+    assert time_of(120, 1.0) == time_of(108, 0.9) == time_of(120, 1.1) == 1.2
 
 
 @pytest.mark.parametrize(
@@ -84,6 +100,8 @@ def test_results_of_another_simulator_give_a_warning(tmp_path, capsys):
         ("good good --seeds=1..3", "name its commit c0ffee"),
         ("good good --seeds=1 --luck=1", "cannot change the saved results"),
         ("good notes --seeds=1", "a file that --save has written"),
+        ("good good --seeds=1 --save=notes", "a file that --save has written"),
+        ("good good --seeds=1 --save=two", "holds seeds that this comparison leaves out"),
         ("good no-such-commit --seeds=1", "is no commit"),
     ],
 )
@@ -91,6 +109,7 @@ def test_what_cannot_be_paired_is_refused(words, reason, tmp_path, monkeypatch, 
     monkeypatch.chdir(tmp_path)
     saved(tmp_path, "good", outcomes([80]))
     saved(tmp_path, "other-faults", {1: Outcome("other", 80, 1, [], "")})
+    saved(tmp_path, "two", outcomes([80, 70]))
     (tmp_path / "notes").write_bytes(b"\xff")
     assert command.main([*words.split(), "--only=storms"]) == 2
     assert reason in capsys.readouterr().err

@@ -350,7 +350,7 @@ def test_a_roster_needs_a_genuine_badge_for_every_member():
 
 @pytest.mark.long
 def test_tickets_end_under_churn():
-    assert churn.main(["--protocol", "3", "--tickets", "--peers", "5", "--rounds", "20", "--seeds", "1..2"]) == 0
+    assert churn.main(["--protocol", "3", "--tickets", "--peers", "5", "--rounds=20", "--strict", "--seeds=1..2"]) == 0
 
 
 def test_a_round_does_not_wait_for_a_member_whose_ticket_has_ended():
