@@ -153,6 +153,8 @@ class Runs(Driver):
         reach([host, *nodes], ROUNDS, phase=0)
         # The quorum is out of reach, so that the run does not end before it is paused.
         self.steer("extend", address, "--rounds", 2, "inner.schedule_done=0.5", f"round.quorum={len(nodes) + 1}")
+        # The observer stays only while the run is unfinished, and its score takes longer than the rounds.
+        self.browse(host, lambda run: run["metrics"])
         self.steer("stop", address, "--dry-run")
         self.steer("pause", address)
         self.steer("set", address, f"round.quorum={len(nodes)}", "inner.lr=0.001")
