@@ -181,5 +181,6 @@ class Driver:
             peer.signal(signal.SIGTERM)
         for peer in peers:
             assert peer.ended(START) == 0, peer.story()
-            for event in peer.poll() if peer.name not in COMMITS or peer.name == self.version else []:
+            events = peer.poll()  # A process reads no further events once its place has closed.
+            for event in events if peer.name not in COMMITS or peer.name == self.version else []:
                 self.outputs[f"event {event['event']} of {role}"].append(event)
