@@ -107,9 +107,7 @@ churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set o
 	$(CHURN) --scenario ordinary --rounds 4 --seed 6
 	$(EVERY_FAULT) --seed 3
 	$(CHANGES) --seed 3
-	$(PROTOCOL_3) --peers 3..8 --seed 1
 	$(PROTOCOL_3) --peers 4..8 --overlap 20 --fragments 4 --seed 1
-	$(CHURN) --protocol 4 --changes 3 --peers 4..5 --vary --seed 4
 
 .PHONY: churn-long
 churn-long: $(STAMP) ## simulate the larger swarms and further fixed seeds, which CI runs only at night
@@ -121,7 +119,8 @@ churn-long: $(STAMP) ## simulate the larger swarms and further fixed seeds, whic
 	$(CHANGES) --seed 5
 	$(CHURN) --peers 16 --planned 2 --rounds 2 --step-time 0.5 --faults= --seed 1 --strict
 	$(CHURN) --peers 3 --planned 8 --rounds 4 --seed 1
-	$(PROTOCOL_3) --peers 3..8 --seeds 2..4
+	$(CHURN) --protocol 4 --changes 3 --peers 4..5 --vary --seed 4
+	$(PROTOCOL_3) --peers 3..8 --seeds 1..4
 	$(PROTOCOL_3) --peers 4..8 --overlap 20 --fragments 4 --seed 2
 
 # The seeds of one night are the date followed by three digits, so no two nights share one.

@@ -167,6 +167,7 @@ def test_manifest_of_a_run_that_a_node_cannot_do(world: World) -> None:
     world.refused(MANIFEST, ["model.widht", "'width'"], *world.node(address, state=state))
 
 
+@pytest.mark.long
 def test_manifest_that_is_missing_or_unsigned(world: World) -> None:
     world.refused(MANIFEST, ["no manifest", "manifest new"], "bootstrap", "--manifest", "nowhere.toml")
     path = world.folder / "unsigned.toml"
@@ -185,6 +186,7 @@ def test_swarm_of_fewer_nodes_than_its_quorum(world: World) -> None:
 # ---------------------------------------------------------------------- addresses
 
 
+@pytest.mark.long
 def test_malformed_address(world: World) -> None:
     for address in (world.swarm.address[:-4], world.swarm.address.replace("atoll:", ""), "atoll:12@/ip4/1.2.3.4/tcp/1"):
         world.refused(NETWORK, ["address", "expected"], *world.node(address, state="malformed"))
@@ -226,6 +228,7 @@ def test_address_of_another_run(world: World) -> None:
     assert "another run answers" in events[1]["reasons"][str(world.seed().peer)]
 
 
+@pytest.mark.long
 def test_address_in_a_file_that_is_not_there(world: World) -> None:
     for command in ("node", "status", "observe"):
         words = ["there is no file nofile", "atoll bootstrap --address-file"]
@@ -390,6 +393,7 @@ def test_state_folder_of_another_run(world: World) -> None:
     assert (state / "manifest.toml").read_text() == "the other run's"
 
 
+@pytest.mark.long
 def test_state_folder_in_use(world: World) -> None:
     state = world.folder / "in-use"
     with StateFolder(state):

@@ -24,6 +24,7 @@ def diverging(folder, rounds, steps, **inner):
     ).sign(OWNER)  # fmt: skip
 
 
+@pytest.mark.long
 def test_a_run_that_ends_with_a_loss_worse_than_chance_exits_with_3(tmp_path):
     with place(tmp_path) as here:
         node = Swarm(here, diverging(tmp_path, 8, 10, adamw_lr=1.0, final_lr=1.0, weight_decay=0.01)).start("a")

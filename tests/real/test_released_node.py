@@ -58,9 +58,12 @@ def contributors(node, phase=None):
     return {peer for event in node.all("commit", phase=phase) for peer, share in event["contributors"].items() if share}
 
 
-def test_a_node_of_each_release_and_a_current_node_reach_the_same_state(tmp_path, sources):
+@pytest.mark.parametrize(
+    "versions", [pytest.param(["0.1.0"], id="oldest"), pytest.param(list(COMMITS), id="all", marks=pytest.mark.long)]
+)
+def test_released_nodes_and_a_current_node_reach_the_same_state(tmp_path, sources, versions):
     with runs_in(tmp_path, sources) as runs:
-        nodes = runs.plain({"first": CURRENT} | {version: version for version in COMMITS})
+        nodes = runs.plain({"first": CURRENT} | {version: version for version in versions})
     assert disagreements(nodes) == []
     for node in nodes:
         assert {event["outer_step"] for event in node.all("digest")} == set(range(ROUNDS + 1))

@@ -32,6 +32,7 @@ def test_a_trainers_account_is_closed_when_the_run_is_over() -> None:
     assert use.of(cast(Peer, peer))["held"] == 99.0
 
 
+@pytest.mark.long
 def test_only_rows_of_the_same_options_are_taken_up_and_compared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -61,6 +61,7 @@ def test_the_owner_anchors_a_commit_and_everybody_keeps_it(tmp_path: Path) -> No
         assert (found["quorum"], found["anchor"]["number"]) == (swarm.manifest.round.quorum, said["number"])
 
 
+@pytest.mark.long
 def test_anchor_exits_with_4_when_no_peer_answers(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         dead = Multiaddr.parse(f"/ip4/127.0.0.1/tcp/9/p2p/{STRANGER.peer_id}")

@@ -488,6 +488,7 @@ def test_streams_of_a_dead_daemon_do_not_pass_for_a_connection(tmp_path: Path, m
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_a_bootstrap_peer_that_moved_is_contacted_at_its_new_address(tmp_path: Path) -> None:
     """Whoever had been offline while all others got new addresses was alone until it was started again."""
 
@@ -773,6 +774,7 @@ Daemon.identify = identify
 """Notes questions for the daemon: asked "(", open for 0.1 s "?", over ")"."""
 
 
+@pytest.mark.long
 def test_a_peer_that_was_stopped_keeps_its_daemon(tmp_path: Path) -> None:
     """For longer than a daemon may be silent: a question that ran out meanwhile proves nothing."""
     allowed, notes = 10.0, tmp_path / "questions"

@@ -552,6 +552,7 @@ def test_a_slow_first_step_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> Non
     run(body, device="cpu")
 
 
+@pytest.mark.long
 def test_a_child_that_hangs_is_noticed_though_nobody_asks_it_anything(monkeypatch: pytest.MonkeyPatch) -> None:
     shorten(monkeypatch)
 

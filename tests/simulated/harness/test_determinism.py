@@ -50,7 +50,7 @@ RUNS = {
 }  # fmt: skip
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_one_seed_gives_one_trace_whatever_the_hash_seed() -> None:
     root = Path(__file__).resolve().parents[3]
     running = []

@@ -94,7 +94,7 @@ def test_the_ledger_finds_the_pauses_and_the_work_that_a_crash_loses():
     assert (found["behind"] + found["lost"]) * lived == pytest.approx(6, abs=0.6)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_scenario_moves_the_bytes_of_its_real_model_and_of_real_rosters(monkeypatch):
     monkeypatch.setattr("atoll.protocol.membership.uplink_probe.TRIES", 0)  # Unmeasured members get no partitions.
     trial = prepare(parse(["--scenario", "qlora", "--rounds", "2"]), 1)
@@ -205,7 +205,7 @@ def test_the_score_excuses_neither_standing_by_nor_a_hung_trainer():
     }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_two_scores_agree_if_no_peer_is_ever_away():
     options = "--peers 3 --planned 3 --rounds 6 --step-time 0.5 --faults= --score"
     result = simulate(parse(options.split()), 1)

@@ -14,17 +14,23 @@ import pytest
 from atoll._moved import MODULES, RENAMED
 from tests.support.source_tree import PACKAGES, imports, sources
 
-RELEASED = {
-    (path.parent.name, name): entries
-    for path in sorted((Path(__file__).parents[2] / "fixtures").glob("*/public_names.json"))
-    for name, entries in json.loads(path.read_text()).items()
-}
+
+def released_names():
+    """Return the names that any release recorded for each module."""
+    found = {}
+    for path in sorted((Path(__file__).parents[2] / "fixtures").glob("*/public_names.json")):
+        for name, entries in json.loads(path.read_text()).items():
+            found.setdefault(name, set()).update(entries)
+    return found
 
 
-@pytest.mark.parametrize(("release", "name"), RELEASED)
-def test_released_names_and_arguments_exist(release, name):
+RELEASED = released_names()
+
+
+@pytest.mark.parametrize("name", RELEASED)
+def test_released_names_and_arguments_exist(name):
     module = importlib.import_module(f"atoll.{name}" if name else "atoll")
-    for entry in RELEASED[release, name]:
+    for entry in sorted(RELEASED[name]):
         path, is_callable, arguments = entry.removesuffix(")").partition("(")
         first, _, member = path.partition(".")
         found = getattr(module, first)

@@ -441,7 +441,7 @@ def test_files(tmp_path: Path) -> None:
         Manifest.load(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_size_is_bounded() -> None:
     peers = [peer_id_of(i.to_bytes(32, "little")) for i in range(4096)]
     manifest = make(access={"admit": "list", "peers": peers})

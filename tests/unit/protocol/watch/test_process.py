@@ -220,7 +220,7 @@ def test_tensorboard_and_offline_wandb_receive_the_losses(tmp_path):
     assert log.read_bytes().count(b"loss/validation") >= 40
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_failing_logger_causes_only_a_warning(tmp_path):
     (tmp_path / "file").touch()
     with serving(tmp_path, tensorboard=os.fsencode(tmp_path / "file")) as monitor:
