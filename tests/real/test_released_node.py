@@ -92,7 +92,7 @@ def test_a_released_node_and_a_current_node_follow_a_change_of_a_run_that_the_re
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "0.5.0"])
 def test_a_released_node_follows_a_pause_a_ban_and_a_rewind(tmp_path, sources, version):
     with runs_in(tmp_path, sources) as runs:
         nodes = runs.steered({version: version, "first": CURRENT, "banned": CURRENT}, maker=version)
@@ -126,18 +126,18 @@ def test_a_released_box_and_a_current_box_hold_the_same_model(tmp_path, sources,
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("helper", [CURRENT, "0.4.0"])
-def test_a_helper_averages_a_changing_mixture_for_released_and_current_nodes(tmp_path, sources, helper):
+@pytest.mark.parametrize(("version", "helper"), [("0.5.0", CURRENT), ("0.4.0", "0.4.0")])
+def test_a_helper_averages_a_changing_mixture_for_released_and_current_nodes(tmp_path, sources, version, helper):
     with runs_in(tmp_path, sources) as runs:
-        versions = {"first": CURRENT, "second": CURRENT, "0.4.0": "0.4.0"}
-        nodes, helping = runs.volunteers(versions, maker="0.4.0", helper=helper)
+        versions = {"first": CURRENT, "second": CURRENT, version: version}
+        nodes, helping = runs.volunteers(versions, maker=version, helper=helper)
     peers = [*nodes, helping]
     for phase, last in ((None, ROUNDS), (1, 2 * ROUNDS)):
         assert len({peer.all("digest", phase=phase, outer_step=last)[-1]["digest"] for peer in peers}) == 1
         assert contributors(helping, phase) == {node.peer for node in nodes}
     assert [event for peer in peers for event in peer.all("lie")] == []
     assert runs.outputs["verify"][0]["ok"]
-    assert lost_fields("volunteers", runs.outputs, "0.4.0") == []
+    assert lost_fields("volunteers", runs.outputs, version) == []
 
 
 @pytest.mark.long
