@@ -19,7 +19,8 @@ from atoll.protocol.archive.archive import Archive
 from atoll.protocol.archive.backfill import ASKED, GapCloser
 from atoll.protocol.archive.history import BUDGET, HISTORY_FOLDER, ArchiveStore
 from atoll.protocol.archive.quota import RunQuota
-from atoll.protocol.archive.restore_points import RestorePoints, Restorer, Segment, segments, serve_points
+from atoll.protocol.archive.restore_points import RestorePoints, Segment, segments, serve_points
+from atoll.protocol.archive.restorer import Restorer, Stretch, Tip, rebuild, stretches_of
 from atoll.protocol.archive.transfer import HistoryServer
 from atoll.protocol.base.disk import Disk, MemoryDisk
 from atoll.protocol.base.errors import AtollError, StateError
@@ -85,6 +86,8 @@ class RunArchive:
         count = len(self._log.first.chains)
         self._quotas = [RunQuota(settings.budget // count, self._transport.now) for _ in range(count)]
         self._restorers: dict[bytes, Restorer] = {}
+        self._indexing = asyncio.Lock()
+        """However many ask for restorable states, they use one worker thread, and give it up after each piece."""
         self._past: dict[bytes, GapCloser] = {}
         self._open = contextlib.ExitStack()
         self._follower = PhaseFollower(
@@ -223,7 +226,7 @@ class RunArchive:
                     await self._past[chain.run_id].close_below(end.head)
 
     def _recover(self, chain: Manifest, base: Base) -> GlobalState | None:
-        return self._restorers[chain.run_id].rebuild(base) if chain.run_id in self._past else None
+        return rebuild(base, self._restorers) if chain.run_id in self._past else None
 
     def _no_initial(self, chain: Manifest) -> NDArray[np.float32]:
         if chain.run_id not in self._restorers or not self._restorers[chain.run_id].history.has_initial:
@@ -235,21 +238,21 @@ class RunArchive:
         if outer_step is not None:  # A transition may now name this step.
             for quota in self._quotas:
                 quota.promise()
-        chains = [await self._points(quota.line) for quota in self._quotas]
-        return RestorePoints.of(chains, outer_step)
+        chains = [await self._stretches(quota.line) for quota in self._quotas]
+        return await self._transport.offload(RestorePoints.of, chains, outer_step)
 
-    async def _points(self, line: list[Segment]) -> dict[int, Base]:
-        found: dict[int, Base] = {}
+    async def _stretches(self, line: list[Segment]) -> list[Stretch]:
+        archives = {archive.peer.manifest.run_id: archive for archive in self.archives}
+        tips = []
         for chain, end in line:
-            archive = next((one for one in self.archives if one.peer.manifest.run_id == chain.run_id), None)
             if end is not None and chain.run_id in self._restorers:
-                head, digest = end.head, cast("bytes | None", end.digest)
-            elif archive is not None:
-                head, digest = archive.head, archive.digests.get(archive.head.id)
-            else:
-                continue
-            restorer = self._restorers[chain.run_id]
-            found |= await self._transport.offload(restorer.points, head, digest, is_held=end is None)
+                tips.append(Tip(self._restorers[chain.run_id], end.head, end.digest, is_held=False))
+            elif (archive := archives.get(chain.run_id)) is not None:
+                digest = archive.digests.get(archive.head.id)
+                tips.append(Tip(self._restorers[chain.run_id], archive.head, digest, is_held=end is None))
+        async with self._indexing:
+            while (found := await self._transport.offload(stretches_of, tips)) is None:
+                pass
         return found
 
     # --- the delegated pause

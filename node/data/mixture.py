@@ -121,9 +121,8 @@ def positions_after(data: DataConfig, cursor: int | Cursor, starts: Mapping[str,
     weights = parse_weights(data.weights or "1")
     if not isinstance(cursor, Cursor):
         cursor = Cursor(cursor, ())
-    unleased = sorted(span for allotment in cursor.allotments for span in allotment.ranges)
     # For each unleased range of the run's units, the rank of every source where it starts and where it stops.
-    bounds = [(counts(weights, first), counts(weights, first + count)) for first, count in unleased]
+    bounds = [(counts(weights, first), counts(weights, first + count)) for first, count in cursor.unleased]
     paths = split_paths(data.path) if data.weights else [str(data.path)]
     for source, (path, used) in enumerate(zip(paths, counts(weights, cursor.end), strict=True)):
         key = _key(path)

@@ -136,7 +136,11 @@ class Session:
         """Return the data position of the chain whose peer runs in this session, if there is one."""
         peer = None if self._peer is None else self._peer()
         replica = getattr(peer, "replica", None)  # A peer has none until it has loaded or downloaded a state.
-        return None if replica is None else replica.position.cursor
+        if replica is None:
+            return None
+        cursor: int | Cursor = replica.position.cursor
+        # Adjacent leases continue from one number, whatever else the cursor records.
+        return cursor if isinstance(cursor, int) or cursor.unleased else cursor.leased
 
     @property
     def phase(self) -> Phase:

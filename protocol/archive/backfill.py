@@ -71,17 +71,15 @@ class GapCloser:
         self._warn = warn
         self._sources = sources
         self._wants_averages = wants_averages
-        self._examined: set[Key] = set()
-        """The commits whose parents are stored or are in ``_gaps``."""
         self._gaps: dict[bytes, _Gap] = {}
 
     async def close_below(self, head: Head) -> None:
-        """Look for new gaps up to ``head``, and try to close those that are due."""
-        await self._transport.offload(self._examine, head.height, head.id)
+        """Look for new gaps up to ``head``, try to close those that are due, and pack the old commits."""
+        await self._examine(head.height, head.id)
         while due := [name for name, gap in self._gaps.items() if gap.due <= self._transport.now()]:
             gap = self._gaps.pop(due[0])
             if await self._fetch(gap.height, due[0]):
-                await self._transport.offload(self._examine, gap.height, due[0])
+                await self._examine(gap.height, due[0])
                 if due[0] not in self._gaps:  # Otherwise the disk refused the commit.
                     continue
             gap.attempts += 1
@@ -90,20 +88,23 @@ class GapCloser:
             self._gaps[due[0]] = gap
             if gap.attempts == WARN_AFTER:
                 self._warn(f"the archive's history has a gap below height {gap.height + 1}, and no peer can close it")
+        while await self._transport.offload_writing(self._store.history.pack, head.height):
+            pass
 
-    def _examine(self, height: int, commit_id: bytes) -> None:
-        """Follow the chain down to a commit that was examined before, and note where it breaks."""
-        while height > 0 and (key := Key.of(height, commit_id)) not in self._examined:
+    async def _examine(self, height: int, commit_id: bytes) -> None:
+        """Follow the chain down from a commit, and note where it breaks."""
+        history, offload = self._store.history, self._transport.offload_writing
+        while (lowest := await offload(history.ancestry.follow, Key.of(height, commit_id))) is None:
+            pass
+        if lowest == 1:
+            return
+        if lowest <= height:  # Only the commit above the gap has the whole id of the missing one.
+            stored = await offload(history.reader.get, history.ancestry.key(lowest))
             try:
-                stored = self._store.history.reader.get(key)
-                if stored is None:
-                    raise PeerMisbehaved("it is missing")
-                body = stored.commit().body
+                commit_id = (stored or Stored(history.ancestry.key(lowest), b"")).commit().body.parent
             except PeerMisbehaved:
-                self._gaps.setdefault(commit_id, _Gap(height))
                 return
-            self._examined.add(key)
-            height, commit_id = height - 1, body.parent
+        self._gaps.setdefault(commit_id, _Gap(lowest - 1))
 
     async def _fetch(self, height: int, commit_id: bytes) -> bool:
         """Store a commit and some of its ancestors from the first source that has them, preferring signed ones."""

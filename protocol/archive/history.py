@@ -3,6 +3,7 @@
 The history has a disk of its own, with these contents:
 
 - ``lineage/<height>-<id>.commit``: every commit with its votes, or ``.body`` if only its body could be obtained.
+  Old ones are moved into ``lineage/<height>.pack`` (:mod:`.packs`).
 - ``log/``: the newest commits with their averages, in the format of the commit log.
 - ``checkpoints/``: the series of checkpoints.
 - ``initial.safetensors``: the initial weights. A later phase has its base as the checkpoint of height 0 instead.
@@ -28,7 +29,10 @@ from atoll.protocol.storage.commit_log import LogEntry, set_aside, write_entry
 from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.messages import NO_DIGEST, Body, Commit, Head, decode, encode, hash_of
 
-from .reader import Key, Reader
+from .ancestry import Ancestry
+from .packing import Packer
+from .packs import pack_of
+from .reader import Key, Reader, key_of
 
 STORE_FOLDER = "store"
 HISTORY_FOLDER = "history"
@@ -78,12 +82,15 @@ class History:
         self._base: Callable[[], GlobalState] | None = None
         self.disk = disk
         self.budget = budget
-        self.reader = Reader([disk], manifest.run_id)
+        self.reader = Reader([disk], manifest.run_id, ("lineage",))
+        self.ancestry = Ancestry(self.reader, self.has_averages)
+        self._packer = Packer(disk, self.reader, warn)
         self.checkpoints = Checkpoints(disk, manifest.run_id, manifest.layout, warn)
         self._manifest = manifest
         self._warn = warn
-        self._sizes = {name: disk.size(name) for name in disk.names("log")}
+        self._sizes = disk.sizes("log")
         """The size of each file of averages."""
+        self._averages_size = sum(self._sizes.values())
         self._is_failing = False
         self.has_initial = disk.size(INITIAL_FILE) >= 0 or self.checkpoints.get(NO_DIGEST) is not None
         with self._reporting():
@@ -94,7 +101,7 @@ class History:
     @property
     def used(self) -> int:
         """The bytes that count against the budget."""
-        return sum(self._sizes.values()) + len(self.checkpoints.all()) * self.checkpoint_size
+        return self._averages_size + len(self.checkpoints.all()) * self.checkpoint_size
 
     @property
     def checkpoint_size(self) -> int:
@@ -126,7 +133,9 @@ class History:
 
     def has(self, key: Key) -> bool:
         """Return whether a commit is stored with its votes."""
-        return self.disk.size(key.name("lineage")) >= 0
+        if self.disk.size(key.name("lineage")) >= 0:
+            return True
+        return any(entry.is_signed and key_of(entry) == key for entry in self.reader.packed(pack_of(key.height)))
 
     def add(self, commit: Commit, chunks: Sequence[Buffer] | None = None) -> None:
         """Store a verified commit, which may have no votes, and its averaged chunks if they are given."""
@@ -140,8 +149,16 @@ class History:
             if chunks is not None and key.name("log") not in self._sizes:
                 self._trim(sum(map(len, chunks)))
                 entry = self._fitted(lambda: write_entry(self.disk, commit, chunks))
-                self._sizes[entry.name] = self.disk.size(entry.name)
+                self._sizes[entry.name] = size = self.disk.size(entry.name)
+                self._averages_size += size
+                self.ancestry.mark(key)
                 self._trim()
+
+    def pack(self, height: int) -> bool:
+        """Move some commits that are well below a height into a pack. Returns False if there is no more to do."""
+        with contextlib.suppress(*REFUSED, OSError, PeerMisbehaved):  # Then they keep their own files.
+            return self._packer.pack_next(height)
+        return False
 
     def _trim(self, room: int = 0) -> None:
         """Thin the checkpoints, and remove the oldest data until ``room`` more bytes fit in the budget."""
@@ -172,7 +189,11 @@ class History:
             if freed >= size:
                 break
             self.disk.remove(name)
-            freed += self._sizes.pop(name, 0)
+            file_size = self._sizes.pop(name, 0)
+            self._averages_size -= file_size
+            freed += file_size
+            if (key := Key.in_name(name)) is not None:
+                self.ancestry.mark(key)
         return freed
 
     def free(self, size: int) -> bool:
@@ -284,10 +305,11 @@ class ArchiveStore(Store):
 
     def bodies(self, commit_id: bytes, above: int) -> Iterator[bytes]:
         """Like :meth:`Store.bodies`, but continue in the history, so that an anchor of any age can be proved."""
-        key = self.history.reader.find(commit_id)
+        key = None
         for data in super().bodies(commit_id, above):
             yield data
             key = Key.before(decode(data, Body))
+        key = key or self.history.reader.find(commit_id, above)
         with contextlib.suppress(PeerMisbehaved):
             while key is not None and key.height > above and (stored := self.history.reader.get(key)) is not None:
                 body = stored.commit().body

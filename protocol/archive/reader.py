@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from bisect import bisect_left, insort
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -18,6 +18,8 @@ from atoll.protocol.base.disk import Buffer, Disk, FolderDisk
 from atoll.protocol.base.errors import CheckpointError, PeerMisbehaved, StateError, why_unreadable
 from atoll.protocol.storage.commit_log import MAX_COMMIT, read_entry
 from atoll.protocol.wire.messages import Body, Commit, decode, encode, hash_of
+
+from .packs import Link, Packed, pack_in_name, pack_name, pack_of, read_index
 
 SHORT = 8
 """Bytes of a commit id that file names contain."""
@@ -68,6 +70,11 @@ class Stored(NamedTuple):
             raise PeerMisbehaved("its content does not match its id")
         return commit
 
+    def link(self) -> Link:
+        """Return the commit's place in its chain. Raises :class:`PeerMisbehaved` like :meth:`commit`."""
+        body = self.commit().body
+        return Link(*self.key, Key.before(body).short, body.outer_step)
+
 
 def unsigned(key: Key, body: bytes) -> Stored:
     """Wrap an encoded body as a commit without votes."""
@@ -106,21 +113,48 @@ class ReadOnlyDisk(FolderDisk):
 
 def read_commit(disks: Sequence[Disk], run_id: bytes, key: Key) -> Stored | None:
     """Return a commit from the first disk that has it, with its votes if they were kept. No folder is listed."""
-    for name in (key.name("lineage"), key.name("log"), key.name("lineage", "body")):
+    found = None
+    # A pack is written before the files that it replaces are removed, so it is searched after them.
+    for read in (_read_signed, _read_logged, _read_body, _read_packed):
         for disk in disks:
             try:
-                if disk.size(name) < 0:
-                    continue
-                if name.startswith("log/"):
-                    entry = read_entry(disk, name, run_id)
-                    return Stored(key, disk.read(name, entry.commit_at, entry.commit_size))
-                data = disk.read(name, 0, MAX_COMMIT)
-                return unsigned(key, data) if name.endswith(".body") else Stored(key, data)
+                stored = read(disk, run_id, key)
             except FileNotFoundError:
-                continue  # A running peer has just pruned it.
+                continue  # It is missing, or a running peer has just removed it.
             except (OSError, CheckpointError):
-                return Stored(key, b"")
+                return found or Stored(key, b"")
+            if stored is not None and stored.is_signed:
+                return stored
+            found = found or stored
+    return found
+
+
+def _read_signed(disk: Disk, run_id: bytes, key: Key) -> Stored:
+    return Stored(key, disk.read(key.name("lineage"), 0, MAX_COMMIT))
+
+
+def _read_logged(disk: Disk, run_id: bytes, key: Key) -> Stored | None:
+    name = key.name("log")
+    if disk.size(name) < 0:
+        return None
+    entry = read_entry(disk, name, run_id)
+    return Stored(key, disk.read(name, entry.commit_at, entry.commit_size))
+
+
+def _read_body(disk: Disk, run_id: bytes, key: Key) -> Stored:
+    return unsigned(key, disk.read(key.name("lineage", "body"), 0, MAX_COMMIT))
+
+
+def _read_packed(disk: Disk, run_id: bytes, key: Key) -> Stored | None:
+    number = pack_of(key.height)
+    for entry, offset in read_index(disk, number):
+        if key_of(entry) == key:
+            return Stored(key, disk.read(pack_name(number), offset, min(entry.size, MAX_COMMIT)), entry.is_signed)
     return None
+
+
+def key_of(entry: Packed) -> Key:
+    return Key(entry.link.height, entry.link.short)
 
 
 class Reader:
@@ -129,29 +163,69 @@ class Reader:
     Args:
         disks: The disks, in the order in which they are searched.
         run_id: The run's id.
+        folders: The folders to list. In a history, ``lineage`` has every commit.
     """
 
-    def __init__(self, disks: Sequence[Disk], run_id: bytes) -> None:
+    def __init__(self, disks: Sequence[Disk], run_id: bytes, folders: Sequence[str] = ("lineage", "log")) -> None:
         self._disks = disks
         self._run = run_id
-        names = (name for disk in disks for folder in ("lineage", "log") for name in disk.names(folder))
-        self._keys = sorted({key for key in map(Key.in_name, names) if key is not None})
-        """The keys of all commits, including forks. Requests from peers must not cost a listing of the folder."""
-        self._by_id = {key.short: key for key in self._keys}
+        # Requests from peers must not cost a listing of the folder.
+        names = [name for disk in disks for folder in folders for name in disk.names(folder)]
+        self._loose = {key.short: key for key in map(Key.in_name, names) if key is not None}
+        """The commits that have a file of their own, including forks."""
+        self._packs = {number for number in map(pack_in_name, names) if number is not None}
 
     def note(self, key: Key) -> None:
         """Record that a commit was added to a disk."""
-        if self._by_id.setdefault(key.short, key) is key:
-            insort(self._keys, key)
+        self._loose[key.short] = key
 
-    def find(self, commit_id: bytes) -> Key | None:
-        """Return the key of a commit, or None if it is not stored."""
-        return self._by_id.get(commit_id[:SHORT])
+    def note_packed(self, number: int, keys: Iterable[Key]) -> None:
+        """Record that commits have moved into a pack."""
+        self._packs.add(number)
+        for key in keys:
+            self._loose.pop(key.short, None)
+
+    def loose(self) -> list[Key]:
+        """Return the commits that have a file of their own."""
+        return list(self._loose.values())
+
+    def packed(self, number: int) -> list[Packed]:
+        """Return the index of a pack, which is empty if the pack is missing or damaged."""
+        entries = []
+        for disk in self._disks:
+            with contextlib.suppress(OSError, CheckpointError):
+                entries += [entry for entry, _ in read_index(disk, number)]
+        return entries
+
+    def _packed_keys(self, lowest: int, highest: int) -> Iterator[Key]:
+        """Yield the packed commits from one height to another, highest first."""
+        for number in sorted(self._packs, reverse=True):
+            if pack_of(lowest) <= number <= pack_of(highest):
+                keys = sorted(map(key_of, self.packed(number)), reverse=True)
+                yield from (key for key in keys if lowest <= key.height <= highest)
+
+    def find(self, commit_id: bytes, above: int = 0) -> Key | None:
+        """Return the key of a commit, or None if it is not stored. Packs are searched down to the height ``above``."""
+        short = commit_id[:SHORT]
+        packed = (key for key in self._packed_keys(above + 1, sys.maxsize) if key.short == short)
+        return self._loose.get(short) or next(packed, None)
 
     def below(self, height: int) -> Key:
         """Return the highest commit below ``height``, or else the key of the genesis head."""
-        at = bisect_left(self._keys, Key(height, b""))
-        return self._keys[at - 1] if at else Key(0, bytes(SHORT))
+        loose = max((key for key in self.loose() if key.height < height), default=Key(0, bytes(SHORT)))
+        return next(self._packed_keys(loose.height + 1, height - 1), loose)
+
+    def links(self, key: Key) -> list[Link]:
+        """Return a commit's link, and those of its ancestors in the same pack. There are none if it is unreadable."""
+        packed = {key_of(entry): entry.link for entry in self.packed(pack_of(key.height))}
+        links = []
+        while link := packed.get(key):
+            links.append(link)
+            key = Key(link.height - 1, link.parent)
+        with contextlib.suppress(PeerMisbehaved):
+            if not links and (stored := self.get(key)) is not None:
+                links.append(stored.link())
+        return links
 
     def get(self, key: Key) -> Stored | None:
         """Return a commit, with its votes if they were kept, or None if it is not stored."""

@@ -48,6 +48,10 @@ class Disk(ABC):
     def size(self, name: str) -> int:
         """Return the size of a file in bytes, or -1 if it does not exist."""
 
+    def sizes(self, folder: str) -> dict[str, int]:
+        """Return the size of each file of :meth:`names`."""
+        return {name: self.size(name) for name in self.names(folder)}
+
     @abstractmethod
     def read(self, name: str, offset: int = 0, length: int = _WHOLE) -> bytes:
         """Read up to ``length`` bytes starting at ``offset``. The result is shorter at the end of the file."""
@@ -137,6 +141,15 @@ class FolderDisk(Disk):
             return (self.path / name).stat().st_size
         except FileNotFoundError:
             return -1
+
+    def sizes(self, folder: str) -> dict[str, int]:
+        # For tens of thousands of files, this is several times as fast as building a path for each.
+        found = {}
+        with self._errors(), contextlib.suppress(FileNotFoundError), os.scandir(self.path / folder) as entries:
+            for entry in entries:
+                if not entry.name.endswith(TEMPORARY):
+                    found[f"{folder}/{entry.name}"] = entry.stat().st_size
+        return found
 
     def read(self, name: str, offset: int = 0, length: int = _WHOLE) -> bytes:
         descriptor = os.open(self.path / name, os.O_RDONLY | os.O_CLOEXEC)

@@ -4,6 +4,9 @@ The units of an epoch that are not leased yet are divided into *allotments*. A p
 One that has none, or will finish much earlier than another, takes the back of the allotment that would last longest,
 so that both finish together. An epoch is therefore used up before the next one begins, whoever joins or leaves.
 
+With ``round.reclaim``, the ranges of a peer that has left are *returned*. Whoever needs a range takes one of those
+whole before splitting another, so the ranges grow with the largest group, and not with the peers that have ever come.
+
 This is consensus, apart from the forecast :func:`allotted_to`. The rules are specified in docs/spec/leases.md, and use
 only integers.
 """
@@ -14,9 +17,10 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from atoll.protocol.base.errors import PeerMisbehaved
-from atoll.protocol.wire.cursor import MAX_HOLDERS, MAX_RANGES, Allotment, Cursor, Cursors
+from atoll.protocol.wire.cursor import MAX_HOLDERS, MAX_RANGES, MAX_RETURNED, Allotment, Cursor, Cursors, Range
 from atoll.protocol.wire.messages import Body, Lease, Seal, Span
 
+from .counting.lease_accounts import LeaseAccounts
 from .group_share import tag_of
 from .manifest import Manifest
 
@@ -30,9 +34,8 @@ REST = 128
 """The last 1/128 of an epoch is left to the roster's members that hold it, while others begin the next epoch."""
 MAX_SPANS = 4
 """The most leases that one commit grants to a member."""
-
-_Range = tuple[int, int]
-"""The first unit and the number of units."""
+_NOBODY = b""
+"""The tag under which a table keeps the returned ranges."""
 
 
 def epoch_units(manifest: Manifest) -> int:
@@ -56,7 +59,7 @@ def cursor_before(body: Body) -> int | Cursor:
             raise PeerMisbehaved("a body whose cursor is less than its own leases")
         return cursor
     before = body.cursor.before
-    ranges = sorted(unit_range for allotment in before.allotments for unit_range in allotment.ranges)
+    ranges = before.unleased
     starts = [start for start, _ in ranges] + [before.end]
     for (start, count), next_start in zip(ranges, starts[1:], strict=True):
         if not 0 < count <= next_start - start:
@@ -65,8 +68,8 @@ def cursor_before(body: Body) -> int | Cursor:
 
 
 def _plain(cursor: Cursor) -> int | Cursor:
-    """Return a cursor in its stored form, which is only a number if it has no allotments."""
-    return cursor if cursor.allotments else cursor.leased
+    """Return a cursor in its stored form, which is only a number if its table is empty."""
+    return cursor if cursor.table else cursor.leased
 
 
 def allotted_to(peer: str, cursor: Cursor) -> list[tuple[int, int]]:
@@ -75,25 +78,41 @@ def allotted_to(peer: str, cursor: Cursor) -> list[tuple[int, int]]:
     return [unit_range for allotment in cursor.allotments if allotment.tag == tag for unit_range in allotment.ranges]
 
 
-def allot(seal: Seal, cursor: int | Cursor, manifest: Manifest) -> tuple[list[Lease], Cursors]:
-    """Return the leases that a roster's commit grants, in member order, and the cursors before and after them."""
+def allot(
+    seal: Seal, cursor: int | Cursor, manifest: Manifest, accounts: LeaseAccounts | None = None
+) -> tuple[list[Lease], Cursors]:
+    """Return the leases that a roster's commit grants, in member order, and the cursors before and after them.
+
+    A run with ``round.reclaim`` passes the commit's ``accounts``, in which the leases are booked.
+    """
     before = cursor if isinstance(cursor, Cursor) else Cursor(cursor, ())
     max_lease = manifest.round.max_lease
-    wants = {index: min(member.want, max_lease) for index, member in enumerate(seal.members) if member.want}
+    wants = {}
+    for index, member in enumerate(seal.members):
+        if count := min(member.want, max_lease, max_lease if accounts is None else accounts.room(index)):
+            wants[index] = count
     tags = [tag_of(member.peer) for member in seal.members]
     epoch_size = epoch_units(manifest)
-    # A phase without epochs uses up the allotments that it has inherited, and opens one lease's worth at a time.
+    # A phase without epochs uses up the ranges that it has inherited, and opens one lease's worth at a time.
     table = _AllotmentTable(before, epoch_size or max_lease, set(tags))
+    if accounts is not None:
+        table.take_back(accounts.staying())
 
+    is_adjacent = not epoch_size and not before.unleased
     leases: list[Lease] = []
     for index, count in wants.items():
-        leases += [Lease(index, span) for span in table.lease(tags[index], count)]
+        spans = [table.lease_from_end(count)] if is_adjacent else table.lease(tags[index], count)
+        leases += [Lease(index, span) for span in spans]
     if epoch_size:
         for index in wants:
-            table.look_ahead(tags[index])
+            table.look_ahead(tags[index], is_sparing=accounts is not None)
 
     leased = before.leased + sum(lease.span.count for lease in leases)
-    return leases, Cursors(before, table.cursor(leased))
+    if accounts is not None:
+        for lease in leases:
+            accounts.add(lease.member, lease.span.count)
+    after = Cursor.of(leased, table.allotments(), table.returned(), () if accounts is None else accounts.accounts())
+    return leases, Cursors(before, after)
 
 
 @dataclass(eq=False)
@@ -102,7 +121,7 @@ class _Holder:
 
     tag: bytes
     pace: int
-    ranges: list[_Range] = field(default_factory=list)
+    ranges: list[Range] = field(default_factory=list)
 
 
 class _AllotmentTable:
@@ -112,16 +131,39 @@ class _AllotmentTable:
         self._epoch_size = epoch_size
         self._present = present
         self._end = cursor.end
-        """The first unit that is neither leased nor allotted."""
-        self._holders: dict[bytes, _Holder] = {}
+        """The first unit that is neither leased nor in a range."""
+        # The returned ranges act as a holder that has stopped, so others take them first, and whole.
+        self._nobody = _Holder(_NOBODY, 0, list(cursor.returned))
+        self._holders = {_NOBODY: self._nobody}
         for allotment in cursor.allotments:
             decayed_pace = allotment.pace * (MEMORY - 1) // MEMORY
             self._holders[allotment.tag] = _Holder(allotment.tag, decayed_pace, list(allotment.ranges))
 
-    def cursor(self, leased: int) -> Cursor:
-        """Return the allotments that still have ranges, as the cursor of a chain that has leased ``leased`` units."""
-        holders = (holder for holder in self._holders.values() if holder.ranges)
-        return Cursor(leased, tuple(Allotment(holder.tag, holder.pace, tuple(holder.ranges)) for holder in holders))
+    def allotments(self) -> tuple[Allotment, ...]:
+        """Return the allotments that still have ranges."""
+        return tuple(Allotment(holder.tag, holder.pace, tuple(holder.ranges)) for holder in self._peers_with_ranges())
+
+    def returned(self) -> tuple[Range, ...]:
+        return tuple(self._nobody.ranges)
+
+    def take_back(self, staying: Collection[bytes]) -> None:
+        """Return the ranges of all other peers as far as they fit, and join returned ranges that touch in an epoch."""
+        ranges = self._nobody.ranges
+        for holder in self._peers_with_ranges():
+            if holder.tag not in staying and len(ranges) + len(holder.ranges) <= MAX_RETURNED:
+                ranges += self._holders.pop(holder.tag).ranges
+        joined: list[Range] = []
+        for start, count in sorted(ranges):
+            if joined and sum(joined[-1]) == start and start % self._epoch_size:
+                joined[-1] = (joined[-1][0], joined[-1][1] + count)
+            else:
+                joined.append((start, count))
+        self._nobody.ranges = joined
+
+    def lease_from_end(self, count: int) -> Span:
+        """Lease the next units after all others, as a run without allotments does."""
+        self._end += count
+        return Span(self._end - count, count)
 
     def lease(self, tag: bytes, count: int) -> list[Span]:
         """Remove up to ``count`` units from the front of a peer's allotment, which is refilled as needed."""
@@ -139,13 +181,21 @@ class _AllotmentTable:
             count -= taken
         return spans
 
-    def look_ahead(self, tag: bytes) -> None:
-        """Give a peer the ranges that it would otherwise take later, so that it can download them in time."""
+    def look_ahead(self, tag: bytes, *, is_sparing: bool) -> None:
+        """Give a peer the ranges that it would otherwise take later, so that it can download them in time.
+
+        With ``is_sparing``, it takes none while its own units last for about :data:`MEMORY` commits. It may well leave
+        before it needs them, and each further range costs somebody a file.
+        """
         holder = self._holders[tag]
         epochs = self._open_epochs()
         if self._has_room(holder) and self._is_running_out(epochs):
             self._open_epoch(holder)
+        units_so_far = 0
         for epoch in epochs:
+            units_so_far += self._units_of(holder, epoch)
+            if is_sparing and units_so_far >= holder.pace:
+                return
             slowest = self._slowest(epoch, holder)
             if slowest is None or not self._has_room(holder) or len(self._ranges_in(holder, epoch)) > 1:
                 continue
@@ -226,13 +276,16 @@ class _AllotmentTable:
         return self._holder_count() < MAX_HOLDERS
 
     def _holder_count(self) -> int:
-        return sum(bool(holder.ranges) for holder in self._holders.values())
+        return len(self._peers_with_ranges())
+
+    def _peers_with_ranges(self) -> list[_Holder]:
+        return [holder for holder in self._holders.values() if holder.ranges and holder is not self._nobody]
 
     def _open_epochs(self) -> list[int]:
         """Return the epochs in which anybody has a range, oldest first."""
         return sorted({start // self._epoch_size for holder in self._holders.values() for start, _ in holder.ranges})
 
-    def _ranges_in(self, holder: _Holder, epoch: int) -> list[_Range]:
+    def _ranges_in(self, holder: _Holder, epoch: int) -> list[Range]:
         return [unit_range for unit_range in holder.ranges if unit_range[0] // self._epoch_size == epoch]
 
     def _units_of(self, holder: _Holder, epoch: int) -> int:

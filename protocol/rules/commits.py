@@ -43,6 +43,7 @@ from .counting.contributions import averaged_tokens as averaged_tokens
 from .counting.contributions import bitmap as bitmap
 from .counting.contributions import contributed as contributed
 from .counting.contributions import members_in as members_in
+from .counting.lease_accounts import LeaseAccounts
 from .counting.work import credited
 from .deadline import deadline_seconds
 from .group_share import groups_after, groups_before, groups_of
@@ -120,11 +121,15 @@ def grant_leases(seal: Seal, cursor: int, max_lease: int) -> tuple[list[Lease], 
     return leases, cursor
 
 
-def _leases_after(seal: Seal, parent: Position, manifest: Manifest) -> tuple[list[Lease], int | Cursors]:
-    """Return the ``leases`` and the ``cursor`` of a roster's commit."""
-    if isinstance(parent.cursor, Cursor) or epoch_units(manifest):
-        return allot(seal, parent.cursor, manifest)
-    return grant_leases(seal, parent.cursor, manifest.round.max_lease)
+def _leases_after(body: Body, parent: Position, manifest: Manifest) -> tuple[list[Lease], int | Cursors]:
+    """Return the ``leases`` and the ``cursor`` of a commit, which follow from its roster and its counted work."""
+    cursor = parent.cursor
+    if manifest.round.reclaim:
+        accounts = LeaseAccounts(cursor.accounts if isinstance(cursor, Cursor) else (), body, manifest)
+        return allot(body.seal, cursor, manifest, accounts)
+    if isinstance(cursor, Cursor) or epoch_units(manifest):
+        return allot(body.seal, cursor, manifest)
+    return grant_leases(body.seal, cursor, manifest.round.max_lease)
 
 
 def make_body(
@@ -141,7 +146,6 @@ def make_body(
 
     With robust merging, ``clipped`` must be the result of :func:`.averaged_chunk.clipping_of`.
     """
-    leases, cursor = _leases_after(seal, parent, manifest)
     height = parent.head.height + 1
     body = Body(
         run=seal.run,
@@ -153,14 +157,15 @@ def make_body(
         state=state,
         seal=seal,
         chunks=chunks,
-        leases=leases,
-        cursor=cursor,
+        leases=[],
+        cursor=0,
         tokens=parent.tokens,
         weight=parent.head.weight + _added_weight(seal, chunks, layout),
     )
     body = extended(body, clipped, groups_of(seal, parent.groups, manifest))
-    # What counts depends on the merge record, and the outer step depends on what counts.
-    body = replace(body, tokens=parent.tokens + sum(credited(body, manifest)))
+    # What counts depends on the merge record. The leases and the outer step depend on what counts.
+    leases, cursor = _leases_after(body, parent, manifest)
+    body = replace(body, leases=leases, cursor=cursor, tokens=parent.tokens + sum(credited(body, manifest)))
     return replace(body, outer_step=outer_step_after(parent.head.outer_step, body, manifest))
 
 
@@ -371,7 +376,7 @@ def check_child(body: Body, parent: Position, manifest: Manifest, layout: ChunkL
         )
     if groups_before(body) != parent.groups:
         raise PeerMisbehaved("a body that lists other recent groups than its parent", body.seal.coordinator)
-    leases, cursor = _leases_after(body.seal, parent, manifest)
+    leases, cursor = _leases_after(body, parent, manifest)
     tokens = parent.tokens + sum(credited(body, manifest))
     if (body.leases, body.cursor, body.tokens) != (leases, cursor, tokens):
         raise PeerMisbehaved(

@@ -41,9 +41,9 @@ def capacity(manifest: Manifest) -> int:
     return max(min(rules.max_group * turns, MAX_TAGS // rules.fragments), rules.max_group)
 
 
-def tag_of(peer: str) -> bytes:
-    """Return the short hash by which a group names a peer."""
-    return blake3(b"atoll group 1\0" + peer.encode()).digest(TAG_BYTES)
+def tag_of(peer: str, size: int = TAG_BYTES) -> bytes:
+    """Return the short hash by which a group names a peer. One of a larger ``size`` begins with the same bytes."""
+    return blake3(b"atoll group 1\0" + peer.encode()).digest(size)
 
 
 def groups_of(seal: Seal, before: tuple[Group, ...], manifest: Manifest) -> tuple[Group, ...]:

@@ -23,7 +23,7 @@ FILES_PROTOCOL = 2
 """The version that introduced pinned model files, sharded data and a user's own module."""
 MERGING_PROTOCOL = 3
 """The version that introduced robust merging and group scaling."""
-NEWEST_PROTOCOL = 6
+NEWEST_PROTOCOL = 7
 """The highest protocol version that this package speaks. An older node exits with a version error when it meets it."""
 
 

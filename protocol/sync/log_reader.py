@@ -26,6 +26,7 @@ from atoll.protocol.rules.group_share import groups_before
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.anchor_proofs import MAX_LINEAGE, MAX_LINEAGE_BYTES
 from atoll.protocol.wire.anchor import Anchor
+from atoll.protocol.wire.cursor import MAX_CURSOR_BYTES
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import MAX_MEMBERS, NO_DIGEST, Body, Commit, Head, decode, encode, hash_of, head_of
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
@@ -176,7 +177,7 @@ class LogReader:
 def commit_limit(layout: ChunkLayout) -> int:
     """Return the maximum size in bytes of an encoded commit."""
     # Besides its fixed fields, a commit lists every member, and the hash and contributors of every chunk.
-    return layout.count * (HASH_BYTES + MAX_MEMBERS // 8 + 8) + MAX_MEMBERS * 512 + 4096
+    return layout.count * (HASH_BYTES + MAX_MEMBERS // 8 + 8) + MAX_MEMBERS * 512 + 2 * MAX_CURSOR_BYTES + 4096
 
 
 def position_before(body: Body, manifest: Manifest, layout: ChunkLayout) -> Position:

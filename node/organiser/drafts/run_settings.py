@@ -38,6 +38,7 @@ BYTES = "bytes"
 """The value of ``--tokenizer`` for a model without one."""
 EXAMPLES_PROTOCOL = lowest_version({"data": {"examples": True}})
 READER_PROTOCOL = lowest_version({"data": {"reader": 2}})
+RECLAIM_PROTOCOL = lowest_version({"round": {"reclaim": True}})
 STEERING_PROTOCOL = lowest_version({"access": {"steerable": True}})
 WITH_ROBUST = tuple(key for key, new in marked(Manifest, NewRuns) if new.needs_robust)
 """The features of new runs that only robust merging uses."""
@@ -186,11 +187,13 @@ class RunSettings:
         return manifest.replace(protocol=limit) if "protocol" in self.assigned else manifest
 
     def counting_tokens(self, manifest: Manifest) -> Manifest:
-        """Return ``manifest`` with a budget of counted tokens and training through rounds, unless that is ruled out."""
+        """Return ``manifest`` with the features that build on counted tokens, unless they are ruled out."""
         rules = manifest.round
         if not (rules.by == "tokens" and rules.nodes and self.allows("budget.by")):
             return manifest
         manifest = manifest.replace(budget={"by": self.values.get("budget.by", "tokens")})
+        if manifest.budget.by == "tokens" and self.allows("round.reclaim"):
+            manifest = manifest.replace(round={"reclaim": self.values.get("round.reclaim", True)})
         if not manifest.is_elastic or "round.overlap" in self.values:
             return manifest
         return manifest.replace(round={"overlap": rules.inner_steps // rules.fragments})

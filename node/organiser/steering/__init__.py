@@ -260,6 +260,17 @@ class Steering:
         if change.peers:
             await self._replace_servers(proposal, settings, change.peers)
         proposal.check(self._transport.wall())
+        if to is not None and proposal.outer_step != to:
+            proposal.notes.append(
+                f"a long round skipped outer step {to}, so the run continues from the state before it, "
+                f"at outer step {proposal.outer_step}"
+            )
+        if settings.protocol > phase.manifest.protocol:
+            proposal.warnings.append(
+                f"nodes whose atoll does not speak protocol {settings.protocol} exit until their volunteers update it, "
+                "and such servers stop archiving; update the servers first, and tell the others with "
+                "`atoll run announce --min-version`"
+            )
         known = unused_settings(phase.manifest) + crowding(phase.manifest)
         warnings = unused_settings(settings) + crowding(settings)
         proposal.warnings += [warning for warning in warnings if warning not in known]

@@ -21,7 +21,7 @@ from atoll.protocol.wire.address import RunAddress, trim_address
 from ..drafts.manifest_defaults import CHOSEN, PINNED, ROUNDS, Tables, complete, complete_rules, prepare, without
 from ..drafts.manifest_draft import reads_bytes
 from ..drafts.manifest_verify import data_here, setting_problems
-from ..drafts.run_settings import EXAMPLES_PROTOCOL, RunSettings
+from ..drafts.run_settings import EXAMPLES_PROTOCOL, RECLAIM_PROTOCOL, RunSettings
 from ..drafts.scaling import default_quorum, seats
 from ..drafts.settings import as_tables, read_settings
 from ..drafts.stage_drafts import stage_problems
@@ -98,6 +98,7 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     """
     before = current.model_dump(exclude={"owner", "signature"})
     known = settings_of(current)
+    values = _with_protocol(current, values)
     changed = {key for key, value in values.items() if known.get(key) != value}
     for key in changed:  # Otherwise a derived field would be blamed, or the model downloaded.
         if key.startswith("model.") or key in FIXED:
@@ -127,6 +128,19 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     if has_new_data and not typed.data.is_sharded and (problem := data_here(typed.data, typed.model.context)):
         raise DataError(problem)
     return manifest
+
+
+def _with_protocol(current: Manifest, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``values`` with what a move to protocol 7 turns on. Raises :class:`ManifestError` for a move back."""
+    protocol = values.get("protocol", current.protocol)
+    if protocol < RECLAIM_PROTOCOL <= current.protocol:
+        raise ManifestError(
+            f"protocol cannot go back below {RECLAIM_PROTOCOL}, because older nodes cannot read which samples the run "
+            "has used; start a new run from its weights with --init-from"
+        )
+    if current.protocol < RECLAIM_PROTOCOL <= protocol:
+        return {"round.reclaim": True, **values}
+    return dict(values)
 
 
 def with_same_budget(current: Manifest, revised: Manifest, outer_step: int) -> Manifest:

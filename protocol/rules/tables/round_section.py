@@ -144,6 +144,11 @@ class RoundSection(Section):
     )
     first_lease: Count = Field(description="sample units in a new peer's first data lease")
     max_lease: Count = Field(description="maximum sample units in one data lease")
+    reclaim: Annotated[bool, Since(7)] = Field(
+        default=False,
+        description="give the allotments of peers that have left to others, and limit what a peer leases beyond its "
+        "counted work; a new run with a budget in tokens has it",
+    )
 
     @property
     def in_flight(self) -> int:

@@ -135,9 +135,13 @@ class Settings(Section):
             return self.round.every
         if self.round.by == "time":
             return 0
+        return self.batch * self.round.inner_steps * self.tokens_per_unit
+
+    @property
+    def tokens_per_unit(self) -> int:
+        """The tokens that one sample unit counts for. A user's own loop counts samples."""
         context = self.model.get("context")
-        tokens_per_unit = context if type(context) is int else 1
-        return self.batch * self.round.inner_steps * tokens_per_unit
+        return context if type(context) is int and context > 0 else 1
 
     @property
     def stale(self) -> Stale:

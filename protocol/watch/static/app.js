@@ -130,7 +130,9 @@ function drawJoining(run) {
 
 function describeRewind(run) {
   const steps = run.restorable.map(([first, last]) => (first === last ? whole(first) : `${whole(first)}–${whole(last)}`));
-  return `To outer steps ${steps.join(", ")}.`;
+  const isInexact = run.restorable.some(([first, last]) => last - first >= 64); // Shorter ranges omit skipped steps.
+  const skipped = isInexact ? " A step that a long round has skipped gives the state before it." : "";
+  return `To outer steps ${steps.join(", ")}.${skipped}`;
 }
 
 function drawOperations(run) {

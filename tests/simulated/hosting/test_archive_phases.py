@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from functools import partial
 from itertools import pairwise
 
@@ -99,7 +100,8 @@ def test_a_rewind_to_a_skipped_outer_step_continues_from_the_state_before(tmp_pa
         await run.train(2)
         await train_a_long_round()
         found = await run.points(before + 1)
-        assert len(found.ranges) == 1
+        assert before in steps_of(found)
+        assert before + 1 not in steps_of(found)
         assert [base.head.outer_step for base in found.bases] == [before]
         await run.start_from("rewind", found.bases)
         await run.train(2)
@@ -290,3 +292,24 @@ def test_the_archive_of_a_1b_model_can_undo_a_night(spare, count):
         ages = [now - step for step in kept_steps(count, now, 10)]
         assert max(ages) >= 50
         assert count < 6 or min(age for age in ages if age >= 50) <= 250
+
+
+def test_the_steps_after_a_change_stay_restorable_when_its_base_is_thinned(tmp_path):
+    run = ServedRun(tmp_path)
+
+    async def main():
+        await run.train(2)
+        for lr in (0.3, 0.4):
+            await run.change("set", outer={"lr": lr})
+            await run.train(2)
+        await run.stop_archive()
+        middle = run.log.phases[1]
+        for path in (tmp_path / middle.manifest.subfolder).glob("history/checkpoints/*"):
+            path.unlink()
+        shutil.rmtree(tmp_path / middle.manifest.subfolder / "store")
+        run.restart("archive")
+        found = await run.points(middle.outer_step + 1)
+        assert steps_of(found) == list(range(found.ranges[-1][1] + 1))
+        assert run.roles.archive._recover(middle.manifest, found.bases[0]).digest() == found.bases[0].digest
+
+    run.play(main)

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from atoll.node.monitor.phase_history import describe_history, history_of
+from atoll.node.organiser.steering.base_choice import BaseFinder
 from atoll.node.organiser.steering.changes import Change
 from atoll.node.runtime.checks.doctor import check_phases
 from atoll.protocol.base.errors import ManifestError, NetworkError, UsageError
@@ -194,3 +195,28 @@ def test_all_stages_continue_from_one_outer_step():
         assert (fields["phase"], len(fields["stages"]), len(fields["peers"])) == (2, 2, 2)
 
     play(staged_manifest(2, rounds=100, quorum=1), scenario, nodes=2)
+
+
+def test_a_run_moves_to_protocol_7_without_repeating_samples_and_cannot_move_back():
+    async def scenario(terminal):
+        await terminal.reach(2)
+        done = await terminal.do("set", Change.read(["protocol=7"]))
+        assert done["changes"]["round.reclaim"] == {"before": False, "after": True}
+        assert ["update the servers first" in warning for warning in done["warnings"]] == [True]
+        await terminal.reach(done["outer_step"] + 3)
+        with pytest.raises(ManifestError, match="cannot go back"):
+            await terminal.do("set", Change.read(["protocol=6", "round.reclaim=false"]))
+
+    play(manifest(budget={"rounds": 40}).replace(protocol=6, data={"epoch_units": 100_000}), scenario)
+
+
+def test_a_rewind_to_a_skipped_step_says_why_it_takes_an_earlier_one(monkeypatch):
+    at = BaseFinder.at
+    monkeypatch.setattr(BaseFinder, "at", lambda finder, outer_step: at(finder, outer_step - 1))
+
+    async def scenario(terminal):
+        await terminal.reach(2)
+        await terminal.do("rewind", 1, NOTHING)
+        assert any("a long round skipped outer step 1" in line for line in terminal.lines)
+
+    play(manifest(budget={"rounds": 40}), scenario)

@@ -93,3 +93,22 @@ def test_the_next_phase_continues_the_allotments(kind):
         assert now.end == start.end == 1_000_000
 
     play(steered, main)
+
+
+@pytest.mark.slow
+def test_a_newcomer_takes_the_range_of_a_peer_that_has_left():
+    swarm = build(allotting(1_000_000, budget={"rounds": 1000}).replace(round={"reclaim": True}))
+
+    async def main():
+        await asyncio.sleep(15.0)
+        swarm.crash("p1")
+        while not swarm.life("p0").peer.replica.position.cursor.returned:
+            await asyncio.sleep(5.0)
+        swarm.add("late")
+        await asyncio.sleep(25.0)
+
+    swarm.network.run(main())
+    swarm.check_samples()
+    assert swarm.violations == []
+    last = leases_of(swarm, "p1")[-1]
+    assert leases_of(swarm, "late")[0].start == last.start + last.count

@@ -26,7 +26,8 @@ from atoll.node.models.files import looking_in
 from atoll.node.monitor.events import read_events
 from atoll.node.organiser.drafts.manifest_verify import verify
 from atoll.protocol.archive.history import BUDGET, ArchiveStore
-from atoll.protocol.archive.restore_points import Restorer
+from atoll.protocol.archive.restore_points import RestorePoints
+from atoll.protocol.archive.restorer import Restorer, Tip, rebuild, stretches_of
 from atoll.protocol.base.disk import FolderDisk
 from atoll.protocol.phases.bases import bases_folder
 from atoll.protocol.phases.log import PhaseLog
@@ -149,11 +150,15 @@ def test_the_archive_restores_every_outer_step_and_a_skipped_one_as_the_state_be
     disks = FolderDisk(Path("host/store")), FolderDisk(Path("host/history"))
     with contextlib.closing(ArchiveStore(*disks, manifest, BUDGET, pytest.fail)) as store:
         restorer = Restorer(store.history, manifest)
-        points = restorer.points(store.best(), bytes.fromhex(EXPECTED["exports"]["host"]["digest"]), is_held=False)
-        assert sorted(points) == list(range(manifest.budget.rounds + 1))
-        for outer_step, base in points.items():
+        digest = bytes.fromhex(EXPECTED["exports"]["host"]["digest"])
+        stretches = stretches_of([Tip(restorer, store.best(), digest, is_held=False)])
+        for outer_step in range(manifest.budget.rounds + 1):
+            points = RestorePoints.of([stretches], outer_step)
             committed = max(step for step in EXPECTED["outer_steps"] if step <= outer_step)
-            assert restorer.rebuild(base).digest().hex() == EXPECTED["digests"][str(committed)]
+            state = rebuild(points.bases[0], {manifest.run_id: restorer})
+            assert state.digest().hex() == EXPECTED["digests"][str(committed)]
+        listed = {step for first, last in points.ranges for step in range(first, last + 1)}
+        assert listed == {0, *EXPECTED["outer_steps"]}
 
 
 @pytest.mark.parametrize("path", [None, "quiz"], ids=["stored", "packed again"])
