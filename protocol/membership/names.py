@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Mapping
+from functools import lru_cache
 from itertools import islice
 from pathlib import Path
 
@@ -80,9 +81,14 @@ def read_names(folders: Iterable[Path]) -> dict[str, str]:
     for path in (folder / NAMES_FILE for folder in folders):
         with contextlib.suppress(OSError, ValueError, msgspec.DecodeError):
             if path.is_file() and path.stat().st_size <= MAX_BYTES:
-                text = path.read_bytes().decode("utf-8-sig")
-                names = _cleaned(msgspec.json.decode(text, type=dict[Peer, str])) | names
+                names = _parsed(path.read_bytes()) | names
     return names
+
+
+@lru_cache(maxsize=1)
+def _parsed(data: bytes) -> dict[str, str]:
+    """Return the names in a file. Cleaning thousands of them is too slow to repeat for every request."""
+    return _cleaned(msgspec.json.decode(data.decode("utf-8-sig"), type=dict[Peer, str]))
 
 
 def _cleaned(names: Mapping[str, str]) -> dict[str, str]:

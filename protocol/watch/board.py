@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 import statistics
 import time
-from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections import ChainMap, Counter, deque
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Any, NamedTuple
 
 import msgspec
@@ -75,6 +75,17 @@ class _Reports:
     values: dict[str, float] = field(default_factory=dict)
 
 
+class _Ranking:
+    """Everybody who has contributed, and the stored names. A long run has thousands, so it outlasts many views."""
+
+    def __init__(self, contributors: Mapping[str, Contributor], names: dict[str, str]) -> None:
+        self.contributors = dict(sorted(contributors.items(), key=lambda item: (-item[1].tokens, item[0])))
+        """The contributors by peer id, those with the most tokens first."""
+        self.tokens = _total(contributors)
+        self.names = names
+        self.names_by_short_id = _by_short_id(names)
+
+
 class Board:
     """The current view of a run.
 
@@ -83,7 +94,7 @@ class Board:
         history: Its stored history.
         on_scalars: Called once with each new value that belongs in TensorBoard or Weights & Biases.
         clock: Returns the Unix time.
-        credits: Returns the tokens and names that the peer has saved.
+        credits: Returns the tokens and names that the peer has saved. A result must not be modified later.
         advice: Returns what the server's planner advises, if anything.
     """
 
@@ -119,7 +130,11 @@ class Board:
         self._pace: deque[_Step] = deque(maxlen=PACE_STEPS + 1)
         self._restore_pace()
         self._updated = self._curve_version = self._metric_version = clock()
-        self._leaders: list[dict[str, Any]] = []
+        self._ranking = _Ranking({}, {})
+        self._ranked_from: object = None
+        """What :attr:`_ranking` was made from."""
+        self._marks: dict[str, list[str]] = {}
+        """For each contributor that is suspected or banned, its marks on the leaderboard."""
         self._view: dict[str, Any] | None = None
 
     def apply(self, update: Update) -> None:
@@ -278,7 +293,24 @@ class Board:
     def leaderboard(self, count: int) -> list[dict[str, Any]]:
         """Return the rows of the ``count`` largest contributors."""
         self.view()
-        return self._leaders[:count]
+        return self._leaders(count)
+
+    def _leaders(self, count: int) -> list[dict[str, Any]]:
+        names = self._names()
+        rows = []
+        for peer, contributor in islice(self._ranking.contributors.items(), count):
+            row = {"peer": peer, **contributor._asdict(), "name": names.get(peer, "")}
+            row["share"] = _rounded(contributor.tokens / self._ranking.tokens)
+            row["marks"] = self._marks.get(peer, [])
+            rows.append(row)
+        return rows
+
+    def _names(self) -> Mapping[str, str]:
+        """Return the names by peer id. That of a present peer replaces its stored one."""
+        return ChainMap(self._present_names(), self._ranking.names)
+
+    def _present_names(self) -> dict[str, str]:
+        return {peer.peer: peer.name for peer in self._peers if peer.name}
 
     def view(self) -> dict[str, Any]:
         """Return the response of ``/api/run`` with all peers. It is computed once per update; do not modify it."""
@@ -301,7 +333,8 @@ class Board:
             remaining = (run.outer_steps - last.outer_step) * step_seconds - min(waited, step_seconds)
             speed *= min(2 * step_seconds / max(waited, 1e-3), 1.0)  # The throughput falls while a round is overdue.
 
-        contributors = self._contributors(last.outer_step)
+        self._rank(last.outer_step)
+        contributors = self._ranking.contributors
         losses = self._losses("train_loss", False) | self._losses("validation_loss", True)
         non_finite = sum(peer.is_finite is False for peer in self._peers)
         diverged = sum(bool(peer.divergence) for peer in self._peers)
@@ -309,8 +342,8 @@ class Board:
         is_mostly_non_finite = 2 * non_finite > max(len(live), 1)
 
         standings = self.history.standings()
-        names = {peer: row.name for peer, row in contributors.items()} | {row.peer: row.name for row in self._peers}
-        names_by_short_id = {f"…{peer[-6:]}": name for peer, name in (self._credits().names | names).items()}
+        names = self._names()
+        names_by_short_id = ChainMap(_by_short_id(self._present_names()), self._ranking.names_by_short_id)
         clipped = offenders(standings, names)[:OFFENDERS]
         banned = frozenset(run.banned)
         riders = self.history.free_riders()
@@ -319,7 +352,7 @@ class Board:
         use = self._compute_use() if is_training else None
         pacer = pace_setter(peer.link for peer in live)
         boxes = {row.peer: row.box for row in self._peers if row.box}
-        self._leaders = _leaderboard(contributors, suspected, banned, boxes)
+        self._marks = _marks(suspected, banned, boxes)
         latest = {name: self.history.curves.last(METRIC + name) for name in self.history.curves.metrics}
         return {
             "run_id": run.run_id,
@@ -349,9 +382,9 @@ class Board:
             "peer_count": len(peers),
             "peers": peers,
             "contributor_count": len(contributors),
-            "leaderboard": self._leaders[:LEADERS],
+            "leaderboard": self._leaders(LEADERS),
             "rounds": self._rounds(),
-            "leaderboard_complete": sum(row.tokens for row in contributors.values()) >= last.tokens,
+            "leaderboard_complete": self._ranking.tokens >= last.tokens,
             "unit": run.unit,
             "tokens_per_sample": _rounded(self.history.tokens_per_sample),
             "about": self._about(live, use),
@@ -422,21 +455,25 @@ class Board:
         protection = f"is protected against only {withstood}" if withstood else "is not protected against"
         return f"Only {present} of the {planned} planned nodes train, so the model {protection} dishonest ones."
 
-    def _contributors(self, outer_step: int) -> dict[str, Contributor]:
-        """Return the saved credits, which the model card and ``atoll verify`` also show, or else the history's count.
+    def _rank(self, outer_step: int) -> None:
+        """Rank the saved credits, which the model card and ``atoll verify`` also show, or else the history's count.
 
         A bootstrap peer without an archive saves no credits, and a node saves only those of its own stage.
         """
         saved = self._credits()
-        found = {peer: Contributor(*credit) for peer, credit in saved.contributors().items()}
         is_current = all(tally.outer_step >= outer_step - CREDITS_LAG for tally in saved.tallies.values())
+        sources = saved, is_current, self.history.contributors_version
+        if sources == self._ranked_from:
+            return
+        found = {peer: Contributor(*credit) for peer, credit in saved.contributors().items()}
         counted = self.history.contributors()
+        self._ranked_from = sources
         if not (saved.covers(self.run.stages) and is_current):
-            found = max(counted, found, key=lambda rows: sum(row.tokens for row in rows.values()))
-            found = found or {peer.peer: Contributor(peer.name, peer.tokens, 0) for peer in self._peers if peer.tokens}
-        names = {peer: row.name for peer, row in counted.items()} | saved.names
-        names |= {peer.peer: peer.name for peer in self._peers if peer.name}
-        return {peer: row._replace(name=names.get(peer, "")) for peer, row in found.items()}
+            found = max(counted, found, key=_total)
+            if not found:
+                found = {peer.peer: Contributor(peer.name, peer.tokens, 0) for peer in self._peers if peer.tokens}
+                self._ranked_from = None  # The peers' own figures change with every update.
+        self._ranking = _Ranking(found, {peer: row.name for peer, row in counted.items()} | saved.names)
 
     def _about(self, live: list[PeerRow], use: ComputeUse | None) -> dict[str, Any]:
         """Return what the page tells volunteers, with the needs that the present nodes report."""
@@ -553,7 +590,7 @@ def _peer(peer: PeerRow, contributor: Contributor | None, standing: Standing | N
     }
 
 
-def _phase(phase: PhaseRow, names_by_short_id: dict[str, str]) -> dict[str, Any]:
+def _phase(phase: PhaseRow, names_by_short_id: Mapping[str, str]) -> dict[str, Any]:
     """Return the row of a phase. Its summary has the ends of peer ids, which give way to the names that are known."""
 
     def name_of(short_id: re.Match[str]) -> str:
@@ -563,18 +600,20 @@ def _phase(phase: PhaseRow, names_by_short_id: dict[str, str]) -> dict[str, Any]
     return fields | {"summary": re.sub(r"…\w{6}\b", name_of, phase.summary)}
 
 
-def _leaderboard(
-    contributors: dict[str, Contributor], found: list[Suspect], banned: frozenset[str], boxes: dict[str, str]
-) -> list[dict[str, Any]]:
+def _by_short_id(names: Mapping[str, str]) -> dict[str, str]:
+    return {f"…{peer[-6:]}": name for peer, name in names.items()}
+
+
+def _total(contributors: Mapping[str, Contributor]) -> int:
+    return sum(contributor.tokens for contributor in contributors.values())
+
+
+def _marks(found: list[Suspect], banned: Iterable[str], boxes: dict[str, str]) -> dict[str, list[str]]:
+    """Return the kinds of suspicion and the bans by peer id. Those of a box's nodes go to the box."""
     marks: dict[str, dict[str, None]] = {}
     for peer, mark in (*((row["peer"], row["kind"]) for row in found), *((peer, "banned") for peer in banned)):
         marks.setdefault(boxes.get(peer) or peer, {})[mark] = None
-    total = sum(contributor.tokens for contributor in contributors.values())
-    leaders = sorted(contributors.items(), key=lambda item: (-item[1].tokens, item[0]))
-    return [
-        {"peer": peer, **row._asdict(), "share": _rounded(row.tokens / total), "marks": list(marks.get(peer, ()))}
-        for peer, row in leaders
-    ]
+    return {peer: list(kinds) for peer, kinds in marks.items()}
 
 
 def _rounded(value: float | None) -> float | None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from atoll.protocol.archive.history import HISTORY_FOLDER, STORE_FOLDER
 from atoll.protocol.archive.reader import SHORT, Key, Reader, ReadOnlyDisk, read_commit
 from atoll.protocol.base.errors import CheckpointError, PeerMisbehaved
-from atoll.protocol.membership.names import read_names
+from atoll.protocol.membership.names import NAMES_FILE, read_names
 from atoll.protocol.rules.counting import work
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
@@ -121,6 +121,33 @@ def read_tallies(folder: Path) -> dict[int, Tally]:
     return {}
 
 
+class SavedCredits:
+    """The credits of a state folder for a process that needs them often. A file is read again once it has changed."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._credits = Credits()
+        self._versions: dict[str, tuple[int, ...]] = {}
+
+    def read(self) -> Credits:
+        """Like :func:`read_credits`. Results share their dictionaries, and must not be modified."""
+        # An empty result may come from an error that passes, such as too many open files.
+        if self._has_changed(CREDITS_FILE) or not self._credits.tallies:
+            self._credits = replace(self._credits, tallies=read_tallies(self._folder))
+        if self._has_changed(NAMES_FILE) or not self._credits.names:
+            self._credits = replace(self._credits, names=read_names([self._folder]))
+        return self._credits
+
+    def _has_changed(self, name: str) -> bool:
+        version: tuple[int, ...] = ()
+        with contextlib.suppress(OSError):
+            found = (self._folder / name).stat()
+            version = found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+        before = self._versions.get(name, ())
+        self._versions[name] = version
+        return version != before
+
+
 class Ledger:
     """Counts contributions in the commits that a state folder stores. No file is changed, and methods block.
 
@@ -157,7 +184,13 @@ class Ledger:
         moved = self.move(goal, known)
         return min(moved, self.move(goal, None), key=lambda one: one.missing) if known and moved.missing else moved
 
-    def move(self, goal: Tally, known: Tally | None, limit: int | None = None) -> Tally:
+    def move(
+        self,
+        goal: Tally,
+        known: Tally | None,
+        limit: int | None = None,
+        on_gap: Callable[[Place], None] = lambda place: None,
+    ) -> Tally:
         """Return ``goal`` with its counts, which are incomplete if commits are missing.
 
         The commits from ``known`` down to the common ancestor, which a fork or a rewind has abandoned, are taken back.
@@ -167,6 +200,7 @@ class Ledger:
             goal: The commit. Its counts are not used.
             known: A tally at any commit of the same stage.
             limit: The most commits to read. If more are needed, the result has no counts.
+            on_gap: Called with the highest commit of each stretch that should have been added, but is not stored.
         """
         if known is not None and known.place == goal.place:
             return replace(goal, counts=known.counts)
@@ -186,6 +220,8 @@ class Ledger:
                     _add(kept, {peer: (-tokens, -1) for peer, tokens in members.items()})
             else:
                 members, parent = self._step(ours)
+                if members is None:
+                    on_gap(ours)
                 ours = self._below_gap(ours, theirs) if members is None else parent
                 _add(added, {peer: (tokens, 1) for peer, tokens in (members or {}).items()})
         _add(kept, added)

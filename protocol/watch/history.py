@@ -63,6 +63,8 @@ class History:
     """
 
     def __init__(self, path: Path | None, run_id: str) -> None:
+        self.contributors_version = 0
+        """Rises whenever the result of :meth:`contributors` may have changed."""
         # The state folder has its own lock, and some network drives do not support the locks of SQLite.
         self._db = sqlite3.connect(":memory:" if path is None else f"{path.absolute().as_uri()}?nolock=1", uri=True)
         try:
@@ -210,6 +212,7 @@ class History:
             self._db.execute(f"DELETE FROM {table}{suffix} WHERE height >= ?", (height,))
 
     def _credit(self, members: dict[str, int], sign: int) -> None:
+        self.contributors_version += 1
         self._db.executemany(
             "INSERT INTO contributors VALUES (?1, '', ?2, ?3) "
             "ON CONFLICT (peer) DO UPDATE SET tokens = tokens + ?2, rounds = rounds + ?3",
@@ -236,7 +239,9 @@ class History:
 
     def name_contributors(self, names: Iterable[tuple[str, str]]) -> None:
         """Store the names of contributors, given as pairs of peer id and name. Empty ones are ignored."""
-        self._db.executemany("UPDATE contributors SET name = ?2 WHERE peer = ?1 AND ?2 NOT IN (name, '')", names)
+        query = "UPDATE contributors SET name = ?2 WHERE peer = ?1 AND ?2 NOT IN (name, '')"
+        if self._db.executemany(query, names).rowcount > 0:
+            self.contributors_version += 1
 
     def contributors(self) -> dict[str, Contributor]:
         """Return everybody whose tokens are in a stored commit, by peer id."""

@@ -23,7 +23,7 @@ from atoll.protocol.base.printable import printable
 
 from .board import Board
 from .compute.advice import read_advice
-from .credits import read_credits
+from .credits import SavedCredits
 from .history import History
 from .loggers import Loggers, Notify
 from .updates import Notice, Settings, Update
@@ -48,7 +48,7 @@ async def serve(notify: Notify) -> None:
     folder = Path(os.fsdecode(settings.folder))
     history, loggers = History.open(folder, settings.run.run_id, warn), Loggers(settings, notify)
     board = Board(
-        settings.run, history, loggers.write, credits=lambda: read_credits(folder), advice=lambda: read_advice(folder)
+        settings.run, history, loggers.write, credits=SavedCredits(folder).read, advice=lambda: read_advice(folder)
     )
     has_warned = False
     board.view()  # Read the stored curves before the first viewer asks.

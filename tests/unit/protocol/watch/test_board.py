@@ -1,12 +1,16 @@
 """The view of a run, and its stored history."""
 
 import contextlib
+from unittest.mock import Mock
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
+from atoll.protocol.membership.names import NameBook
+from atoll.protocol.watch import credits as credits_module
 from atoll.protocol.watch.board import Board
-from atoll.protocol.watch.credits import Credits, Place, Tally
+from atoll.protocol.watch.credits import CREDITS_FILE, Credits, Place, SavedCredits, Tally
 from atoll.protocol.watch.history import CURVE_POINTS, HISTORY_FILE, History
 from atoll.protocol.watch.lies import LieRow
 from atoll.protocol.watch.links import Link
@@ -230,6 +234,37 @@ def test_the_leaderboard_shows_the_saved_credits_unless_they_are_stale_or_partia
         leaders(Tally(place, 50, 400, {peer_id(7): (400, 2)}), stages=2),
     ):
         assert (sorted(rows), is_complete) == ([("", 1000), ("node-0", 1000)], False)
+
+
+def test_a_poll_reads_all_contributors_again_only_after_they_have_changed(tmp_path, monkeypatch):
+    def save(counts):
+        tally = Tally(Place(bytes(32), 2, bytes(8)), 2, 400, counts)
+        (tmp_path / CREDITS_FILE).write_bytes(msgspec.json.encode({0: tally}))
+
+    def poll(peers=PEERS):
+        board.apply(Update(peers))
+        return [(row["name"], row["tokens"]) for row in board.leaderboard(10)]
+
+    save({peer_id(7): (400, 2)})
+    NameBook(tmp_path).add({peer_id(7): "gone"})
+    with contextlib.closing(History(None, RUN.run_id)) as history:
+        reads = Mock()
+        for owner, name in (
+            (credits_module, "read_tallies"),
+            (credits_module, "read_names"),
+            (history, "contributors"),
+        ):
+            reads.attach_mock(Mock(wraps=getattr(owner, name)), name)
+            monkeypatch.setattr(owner, name, getattr(reads, name))
+        board = Board(RUN, history, credits=SavedCredits(tmp_path).read)
+        board.apply(steps(1, 2, PEERS))
+        assert poll() == poll() == [("gone", 400)]
+        assert poll([peer(7, name="back")]) == [("back", 400)]
+        assert len(reads.mock_calls) == 3
+        NameBook(tmp_path).add({peer_id(7): "renamed"})
+        assert poll() == [("renamed", 400)]
+        save({peer_id(7): (100, 2), peer_id(0): (300, 2)})
+        assert poll() == [("node-0", 300), ("renamed", 100)]
 
 
 def test_a_peer_that_is_starting_again_keeps_its_name(board):
