@@ -26,7 +26,7 @@ from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.requests import ask, serve_requests
 from atoll.protocol.wire.transport import PeerId, Transport
 
-from .credits import CREDITS_FILE, Credits, Ledger, Tally, read_tallies
+from .credits import CREDITS_FILE, MAX_CREDITED, Credits, Ledger, Place, Tally, read_tallies
 
 PROTOCOL = "credits/1"
 REQUEST_LIMIT = 512
@@ -62,12 +62,17 @@ class CreditKeeper:
         self._log, self._transport = gossip.log, gossip.transport
         self._tallies: dict[int, Tally] = {}
         self._saved = self._tallies
+        self._last_complete: dict[int, Tally] = {}
+        """For each stage, the newest tally that lacked nothing. A recount starts there."""
+        self._gaps: dict[int, list[Place]] = {}
+        """For each stage, the commits that its last recount lacked. Another is useless until one of them arrives."""
         self._retry_at, self._pause = -math.inf, RETRY[0]
         self._answering = asyncio.Lock()
         self._is_failing = False
 
     async def __aenter__(self) -> Self:
         self._tallies = self._saved = await aside(partial(read_tallies, self._folder))
+        self._note_complete()
         request_type = tuple[Natural, Tally]
         await serve_requests(
             self._transport,
@@ -106,14 +111,31 @@ class CreditKeeper:
 
     async def _follow(self) -> None:
         """Move the tallies to the folder's newest commits."""
-        before = Credits(self._tallies)
-        after = Credits(await aside(partial(_at_newest, self._ledger(), self._log.newest, self._tallies)))
-        if after.missing > before.missing or after.unnamed - before.unnamed:
-            self._retry_at, self._pause = min(self._retry_at, self._transport.now() + RETRY[0]), RETRY[0]
-        await self._save(after.tallies)
+        tallies = await aside(partial(_at_newest, self._ledger(), self._log.newest, self._tallies))
+        if tallies != self._tallies:
+            await self._note_losses(Credits(self._tallies), Credits(tallies))
+        await self._save(tallies)
+
+    async def _note_losses(self, before: Credits, after: Credits) -> None:
+        """Look for tokens and names soon if more are lacking than before. Those that nobody has had can wait."""
+        has_new_gap = _findable(after) > _findable(before)
+        if has_new_gap:
+            self._gaps = {}
+        newcomers = after.unnamed - before.unnamed
+        if newcomers:
+            names = await aside(partial(read_names, [self._folder]))
+            newcomers -= names.keys()
+        if has_new_gap or newcomers:
+            self._retry_at = min(self._retry_at, self._transport.now() + RETRY[0])
+            self._pause = RETRY[0]
+
+    def _note_complete(self) -> None:
+        self._last_complete |= {stage: tally for stage, tally in self._tallies.items() if not tally.missing}
 
     async def _save(self, tallies: dict[int, Tally]) -> None:
-        self._tallies = tallies
+        if tallies != self._tallies:
+            self._tallies = tallies
+            self._note_complete()
         if tallies != self._saved:
             await aside(partial(replace_file, self._folder / CREDITS_FILE, msgspec.json.encode(tallies), durable=True))
             self._saved = tallies
@@ -123,9 +145,9 @@ class CreditKeeper:
         transport, ledger, before = self._transport, self._ledger(), self._tallies
         self._retry_at, self._pause = transport.now() + self._pause, min(2 * self._pause, RETRY[1])
         own = Credits(before, await aside(partial(read_names, [self._folder])))
-        if own.missing:  # An archive may have closed a gap meanwhile.
-            own.tallies = await aside(lambda: {stage: ledger.count(one, one) for stage, one in before.items()})
-        if own.missing or own.unnamed:
+        if _findable(own):
+            own.tallies = await aside(lambda: {stage: self._recount(ledger, stage) for stage in before})
+        if _findable(own) or own.unnamed:
             records = await records_of(transport, self._signer, self._log.newest)
             asked = await ask_credits(transport, ledger, own, self._gossip.bootstrap, records)
             if self._is_archive and asked.tallies != own.tallies:
@@ -136,6 +158,18 @@ class CreditKeeper:
             await aside(lambda: NameBook(self._folder).add(names))
             own = asked
         await self._save(own.tallies)
+
+    def _recount(self, ledger: Ledger, stage: int) -> Tally:
+        """Return a stage's tally, counted again if an archive may have closed a gap meanwhile. This blocks."""
+        tally = self._tallies[stage]
+        if not tally.missing:
+            return tally
+        if stage in self._gaps and not any(map(ledger.has, self._gaps[stage])):
+            return tally
+        gaps: list[Place] = []
+        recounted = ledger.move(tally, self._last_complete.get(stage), on_gap=gaps.append)
+        self._gaps[stage] = gaps
+        return recounted if recounted.missing < tally.missing else tally
 
     def _admits(self, peer: PeerId) -> bool:
         if self._log.admits(peer, self._transport.passes):
@@ -151,6 +185,11 @@ class CreditKeeper:
             frame = encode(await aside(partial(_nearest, self._ledger(), goal, own)))
             await asyncio.sleep(max(len(frame) / BYTES_PER_SECOND, 0.05))
         return frame
+
+
+def _findable(credits: Credits) -> int:
+    """Return the missing tokens that are worth a search. A full tally lacks those of its smallest contributors."""
+    return sum(tally.missing for tally in credits.tallies.values() if len(tally.counts) < MAX_CREDITED)
 
 
 def _at_newest(ledger: Ledger, phase: Phase, tallies: dict[int, Tally]) -> dict[int, Tally]:

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
 
 from atoll.__main__ import run
 from atoll.node.organiser.exports.saved_weights import read_weights
+from atoll.protocol.membership.names import NameBook
+from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.storage.store import Store
+from atoll.protocol.watch import credit_keeper
 from atoll.protocol.watch.credits import CREDITS_FILE, Credits, Ledger, Tally, read_credits
 
 FIXTURES = Path(__file__).parents[3] / "fixtures"
@@ -65,6 +72,70 @@ def test_a_tally_outlasts_its_commits_and_shows_a_gap(chain, folder):
 def test_wrong_counts_are_counted_again(chain):
     ledger, tallies = chain
     assert ledger.count(tallies[4], msgspec.structs.replace(tallies[3], counts={"other": (5, 1)})) == tallies[4]
+
+
+@pytest.fixture
+def keeping(folder, monkeypatch):
+    """Runs a coroutine function beside a keeper of the folder's credits, which finds no other peers."""
+
+    async def inline(function):
+        return function()
+
+    monkeypatch.setattr(credit_keeper, "aside", inline)
+    monkeypatch.setattr(credit_keeper, "EVERY", 60.0)
+    monkeypatch.setattr(credit_keeper, "records_of", AsyncMock(return_value=[]))
+    log, network = PhaseLog(Manifest.load(folder / "manifest.toml"), None), SimNetwork(seed=1)
+
+    def play(main):
+        async def keep(transport):
+            gossip = SimpleNamespace(log=log, transport=transport, bootstrap=[])
+            async with credit_keeper.CreditKeeper(gossip, None, folder):
+                await main()
+
+        async def whole():
+            await network.host("archive").run(keep)
+
+        network.run(whole(), limit=100_000)
+
+    return play
+
+
+def test_a_history_with_a_gap_is_counted_again_only_when_the_gap_closes(folder, keeping, monkeypatch):
+    lost = next(folder.glob(f"store/log/{2:012d}*"))
+    aside = lost.rename(folder / "lost")
+    heights, read = [], Ledger._body
+    monkeypatch.setattr(Ledger, "_body", lambda self, place: heights.append(place.height) or read(self, place))
+
+    async def main():
+        await asyncio.sleep(30)
+        heights.clear()
+        await asyncio.sleep(7200)
+        assert read_credits(folder).missing
+        assert set(heights) == {2}
+        aside.rename(lost)
+        await asyncio.sleep(3700)
+        assert read_credits(folder).covers(1)
+
+    keeping(main)
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+def test_only_a_newcomer_without_a_name_starts_a_search_for_names(chain, folder, keeping, monkeypatch, is_named):
+    """An earlier contributor has no name, and each search fetches all names from four peers."""
+    tally = chain[1][4]
+    newest = Mock(return_value={0: msgspec.structs.replace(tally, counts={"nameless": (tally.tokens, 1)})})
+    monkeypatch.setattr(credit_keeper, "_at_newest", newest)
+    NameBook(folder).add({"newcomer": "reef" if is_named else ""})
+
+    async def main():
+        await asyncio.sleep(5000)
+        credit_keeper.records_of.reset_mock()
+        counts = {"nameless": (tally.tokens - 1, 1), "newcomer": (1, 1)}
+        newest.return_value = {0: msgspec.structs.replace(tally, counts=counts)}
+        await asyncio.sleep(300)
+        assert credit_keeper.records_of.called != is_named
+
+    keeping(main)
 
 
 def test_verify_and_export_use_the_saved_tally_for_pruned_commits(chain, folder, capsys):
