@@ -72,6 +72,8 @@ log = logging.getLogger(__name__)
 DEFAULT_LISTEN = ("/ip4/127.0.0.1/tcp/0",)
 JOIN_TIMEOUT = 30.0
 """Seconds that :meth:`HivemindTransport.create` waits for a bootstrap peer when ``require_seed`` is set."""
+KEPT_RETIRED = 64
+"""The retired protocols that stay registered, so that this peer does not seem unreachable to one that lags behind."""
 
 _CLOSE_STREAMS = 1.5
 _CLOSE_DAEMON = 1.5
@@ -132,6 +134,8 @@ class HivemindTransport(Transport):
             WHICH: which_handler(self._run),
             self._protocol(DIAL_BACK): self._answer_dial_back,
         }
+        self._retired: dict[str, None] = {}
+        """The names in :attr:`_handlers` that are no longer served, oldest first."""
         self._handling: set[asyncio.Task[None]] = set()
         self._quota = StreamQuota(overruled=lambda peer: self.admission.standing(peer))
         self._windows = Windows()
@@ -323,9 +327,26 @@ class HivemindTransport(Transport):
     async def serve(self, protocol: str, handler: Callable[[Stream], Awaitable[None]] | PipeHandler) -> None:
         name = self._protocol(protocol)
         self._handlers[name] = handler
+        self._retired.pop(name, None)
         if self._supervisor.up.is_set():
             # If the daemon has just died, the supervisor registers the protocol with the next one.
             with contextlib.suppress(TransportError):
+                await self._supervisor.current().register(name)
+                await self._remove_retired()
+
+    def retire(self, protocol: str, handler: Callable[[Stream], Awaitable[None]]) -> None:
+        """Let :meth:`serve` remove a protocol after :data:`KEPT_RETIRED` others, unless its handler was replaced."""
+        name = self._protocol(protocol)
+        if self._handlers.get(name) is handler:
+            self._retired[name] = None
+
+    async def _remove_retired(self) -> None:
+        """Remove the oldest retired protocols. libp2p sends the names of all protocols over each new connection."""
+        while len(self._retired) > KEPT_RETIRED:
+            name = next(iter(self._retired))
+            del self._retired[name], self._handlers[name]
+            await self._supervisor.current().unregister(name)
+            if name in self._handlers:  # It was served again meanwhile, and the daemon may have heard of that first.
                 await self._supervisor.current().register(name)
 
     def guard(self, standing: Callable[[PeerId], Standing]) -> None:

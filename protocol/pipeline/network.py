@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 from atoll.protocol.membership.clock_skew import PROTOCOL as CLOCK
 from atoll.protocol.rules.manifest import Manifest
@@ -13,6 +13,13 @@ from atoll.protocol.wire.transport import P, PeerId, R, Standing, Stream, Transp
 SHARED = frozenset({CLOCK, "watch/1", "dialback/1"})
 """The protocols that belong to the whole run, so that their names have no prefix."""
 _RANKS = list(Standing)
+
+
+@runtime_checkable
+class Retiring(Protocol):
+    """A transport that has to be told when a protocol is no longer served, or it would keep those of every phase."""
+
+    def retire(self, protocol: str, handler: Callable[[Stream], Awaitable[None]]) -> None: ...
 
 
 class StageNetwork:
@@ -63,6 +70,8 @@ class ScopedTransport(Transport):
         self.admission, self.passes, self.caps = base.admission, base.passes, base.caps
         self._streams: dict[Stream, None] = {}
         self._handlers: dict[str, Callable[[Stream], Awaitable[None]]] = {}
+        self._served: dict[str, Callable[[Stream], Awaitable[None]]] = {}
+        """The handlers that the other transport was given, by their full names."""
         self._standing: Callable[[PeerId], Standing] | None = None
         self._is_closed = False
 
@@ -87,7 +96,14 @@ class ScopedTransport(Transport):
                 del self._streams[stream]
 
         self._handlers[protocol] = handler
+        self._served[self._name(protocol)] = handle
         await self._base.serve(self._name(protocol), handle)
+
+    def retire(self, protocol: str, handler: Callable[[Stream], Awaitable[None]]) -> None:
+        """Retire a protocol in the other transport, unless its handler was replaced."""
+        if self._handlers.get(protocol) is handler and isinstance(self._base, Retiring):
+            name = self._name(protocol)
+            self._base.retire(name, self._served[name])
 
     def guard(self, standing: Callable[[PeerId], Standing]) -> None:
         self._standing = standing
@@ -95,6 +111,8 @@ class ScopedTransport(Transport):
 
     async def close(self) -> None:
         if not self._is_closed:
+            for protocol, handler in self._handlers.items():
+                self.retire(protocol, handler)
             # The other transport must not keep the handlers alive, because they refer to a whole copy of the model.
             self._is_closed, self._handlers, self._standing = True, {}, None
             for stream in list(self._streams):

@@ -489,6 +489,16 @@ class Daemon:
         )
         await self._ask(request, _REQUEST_TIMEOUT)
 
+    async def unregister(self, protocol: str) -> None:
+        """Undo :meth:`register`. The daemon then refuses the protocol, and no longer lists it to its peers."""
+        request = p2pd_pb2.Request(
+            type=p2pd_pb2.Request.REMOVE_STREAM_HANDLER,
+            removeStreamHandler=p2pd_pb2.RemoveStreamHandlerRequest(
+                addr=Multiaddr(f"/unix{self._listen_path}").to_bytes(), proto=[protocol]
+            ),
+        )
+        await self._ask(request, _REQUEST_TIMEOUT)
+
     async def _accept(self, listener: socket.socket, accept: Accept) -> None:
         with listener:
             while True:

@@ -128,8 +128,9 @@ class HivemindDht(Dht):
 
     def add_keys(self, keys: Iterable[str]) -> None:
         """Let further keys exist."""
-        self._ids |= {key: DHTID.generate(source=key) for key in keys}
-        self._records.add_keys(key.to_bytes() for key in self._ids.values())
+        added = {key: DHTID.generate(source=key) for key in keys if key not in self._ids}
+        self._ids |= added
+        self._records.add_keys(key.to_bytes() for key in added.values())
 
     def set_seeds(self, seeds: Iterable[PeerId]) -> None:
         """Replace the bootstrap peers."""
@@ -328,7 +329,8 @@ class HivemindDht(Dht):
     async def _refresh(self) -> None:
         """Fetch every key that has been read recently."""
         now = time.monotonic()
-        keys = frozenset(key for key, at in self._watched.items() if now - at < _WATCHED_FOR)
+        self._watched = {key: at for key, at in self._watched.items() if now - at < _WATCHED_FOR}
+        keys = frozenset(self._watched)
         ids = [self._ids[key] for key in self._ids if key in keys]
         node = self._node
         if node is not None:

@@ -18,6 +18,8 @@ MAX_EXPIRES = 3600.0
 """The maximum lifetime of a record in seconds."""
 SLACK = 15.0
 """Seconds of clock skew tolerated when checking an expiry time."""
+SWEEP_EVERY = 600.0
+"""Seconds between two removals of the expired records."""
 _WRONG = 8
 """The number of invalid records tolerated in a reply. With more, the rest of the reply is rejected."""
 _AT_A_TIME = 32
@@ -61,13 +63,30 @@ class DhtRecords:
         self._draw = draw
         self._held: dict[bytes, Shelf] = {}
         self._found: dict[bytes, Shelf] = {}
+        self._swept_at = wall()
         self.add_keys(keys)
 
     def add_keys(self, keys: Iterable[bytes]) -> None:
         """Make room for records under these keys, given by their 20-byte ids."""
         for key in keys:
             for shelves in (self._held, self._found):
-                shelves.setdefault(key, Shelf(MAX_SUBKEYS, self._own, self._draw))
+                shelves.setdefault(key, self._new_shelf())
+
+    def _new_shelf(self) -> Shelf:
+        return Shelf(MAX_SUBKEYS, self._own, self._draw)
+
+    def _sweep(self) -> None:
+        """Remove the expired records from time to time. Nothing replaces those of departed peers or earlier phases."""
+        now = self._wall()
+        if abs(now - self._swept_at) < SWEEP_EVERY:  # The clock may have been set back.
+            return
+        self._swept_at = now
+        for shelves in (self._held, self._found):
+            for key, shelf in shelves.items():
+                if len(shelf):
+                    shelves[key] = self._new_shelf()
+                    for peer, value, term in shelf.live(now):
+                        shelves[key].put(peer, value, term, now)
 
     def admits(self, peer: PeerId) -> bool:
         """Return whether the run admits ``peer`` now."""
@@ -75,6 +94,7 @@ class DhtRecords:
 
     def publish(self, key: bytes, value: bytes, expires_in: float) -> float | None:
         """Store our own record, and return its expiry time, or None if other nodes would reject it."""
+        self._sweep()
         stated = self._wall() + min(expires_in, MAX_EXPIRES)
         term = self._term(key, self._own, value, stated)
         if term is None or self._is_ahead(term):
@@ -117,12 +137,12 @@ class DhtRecords:
         Raises:
             PeerMisbehaved: The dictionary is malformed or has too many invalid records.
         """
-        shelf = self._found.get(key)
-        if shelf is None:
+        if key not in self._found:
             return
         checked = wrong = 0
         for peer, value, stated in unpack_dictionary(dictionary):
             name, record = PeerId(peer), unpack(value, bytes)
+            shelf = self._found[key]  # A sweep may have replaced it while other tasks ran.
             if shelf.has(name, record):
                 continue
             is_false = not self._note_pass(name, record)

@@ -41,10 +41,11 @@ from atoll.protocol.libp2p.peers import discovery
 from atoll.protocol.libp2p.peers.diagnosis import Cause
 from atoll.protocol.libp2p.peers.run_handshake import STREAMS, WHICH, Serves
 from atoll.protocol.libp2p.streams import frames
-from atoll.protocol.libp2p.transport import HivemindTransport
+from atoll.protocol.libp2p.transport import KEPT_RETIRED, HivemindTransport
 from atoll.protocol.membership import bandwidth_probe as probe
 from atoll.protocol.membership.bandwidth import Rates
 from atoll.protocol.membership.bandwidth_probe import Prober
+from atoll.protocol.pipeline.network import ScopedTransport
 from atoll.protocol.wire.identity import load_or_create_identity
 from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.transport import PeerId, Stream
@@ -70,6 +71,32 @@ def alive(pid: int) -> bool:
 
 def folders() -> set[Path]:
     return set(Path(tempfile.gettempdir()).iterdir())
+
+
+def test_the_protocols_of_old_phases_are_removed(tmp_path: Path) -> None:
+    async def main() -> None:
+        server = await make(tmp_path, "server")
+        client = await make(tmp_path, "client", [server])
+        try:
+            before = len(server._handlers)
+            replaced = ScopedTransport(server, "kept/")
+            await replaced.serve("echo/1", echo)
+            await ScopedTransport(server, "kept/").serve("echo/1", echo)
+            await replaced.close()
+            for number in range(KEPT_RETIRED + 10):
+                phase = ScopedTransport(server, f"phase/{number}/")
+                await ScopedTransport(phase, "stage/").serve("echo/1", echo)
+                await phase.close()
+            await ScopedTransport(server, "phase/1/stage/").serve("echo/1", echo)
+            assert len(server._handlers) == before + KEPT_RETIRED + 2
+            await until(partial(echoes, client, server, "kept/echo/1"), 10)
+            assert await echoes(client, server, "phase/1/stage/echo/1")
+            with pytest.raises(PeerUnreachable):
+                await client.open(server.peer_id, "phase/0/stage/echo/1", timeout=3)
+        finally:
+            await asyncio.gather(client.close(), server.close())
+
+    asyncio.run(main())
 
 
 def test_frames_of_any_size_travel_in_both_directions(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.libp2p.dht.messages import MAX_SUBKEYS, MAX_VALUE, pack_dictionary, unpack_dictionary
-from atoll.protocol.libp2p.dht.storage import MAX_EXPIRES, DhtRecords
+from atoll.protocol.libp2p.dht.storage import MAX_EXPIRES, SWEEP_EVERY, DhtRecords
 from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.record_bucket import Term
 from atoll.protocol.wire.transport import PeerId
@@ -108,3 +108,14 @@ def test_records_from_the_future_are_passed_over_and_nobody_is_blamed() -> None:
     now[0] += 2 * MAX_EXPIRES
     asyncio.run(ours.take(KEY, dictionary))
     assert len(ours.read(KEY)) == 60
+
+
+def test_expired_records_go_even_if_nothing_is_stored_under_their_key_again() -> None:
+    now, later_key = [NOW], bytes(20)
+    ours = records(now=now)
+    ours.add_keys([later_key])
+    assert ours.keep(KEY, PeerId("gone"), encode("gone"), encode(value("gone")), NOW + 60)
+    now[0] += SWEEP_EVERY
+    assert ours.keep(KEY, PeerId("here"), encode("here"), encode(value("here", now[0])), now[0] + 60)
+    ours.publish(later_key, value("own", now[0]), 60)
+    assert (len(ours._held[KEY]), list(ours.read(KEY))) == (1, ["here"])
