@@ -193,9 +193,11 @@ class Phase:
 
     def holding(self, base: Base) -> Phase | None:
         """Return the phase up to this one whose chain contains a base."""
-        for phase in self.line:
+        phase: Phase | None = self
+        while phase is not None:  # A base is nearly always in one of the newest phases.
             if phase.state == "running" and base.chain in phase.chain_ids:
                 return phase
+            phase = phase.previous
         return None
 
     def followed_by(self, transition: Transition, transition_id: bytes, delegate: str = "") -> Phase:
@@ -337,13 +339,20 @@ def check_change(first: Manifest, settings: Manifest) -> None:
         raise refuse("[data], which selects what is read from the volunteers' private files,")
     if (first.access.admit == "ticket") != (settings.access.admit == "ticket"):
         raise refuse('whether access.admit is "ticket"')
-    if list(map(_chunk_spans, first.chains)) != list(map(_chunk_spans, settings.chains)):
+    if not _has_same_chunks(first, settings):
         raise refuse("the division of the model into chunks, which the low-rank codec and state.layers affect,")
 
 
 def _value(manifest: Manifest, name: str) -> Any:
     table, _, key = name.partition(".")
     return getattr(getattr(manifest, table), key) if key else getattr(manifest, table)
+
+
+def _has_same_chunks(first: Manifest, settings: Manifest) -> bool:
+    """Return whether two manifests divide the model alike. Layouts can differ without that, as in their rank."""
+    if [chain.layout for chain in first.chains] == [chain.layout for chain in settings.chains]:
+        return True  # A peer checks every phase when it starts, and a large model has thousands of chunks.
+    return list(map(_chunk_spans, first.chains)) == list(map(_chunk_spans, settings.chains))
 
 
 def _chunk_spans(chain: Manifest) -> list[list[slice]]:
