@@ -57,6 +57,8 @@ class BatchCheck:
         while True:
             await asyncio.sleep(0.2)
             names, now = peers(), self._transport.now()
+            for peer in self._due.keys() - map(PeerId, names):
+                del self._due[peer], self._pauses[peer]
             due = [peer for peer in map(PeerId, names) if self._due.get(peer, -math.inf) <= now][:ASKED]
             if len(self.hashes) < FEWEST:
                 continue
