@@ -66,7 +66,7 @@ def anchor(
 def delegate(
     address: AddressArgument,
     key: KeyOption,
-    days: Annotated[float, option("--days", "How long the delegation lasts.", "DAYS", min=0.001, max=3650)] = 30.0,
+    days: Annotated[float, option("--days", "How long the delegation lasts.", "DAYS", min=0.001, max=3650)] = 365.0,
     to: Annotated[
         str | None, option("--to", "The peer id of the archive.", "PEER", default="the bootstrap peer in the address")
     ] = None,
@@ -89,7 +89,7 @@ def delegate(
 
     Examples:
 
-      atoll anchor delegate @address --key owner.key --days 30 -o delegation
+      atoll anchor delegate @address --key owner.key --days 90 -o delegation
 
       atoll anchor delegate @address --key owner.key --pause-on-divergence -o delegation
     """

@@ -9,6 +9,7 @@ size. A fragment consists of whole tensors. The functions are pure, because all 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import chain
 from typing import Literal
 
@@ -82,6 +83,14 @@ def make_layout(
     """
     if fragments == 1 and not rank:
         return ChunkLayout(parameters, chunk)
+    return _listed_layout(parameters, chunk, tuple(map(tuple, layers)), fragments, packing, tuple(columns), rank)
+
+
+@lru_cache(maxsize=64)
+def _listed_layout(
+    parameters: int, chunk: int, layers: Layers, fragments: int, packing: Packing, columns: Sequence[int], rank: int
+) -> ChunkLayout:
+    """Return a layout that lists its chunks. All phases of a run share it, as it takes 0.3 MB for 1B parameters."""
     sizes = list(chain.from_iterable(layers))
     if sum(sizes) != parameters:
         raise ValueError(f"layers of {sum(sizes)} elements do not add up to a model of {parameters}")

@@ -29,6 +29,7 @@ from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.vectors import copy_into
 from atoll.protocol.diloco.overlap import Merge, Overlap
 from atoll.protocol.diloco.staleness import HALF, shorten
+from atoll.protocol.rules.counting.lease_accounts import LEASES_HELD
 from atoll.protocol.rules.round_slots import place
 from atoll.protocol.wire.control_messages import Call
 from atoll.protocol.wire.messages import GENESIS, Body, Member
@@ -39,9 +40,6 @@ Floats = NDArray[np.float32]
 LEASED_AHEAD = 4
 """How many intervals between rounds a lease should last. The commit that grants it may take one interval to arrive. The
 lease must then last until the next commit, even if this peer misses a round or the rounds grow longer."""
-LEASES_HELD = 4
-"""The most sample units that a peer may hold, as a multiple of ``round.max_lease``. It collects them over several
-commits. The multiple is above 1 because, with short rounds, a single lease would run out while a fault holds one up."""
 SLOWEST_COPY = 5e7
 """The parameters per second that a healthy trainer copies at least, even into memory that it has not used before."""
 ENDLESS = 10**6

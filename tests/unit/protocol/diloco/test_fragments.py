@@ -335,3 +335,9 @@ def test_a_manifest_without_fragments_is_what_it_was() -> None:
 def test_contradictions_are_refused(changes: dict[str, dict[str, object]], words: str) -> None:
     with pytest.raises(ManifestError, match=words):
         made(**changes)
+
+
+def test_the_phases_of_a_run_share_one_layout():
+    assert make_layout(1024, 256, [[512], [512]], 2, "balanced") is make_layout(
+        1024, 256, [[512], [512]], 2, "balanced"
+    )
