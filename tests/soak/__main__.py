@@ -10,9 +10,15 @@ from collections.abc import Sequence
 from bench.support.options import output
 
 from ..commands import run_command
-from . import failed_rounds, gather, payload, short_lived
+from . import ageing, failed_rounds, gather, payload, short_lived
 
-KINDS = {"gather": gather, "short-lived": short_lived, "failed-rounds": failed_rounds, "payload": payload}
+KINDS = {
+    "gather": gather,
+    "short-lived": short_lived,
+    "failed-rounds": failed_rounds,
+    "payload": payload,
+    "ageing": ageing,
+}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
