@@ -18,6 +18,7 @@ from tests.support import tiny_models
 pytestmark = pytest.mark.real
 ROOT = Path(__file__).parents[2]
 TINY = {
+    "ageing": ("--commits 20 40 --repeats 1 --polls 1", "from bench.ageing import command as bench"),
     "api_hivemind": ("--rounds 2", ""),
     "api_step": ("--parameters 1000 --steps 5", ""),
     "api_trainer": ("--rounds 1 --inner-steps 2", ""),

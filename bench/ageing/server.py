@@ -1,0 +1,151 @@
+"""A real server on a state folder, and what it costs to start it and to use it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import re
+import resource
+import shutil
+import signal
+import tempfile
+import time
+import urllib.request
+from pathlib import Path
+from typing import Any
+
+from atoll.node.monitor.run_client import RunClient
+from atoll.protocol.archive.restore_points import ask_points
+from atoll.protocol.base.errors import AtollError
+from atoll.protocol.wire.address import RunAddress
+
+from ..support.common import descendants
+from .processes import PATIENCE, actors, cpu_of_tree, harness, run_atoll, say, serving_options
+
+Figures = dict[str, float]
+QUIET_SECONDS = 2.0
+QUIET_SHARE = 0.1
+"""A server has settled when it uses less than this share of a core for :data:`QUIET_SECONDS`."""
+POLL_EVERY = 3.0
+"""The seconds between two polls of the page, as in a browser."""
+
+
+class Server:
+    """``atoll host`` without an observer. Its figures cover the bootstrap peer, the monitor and the p2p daemon."""
+
+    def __init__(self, here: Any, state: Path, head: str) -> None:
+        self._here = here
+        self._state = state
+        self._head = head
+        self._host: Any = None
+        self._pid = 0
+        self._address = ""
+
+    def cpu(self) -> float:
+        return cpu_of_tree(self._pid)
+
+    def start(self) -> Figures:
+        """Start the server, and wait until it has settled."""
+        arguments = ["host", "--state", str(self._state), "--json", *serving_options()]
+        self._host = host = harness.Process(self._here, "host", arguments, self._state)
+        host.wait("its address", lambda: host.out.read_text().endswith("\n"), PATIENCE)
+        self._address = json.loads(host.out.read_text())["address"]
+        self._pid = next(pid for pid, command in host.below().items() if "atoll bootstrap" in command)
+        figures = asyncio.run(self._first_answers())
+        self._settle()
+        return figures | {"CPU s until it has settled": self.cpu()}
+
+    async def _first_answers(self) -> Figures:
+        with tempfile.TemporaryDirectory() as scratch:
+            client = await RunClient.open(RunAddress.parse(self._address), Path(scratch), PATIENCE, quiet=True)
+            try:
+                await client.phases(PATIENCE)
+                figures = {"CPU s until the first answer": self.cpu()}
+                while not await self._has_restorable_steps(client):
+                    self._host.wait("its restorable steps", lambda: self._host.code is None)
+                    if time.time() - self._host.began > PATIENCE:
+                        raise SystemExit("the server does not list its restorable steps")
+                    await asyncio.sleep(0.1)
+                return figures | {"CPU s until restore/1 answers": self.cpu()}
+            finally:
+                await client.close()
+
+    async def _has_restorable_steps(self, client: RunClient) -> bool:
+        with contextlib.suppress(AtollError):
+            points = await ask_points(client.transport, client.bootstrap[0])
+            return any(base.head.id.hex() == self._head for base in points.bases)
+        return False
+
+    def _settle(self) -> None:
+        reported = time.monotonic()
+        while time.time() - self._host.began < PATIENCE:
+            before = self.cpu()
+            time.sleep(QUIET_SECONDS)
+            if self.cpu() - before < QUIET_SHARE * QUIET_SECONDS and self._is_page_up():
+                return
+            if time.monotonic() - reported > 30:
+                reported = time.monotonic()
+                say(f"the server is still busy after {self.cpu():.0f} CPU s")
+        raise SystemExit("the server does not settle")
+
+    def stop(self) -> None:
+        self._host.signal(signal.SIGTERM)
+        self._host.ended(harness.START)
+
+    def warnings(self) -> list[str]:
+        return [event["message"] for event in self._host.all("warning")]
+
+    def _get(self, route: str) -> Any:
+        self._host.wait("its page", lambda: self._host.code is None)
+        page = re.findall(r"http://127\.0\.0\.1:\d+", self._host.err.read_text())[-1]
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(page + route, timeout=PATIENCE) as response:
+            return json.load(response)
+
+    def _is_page_up(self) -> bool:
+        with contextlib.suppress(OSError, IndexError):
+            return bool(self._get(actors.PAGE[0]))
+        return False
+
+    def ram(self) -> Figures:
+        pages = [int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in descendants(self._pid)]
+        return {"MB of RAM": sum(pages) * resource.getpagesize() / 1e6}
+
+    def poll(self, polls: int) -> Figures:
+        """Poll the page, with its curves. The cost includes all that the server does between two polls."""
+        before = self.cpu()
+        began = time.monotonic()
+        for number in range(1, polls + 1):
+            for route in actors.PAGE:
+                self._get(route)
+            time.sleep(max(began + number * POLL_EVERY - time.monotonic(), 0))
+        return {"CPU ms of a poll of the page": 1000 * (self.cpu() - before) / polls}
+
+    def status(self) -> Figures:
+        return self._command("status", "--json")
+
+    def export(self) -> Figures:
+        return self._command("export", "--output", self._here.folder / "export", "--force")
+
+    def _command(self, name: str, *options: object) -> Figures:
+        before = self.cpu()
+        ended = run_atoll(self._here, name, self._address, *options)
+        return _shared_cost(f"atoll {name}", ended.cpu_seconds, self.cpu() - before)
+
+    def join(self) -> Figures:
+        """Start a node with an empty folder, and stop it when it has the newest state."""
+        before = self.cpu()
+        state = self._here.folder / "newcomer"
+        arguments = ["node", self._address, "--state", str(state), "--listen", harness.LOOPBACK]
+        node = harness.Process(self._here, "newcomer", [*arguments, "--device", "cpu", "--threads", "1"])
+        node.wait_for("digest", PATIENCE, commit=self._head)
+        figures = _shared_cost("a join", cpu_of_tree(node.pid), self.cpu() - before)
+        node.signal(signal.SIGINT)
+        node.ended(harness.START)
+        shutil.rmtree(state)
+        return figures
+
+
+def _shared_cost(name: str, client: float, server: float) -> Figures:
+    return {f"CPU s of {name}": client + server, f"the server's CPU s of {name}": server}
