@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import multiprocessing
+from collections.abc import Iterator
+from multiprocessing.connection import Connection
+from pathlib import Path
+
 import numpy as np
 from blake3 import blake3
+from numpy.typing import NDArray
 
 from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.codecs import get_codec
@@ -15,7 +21,7 @@ from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.load_balancing import split_parts
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Ed25519Signer
-from atoll.protocol.wire.messages import ChunkEntry, Commit, Member, Seal, Vote, hash_of, vote_bytes
+from atoll.protocol.wire.messages import ChunkEntry, Commit, Member, Seal, Vote, decode, encode, hash_of, vote_bytes
 
 from .new_run import CONTEXT, INNER_STEPS, MEMBERS, UNITS
 
@@ -26,28 +32,49 @@ DOWNLOAD = 12.5e6
 NONCE = bytes(16)
 
 
+def commits_of(manifest_file: Path, initial: GlobalState, count: int) -> Iterator[tuple[Commit, list[bytes]]]:
+    """Yield a chain's commits with their averaged chunks. Another process makes them, while this one stores them."""
+    context = multiprocessing.get_context("spawn")
+    receiver, sender = context.Pipe(duplex=False)
+    maker = context.Process(target=_send_commits, args=(manifest_file, initial.params.copy(), count, sender))
+    maker.start()
+    sender.close()
+    try:
+        for _ in range(count):
+            commit, chunks = receiver.recv()
+            yield decode(commit, Commit), chunks
+    finally:
+        maker.kill()
+        maker.join()
+        receiver.close()
+
+
+def _send_commits(manifest_file: Path, params: NDArray[np.float32], count: int, sender: Connection) -> None:
+    manifest = Manifest.load(manifest_file)
+    chain = Chain(manifest, GlobalState.fresh(manifest.layout, params))
+    for _ in range(count):
+        commit, chunks = chain.extend()
+        sender.send((encode(commit), chunks))
+
+
 class Chain:
     """A run's chain, which :meth:`extend` lengthens by one commit. The averages are noise."""
 
     def __init__(self, manifest: Manifest, initial: GlobalState) -> None:
         self._manifest = manifest
         self._random = np.random.default_rng(1)
-        self.replica = Replica(manifest, manifest.layout, get_codec(manifest.codec.format), initial, manifest.start)
-        self.names: dict[str, str] = {}
-        """The name of everybody who has been a member."""
+        self._replica = Replica(manifest, manifest.layout, get_codec(manifest.codec.format), initial, manifest.start)
         self._signers = [self._newcomer() for _ in range(MEMBERS)]
         self._with_samples: set[str] = set()
         self._parts = split_parts([(True, UPLOAD, DOWNLOAD)] * MEMBERS, manifest.layout.count)
 
     def _newcomer(self) -> Ed25519Signer:
-        signer = Ed25519Signer.from_seed(self._random.bytes(32))
-        self.names[signer.peer_id] = f"volunteer-{len(self.names)}"
-        return signer
+        return Ed25519Signer.from_seed(self._random.bytes(32))
 
     def extend(self) -> tuple[Commit, list[bytes]]:
         """Apply a new commit, and return it with its averaged chunks. The first one only grants leases."""
         manifest = self._manifest
-        parent = self.replica.position
+        parent = self._replica.position
         if parent.head.height % NEWCOMER_EVERY == NEWCOMER_EVERY - 1:
             self._signers[self._random.integers(MEMBERS)] = self._newcomer()
 
@@ -59,13 +86,13 @@ class Chain:
                 chunks.append(self._average(seal, index, part.reducer, contributors))
         entries = [ChunkEntry(hash_chunk(chunk), bitmap(contributors, MEMBERS)) for chunk in chunks]
         clipped = bytes(MEMBERS) if manifest.round.robust else b""
-        state = self.replica.state.digest()
+        state = self._replica.state.digest()
         body = make_body(seal, hash_of(seal), parent, state, entries, manifest, manifest.layout, clipped)
 
         commit_id = hash_of(body)
         voters = self._signers[: votes_needed(seal, manifest)]
         votes = [Vote(number, signer.sign(vote_bytes(commit_id))) for number, signer in enumerate(voters)]
-        self.replica.apply(body, commit_id, chunks)
+        self._replica.apply(body, commit_id, chunks)
         self._with_samples = {member.peer for member in seal.members}
         return Commit(body, votes), chunks
 
@@ -76,7 +103,7 @@ class Chain:
 
     def _seal(self) -> Seal:
         manifest = self._manifest
-        head = self.replica.position.head
+        head = self._replica.position.head
         members = [self._member(signer.peer_id) for signer in self._signers]
         is_for_leases = not self._with_samples
         parts = [] if is_for_leases else self._parts
@@ -91,7 +118,7 @@ class Chain:
         mean = 1e-3 * self._random.standard_normal(manifest.layout.size(index), np.float32)
         weight = manifest.merging.total(seal.members, contributors)
         clipped = bytes(len(contributors)) if manifest.round.robust else None
-        chunk = pack(index, bitmap(contributors, MEMBERS), weight, self.replica.averages.encode(mean), None, clipped)
+        chunk = pack(index, bitmap(contributors, MEMBERS), weight, self._replica.averages.encode(mean), None, clipped)
         if not manifest.round.is_checked:
             return chunk
         chunk = bytes([chunk[0] + ATTESTED]) + chunk[1:]

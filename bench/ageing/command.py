@@ -1,7 +1,7 @@
 """Compares a server whose run has 3,000 commits with one whose run has 30,000.
 
 Both histories are valid and signed. They have 32 members, and a new identity in every tenth commit. The manifest is
-that of a new hosted run with a tiny model, except that its epoch is 100 times as long as the longer history.
+that of a new hosted run with a tiny model, and its epoch is 100 times as long as the longer history.
 
 A real server starts once on each history, and may tidy it. On later starts, its RAM and the CPU time until its first
 answer, of a poll of the page, of `atoll status`, of `atoll export` and of a newcomer's join may be 1.25 times as much

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from .chain import Chain
+from .chain import commits_of
 from .downloads import Downloads
 from .new_run import prepare
 from .processes import say
@@ -48,15 +48,14 @@ def _make(here: Any, folder: Path, lengths: Sequence[int], settings: Sequence[st
     heads = []
     began = reported = time.monotonic()
     with contextlib.closing(ServerFolder(state, manifest, longer)) as server:
-        chain = Chain(manifest, server.store.history.initial())
-        for height in range(1, longer + 1):
-            commit, chunks = chain.extend()
-            server.add(commit, chunks, chain.replica)
+        for commit, chunks in commits_of(state / "run.toml", server.replica.state, longer):
+            height = commit.body.height
+            server.add(commit, chunks)
             for counter in downloads[len(heads) :]:
                 counter.add(commit.body)
             if height in lengths:
-                server.flush(chain.replica, chain.names)
-                heads.append(chain.replica.position.head.id.hex())
+                server.flush()
+                heads.append(server.replica.position.head.id.hex())
             if height == shorter:
                 shutil.copytree(state, state_folder(folder, shorter))
             if time.monotonic() - reported > REPORT_EVERY:

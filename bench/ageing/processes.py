@@ -14,7 +14,6 @@ from ..support.common import descendants
 # These helpers are shared with the tests, which are not type-checked.
 harness: Any = import_module("tests.real.harness")
 driver: Any = import_module("tests.releases.driver")
-actors: Any = import_module("tests.soak.ageing.actors")
 
 PATIENCE = 3600.0
 """The seconds for any one thing. A server of protocol 6 needs many minutes for some."""
@@ -30,12 +29,6 @@ class Ended(NamedTuple):
 
 def say(message: str) -> None:
     print(f"{time.strftime('%H:%M:%S')} {message}", file=sys.stderr, flush=True)
-
-
-def serving_options() -> list[str]:
-    """Return options with which ``atoll host`` uses free ports of this machine."""
-    listen = driver.free_address()
-    return ["--public-name", listen, "--listen", listen, "--http", "127.0.0.1:0", "--no-observer"]
 
 
 def run_atoll(here: Any, *arguments: object) -> Ended:

@@ -21,12 +21,13 @@ from atoll.protocol.base.errors import AtollError
 from atoll.protocol.wire.address import RunAddress
 
 from ..support.common import descendants
-from .processes import PATIENCE, actors, cpu_of_tree, harness, run_atoll, say, serving_options
+from .processes import PATIENCE, cpu_of_tree, harness, run_atoll, say
 
 Figures = dict[str, float]
 QUIET_SECONDS = 2.0
 QUIET_SHARE = 0.1
 """A server has settled when it uses less than this share of a core for :data:`QUIET_SECONDS`."""
+PAGE = ("/api/run?offset=0&limit=50", "/api/curve", "/api/metrics")
 POLL_EVERY = 3.0
 """The seconds between two polls of the page, as in a browser."""
 
@@ -47,7 +48,7 @@ class Server:
 
     def start(self) -> Figures:
         """Start the server, and wait until it has settled."""
-        arguments = ["host", "--state", str(self._state), "--json", *serving_options()]
+        arguments = ["host", "--state", str(self._state), "--json"]
         self._host = host = harness.Process(self._here, "host", arguments, self._state)
         host.wait("its address", lambda: host.out.read_text().endswith("\n"), PATIENCE)
         self._address = json.loads(host.out.read_text())["address"]
@@ -105,7 +106,7 @@ class Server:
 
     def _is_page_up(self) -> bool:
         with contextlib.suppress(OSError, IndexError):
-            return bool(self._get(actors.PAGE[0]))
+            return bool(self._get(PAGE[0]))
         return False
 
     def ram(self) -> Figures:
@@ -117,7 +118,7 @@ class Server:
         before = self.cpu()
         began = time.monotonic()
         for number in range(1, polls + 1):
-            for route in actors.PAGE:
+            for route in PAGE:
                 self._get(route)
             time.sleep(max(began + number * POLL_EVERY - time.monotonic(), 0))
         return {"CPU ms of a poll of the page": 1000 * (self.cpu() - before) / polls}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
@@ -15,6 +14,7 @@ from atoll.protocol.archive.quota import RunQuota
 from atoll.protocol.archive.restore_points import Segment
 from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.base.disk import FolderDisk
+from atoll.protocol.codecs import get_codec
 from atoll.protocol.membership.names import NameBook
 from atoll.protocol.rules.counting.budget import has_passed
 from atoll.protocol.rules.counting.work import credited
@@ -45,20 +45,24 @@ class ServerFolder:
         for disk in (store_disk, history_disk):
             disk.hurry(math.inf)  # This skips fsync.
         quota = RunQuota(BUDGET)
-        self.store = ArchiveStore(store_disk, history_disk, manifest, BUDGET, _fail, quota)
-        quota.histories[manifest.run_id] = self.store.history
+        self._store = ArchiveStore(store_disk, history_disk, manifest, BUDGET, _fail, quota)
+        quota.histories[manifest.run_id] = self._store.history
         quota.line = [Segment(manifest, None)]
+        codec = get_codec(manifest.codec.format)
+        self.replica = Replica(manifest, manifest.layout, codec, self._store.history.initial(), manifest.start)
         self._monitor = History.open(path, manifest.run_id.hex(), _fail)
         self._rows: list[CommitRow] = []
         self._tokens = Counter[str]()
         self._rounds = Counter[str]()
 
-    def add(self, commit: Commit, chunks: list[bytes], replica: Replica) -> None:
-        """Store a commit, which ``replica`` has just applied."""
-        self.store.append(commit, chunks)
+    def add(self, commit: Commit, chunks: list[bytes]) -> None:
+        """Apply and store the next commit."""
+        replica = self.replica
+        replica.apply(commit.body, hash_of(commit.body), chunks)
+        self._store.append(commit, chunks)
         if has_passed(commit.body, self._manifest.state.checkpoint_every, self._manifest):
-            self.store.save_checkpoint(replica.position, replica.state)
-            self.store.tidy(replica.position.head)
+            self._store.save_checkpoint(replica.position, replica.state)
+            self._store.tidy(replica.position.head)
         row = self._row(commit.body)
         self._tokens.update(row.members)
         self._rounds.update(peer for peer, tokens in row.members.items() if tokens)
@@ -91,18 +95,20 @@ class ServerFolder:
             self._monitor.set_loss(True, row.outer_step, loss + 0.1)
         self._rows = []
 
-    def flush(self, replica: Replica, names: Mapping[str, str]) -> None:
+    def flush(self) -> None:
         """Bring all files up to date, so that the folder can be copied."""
         self._store_rows()
+        names = {peer: f"volunteer-{number}" for number, peer in enumerate(self._tokens)}
         self._monitor.name_contributors(names.items())
         self._monitor.flush()
         NameBook(self._path).add(names)
-        head = replica.position.head
+        position = self.replica.position
+        head = position.head
         counts = {peer: (tokens, self._rounds[peer]) for peer, tokens in self._tokens.most_common() if tokens}
-        tally = Tally(Place.of(self._manifest.run_id, head), head.outer_step, replica.position.tokens, counts)
+        tally = Tally(Place.of(self._manifest.run_id, head), head.outer_step, position.tokens, counts)
         (self._path / CREDITS_FILE).write_bytes(msgspec.json.encode({0: tally}))
 
     def close(self) -> None:
         self._monitor.close()
-        self.store.close()
-        self.store.history.disk.close()
+        self._store.close()
+        self._store.history.disk.close()
