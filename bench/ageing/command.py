@@ -9,25 +9,23 @@ for the longer history. A command's CPU time includes the server's. `atoll verif
 progress. In the last tenth of the longer history, members may download 1.3 times the files that they need, and all must
 have a range. A file holds 200 commits of one member's samples, and a member keeps its last two files.
 
-The exit code is 1 if a target is missed. Requires Linux.
+The two servers take turns, because the speed of a shared machine drifts. The exit code is 1 if a target is missed.
+Requires Linux.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import re
-import statistics
 import tempfile
-import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from ..support.common import end_on_sigterm, machine
 from ..support.options import at_least, output
+from .comparison import compare
 from .histories import provide, state_folder
-from .processes import harness, run_atoll, say
+from .processes import harness
 from .server import Figures, Server
 
 MAX_RATIO = 1.25
@@ -61,43 +59,6 @@ def parse() -> argparse.Namespace:
     return options
 
 
-def medians(repeats: Sequence[Figures]) -> Figures:
-    return {name: statistics.median(figures[name] for figures in repeats) for name in repeats[0]}
-
-
-def measure(server: Server, options: argparse.Namespace, warnings: set[str]) -> Figures:
-    """Start the server several times, and use it after the last start."""
-    say("the first start")
-    figures = {f"first start: {name}": value for name, value in server.start().items()}
-    starts = []
-    for _ in range(options.repeats):
-        warnings.update(server.warnings())
-        server.stop()
-        say("a later start")
-        starts.append(server.start())
-    figures |= medians(starts)
-    say("the page")
-    figures |= server.poll(options.polls)
-    for use in (server.status, server.export, server.join):
-        say(use.__name__)
-        figures |= medians([use() for _ in range(options.repeats)])
-    figures |= server.ram()
-    warnings.update(server.warnings())
-    server.stop()
-    return figures
-
-
-def verify(here: Any, state: Path) -> Figures:
-    say("verify")
-    began = time.monotonic()
-    ended = run_atoll(here, "verify", state, "--complete")
-    return {
-        "CPU s of atoll verify": ended.cpu_seconds,
-        "s of atoll verify": time.monotonic() - began,
-        "lines of progress": len(re.findall(r"\d of \d", ended.errors)),
-    }
-
-
 def missed_targets(shorter: Figures, longer: Figures) -> list[str]:
     missed = [name for name in FLAT if name in longer and longer[name] > MAX_RATIO * shorter[name]]
     missed += [name for name, limit in LIMITS.items() if longer[name] > limit]
@@ -129,14 +90,13 @@ def main() -> int:
         folder = (options.folder or Path(scratch, "histories")).resolve()
         record = provide(here, folder, options.commits, options.set)
         shorter, longer = columns = record.pop("leases")
-        for commits, head, figures in zip(options.commits, record.pop("heads"), columns, strict=True):
-            if options.only_leases:
-                break
-            say(f"the server with {commits:,} commits")
-            state = state_folder(folder, commits)
-            figures.update(measure(Server(here, state, head), options, warnings))
-            if figures is shorter or options.verify_all:
-                figures.update(verify(here, state))
+        heads = record.pop("heads")
+        if not options.only_leases:
+            states = [state_folder(folder, commits) for commits in options.commits]
+            servers = [Server(here, state, head) for state, head in zip(states, heads, strict=True)]
+            for figures, measured in zip(columns, compare(here, servers, options), strict=True):
+                figures.update(measured)
+            warnings = servers[0].warnings | servers[1].warnings
 
     missed = missed_targets(shorter, longer)
     print(f"protocol {record['protocol']}; the histories were made in {record['seconds']:.0f} s")

@@ -16,20 +16,19 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.monitor.run_client import RunClient
+from atoll.protocol.archive.history import HISTORY_FOLDER
 from atoll.protocol.archive.restore_points import ask_points
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.wire.address import RunAddress
 
 from ..support.common import descendants
-from .processes import PATIENCE, cpu_of_tree, harness, run_atoll, say
+from .processes import PATIENCE, cpu_of_tree, driver, harness, run_atoll, say
 
 Figures = dict[str, float]
 QUIET_SECONDS = 2.0
 QUIET_SHARE = 0.1
 """A server has settled when it uses less than this share of a core for :data:`QUIET_SECONDS`."""
 PAGE = ("/api/run?offset=0&limit=50", "/api/curve", "/api/metrics")
-POLL_EVERY = 3.0
-"""The seconds between two polls of the page, as in a browser."""
 
 
 class Server:
@@ -37,25 +36,29 @@ class Server:
 
     def __init__(self, here: Any, state: Path, head: str) -> None:
         self._here = here
-        self._state = state
+        self.state = state
         self._head = head
         self._host: Any = None
         self._pid = 0
         self._address = ""
+        self._listen = driver.free_address()
+        self.warnings: set[str] = set()
 
     def cpu(self) -> float:
         return cpu_of_tree(self._pid)
 
+    def restart(self) -> Figures:
+        self.stop()
+        return self.start() | self.settle()
+
     def start(self) -> Figures:
-        """Start the server, and wait until it has settled."""
-        arguments = ["host", "--state", str(self._state), "--json"]
-        self._host = host = harness.Process(self._here, "host", arguments, self._state)
+        """Start the server, and wait until it answers."""
+        arguments = ["host", "--state", str(self.state), "--listen", self._listen, "--public-name", self._listen]
+        self._host = host = harness.Process(self._here, self.state.name, [*arguments, "--json"], self.state)
         host.wait("its address", lambda: host.out.read_text().endswith("\n"), PATIENCE)
         self._address = json.loads(host.out.read_text())["address"]
         self._pid = next(pid for pid, command in host.below().items() if "atoll bootstrap" in command)
-        figures = asyncio.run(self._first_answers())
-        self._settle()
-        return figures | {"CPU s until it has settled": self.cpu()}
+        return asyncio.run(self._first_answers())
 
     async def _first_answers(self) -> Figures:
         with tempfile.TemporaryDirectory() as scratch:
@@ -78,13 +81,14 @@ class Server:
             return any(base.head.id.hex() == self._head for base in points.bases)
         return False
 
-    def _settle(self) -> None:
+    def settle(self) -> Figures:
         reported = time.monotonic()
         while time.time() - self._host.began < PATIENCE:
             before = self.cpu()
             time.sleep(QUIET_SECONDS)
             if self.cpu() - before < QUIET_SHARE * QUIET_SECONDS and self._is_page_up():
-                return
+                files = sum(1 for _ in (self.state / HISTORY_FOLDER / "lineage").iterdir())
+                return {"CPU s until it has settled": self.cpu(), "files in history/lineage": files}
             if time.monotonic() - reported > 30:
                 reported = time.monotonic()
                 say(f"the server is still busy after {self.cpu():.0f} CPU s")
@@ -93,9 +97,7 @@ class Server:
     def stop(self) -> None:
         self._host.signal(signal.SIGTERM)
         self._host.ended(harness.START)
-
-    def warnings(self) -> list[str]:
-        return [event["message"] for event in self._host.all("warning")]
+        self.warnings.update(event["message"] for event in self._host.all("warning"))
 
     def _get(self, route: str) -> Any:
         self._host.wait("its page", lambda: self._host.code is None)
@@ -113,15 +115,10 @@ class Server:
         pages = [int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in descendants(self._pid)]
         return {"MB of RAM": sum(pages) * resource.getpagesize() / 1e6}
 
-    def poll(self, polls: int) -> Figures:
-        """Poll the page, with its curves. The cost includes all that the server does between two polls."""
-        before = self.cpu()
-        began = time.monotonic()
-        for number in range(1, polls + 1):
-            for route in PAGE:
-                self._get(route)
-            time.sleep(max(began + number * POLL_EVERY - time.monotonic(), 0))
-        return {"CPU ms of a poll of the page": 1000 * (self.cpu() - before) / polls}
+    def poll(self) -> None:
+        """Fetch the page's data with its curves."""
+        for route in PAGE:
+            self._get(route)
 
     def status(self) -> Figures:
         return self._command("status", "--json")
