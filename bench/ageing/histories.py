@@ -45,7 +45,7 @@ def _make(here: Any, folder: Path, lengths: Sequence[int], settings: Sequence[st
     say("planning the run")
     manifest = prepare(here, state, longer, settings)
     downloads = [Downloads(commits) for commits in lengths]
-    heads = []
+    heads: list[str] = []
     began = reported = time.monotonic()
     with contextlib.closing(ServerFolder(state, manifest, longer)) as server:
         for commit, chunks in commits_of(state / "run.toml", server.replica.state, longer):
