@@ -13,7 +13,7 @@ only integers.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from atoll.protocol.base.errors import PeerMisbehaved
@@ -104,8 +104,7 @@ def allot(
         spans = [table.lease_from_end(count)] if is_adjacent else table.lease(tags[index], count)
         leases += [Lease(index, span) for span in spans]
     if epoch_size:
-        for index in wants:
-            table.look_ahead(tags[index], is_sparing=accounts is not None)
+        table.look_ahead([tags[index] for index in wants], is_sparing=accounts is not None)
 
     leased = before.leased + sum(lease.span.count for lease in leases)
     if accounts is not None:
@@ -181,16 +180,26 @@ class _AllotmentTable:
             count -= taken
         return spans
 
-    def look_ahead(self, tag: bytes, *, is_sparing: bool) -> None:
-        """Give a peer the ranges that it would otherwise take later, so that it can download them in time.
+    def look_ahead(self, tags: Iterable[bytes], *, is_sparing: bool) -> None:
+        """Give peers the ranges that they would otherwise take later, so that they can download them in time.
 
-        With ``is_sparing``, it takes none while its own units last for about :data:`MEMORY` commits. It may well leave
-        before it needs them, and each further range costs somebody a file.
+        With ``is_sparing``, a peer takes none while its own units last for about :data:`MEMORY` commits. It may well
+        leave before it needs them, and each further range costs somebody a file.
         """
-        holder = self._holders[tag]
         epochs = self._open_epochs()
-        if self._has_room(holder) and self._is_running_out(epochs):
-            self._open_epoch(holder)
+        is_running_out = self._is_running_out(epochs)
+        for tag in tags:
+            holder = self._holders[tag]
+            is_opening = is_running_out and self._has_room(holder)
+            if is_opening:
+                self._open_epoch(holder)
+            self._even_out(holder, epochs, is_sparing)
+            if is_opening:  # Moving units between peers changes neither of these.
+                epochs = self._open_epochs()
+                is_running_out = self._is_running_out(epochs)
+
+    def _even_out(self, holder: _Holder, epochs: list[int], is_sparing: bool) -> None:
+        """In each epoch, let a peer take units from the slowest if that one would finish much later."""
         units_so_far = 0
         for epoch in epochs:
             units_so_far += self._units_of(holder, epoch)

@@ -338,6 +338,5 @@ def test_contradictions_are_refused(changes: dict[str, dict[str, object]], words
 
 
 def test_the_phases_of_a_run_share_one_layout():
-    assert make_layout(1024, 256, [[512], [512]], 2, "balanced") is make_layout(
-        1024, 256, [[512], [512]], 2, "balanced"
-    )
+    first, second = (make_layout(1024, 256, [[512], [512]], 2, "balanced") for _ in range(2))
+    assert first is second
