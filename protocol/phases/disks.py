@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 from abc import ABC, abstractmethod
 from pathlib import Path, PurePosixPath
@@ -45,3 +46,6 @@ class FolderDisks(Disks):
 
     def remove(self, name: str) -> None:
         shutil.rmtree(self._path / name, ignore_errors=True)
+        with contextlib.suppress(OSError):  # A parent that holds anything else stays.
+            for parent in PurePosixPath(name).parents[:-1]:
+                (self._path / parent).rmdir()

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from functools import partial
 
 from atoll.protocol.base.aio import Wakeup
@@ -138,6 +138,8 @@ class PhaseFollower:
                     await self._until_superseded(self._idle(phase, on_idle))
                 if not self.is_superseded:
                     break
+            if not self._is_stopping:
+                await self._tidy(promised=())  # The run is over, and this peer will offer nothing any more.
             return self.phase
         finally:
             for handover in self._handovers:
@@ -167,8 +169,22 @@ class PhaseFollower:
     def _has_base(self, chain: Manifest) -> bool:
         return bool(self._handovers) and self._handovers[chain.index].bases.has(bytes.fromhex(chain.state.theta0))
 
+    async def _tidy(self, promised: Collection[bytes]) -> None:
+        """Remove the old stores and bases of all stages, unless this peer holds no newer state yet."""
+        held = zip(self._handovers, self.phase.bases, strict=False)  # The first phase has no bases.
+        if any(handover.bases.has(base.digest) for handover, base in held):
+            for handover in self._handovers:
+                await handover.tidy(self.phase, promised)
+
+    async def _tidy_after_promises(self) -> None:
+        """Remove what only a promise has kept. The next transition may be weeks away."""
+        if self._offers.promised():
+            await self._offers.outlast_promises()
+            await self._tidy(self._offers.promised())
+
     async def _until_superseded(self, work: Awaitable[None]) -> None:
         task = self._task = asyncio.ensure_future(work)
+        tidying = asyncio.ensure_future(self._tidy_after_promises())
         change = asyncio.ensure_future(self.gossip.changed(self.phase))
         try:
             await asyncio.wait([task, change], return_when=asyncio.FIRST_COMPLETED)
@@ -188,7 +204,8 @@ class PhaseFollower:
         finally:
             task.cancel()
             change.cancel()
-            await asyncio.gather(task, change, return_exceptions=True)
+            tidying.cancel()
+            await asyncio.gather(task, change, tidying, return_exceptions=True)
 
     async def _run_chains(self, phase: Phase, run_phase: Callable[[Phase, Transport], Awaitable[None]]) -> None:
         transport = ScopedTransport(self._transport, phase_prefix(phase.manifest))
@@ -208,6 +225,7 @@ class PhaseFollower:
                 return
             if self._is_archive or len(phase.bases) == 1:
                 await asyncio.gather(*(handover.obtain(phase) for handover in self._handovers))
+            await self._tidy(self._offers.promised())
             await showing
         finally:
             showing.cancel()
@@ -240,7 +258,8 @@ class PhaseFollower:
             return partial(self._initial, chain)
         store.start, handover = chain.start, self._handovers[chain.index]
         await handover.obtain(self.phase)
-        await handover.begin(self.phase, store, self._offers.promised())
+        await handover.begin(self.phase, store)
+        await self._tidy(self._offers.promised())
         return partial(handover.bases.read, chain.bases[chain.index].digest, store)
 
     async def base(self, index: int = 0) -> GlobalState:

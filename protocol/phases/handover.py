@@ -214,10 +214,9 @@ class Handover:
 
     # --- starting the new chain
 
-    async def begin(self, phase: Phase, store: Store, promised: Collection[bytes] = ()) -> None:
-        """Prepare the store of the chain in ``phase``, once the base is here. The ``promised`` chains are kept."""
+    async def begin(self, phase: Phase, store: Store) -> None:
+        """Prepare the store of the chain in ``phase``, once the base is here."""
         await self._try(partial(self._carry_over, phase, store))
-        await self._try(partial(self._tidy, phase, list(self._log.known.values()), promised))
 
     def _carry_over(self, phase: Phase, store: Store) -> None:
         """Move the residual and the uncommitted progress that were saved at the base into the new store."""
@@ -234,8 +233,16 @@ class Handover:
             store.save_progress(NO_DIGEST, *progress)
         old.forget_progress()
 
+    # --- removing old phases
+
+    async def tidy(self, phase: Phase, promised: Collection[bytes]) -> None:
+        """Remove the stores and bases that ``phase`` does not need, except those of the ``promised`` chains.
+
+        Those of the previous running phase stay, because a rival transition may need them.
+        """
+        await self._try(partial(self._tidy, phase, list(self._log.known.values()), promised))
+
     def _tidy(self, phase: Phase, known: Sequence[Phase], promised: Collection[bytes]) -> None:
-        """Remove older stores and bases. Those of the previous phase stay, because a rival transition may need them."""
         newer = [other for other in known if other.number >= phase.number]
         running = [other for other in phase.line if other.state == "running"]
         kept = {*newer, *running[-2:], *(other.holding(other.bases[self._index]) for other in newer)}

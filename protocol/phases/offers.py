@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from itertools import pairwise
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -40,6 +40,12 @@ class _Offers(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
     bases: Annotated[list[Base], msgspec.Meta(max_length=MAX_OFFERS + 2)]
 
 
+class _Promise(NamedTuple):
+    until: float
+    transition: int
+    """The number of the transition for which the states were offered."""
+
+
 class OfferServer:
     """Offers the states that this peer can rebuild, in the chains that it runs and in those that it has just left.
 
@@ -53,7 +59,7 @@ class OfferServer:
         self._transport, self._log, self._has_base = transport, log, has_base
         self._peers: dict[bytes, Peer] = {}
         self._left: dict[bytes, list[Base]] = {}
-        self._promised_until: dict[bytes, float] = {}
+        self._promises: dict[bytes, _Promise] = {}
         self._reading = asyncio.Lock()
 
     async def start(self) -> None:
@@ -78,7 +84,16 @@ class OfferServer:
         running = [phase for phase in self._log.phases if phase.state == "running"]
         kept = _recent_chains(running)
         self._left = {run_id: bases for run_id, bases in self._left.items() if run_id in kept}
-        return {chain for chain, until in self._promised_until.items() if self._transport.now() < until}
+        self._promises = {chain: promise for chain, promise in self._promises.items() if self._is_binding(promise)}
+        return set(self._promises)
+
+    def _is_binding(self, promise: _Promise) -> bool:
+        # A transition loses against one with a higher number, so quick changes end the promises before them.
+        return self._transport.now() < promise.until and self._log.newest.number <= promise.transition
+
+    async def outlast_promises(self) -> None:
+        """Wait until the promises that were made so far have ended."""
+        await asyncio.sleep(PROMISE)
 
     async def offers(self, run_id: bytes) -> list[Base]:
         """Return the states of a chain that this peer can rebuild, and keep them for :data:`PROMISE` seconds."""
@@ -92,7 +107,7 @@ class OfferServer:
         kept = _recent_chains(running) | {base.chain for base in self._log.newest.bases}
         if run_id not in kept:
             return [] if chain.phase else [_start_of(chain)]
-        self._promised_until[run_id] = until
+        self._promises[run_id] = _Promise(until, self._log.newest.number + 1)
 
         bases = self._left.get(run_id, [])
         peer = self._peers.get(run_id)
