@@ -178,6 +178,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         from atoll.protocol.watch.credit_keeper import CreditKeeper
         from atoll.protocol.watch.proof_keeper import ProofKeeper
 
+        from .disk_watch import DiskWatch
         from .roles import Roles
         from .run_archive import running
 
@@ -238,6 +239,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         _tell(options, address, signer, watch.url, phases.newest.manifest)
         for line in () if options.as_json else roles.notes:
             _say(line)
+        disk = DiskWatch(gossip, run.folder, None if options.archive is None else options.archive.budget, warn)
         watching = watch.running(
             transport,
             signer,
@@ -249,6 +251,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             phases=phases,
             restorable=roles.restorable,
             has_changed_data=lambda: later.watch.has_changed(phases.newest.manifest.data),
+            disk_forecast=lambda: disk.forecast,
         )
         await stack.enter_async_context(watching)
         if _only_here(transport.addresses()) and not _only_here(list(options.listen)):
@@ -270,6 +273,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
                 "publish the new one",
             )
         duties: list[Awaitable[object]] = [serving, _progress(transport, log), later.watch.run(), stop.wait()]
+        duties.append(disk.run())
         duties += [_follow_address(gossip, own, address, options, log), _report_lost(transport, phases, own, log)]
         if options.relay_rate is not None:
             from .relay import Relay

@@ -25,8 +25,11 @@ from atoll.node.models.files import looking_in
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.run_client import print_warning
 from atoll.node.organiser.drafts.summaries import Notes
+from atoll.node.planning.server import ServerPlan, model_files
 from atoll.node.runtime.checkpoint_command import split_command
 from atoll.node.sizing.shape import ModelShape
+from atoll.protocol.archive.disk_needs import RunSize, bytes_in
+from atoll.protocol.archive.history import BUDGET
 from atoll.protocol.archive.quota import SERIES, checkpoints_within
 from atoll.protocol.base import units
 from atoll.protocol.base.child_process import command
@@ -38,6 +41,7 @@ from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.base.state_folder import StateFolder, state_home
 from atoll.protocol.libp2p.streams.rate_options import read_caps, read_relay_rate
 from atoll.protocol.membership.names import NameBook
+from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
@@ -47,7 +51,7 @@ from atoll.protocol.watch.options import EVERYWHERE, WatchOptions, parse_endpoin
 from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.watch.recruiting import LIMITS, Recruiting, install_command
 from atoll.protocol.wire.address import Multiaddr, RunAddress, announce_addresses, listen_addresses, read_address
-from atoll.protocol.wire.identity import load_identity, open_identity
+from atoll.protocol.wire.identity import Ed25519Signer, load_identity, open_identity
 
 from .data import reporting
 from .manifest_output import print_notes
@@ -104,7 +108,9 @@ class Host:
             key = self._owners_key(manifest)
             if key is not None and not self._options.get("peer") and "delegation" not in self._options:
                 folder.delegate(manifest, key, str(public))
-            summary = Summary(folder, manifest, public, key, self._options, self._why_no_observer(manifest))
+            newest = PhaseLog.read(folder.path, manifest, Ed25519Signer.generate()).newest
+            server = self._server_plan(RunSize.from_manifest(newest.manifest))
+            summary = Summary(folder, manifest, public, key, self._options, self._why_no_observer(manifest), server)
             if "service" in self._given:
                 return self._write_service(summary)
         if is_new and "torch" in sys.modules:  # Signing has loaded the model, and the server must not keep its memory.
@@ -208,18 +214,53 @@ class Host:
     def _recruiting(self) -> Recruiting:
         return Recruiting(**{name: self._options.get(name) for name in LIMITS})
 
-    def _check_machine(self, shape: ModelShape, stages: int) -> None:
-        """Check the disk, and choose the settings that depend on the size of the model."""
-        memory = self._settings.observer_memory = needs.observer_memory(shape)
-        has_observer = self._options.get("observer", memory <= available_memory())
-        spare = needs.spare_disk(shape, self._folder.path, has_observer=has_observer, stages=stages)
+    def _check_machine(self, manifest: Manifest) -> None:
+        """Check the disk for a signed run, and choose the settings that depend on its size."""
+        self._note_model(
+            ModelShape.from_manifest(manifest), manifest.stages.count, needs.has_pretrained_model(manifest)
+        )
+        self._fit_archive(RunSize.from_manifest(manifest))
+
+    def _note_model(self, shape: ModelShape, stages: int, is_pretrained: bool) -> None:
+        settings = self._settings
+        settings.observer_memory = needs.observer_memory(shape)
+        settings.model_files, settings.observer_files = model_files(shape, stages, is_pretrained=is_pretrained)
+
+    def _server_plan(self, run: RunSize) -> ServerPlan:
+        settings, options = self._settings, self._settings.options | self._options
+        # An export for --on-checkpoint is made from a copy of the weights, both in float32.
+        exports = 8 * run.parameters if options.get("on_checkpoint") else 0
+        return ServerPlan(
+            run,
+            units.parse_size(options["archive_size"], "--archive-size") if "archive_size" in options else BUDGET,
+            model_files=max(settings.model_files, bytes_in([self._folder.files])),
+            observer_files=settings.observer_files + exports,
+            data_files=bytes_in([self._folder.uploads]),
+        )
+
+    def _spare_disk(self, run: RunSize) -> int:
+        """Return the bytes that the archive can have. Raises :class:`ResourceError` if the disk is too small."""
+        server, folder = self._server_plan(run), self._folder.path
+        has_observer = self._options.get("observer", self._settings.observer_memory <= available_memory())
+        spare = needs.spare_disk(server, folder, has_observer=has_observer)
         if spare < 0 and not self._options.get("skip_check"):
-            raise needs.disk_error(spare, self._folder.path)
-        size = needs.archive_size(spare, shape.trained)
-        self._settings.options["archive_size"] = size
-        count = checkpoints_within(units.parse_size(size, "--archive-size"), 8 * shape.trained)
-        if count < SERIES and "archive_size" not in self._options:
-            print_warning(f"this disk has room for only {count} of the {SERIES} old states that a rewind should have")
+            raise needs.disk_error(server, folder, has_observer=has_observer)
+        return spare
+
+    def _fit_archive(self, run: RunSize) -> None:
+        """Check the disk, and choose the default of ``--archive-size``."""
+        spare = self._spare_disk(run)
+        self._settings.options["archive_size"] = needs.archive_size(spare, run.parameters)
+        size = self._server_plan(run).archive_size
+        count = checkpoints_within(size, run.checkpoint_bytes)
+        if "archive_size" not in self._options:
+            if count < SERIES:
+                print_warning(
+                    f"this disk has room for only {count} of the {SERIES} old states that a rewind should have"
+                )
+        elif size > spare:
+            room = units.human_bytes(max(spare, 0))
+            print_warning(f"this disk has room for an --archive-size of only {room}; lower it, or free some space")
 
     def _why_no_observer(self, manifest: Manifest) -> str:
         wanted, needed, free = self._options.get("observer"), self._settings.observer_memory, available_memory()
@@ -242,8 +283,7 @@ class Host:
         if "manifest" in given:
             source = Path(given["manifest"])
             with looking_in(files_beside(source)):
-                signed = load_signed(source)
-                self._check_machine(ModelShape.from_manifest(signed), signed.stages.count)
+                self._check_machine(load_signed(source))
             folder.copy_manifest(source)
         elif "join" in given:
             self._join(public)
@@ -273,7 +313,7 @@ class Host:
 
         def on_manifest(manifest: Manifest) -> None:
             with looking_in(self._folder.files):
-                self._check_machine(ModelShape.from_manifest(manifest), manifest.stages.count)
+                self._check_machine(manifest)
 
         address, listen = RunAddress.parse(read_address(self._given["join"])), listen_addresses(self._options["listen"])
         is_tested = not self._options.get("skip_check") and Multiaddr.parse(listen[0], listen=True).port == public.port
@@ -307,12 +347,18 @@ class Host:
         options = PlanOptions.read(values).with_tokenizer()
         full = resolved(options.given)
         shape = planned_shape(full, parameters=None) if full.model.model else given_settings.shape(full, None)
-        self._check_machine(shape, full.model.stages or 1)
-        self._settings.planned = self._planned
-        folder.save(self._settings)  # Without a run id, it marks the manifest as unfinished.
+        stages = full.model.stages or 1
+        self._note_model(shape, stages, is_pretrained=full.model.model is not None)
+        self._spare_disk(needs.least_run(shape, stages))  # Planning reads the data, which can take long.
         with reporting():
             plan = plan_for_host(options)
-            print_notes(Notes(plan.lines(), plan.warnings), self._say)
+            job, size = plan.found.job, plan.server.run
+            self._note_model(job.shape, size.stages, job.is_pretrained)
+            if plan.found.fits:
+                self._fit_archive(size)
+            self._settings.planned = self._planned
+            folder.save(self._settings)  # Without a run id, it marks the manifest as unfinished.
+            print_notes(Notes(plan.lines(self._server_plan(size)), plan.warnings), self._say)
             draft = write_plan(plan)
             if draft is None:
                 return ResourceError.exit_code

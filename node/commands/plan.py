@@ -198,6 +198,7 @@ def plan(
             "sources": source_uses(job.tokens, planned.epoch),
             "optimizer": job.optimizer,
             "learning_rates": planned.learning_rates,
+            "server_disk": planned.server.to_json(),
         }
         print(json.dumps(report.to_json(planned.found) | further))
     return 0 if planned.found.fits else ResourceError.exit_code

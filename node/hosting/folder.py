@@ -41,6 +41,10 @@ class Settings(msgspec.Struct):
     """The server's options: those that were given last, over those that were chosen for this run and machine."""
     observer_memory: int = 0
     """The bytes of RAM that the server needs with an observer."""
+    model_files: int = 0
+    """The bytes of a pretrained model's download."""
+    observer_files: int = 0
+    """The further bytes of the model that only an observer downloads."""
 
 
 @dataclass(frozen=True)
@@ -57,6 +61,11 @@ class HostFolder:
     def files(self) -> Path:
         """The files that the manifest pins."""
         return files_beside(self.manifest)
+
+    @property
+    def uploads(self) -> Path:
+        """The data that came from the owner or from other servers."""
+        return self.path / "files"
 
     @property
     def address(self) -> Path:

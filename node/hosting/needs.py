@@ -3,24 +3,24 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
+from atoll.node.planning.server import ServerPlan
 from atoll.node.sizing import host
 from atoll.node.sizing.device import Settings, device_memory
 from atoll.node.sizing.shape import ModelShape
+from atoll.protocol.archive.disk_needs import RunSize
 from atoll.protocol.archive.quota import wanted_budget
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.recruiting import describe_hardware
 
-ARCHIVE_DISK = 48
-"""Bytes per trained parameter that an archive always keeps: three checkpoints, their commits, the initial weights."""
 ARCHIVE_MEMORY, OBSERVER_MEMORY = 16, 24
 """Bytes of RAM per trained parameter. The observer holds the state and the weights that wait for their evaluation."""
 PROCESSES = 1_200_000_000
 """The bytes of RAM of all processes of a server with an observer, without their tensors."""
-LOGS = 300_000_000
 CPU_PARAMETERS = 20_000_000  # The largest model that is taken to be meant for CPUs, if no plan names the devices.
 
 
@@ -30,26 +30,39 @@ def observer_memory(shape: ModelShape) -> int:
     return PROCESSES + (ARCHIVE_MEMORY + OBSERVER_MEMORY) * shape.trained + 4 * shape.total + logits
 
 
-def spare_disk(shape: ModelShape, folder: Path, *, has_observer: bool, stages: int = 1) -> int:
-    """Return the free bytes that a new server does not need. It is negative if the disk is too small."""
-    stored = shape.total if has_observer or stages == 1 else shape.trained  # Stages fetch frozen layers themselves.
-    needed = LOGS + ARCHIVE_DISK * shape.trained * (1 + has_observer) + 2 * stored
-    return shutil.disk_usage(folder).free - needed
+def least_run(shape: ModelShape, stages: int) -> RunSize:
+    """Return a lower bound for the size of a run that has not been planned yet."""
+    return RunSize(
+        shape.trained, 0, members=1, codec="int8", chunk=1 << 20, checkpoint_every=1, stages=stages, is_steerable=False
+    )
 
 
-def disk_error(spare: int, folder: Path) -> ResourceError:
+def spare_disk(server: ServerPlan, folder: Path, *, has_observer: bool) -> int:
+    """Return the free bytes that a new server can give its archive. It is negative if the disk is too small."""
+    return shutil.disk_usage(folder).free - replace(server, archive_size=0).disk(has_observer=has_observer).total
+
+
+def disk_error(server: ServerPlan, folder: Path, *, has_observer: bool) -> ResourceError:
     """Return the error for a negative result of :func:`spare_disk`."""
     free = shutil.disk_usage(folder).free
+    least = free - spare_disk(server, folder, has_observer=has_observer)
+    remedy = "free some space, or choose another folder with --state"
+    if has_observer and spare_disk(server, folder, has_observer=False) >= 0:
+        remedy = "free some space, choose another folder with --state, or add --no-observer"
     return ResourceError(
-        f"this run needs {human_bytes(free - spare)} on the disk of {folder}, and {human_bytes(free)} are free; free "
-        "some space, or choose another folder with --state"
+        f"this run needs at least {human_bytes(least)} on the disk of {folder}, even with no room for old states, and "
+        f"{human_bytes(free)} are free; {remedy}"
     )
 
 
 def archive_size(spare: int, parameters: int = 0) -> str:
-    """Return the ``--archive-size`` for so many trained parameters that leaves half of the spare disk space free."""
-    size = min(spare // 2, wanted_budget(parameters))
+    """Return the ``--archive-size`` for so many trained parameters that leaves a tenth of the spare space free."""
+    size = min(spare * 9 // 10, wanted_budget(parameters))
     return f"{max(size // 10**6, 1)}MB"
+
+
+def has_pretrained_model(manifest: Manifest) -> bool:
+    return "weights_hash" in manifest.model or "layer_hashes" in manifest.model
 
 
 def node_hardware(manifest: Manifest, *, on_gpu: bool | None = None) -> str:
@@ -59,7 +72,7 @@ def node_hardware(manifest: Manifest, *, on_gpu: bool | None = None) -> str:
     if on_gpu is None:
         on_gpu = shape.total > CPU_PARAMETERS
     settings = host.HostSettings.from_manifest(chain, on_gpu=on_gpu)
-    is_pretrained = "weights_hash" in manifest.model or "layer_hashes" in manifest.model
+    is_pretrained = has_pretrained_model(manifest)
     frugal = Settings(checkpointing=True, optimizer=str(manifest.inner.get("optimizer", "muon")))
     return describe_hardware(
         device_memory(shape, frugal).total if settings.on_gpu else 0,

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.monitor.events import EVENT_FILE, last_event
+from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
 from atoll.protocol.base.child_process import command, die_with_parent, exit_text, keep_running, kill
 from atoll.protocol.base.disk import temporary_folder
 from atoll.protocol.base.errors import AtollError, ResourceError
@@ -129,7 +130,7 @@ async def _observe_once(server: Server, address: RunAddress) -> str | None:
     try:
         invited = RunAddress.parse(read_address(f"@{server.folder.invitation}")) if server.has_tickets else address
         text = RunAddress(address.run_id, address.peers, invited.invitation).with_secret()
-        file = server.folder.write("observer/address", f"{text}\n", is_secret=True)
+        file = server.folder.write(f"{OBSERVER_FOLDER}/address", f"{text}\n", is_secret=True)
         earlier = last_event(file.parent / EVENT_FILE, ["exit"])
         words = ["observe", f"@{file}", f"--state={file.parent}", "--log=plain", *(server.observer or ())]
         async with _running(server, words, STDERR) as process:

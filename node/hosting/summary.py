@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from atoll.node.planning.server import ServerPlan
+from atoll.protocol.base.units import human_bytes
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import GRANTERS_PROTOCOL
@@ -32,6 +34,7 @@ class Summary:
     key: Path | None
     options: dict[str, Any]
     no_observer: str
+    server: ServerPlan | None = None
 
     def fields(self, served: dict[str, Any]) -> dict[str, Any]:
         """Return the output of ``--json``, given that of the bootstrap peer."""
@@ -46,6 +49,7 @@ class Summary:
             "join": join_command(self.manifest, self._entry(address), is_data_shared=True),
             "key": self.key and str(self.key),
             "observer": not self.no_observer,
+            "disk": self.server and self.server.disk(has_observer=not self.no_observer).total,
             "anchors": self.folder.is_delegated() or "delegation" in self.options,
             "sign": self._signature(RunAddress.parse(address), served["peer"]),
         }
@@ -72,6 +76,8 @@ class Summary:
             what = "in place of the other" if self.options.get("peer") else "the run"
             delegate = f"atoll anchor delegate {address} --key owner.key --to {fields['peer']} --days {DELEGATION_DAYS}"
             blocks.append([f"To let this server anchor {what}:", self._piped(delegate, self.folder.delegation)])
+        if self.server is not None:
+            blocks.append([f"Until the end of the run, this server needs {human_bytes(fields['disk'])} of disk space."])
         if self.no_observer:
             lost = "no validation loss" + " and no --on-checkpoint" * bool(self.options.get("on_checkpoint"))
             blocks.append([f"There is no observer, and so {lost}: {self.no_observer}."])

@@ -17,6 +17,7 @@ from atoll.node.organiser.drafts.scaling import TOKENS_PER_PARAMETER
 from atoll.node.organiser.drafts.summaries import Notes
 from atoll.node.organiser.drafts.tokenizer_choice import with_tokenizer
 from atoll.node.sizing.shape import ModelShape
+from atoll.protocol.archive.quota import wanted_budget
 from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
@@ -26,6 +27,7 @@ from .machines import FIELDS, Machine, make_machine, read_machines
 from .models import can_be_cut, planned_shape, resolved
 from .prediction import MFU, Job, Prediction, predict
 from .search import choose
+from .server import ServerPlan, model_files, planned_size
 
 HOSTED_LINK = {"up": "20Mbit", "down": "100Mbit"}
 """The volunteers' link in a plan of ``atoll host`` that names none."""
@@ -120,13 +122,20 @@ class Plan:
         """The peak rates of the planned run, by their keys in ``[inner]``."""
         return given_settings.learning_rates(self.options.given, self.found)
 
-    def lines(self) -> list[str]:
-        """Return the report. A draft states the epochs itself."""
+    @property
+    def server(self) -> ServerPlan:
+        """The server that ``atoll host`` starts on a disk that has room for it."""
+        job = self.found.job
+        files = model_files(job.shape, self.found.settings.stages, is_pretrained=job.is_pretrained)
+        return ServerPlan(planned_size(self.found, self.options.given), wanted_budget(job.shape.trained), *files)
+
+    def lines(self, server: ServerPlan | None = None) -> list[str]:
+        """Return the report, by default for :attr:`server`. A draft states the epochs itself."""
         epochs: list[str] = []
         if self.epoch is not None and not self.is_written:
             epochs, _ = describe_epochs(self.found.job.tokens, self.epoch)
         tokenizer = self.options.tokenizer_notes or Notes()
-        return tokenizer.lines + report.to_text(self.found, self.learning_rates) + epochs
+        return tokenizer.lines + report.to_text(self.found, self.learning_rates, server or self.server) + epochs
 
     def draft_options(self) -> DraftOptions:
         """Return the settings of the planned run, for ``make_draft``."""

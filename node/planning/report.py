@@ -10,15 +10,15 @@ from typing import Any
 
 from atoll.node.monitor.console import several
 from atoll.node.organiser.drafts import scaling
-from atoll.protocol.archive.quota import checkpoints_within, kept_steps, wanted_budget
+from atoll.protocol.archive.quota import checkpoints_within, kept_steps
 from atoll.protocol.base.units import format_rate, human_bytes
 from atoll.protocol.rules.counting.work import OPEN_SPEED
-from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.pace import acceptable
 from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED
 
 from .prediction import Job, Needs, Prediction, reachable_mfu
 from .search import TARGET, bottleneck, curve, fits_in
+from .server import ServerPlan
 from .units import count, duration
 
 FEW_ROUNDS = 40
@@ -231,7 +231,7 @@ def warnings(found: Prediction) -> list[str]:
     return notes
 
 
-def to_text(found: Prediction, rates: Mapping[str, float] | None = None) -> list[str]:
+def to_text(found: Prediction, rates: Mapping[str, float] | None = None, server: ServerPlan | None = None) -> list[str]:
     """Return the lines of the report. ``rates`` are the run's peak learning rates, by their keys in ``[inner]``."""
     job = found.job
     settings = found.settings
@@ -252,7 +252,7 @@ def to_text(found: Prediction, rates: Mapping[str, float] | None = None) -> list
         hints = [f"However, {hint}." for hint in _four_bits(found)]
         return [*lines, "", f"The model does not fit{cut}: {limit[1]}.", *hints]
 
-    lines += ["", *(f"{name:<16}{text}" for name, text in _rows(found, rates).items()), ""]
+    lines += ["", *(f"{name:<16}{text}" for name, text in _rows(found, rates, server).items()), ""]
     awaited = " that rounds wait for" if found.round.portions else ""
     length = ", if rounds kept their planned length," if found.trains_through else ""
     lines.append(f"Utilisation of these settings{length} against the slowest upload rate{awaited}:")
@@ -266,7 +266,7 @@ def to_text(found: Prediction, rates: Mapping[str, float] | None = None) -> list
     return [*lines, f"These figures are calculated, and assume {_describe_speed(job)}."]
 
 
-def _rows(prediction: Prediction, rates: Mapping[str, float] | None) -> dict[str, str]:
+def _rows(prediction: Prediction, rates: Mapping[str, float] | None, server: ServerPlan | None) -> dict[str, str]:
     """Return the table in the middle of the report, by the title of each row."""
     job = prediction.job
     settings = prediction.settings
@@ -297,8 +297,10 @@ def _rows(prediction: Prediction, rates: Mapping[str, float] | None) -> dict[str
     unit = " GPUs" if settings.stages > 1 else ""
     rows["more nodes"] = f"help up to {_useful(prediction)}{unit}; further ones {further}"
 
-    if math.isfinite(prediction.finish):
-        rows["rewind"] = _rewind(prediction)
+    if server is not None:
+        rows["server's disk"] = server.describe()
+        if math.isfinite(prediction.finish):
+            rows["rewind"] = _rewind(prediction, server)
     rows["time to join"] = duration(prediction.join) if math.isfinite(prediction.join) else "never"
     if behind := _behind(prediction):
         rows["time to join"] += f" (without the {several(behind, 'node')} that cannot keep up)"
@@ -328,18 +330,17 @@ def _describe_settings(prediction: Prediction) -> str:
     return ", ".join(parts)
 
 
-def _rewind(prediction: Prediction) -> str:
-    """Return how far back the default archive lets the organiser go at the end of the run."""
-    parameters = prediction.job.shape.trained
-    archive_bytes = wanted_budget(parameters)
-    checkpoints = checkpoints_within(archive_bytes, 8 * parameters)
-    outer_steps = prediction.rounds * prediction.groups * prediction.settings.fragments
-    steps = kept_steps(checkpoints, outer_steps, Manifest.SUGGESTED["state"]["checkpoint_every"])
-    if len(steps) < 2:
+def _rewind(prediction: Prediction, server: ServerPlan) -> str:
+    """Return how far back the server's archive lets the organiser go at the end of the run."""
+    run = server.run
+    if run.outer_steps < 2 * run.checkpoint_every:
         return "to any outer step"
-    back = duration(prediction.finish * (1 - steps[0] / outer_steps))
-    size = human_bytes(archive_bytes)
-    return f"to the start, or to {len(steps)} states up to {back} back, within {size} on the server"
+    checkpoints = checkpoints_within(server.archive_size, run.checkpoint_bytes)
+    steps = kept_steps(checkpoints, run.outer_steps, run.checkpoint_every)
+    if not steps:
+        return "to the start, or to the last few outer steps"
+    back = duration(prediction.finish * (1 - steps[0] / run.outer_steps))
+    return f"to the start, or to {several(len(steps), 'state')} up to {back} back"
 
 
 def _machine(kind: Needs) -> list[str]:

@@ -32,6 +32,10 @@ STDERR_TAIL = 4000
 """The number of bytes at the end of a process's standard error that are kept for messages."""
 MAX_LINE = 1 << 24
 """Bytes in the longest line that :meth:`ChildProcess.receive` reads."""
+MAX_LOG = 8 << 20
+"""A child's log is cut to its newest half when it has more bytes than this."""
+TRIM_EVERY = 10.0
+"""Seconds between two looks at the size of that log."""
 
 HEADER = 4
 """Bytes in the length of a binary frame."""
@@ -94,6 +98,19 @@ def file_tail(path: Path, start: int = 0) -> str:
     return ""
 
 
+def _trim_log(path: Path) -> bool:
+    """Cut a log that exceeds :data:`MAX_LOG`, and return whether it did. The writer appends, and so need not know."""
+    with contextlib.suppress(OSError):
+        if path.stat().st_size > MAX_LOG:
+            with path.open("a+b") as file:
+                file.seek(-(MAX_LOG // 2), os.SEEK_END)
+                newest = file.read(MAX_LOG // 2)
+                file.truncate(0)
+                file.write(newest)
+            return True
+    return False
+
+
 def kill(process: asyncio.subprocess.Process) -> None:
     """Kill a process unless it has exited."""
     if process.returncode is None:
@@ -149,6 +166,7 @@ class ChildProcess:
         self._ended = asyncio.gather(process.wait(), tail(process.stderr))
         self._log: tuple[Path, int] | None = None
         """The file that receives the output, and its size when the child was started."""
+        self._trimming: asyncio.TimerHandle | None = None
 
     @classmethod
     async def start(
@@ -165,8 +183,11 @@ class ChildProcess:
             module: The child's module.
             pass_fds: Descriptors that the child inherits.
             env: Variables in addition to those of this process.
-            log: A file to which all output is appended. Without it, only the end of standard error is kept.
+            log: A file to which the output is appended, up to :data:`MAX_LOG` bytes. Without it, only the end of
+                standard error is kept.
         """
+        if log is not None:
+            _trim_log(log)
         ours, theirs = socket.socketpair()
         with theirs:
             reader, writer = await asyncio.open_unix_connection(sock=ours, limit=MAX_LINE)
@@ -188,7 +209,13 @@ class ChildProcess:
         child = cls(process, reader, writer)
         if log is not None:
             child._log = log, start
+            child._keep_trimming(log)
         return child
+
+    def _keep_trimming(self, log: Path) -> None:
+        if _trim_log(log):
+            self._log = log, 0
+        self._trimming = asyncio.get_running_loop().call_later(TRIM_EVERY, self._keep_trimming, log)
 
     def send(self, message: object, *, is_binary: bool = False) -> None:
         """Queue a message. It is dropped if the child has ended."""
@@ -225,6 +252,8 @@ class ChildProcess:
     async def close(self) -> tuple[int, str]:
         """Kill the child if it still runs, close the channel, and return the result of :meth:`wait`."""
         self.kill()
+        if self._trimming is not None:
+            self._trimming.cancel()
         self.writer.transport.abort()
         return await self.wait()
 

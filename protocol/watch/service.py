@@ -20,7 +20,7 @@ from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.base.shutdown import ending
 from atoll.protocol.membership.admission import TicketAdmission, ticket_state
 from atoll.protocol.membership.names import serve_names
-from atoll.protocol.membership.server_disks import describe_full_disk, full_disks, serve_disk, space_if_full
+from atoll.protocol.membership.server_disks import Forecast, full_disks, own_disk_warning, serve_disk
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.deadline import encoded_size
 from atoll.protocol.rules.manifest import Manifest
@@ -111,6 +111,7 @@ class Watch:
         phases: PhaseLog | None = None,
         restorable: Callable[[], Awaitable[list[tuple[int, int]]]] | None = None,
         has_changed_data: Callable[[], bool] = lambda: False,
+        disk_forecast: Callable[[], Forecast | None] = lambda: None,
     ) -> AsyncIterator[None]:
         """Monitor the run for the duration of the block. A failure of the monitoring only causes a warning.
 
@@ -128,6 +129,7 @@ class Watch:
             phases: The run's transitions and announcements, which the caller keeps up to date.
             restorable: Returns the ranges of outer steps that the peer's archive can restore.
             has_changed_data: Returns whether the peer has stopped serving data files because they have changed.
+            disk_forecast: Returns when a server's disk will be full, if that is soon.
         """
         options, run = self._options, RunAddress.parse(address)
         options.recruiting.check(manifest)
@@ -135,7 +137,7 @@ class Watch:
         texts = PageTexts(folder, manifest, options.recruiting)
         if feed is None:
             await texts.serve(transport)
-            await serve_disk(transport, folder, round_bytes(manifest))
+            await serve_disk(transport, folder, round_bytes(manifest), disk_forecast)
         if not options.is_enabled:
             yield
             return
@@ -163,9 +165,9 @@ class Watch:
 
                 disk_warnings = await full_disks(transport, current_address().peer_ids)
                 if is_server:
-                    free_bytes = space_if_full(folder, round_bytes(poller.manifest))
-                    if free_bytes is not None:
-                        disk_warnings.append(describe_full_disk(signer.peer_id, free_bytes))
+                    warning = own_disk_warning(signer.peer_id, folder, round_bytes(poller.manifest), disk_forecast())
+                    if warning is not None:
+                        disk_warnings.append(warning)
                 self._full_disks = disk_warnings
 
                 lies_by_server |= await lies_by_peer(transport, current_address().peer_ids)

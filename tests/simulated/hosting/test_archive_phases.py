@@ -283,7 +283,7 @@ def test_a_run_with_tickets_is_archived_and_rewound(tmp_path):
     assert (report.problems, report.is_complete, len(report.phases)) == ([], True, 2)
 
 
-@pytest.mark.parametrize(("spare", "count"), [(10**12, 8), (10**11, 6), (5 * 10**10, 3)])
+@pytest.mark.parametrize(("spare", "count"), [(10**12, 8), (55 * 10**9, 6), (28 * 10**9, 3)])
 def test_the_archive_of_a_1b_model_can_undo_a_night(spare, count):
     assert checkpoints_within(parse_size(archive_size(spare, 10**9)), 8 * 10**9 + 1000) == count
     for now in range(170, 2000, 70):  # A checkpoint every 10 outer steps is one every two hours.

@@ -1,14 +1,17 @@
 """What peers keep of earlier phases, and a server's folder against its stated size."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
+from atoll.bootstrap.archive import ArchiveOptions
+from atoll.protocol.archive.disk_needs import RunSize, bytes_in, server_disk, written_bytes
 from atoll.protocol.phases import offers
 from atoll.protocol.phases.disks import FolderDisks, store_folder
 
 from ..steered import SteeredRun, steerable
-from ..support.served_run import ENDLESS
+from ..support.served_run import ENDLESS, ServedRun
 from ..support.steered_runs import play, reach
 from ..swarm import manifest
 
@@ -99,3 +102,42 @@ def test_the_folder_of_a_phase_goes_with_the_last_thing_in_it(tmp_path):
     for name in ("phase-1/stage-0/store", "phase-2/store", "store"):
         FolderDisks(tmp_path).remove(name)
     assert sorted(tmp_path.rglob("*")) == [tmp_path / "phase-2", tmp_path / "phase-2/history"]
+
+
+def test_a_server_stays_within_its_stated_size_across_quick_changes(tmp_path):
+    first = manifest(
+        parameters=20_000, budget=ENDLESS, state={"checkpoint_every": 2, "chunk": 4096}, round={"max_group": 2}
+    )
+    budget = 5 * 8 * first.state.parameters
+    run = ServedRun(tmp_path, first, ArchiveOptions(budget, 5.0))
+    folders = {
+        "stores": ["**/store"],
+        "bases": ["phases/bases-0", "history/initial.safetensors"],
+        "archive": ["**/history/checkpoints", "**/history/log"],
+        "commits": ["**/history/lineage"],
+    }
+    peaks, outer_steps = dict.fromkeys(folders, 0), []
+
+    async def train(steps):
+        for _ in range(steps):
+            await run.train(1)
+            outer_steps.append(run.outer_step())
+            for part, patterns in folders.items():
+                paths = [path for pattern in patterns for path in tmp_path.glob(pattern)]
+                peaks[part] = max(peaks[part], bytes_in(paths))
+
+    async def main():
+        await train(4)
+        for _ in range(4):
+            chain = run.log.newest.id
+            await run.visit(lambda transport, chain=chain: offers.ask_offers(transport, run.peer, chain, 10.0))
+            await run.change("set")
+            await train(4)
+
+    run.play(main)
+    size = replace(RunSize.from_manifest(run.manifest), outer_steps=max(outer_steps))
+    stated = server_disk(size, budget, has_observer=False)
+    for part, peak in peaks.items():
+        assert getattr(stated, part) / 5 < peak <= getattr(stated, part), part
+    # The logs have allowances that would hide everything else at this size.
+    assert sum(peaks.values()) / 2 < written_bytes(tmp_path) <= stated.total - stated.logs

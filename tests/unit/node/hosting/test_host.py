@@ -18,13 +18,15 @@ from atoll.bootstrap.archive import read_delegation
 from atoll.bootstrap.run_archive import history_folder
 from atoll.node.commands import host_steps
 from atoll.node.hosting import reachability
-from atoll.node.hosting.needs import spare_disk
+from atoll.node.hosting.needs import least_run, spare_disk
 from atoll.node.hosting.reachability import public_address
 from atoll.node.hosting.summary import Summary
+from atoll.node.planning.server import ServerPlan, model_files
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.archive.history import read_initial
 from atoll.protocol.archive.reader import ReadOnlyDisk
 from atoll.protocol.base.state_folder import StateFolder
+from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import load_identity
 from tests.support.hosting import SMALL, corpus, free_port
@@ -272,9 +274,33 @@ def test_a_server_that_has_lost_its_identity_says_so(host, signed, tmp_path):
 def test_the_server_of_a_lora_run_with_stages_needs_no_room_for_the_model(tmp_path, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=20 * 10**9))
     shape = ModelShape.from_parameters(70 * 10**9).with_lora(8)
-    assert spare_disk(shape, tmp_path, has_observer=False, stages=8) > 0
-    assert spare_disk(shape, tmp_path, has_observer=True, stages=8) < 0
-    assert spare_disk(shape, tmp_path, has_observer=False) < 0
+
+    def spare(stages, has_observer):
+        server = ServerPlan(least_run(shape, stages), 0, *model_files(shape, stages, is_pretrained=True))
+        return spare_disk(server, tmp_path, has_observer=has_observer)
+
+    assert spare(8, has_observer=False) > 0
+    assert spare(8, has_observer=True) < 0
+    assert spare(1, has_observer=False) < 0
+
+
+@pytest.mark.parametrize("observer", ["--observer", "--no-observer"])
+def test_plan_and_host_state_the_same_disk_space(host, observer, monkeypatch, capsys):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=10**12))
+    words = ["--preset=demo", "--gpu=cpu", "--tokens=1B", "--up=20Mbit", "--relay-rate=100Mbit", "--admit=ticket"]
+    words += ["--data", str(corpus(Path("corpus")))]
+    assert run(["plan", *words, "--helper-rate=100Mbit", "--json"]) == 0
+    planned = json.loads(capsys.readouterr().out)["server_disk"]
+    wanted = planned["with_observer" if observer == "--observer" else "without_observer"]
+    assert json.loads(host(*words, observer, "--json").out)["disk"] == pytest.approx(wanted, rel=0.002)
+    assert f"needs {human_bytes(wanted)} of disk space" in host().out
+
+
+def test_a_disk_that_cannot_hold_the_commits_of_the_whole_run_is_refused(host, tmp_path, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=5 * 10**9))
+    found = host("--preset=demo", "--gpu=cpu", "--tokens=50B", "--inner-steps=10", "--batch=4", "--data", "private")
+    assert (found.code, "free some space" in found.errors[0]) == (7, True)
+    assert not {"run.toml", "owner.key", "host.json"} & set(os.listdir(tmp_path / "server"))
 
 
 def test_weights_are_no_part_of_the_paths_that_a_server_shares(host, tmp_path):

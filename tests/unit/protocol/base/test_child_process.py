@@ -9,6 +9,7 @@ import sys
 import psutil
 import pytest
 
+from atoll.protocol.base import child_process
 from atoll.protocol.base.child_process import BlockingChild, ChildFailed, ChildProcess, call, exit_text
 from atoll.protocol.base.errors import DataError
 
@@ -123,3 +124,25 @@ def test_a_call_returns_the_value_whatever_else_is_printed():
 def test_a_failed_call_names_the_cause(how, kind, message):
     with pytest.raises(kind, match=message):
         call("once", how, kind=object, timeout=0.5 if how == "hang" else None)
+
+
+def test_the_log_of_a_running_child_keeps_only_its_newest_output(tmp_path, monkeypatch):
+    (tmp_path / "chatty.py").write_text(ECHO)
+    monkeypatch.setattr(child_process, "MAX_LOG", 10_000)
+    monkeypatch.setattr(child_process, "TRIM_EVERY", 0.01)
+    log = tmp_path / "child.log"
+
+    async def main():
+        path = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
+        child = await ChildProcess.start("chatty", env={"PYTHONPATH": path}, log=log)
+        try:
+            child.send(1)
+            assert await child.receive(int) == 2
+            async with asyncio.timeout(10):
+                while log.stat().st_size > 10_000:  # noqa: ASYNC110 - a timer cuts the file
+                    await asyncio.sleep(0.01)
+        finally:
+            await child.close()
+
+    asyncio.run(main())
+    assert 0 < log.stat().st_size <= 10_000

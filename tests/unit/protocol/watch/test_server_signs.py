@@ -6,11 +6,12 @@ from types import SimpleNamespace
 import pytest
 
 from atoll.protocol.base.disk import MemoryDisk
-from atoll.protocol.membership.server_disks import full_disks, serve_disk
+from atoll.protocol.membership.server_disks import Forecast, full_disks, serve_disk
 from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.storage.store import Store
 from atoll.protocol.watch.feed import Feed
 from atoll.protocol.watch.messages import GetReport, known_reachability
+from atoll.protocol.wire.requests import ask
 from tests.simulated.swarm import manifest
 
 
@@ -19,15 +20,34 @@ def test_a_server_reports_its_disk_only_when_it_is_full(tmp_path, monkeypatch, f
     monkeypatch.setattr(shutil, "disk_usage", lambda folder: SimpleNamespace(free=free))
     network, warnings = SimNetwork(seed=1), []
 
-    async def ask(transport):
+    async def monitor(transport):
         warnings.extend(await full_disks(transport, ["sim-server", "sim-absent"]))
 
     async def main():
         await network.host("server").run(lambda transport: serve_disk(transport, tmp_path, round_bytes))
-        await network.host("monitor").run(ask)
+        await network.host("monitor").run(monitor)
 
     network.run(main())
     assert ["server is full" in warning for warning in warnings] == [True] * count
+
+
+def test_monitors_get_a_forecast_that_released_ones_do_not_take_for_a_full_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda folder: SimpleNamespace(free=10**10))
+    network = SimNetwork(seed=1)
+
+    async def serve(transport):
+        await serve_disk(transport, tmp_path, 0, lambda: Forecast(10**10, 20 * 3600))
+
+    async def monitor(transport):
+        (warning,) = await full_disks(transport, ["sim-server"])
+        assert "will be full in about 20.0 h" in warning
+        assert await ask(transport, "sim-server", "disk/1", None, tuple[int | None], limit=16, timeout=2) == (None,)
+
+    async def main():
+        await network.host("server").run(serve)
+        await network.host("monitor").run(monitor)
+
+    network.run(main())
 
 
 @pytest.mark.parametrize("found", [True, False])
