@@ -43,8 +43,10 @@ def seconds_until_full(samples: Sequence[Sample], needed: int) -> float | None:
     """
     last = samples[-1]
     middle = _before(samples, last)
-    first = middle and _before(samples, middle)
-    if middle is None or first is None:
+    if middle is None:
+        return None
+    first = _before(samples, middle)
+    if first is None:
         return None
     oldest = samples[0]
     own_rate = max(last.written - oldest.written, 0) / (last.time - oldest.time)

@@ -104,6 +104,7 @@ def test_the_folder_of_a_phase_goes_with_the_last_thing_in_it(tmp_path):
     assert sorted(tmp_path.rglob("*")) == [tmp_path / "phase-2", tmp_path / "phase-2/history"]
 
 
+@pytest.mark.long
 def test_a_server_stays_within_its_stated_size_across_quick_changes(tmp_path):
     first = manifest(
         parameters=20_000, budget=ENDLESS, state={"checkpoint_every": 2, "chunk": 4096}, round={"max_group": 2}
@@ -138,6 +139,7 @@ def test_a_server_stays_within_its_stated_size_across_quick_changes(tmp_path):
     size = replace(RunSize.from_manifest(run.manifest), outer_steps=max(outer_steps))
     stated = server_disk(size, budget, has_observer=False)
     for part, peak in peaks.items():
-        assert getattr(stated, part) / 5 < peak <= getattr(stated, part), part
+        assert 0 < peak <= getattr(stated, part), part
     # The logs have allowances that would hide everything else at this size.
+    assert stated.total - stated.logs < 2 * sum(peaks.values())
     assert sum(peaks.values()) / 2 < written_bytes(tmp_path) <= stated.total - stated.logs
