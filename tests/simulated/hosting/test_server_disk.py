@@ -10,6 +10,7 @@ from atoll.protocol.archive.disk_needs import RunSize, bytes_in, server_disk, wr
 from atoll.protocol.phases import offers
 from atoll.protocol.phases.disks import FolderDisks, store_folder
 
+from ..lanes import staged_manifest
 from ..steered import SteeredRun, steerable
 from ..support.served_run import ENDLESS, ServedRun
 from ..support.steered_runs import play, reach
@@ -94,6 +95,23 @@ def test_a_restart_removes_what_a_release_has_left_in_a_run_that_rests(kind):
         assert stored_phases(run, "a") == stored_phases(run, "archive") == [1, 2]
 
     play(run, main)
+
+
+def test_a_node_removes_the_old_stores_of_a_stage_that_it_has_left():
+    run = SteeredRun(steerable(staged_manifest(2, rounds=10**6, quorum=1)))
+    for name in ("a", "b", "archive"):
+        run.add(name)
+
+    async def main():
+        await reach(run, 1)
+        other = store_folder(run.manifest.chains[1 - run.peers["a"][0].manifest.index])
+        await reach(run, (await run.change("set")).outer_step + 1)
+        run.disks["a"].write(f"{other}/head", [b""])
+        await reach(run, (await run.change("set")).outer_step + 1)
+        assert not run.disks["a"].names(other)
+
+    run.network.run(main())
+    assert run.violations == []
 
 
 def test_the_folder_of_a_phase_goes_with_the_last_thing_in_it(tmp_path):
