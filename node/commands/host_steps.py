@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
 import shlex
 import sys
@@ -239,13 +240,24 @@ class Host:
         )
 
     def _spare_disk(self, run: RunSize) -> int:
-        """Return the bytes that the archive can have. Raises :class:`ResourceError` if the disk is too small."""
-        server, folder = self._server_plan(run), self._folder.path
+        """Return the bytes that the archive can have. Raises :class:`ResourceError` if the disk is too small.
+
+        A disk that holds the run, but not the stores that its changes leave, gets a warning. The archive then gives up
+        old states when a change needs the room.
+        """
+        folder = self._folder.path
         has_observer = self._options.get("observer", self._settings.observer_memory <= available_memory())
-        spare = needs.spare_disk(server, folder, has_observer=has_observer)
-        if spare < 0 and not self._options.get("skip_check"):
-            raise needs.disk_error(server, folder, has_observer=has_observer)
-        return spare
+        unchanged = self._server_plan(dataclasses.replace(run, is_steerable=False))
+        spare_without_changes = needs.spare_disk(unchanged, folder, has_observer=has_observer)
+        if spare_without_changes < 0 and not self._options.get("skip_check"):
+            raise needs.disk_error(unchanged, folder, has_observer=has_observer)
+        spare = needs.spare_disk(self._server_plan(run), folder, has_observer=has_observer)
+        if spare < 0 <= spare_without_changes:
+            print_warning(
+                f"changes with `atoll run` can need {units.human_bytes(-spare)} more than the disk of {folder} has; "
+                "free some space before you change the run"
+            )
+        return max(spare, spare_without_changes // 2)
 
     def _fit_archive(self, run: RunSize) -> None:
         """Check the disk, and choose the default of ``--archive-size``."""

@@ -100,7 +100,7 @@ MACHINE_ACCESS = {
     "threading": (
         "storage/checkpoints", "storage/commit_log", "storage/anchor_proofs", "base/disk", "base/event_log",
         "base/shutdown", "base/child_process", "codecs/kernels.py", "diloco/radial", "averaging/replica",
-        "watch/loggers", "averaging/evidence", "libp2p/workers",
+        "watch/loggers", "averaging/evidence", "libp2p/workers", "archive/ancestry",
     ),
     "concurrent": ("libp2p/", "diloco/global_state"),
 }  # fmt: skip

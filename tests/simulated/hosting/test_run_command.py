@@ -207,12 +207,14 @@ def test_a_run_moves_to_protocol_7_without_repeating_samples_and_cannot_move_bac
         with pytest.raises(ManifestError, match="cannot go back"):
             await terminal.do("set", Change.read(["protocol=6", "round.reclaim=false"]))
 
-    play(manifest(budget={"rounds": 40}).replace(protocol=6, data={"epoch_units": 100_000}), scenario)
+    play(
+        manifest(budget={"rounds": 40}).replace(protocol=6, data={"source": "files", "epoch_units": 100_000}), scenario
+    )
 
 
 def test_a_rewind_to_a_skipped_step_says_why_it_takes_an_earlier_one(monkeypatch):
     at = BaseFinder.at
-    monkeypatch.setattr(BaseFinder, "at", lambda finder, outer_step: at(finder, outer_step - 1))
+    monkeypatch.setattr(BaseFinder, "at", lambda finder, outer_step: at(finder, 0))
 
     async def scenario(terminal):
         await terminal.reach(2)

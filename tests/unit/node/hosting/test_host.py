@@ -296,6 +296,14 @@ def test_plan_and_host_state_the_same_disk_space(host, observer, monkeypatch, ca
     assert f"needs {human_bytes(wanted)} of disk space" in host().out
 
 
+def test_a_disk_that_holds_the_run_but_not_its_changes_gets_a_warning(host, signed, monkeypatch):
+    spare = {False: 10**10, True: -(10**9)}
+    monkeypatch.setattr(host_steps.needs, "spare_disk", lambda server, *_, **__: spare[server.run.is_steerable])
+    found = host(*signed)
+    assert found.code == 0
+    assert any("can need 1.0 GB more" in line for line in found.errors)
+
+
 def test_a_disk_that_cannot_hold_the_commits_of_the_whole_run_is_refused(host, tmp_path, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=5 * 10**9))
     found = host("--preset=demo", "--gpu=cpu", "--tokens=50B", "--inner-steps=10", "--batch=4", "--data", "private")

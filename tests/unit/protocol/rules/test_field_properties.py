@@ -31,6 +31,7 @@ def test_the_omitted_values():
         ("round", "pace"): "slowest",
         ("round", "helpers"): False,
         ("round", "nodes"): 0,
+        ("round", "reclaim"): False,
         ("outer", "group_scaling"): False,
         ("codec", "version"): 1,
         ("codec", "density"): 64,
@@ -78,6 +79,7 @@ def test_the_first_versions():
         Feature(5, "data", "reader", is_any_value=True),
         Feature(6, "budget", "by", "tokens"),
         Feature(6, "data", "reader", above=2),
+        Feature(7, "round", "reclaim"),
     ]
     assert sorted(FEATURES, key=str) == sorted(expected, key=str)
 
