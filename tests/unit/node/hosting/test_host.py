@@ -301,7 +301,7 @@ def test_a_disk_that_holds_the_run_but_not_its_changes_gets_a_warning(host, sign
     monkeypatch.setattr(host_steps.needs, "spare_disk", lambda server, *_, **__: spare[server.run.is_steerable])
     found = host(*signed)
     assert found.code == 0
-    assert any("can need 1.0 GB more" in line for line in found.errors)
+    assert "can need 1.0 GB more" in found.err
 
 
 def test_a_disk_that_cannot_hold_the_commits_of_the_whole_run_is_refused(host, tmp_path, monkeypatch):
