@@ -126,7 +126,7 @@ class DiskWatch:
         if has_grown and unwritten > sample.free:
             self._warn(
                 f"since its last change, the run needs {human_bytes(unwritten)} more on the disk of {self._folder}, "
-                f"and {human_bytes(sample.free)} are free; free some space, or restart with a lower --archive-size"
+                f"and {human_bytes(sample.free)} are free; free some space, or undo the change"
             )
         self._checked = manifest
 

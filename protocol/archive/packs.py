@@ -19,6 +19,7 @@ from atoll.protocol.base.errors import CheckpointError
 HEIGHTS = 128
 _SIZE_BYTES = 4
 _HASH_BYTES = 32
+_USUAL_INDEX = 1 << 14
 _MAX_INDEX = 1 << 24
 _NAME = re.compile(r"lineage/(\d{12})\.pack")
 
@@ -67,8 +68,11 @@ def read_index(disk: Disk, number: int) -> list[tuple[Packed, int]]:
     """
     name = pack_name(number)
     try:
-        size = min(int.from_bytes(disk.read(name, 0, _SIZE_BYTES), "little"), _MAX_INDEX)
-        data = disk.read(name, _SIZE_BYTES, size + _HASH_BYTES)
+        # One read usually gives the whole index, so that replacing the file meanwhile does no harm.
+        front = disk.read(name, 0, _USUAL_INDEX)
+        size = min(int.from_bytes(front[:_SIZE_BYTES], "little"), _MAX_INDEX)
+        end = _SIZE_BYTES + size + _HASH_BYTES
+        data = (front if end <= len(front) else disk.read(name, 0, end))[_SIZE_BYTES:end]
     except FileNotFoundError:
         return []
     if blake3(data[:size]).digest() != data[size:]:
@@ -78,7 +82,7 @@ def read_index(disk: Disk, number: int) -> list[tuple[Packed, int]]:
     except msgspec.DecodeError as error:
         raise CheckpointError(f"its index is invalid: {error}") from None
     located = []
-    offset = _SIZE_BYTES + size + _HASH_BYTES
+    offset = end
     for entry in entries:
         located.append((entry, offset))
         offset += entry.size

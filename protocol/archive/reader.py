@@ -147,9 +147,13 @@ def _read_body(disk: Disk, run_id: bytes, key: Key) -> Stored:
 
 def _read_packed(disk: Disk, run_id: bytes, key: Key) -> Stored | None:
     number = pack_of(key.height)
-    for entry, offset in read_index(disk, number):
+    index = read_index(disk, number)
+    for entry, offset in index:
         if key_of(entry) == key:
-            return Stored(key, disk.read(pack_name(number), offset, min(entry.size, MAX_COMMIT)), entry.is_signed)
+            data = disk.read(pack_name(number), offset, min(entry.size, MAX_COMMIT))
+            if read_index(disk, number) != index:  # A late commit has joined the pack, and moved the others.
+                return _read_packed(disk, run_id, key)
+            return Stored(key, data, entry.is_signed)
     return None
 
 

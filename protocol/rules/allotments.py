@@ -211,7 +211,8 @@ class _AllotmentTable:
             # Each move costs downloads, so small differences stay: the slowest must need over 1.5 times as long.
             own_units = self._units_of(holder, epoch)
             is_uneven = 2 * self._units_of(slowest, epoch) * holder.pace > 3 * own_units * slowest.pace
-            too_few = self._epoch_size // (REST * self._holder_count()) if epoch == epochs[0] else 0
+            holders = max(self._holder_count(), 1)  # All ranges may be returned ones.
+            too_few = self._epoch_size // (REST * holders) if epoch == epochs[0] else 0
             if is_uneven:
                 units = self._units_to_even_out(holder, slowest, epoch)
                 if units > too_few:

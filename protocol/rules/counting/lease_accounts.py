@@ -7,13 +7,14 @@ up its data several times too fast, and repeat samples. This is consensus in a r
 from __future__ import annotations
 
 from dataclasses import dataclass
+from statistics import median_high
 
 from atoll.protocol.rules.group_share import tag_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.cursor import ACCOUNT_TAG_BYTES, MAX_ACCOUNTS, Account
 from atoll.protocol.wire.messages import TAG_BYTES, Body
 
-from .work import work_of
+from .work import contributors_of, work_of
 
 LEASES_HELD = 4
 """The most sample units that a peer may hold, as a multiple of ``round.max_lease``. It collects them over several
@@ -80,12 +81,15 @@ class LeaseAccounts:
 def _units_trained(body: Body, manifest: Manifest) -> list[int]:
     """Return the sample units behind each member's work in a commit, or 0 if none of that work counts.
 
-    A slow member has used all of its samples, although only a portion of its update has arrived.
+    A slow member has used all of its samples, although only a portion of its update has arrived. Nobody can check that,
+    so it is believed only up to the median member's.
     """
     layout = manifest.layout
     fragment_size = layout.fragment(body.fragment).parameters
-    token_elements_per_unit = layout.parameters * manifest.tokens_per_unit
-    return [
-        work.allowed * fragment_size // token_elements_per_unit if work.counted else 0
-        for work in work_of(body, manifest)
-    ]
+    median_tokens = median_high([member.weight for member in contributors_of(body)] or [0])
+    units = []
+    for work in work_of(body, manifest):
+        believed = min(work.allowed, median_tokens) * fragment_size // layout.parameters
+        tokens = max(work.counted, believed) if work.counted else 0
+        units.append(tokens // manifest.tokens_per_unit)
+    return units

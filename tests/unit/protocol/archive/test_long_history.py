@@ -136,6 +136,23 @@ def test_commits_and_votes_that_arrive_late_join_their_pack(made):
     assert archived.disk.names("lineage")[:2] == [packs.pack_name(0), packs.pack_name(1)]
 
 
+def test_a_commit_is_read_whole_while_its_pack_is_rewritten(made, monkeypatch):
+    archived = Archived(made, skipped={20})
+    archived.remove_averages()
+    archived.pack()
+    archived.history.add(archived.chain[19][0])
+    read = archived.disk.read
+
+    def read_after_packing(name, offset=0, *length):
+        if offset:
+            monkeypatch.undo()
+            archived.pack()
+        return read(name, offset, *length)
+
+    monkeypatch.setattr(archived.disk, "read", read_after_packing)
+    assert archived.history.reader.get(archived.key(50)).commit() == archived.chain[49][0]
+
+
 def test_damage_is_named_by_its_commit_and_a_damaged_index_is_a_gap(made):
     archived = Archived(made)
     archived.remove_averages()

@@ -38,7 +38,7 @@ class Chain:
     def cursor(self):
         return self.position.cursor
 
-    def commit(self, wants, trained=None, rejected=()):
+    def commit(self, wants, trained=None, rejected=(), partial=()):
         """Add a commit, and return the units granted to each peer. By default, each has trained what it asks for."""
         run, parent = self.manifest, self.position
         trained = wants if trained is None else trained
@@ -50,6 +50,8 @@ class Chain:
         )
         contributors = [number for number, member in enumerate(members) if member.weight]
         chunks = [ChunkEntry(bytes(32), bitmap(contributors, len(members)))] * (CHUNKS if contributors else 0)
+        whole = [number for number in contributors if members[number].peer not in partial]
+        chunks[1:] = [ChunkEntry(bytes(32), bitmap(whole, len(members))) for _ in chunks[1:]]
         clipped = bytes(FULL if peer in rejected else 0 for peer in wants)
         self.body = body = make_body(seal, hash_of(seal), parent, bytes(32), chunks, run, run.layout, clipped)
         assert cursor_before(body) == parent.cursor
@@ -149,6 +151,31 @@ def test_a_hoarder_gets_no_more_than_a_planned_node(epoch_units, conduct):
     assert granted["a"] == commits * ROUND
     if not epoch_units:
         assert np.array_equal(chain.units(), np.arange(leased_at(chain.cursor)))
+
+
+@pytest.mark.parametrize("rejected", [[], ["hoarder"]], ids=["accepted", "rejected"])
+def test_a_portion_does_not_earn_the_leases_of_a_fast_peer(rejected):
+    chain, granted = Chain(settings(10**9)), Counter()
+    for _ in range(100):
+        granted += chain.commit({"hoarder": MAX_LEASE} | dict.fromkeys("abc", ROUND), None, rejected, ["hoarder"])
+    counted = chain.position.tokens // CONTEXT - 3 * granted["a"]
+    assert granted["hoarder"] - counted <= LEASES_HELD * MAX_LEASE + 1.5 * granted["a"]
+
+
+@pytest.mark.parametrize("reclaim", [False, True], ids=["after protocol 6", "after a long absence"])
+def test_a_lone_peer_leases_although_only_returned_ranges_are_left(reclaim):
+    chain = Chain(settings(4000, reclaim=reclaim))
+    for _ in range(6):
+        chain.manifest = settings(4000, reclaim=reclaim)
+        chain.commit({f"p{number}": ROUND for number in range(12)})
+        crowded, chain.manifest = chain.position, settings(4000)
+        for _ in range(ABSENCE * reclaim):
+            chain.commit({"lone": 0})
+        deserted = chain.position
+        for want in (2 * ROUND, 4 * ROUND, MAX_LEASE):
+            chain.position = deserted
+            assert 0 < chain.commit({"lone": want})["lone"] <= want
+        chain.position = crowded
 
 
 def test_a_fast_peer_gets_all_that_it_trains_and_lost_leases_never_stop_a_run():
