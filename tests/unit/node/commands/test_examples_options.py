@@ -102,7 +102,8 @@ def test_show_marks_the_trained_tokens_and_counts_what_a_run_trains(capsys, fold
     options = ["--model", str(write_model(folder / "model")), "--chat-template", "t.jinja", "--context", "64"]
     assert "[assistant]\n⟦it is.<|endoftext|>⟧" in said(capsys, "data", "show", "chats", *options)
     assert "⟦" + "user]" in said(capsys, "data", "show", "chats", *options, "--loss-on", "all")
-    shown = json.loads(said(capsys, "data", "show", "chats", *options, "--json"))
+    assert run(["data", "show", "chats", *options, "--json"]) == 0
+    shown = json.loads(capsys.readouterr().out)  # A slow machine also prints its progress.
     said(capsys, "manifest", "new", "--data", "chats", *options, "--epochs", "1")
     said(capsys, "manifest", "sign", "run.toml", "--key", "key")
     tables = Tables.of(written())
