@@ -18,6 +18,8 @@ from atoll.protocol.phases.gossip import PhaseGossip
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.service import round_bytes
 
+FIRST_LOOK = 10.0
+"""Seconds after the start. Measuring a large folder would slow down the first answers to the peers that are waiting."""
 LOOK_EVERY = 600.0
 """Seconds between two measurements. A change of the run causes one more."""
 WARN_BEFORE = 86_400.0
@@ -98,6 +100,7 @@ class DiskWatch:
 
     async def run(self) -> None:
         """Watch the disk. It never returns."""
+        await asyncio.sleep(FIRST_LOOK)
         while True:
             phase = self._gossip.log.newest
             with contextlib.suppress(OSError):  # Whatever writes to a broken disk reports it.

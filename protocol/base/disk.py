@@ -143,7 +143,7 @@ class FolderDisk(Disk):
             return -1
 
     def sizes(self, folder: str) -> dict[str, int]:
-        # For tens of thousands of files, this is several times as fast as building a path for each.
+        # A history can have tens of thousands of files, so no path is built for each.
         found = {}
         with self._errors(), contextlib.suppress(FileNotFoundError), os.scandir(self.path / folder) as entries:
             for entry in entries:
