@@ -223,7 +223,7 @@ class RunArchive:
             await asyncio.sleep(self._log.newest.manifest.round.silence)
             for chain, end in [segment for quota in self._quotas for segment in quota.line]:
                 if end is not None and chain.run_id in self._past:
-                    await self._past[chain.run_id].close_below(end.head)
+                    await self._past[chain.run_id].close_below(end.head, has_ended=True)
 
     def _recover(self, chain: Manifest, base: Base) -> GlobalState | None:
         return rebuild(base, self._restorers) if chain.run_id in self._past else None

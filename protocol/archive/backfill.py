@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -73,8 +74,11 @@ class GapCloser:
         self._wants_averages = wants_averages
         self._gaps: dict[bytes, _Gap] = {}
 
-    async def close_below(self, head: Head) -> None:
-        """Look for new gaps up to ``head``, try to close those that are due, and pack the old commits."""
+    async def close_below(self, head: Head, *, has_ended: bool = False) -> None:
+        """Look for new gaps up to ``head``, try to close those that are due, and pack the old commits.
+
+        All commits of a phase that ``has_ended`` are old.
+        """
         await self._examine(head.height, head.id)
         while due := [name for name, gap in self._gaps.items() if gap.due <= self._transport.now()]:
             gap = self._gaps.pop(due[0])
@@ -88,7 +92,8 @@ class GapCloser:
             self._gaps[due[0]] = gap
             if gap.attempts == WARN_AFTER:
                 self._warn(f"the archive's history has a gap below height {gap.height + 1}, and no peer can close it")
-        while await self._transport.offload_writing(self._store.history.pack, head.height):
+        height = sys.maxsize if has_ended else head.height
+        while await self._transport.offload_writing(self._store.history.pack, height):
             pass
 
     async def _examine(self, height: int, commit_id: bytes) -> None:

@@ -15,6 +15,7 @@ from atoll.bootstrap.divergence import has_diverged
 from atoll.node.hosting.needs import archive_size
 from atoll.node.organiser import verify
 from atoll.protocol.archive.quota import checkpoints_within, kept_steps, least_needed
+from atoll.protocol.archive.reader import Reader, ReadOnlyDisk
 from atoll.protocol.phases.gossip import fetch_phases
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.pipeline.census import read_records
@@ -71,7 +72,8 @@ def test_a_rewind_into_an_earlier_phase_and_what_verify_credits(tmp_path):
         assert fields["run_id"] == run.manifest.run_id.hex()
         assert "phase 3      from outer step 2 to" in verify.render(verified, replay=True)
     abandoned = tmp_path / run.log.phases[1].manifest.subfolder
-    assert len(list(abandoned.glob("history/lineage/*"))) >= 4
+    assert Reader([ReadOnlyDisk(abandoned / "history")], b"").below(10**6).height >= 4
+    assert [path.suffix for path in tmp_path.glob("history/lineage/*")] == [".pack"]
     assert not (abandoned / "store").exists()
 
     records = tmp_path / "phases" / "records"
