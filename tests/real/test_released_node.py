@@ -97,7 +97,9 @@ def test_a_released_node_follows_a_pause_a_ban_and_a_rewind(tmp_path, sources, v
     with runs_in(tmp_path, sources) as runs:
         nodes = runs.steered({version: version, "first": CURRENT, "banned": CURRENT}, maker=version)
     assert len({node.all("digest", outer_step=ROUNDS + 2)[-1]["digest"] for node in nodes}) == 1
-    assert nodes[0].last("digest")["digest"] == nodes[1].all("digest", outer_step=ROUNDS + 1)[0]["digest"]
+    # From protocol 6 on, a commit may have skipped the step of the rewind.
+    step = max(event["outer_step"] for event in nodes[1].all("digest") if event["outer_step"] <= ROUNDS + 1)
+    assert nodes[0].last("digest")["digest"] == nodes[1].all("digest", outer_step=step)[0]["digest"]
     assert runs.outputs["verify"][0]["ok"]
     assert lost_fields("steered", runs.outputs, version) == []
 
