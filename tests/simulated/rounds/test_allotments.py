@@ -63,8 +63,10 @@ def test_no_sample_is_used_twice_across_short_epochs(rules):
     assert swarm.life("p0").peer.replica.position.cursor.leased > 2 * 700
 
 
-def test_each_lane_trains_on_its_own_range():
-    staged = StagedRun(staged_manifest(2, rounds=4).replace(data={"epoch_units": 1_000_000}))
+@pytest.mark.parametrize("reclaim", [False, True])
+def test_each_lane_trains_on_its_own_range(reclaim):
+    settings = staged_manifest(2, rounds=4).replace(data={"epoch_units": 1_000_000}, round={"reclaim": reclaim})
+    staged = StagedRun(settings)
 
     async def scenario():
         for number in range(4):
