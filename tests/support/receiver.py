@@ -14,7 +14,7 @@ class _Handler(BaseHTTPRequestHandler):
         server = self.server
         message = json.loads(self.rfile.read(int(self.headers["Content-Length"]))) | {"path": self.path}
         server.may_answer.wait()
-        status = server.statuses.pop(0) if server.statuses else 200
+        status = server.statuses.pop(0) if server.statuses else server.judge(message)
         if status == 200:
             server.messages.append(message)
             server.arrived.put(message)
@@ -33,6 +33,7 @@ def receiver():
         server.url = f"http://127.0.0.1:{server.server_port}/hooks/{SECRET}"
         server.messages, server.arrived, server.statuses, server.may_answer = [], Queue(), [], threading.Event()
         server.may_answer.set()
+        server.judge = lambda message: 200
         thread = threading.Thread(target=server.serve_forever, args=(0.02,))
         thread.start()
         try:

@@ -14,8 +14,9 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-from urllib.parse import urlsplit
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import parse_qs, urlsplit
 
 from atoll.protocol.base.errors import NetworkError, UsageError, why_unreadable
 
@@ -27,10 +28,10 @@ if TYPE_CHECKING:
 MAX_RECEIVERS = 16
 MAX_FILE = 1 << 16
 TIMEOUT = 60.0
-RETRY_AFTER = (10.0, 1800.0)
-"""The least and the most seconds before a message is sent again."""
-ATTEMPTS = 50
-"""A message is given up after about a day, so that one that a service rejects does not hold up the others for ever."""
+RETRY_AFTER = (5.0, 1800.0)
+"""The pause between attempts doubles from the first number of seconds to the second."""
+GIVE_UP_AFTER = 86_400.0
+"""The seconds after which a message is no longer repeated."""
 BACKLOG = 20
 """The most messages that wait for one receiver. Older ones are dropped."""
 _EXAMPLES = "give one such as ntfys://ntfy.sh/TOPIC or the webhook URL of a Discord or Slack channel, or @FILE"
@@ -96,6 +97,7 @@ class Receiver:
             raise UsageError(
                 f"URL {number} of --notify is incomplete, or names no service that Apprise knows; {_EXAMPLES}"
             )
+        _adjust(service, url)
         self._apprise.add(service)
         self.name = f"receiver {number} ({service.service_name})"
 
@@ -108,6 +110,18 @@ class Receiver:
         status = re.search(r"error=(\d{3})\b", " ".join(entry.message for entry in result.logs()))
         cause = f"answered HTTP {status[1]}" if status else "cannot be reached, or has refused the message"
         raise NetworkError(f"{self.name} of --notify {cause}; check its URL and the network")
+
+
+def _adjust(service: Any, url: str) -> None:
+    """Let a service split long messages, and keep the thread that a webhook URL of Discord names."""
+    from apprise import OverflowMode
+
+    if service.overflow_mode == OverflowMode.UPSTREAM:
+        service.overflow_mode = OverflowMode.SPLIT
+    # Apprise reads only its own spelling, `thread`.
+    threads = parse_qs(url.partition("?")[2]).get("thread_id")
+    if threads and service.service_name == "Discord":
+        service.thread_id = threads[0]
 
 
 def _webhook(url: str, asset: AppriseAsset) -> Any:
@@ -127,8 +141,15 @@ def open_receivers(urls: Sequence[str]) -> list[Receiver]:
     return [Receiver(url, number) for number, url in enumerate(urls, 1)]
 
 
+class _Queued(NamedTuple):
+    message: Message
+    expires: float
+
+
 class Outbox:
-    """Sends messages to one receiver in order, from a thread of its own, so that its failures delay nothing else.
+    """Sends messages to one receiver, from a thread of its own, so that its failures delay nothing else.
+
+    A message that fails is repeated, and never holds back a later one.
 
     Args:
         receiver: Where they go.
@@ -138,32 +159,53 @@ class Outbox:
     def __init__(self, receiver: Receiver, warn: Callable[[str], None]) -> None:
         self._receiver = receiver
         self._warn = warn
-        self._waiting: deque[Message] = deque(maxlen=BACKLOG)
-        self._has_news = threading.Semaphore(0)
+        self._arrivals: SimpleQueue[Message] = SimpleQueue()
+        self._waiting: deque[_Queued] = deque(maxlen=BACKLOG)
         self._is_failing = False
         threading.Thread(target=self._work, name="notify", daemon=True).start()
 
     def put(self, message: Message) -> None:
         """Queue a message without blocking."""
-        self._waiting.append(message)
-        self._has_news.release()
+        self._arrivals.put(message)
 
     def _work(self) -> None:
-        while self._has_news.acquire():
-            if self._waiting:
-                self._deliver(self._waiting.popleft())
+        shortest, longest = RETRY_AFTER
+        delay = shortest
+        while True:
+            self._collect(delay if self._waiting else None)
+            self._send_waiting()
+            delay = min(2 * delay, longest) if self._waiting else shortest
 
-    def _deliver(self, message: Message) -> None:
-        delay, longest = RETRY_AFTER
-        for _ in range(ATTEMPTS):
-            try:
-                self._receiver.send(message)
-            except NetworkError as error:
-                if not self._is_failing:
-                    self._warn(f"{error}. The server tries again")
-                self._is_failing = True
-                time.sleep(delay)
-                delay = min(2 * delay, longest)
-            else:
-                self._is_failing = False
-                return
+    def _collect(self, timeout: float | None) -> None:
+        """Wait for a new message, and take all that have arrived."""
+        with contextlib.suppress(Empty):
+            message = self._arrivals.get(timeout=timeout)
+            while True:
+                self._waiting.append(_Queued(message, time.monotonic() + GIVE_UP_AFTER))
+                message = self._arrivals.get_nowait()
+
+    def _send_waiting(self) -> None:
+        """Try each waiting message once, the oldest first."""
+        failed: list[_Queued] = []
+        for queued in self._waiting:
+            if not self._try(queued.message):
+                failed.append(queued)
+                continue
+            # The receiver works. Either it has just come back, or it rejects the earlier messages themselves.
+            for earlier in failed:
+                if not self._try(earlier.message):
+                    self._warn(f'{self._receiver.name} of --notify rejects "{earlier.message.title}", so it is dropped')
+            failed.clear()
+            self._is_failing = False
+        self._waiting.clear()
+        self._waiting.extend(queued for queued in failed if time.monotonic() < queued.expires)
+
+    def _try(self, message: Message) -> bool:
+        try:
+            self._receiver.send(message)
+        except NetworkError as error:
+            if not self._is_failing:
+                self._warn(f"{error}. The server tries again")
+            self._is_failing = True
+            return False
+        return True

@@ -87,5 +87,30 @@ def test_a_hanging_or_failing_receiver_delays_nobody_and_gets_its_messages_later
                 outbox.put(Message(title, "text"))
         assert [good.arrived.get(timeout=30)["title"] for _ in "12"] == ["1", "2"]
         bad.may_answer.set()
-        assert [bad.arrived.get(timeout=30)["title"] for _ in "12"] == ["1", "2"]
+        assert {bad.arrived.get(timeout=30)["title"] for _ in "12"} == {"1", "2"}
     assert len(warnings) == 1
+
+
+def test_a_long_message_reaches_a_thread_of_discord_in_pieces(monkeypatch):
+    lines = [f"atoll run ban ADDRESS peer-{number:03} --key owner.key" for number in range(100)]
+    with receiver() as hook:
+        hook.judge = lambda message: 400 if len(message["content"]) > 2000 else 200
+        discord = Receiver(f"https://discord.com/api/webhooks/{'1' * 18}/{'a' * 68}?thread_id=42", 1)
+        monkeypatch.setattr(discord._apprise[0], "notify_url", hook.url)
+        discord.send(Message("reef: A node has lied", "\n".join(lines)))
+    got = [line for message in hook.messages for line in message["content"].splitlines()]
+    assert [line for line in got if line.startswith("atoll")] == lines
+    assert all(message["path"].endswith("?thread_id=42") for message in hook.messages)
+
+
+@pytest.mark.parametrize("status", [400, 413, 500])
+def test_a_rejected_message_holds_back_no_later_one(status, monkeypatch):
+    monkeypatch.setattr(receivers, "RETRY_AFTER", (3600, 3600))
+    warnings = []
+    with receiver() as hook:
+        hook.judge = lambda message: status if message["title"] == "bad" else 200
+        outbox = Outbox(Receiver(hook.url, 1), warnings.append)
+        for title in ("bad", "1", "2"):
+            outbox.put(Message(title, "text"))
+        assert [hook.arrived.get(timeout=30)["title"] for _ in "12"] == ["1", "2"]
+    assert 'rejects "bad"' in warnings[-1]
