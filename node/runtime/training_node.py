@@ -183,7 +183,7 @@ class TrainingNode:
                 """Have the peer leave its chain as soon as the node may rest."""
                 nonlocal attending
                 attending = asyncio.create_task(self.rest.attend(peer, self._keeper, options.finish))
-                attending.add_done_callback(lambda _: peer.leave_chain())
+                attending.add_done_callback(lambda _: peer.leave_to_rest())
                 stack.callback(attending.cancel)
 
             await self._run_peer(

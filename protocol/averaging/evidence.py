@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import shutil
 import threading
@@ -90,6 +91,10 @@ class Shelf:
         self.dropped = 0
         """The bytes for which there was no room."""
 
+    @property
+    def is_empty(self) -> bool:
+        return not self._chunks
+
     def put(self, digest: bytes, signed: Sequence[tuple[BytesLike, bytes]]) -> None:
         """Keep the contributions and signatures of an averaged chunk, unless neither the disk nor RAM has room."""
         if len(self._peers) <= 1:
@@ -143,6 +148,9 @@ class Evidence:
         self._folder = folder
         self._reserve = reserve
         self._shelves: dict[bytes, Shelf] = {}
+        self._open_requests = 0
+        self._needed_at = -math.inf
+        """When a round or a request last ended."""
 
     def shelf(self, roster_id: bytes, peers: Sequence[PeerId]) -> Shelf:
         """Return a round's shelf, and serve it until :meth:`retire` says otherwise."""
@@ -163,6 +171,7 @@ class Evidence:
         shelf = self._shelves.get(roster_id)
         if shelf is None:
             return
+        self._needed_at = asyncio.get_running_loop().time()
         asyncio.get_running_loop().call_later(seconds, self._shelves.pop, roster_id, None)
         if shelf.dropped:
             message = (
@@ -171,8 +180,18 @@ class Evidence:
             )
             self._events("warning", message=message)
 
+    def is_needed(self, quiet: float) -> bool:
+        """Return whether a request is open, or may be on its way because a round or a request has just ended.
+
+        ``quiet`` is the time in seconds that a request may travel. Nobody can prolong the need beyond :meth:`retire`.
+        """
+        if all(shelf.is_empty for shelf in self._shelves.values()):
+            return False
+        return self._open_requests > 0 or asyncio.get_running_loop().time() < self._needed_at + quiet
+
     async def serve(self, stream: Stream) -> None:
         """Answer one request. The stream is closed without an answer if there is none."""
+        self._open_requests += 1
         try:
             async with asyncio.timeout(REQUEST_SECONDS):
                 request = await stream.receive(64)
@@ -194,6 +213,9 @@ class Evidence:
                     await stream.send(payload, signed_suffix(signature))
         except OSError:
             return  # The member does not ask or read in time, or the scratch file cannot be read.
+        finally:
+            self._open_requests -= 1
+            self._needed_at = asyncio.get_running_loop().time()
 
 
 async def fetch(

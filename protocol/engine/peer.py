@@ -268,6 +268,8 @@ class Peer:
             self._recent_commits,
             landed=self._probes.poke,
         )
+        self._is_resting = False
+        self._is_hurried = False
         self.on_new_head: Callable[[], None] = lambda: None
         """Called when the head has changed, before this peer can join another round."""
         self.on_proof: Callable[[bytes], None] = lambda proof: None
@@ -476,6 +478,7 @@ class Peer:
     def stop(self) -> None:
         """Ask the peer to leave as soon as its current step allows. Uncommitted progress is not averaged."""
         self.store.disk.hurry(WRITING)
+        self._is_hurried = True
         self.leave_chain()
 
     async def between_rounds(self, chore: Callable[[], Awaitable[None]], within: float) -> None:
@@ -499,6 +502,16 @@ class Peer:
         self._call_state.resolve(None)
         self._wake.set()
 
+    def leave_to_rest(self) -> None:
+        """Like :meth:`leave_chain`, but first answer the open checks of our averages, or we would be penalised."""
+        self._is_resting = True
+        self.leave_chain()
+
+    async def _answer_open_checks(self) -> None:
+        evidence = self._runner.checks.evidence
+        while not self._is_hurried and evidence.is_needed(waits.RETRY(self._silence)):  # noqa: ASYNC110
+            await asyncio.sleep(waits.QUICK_POLL(self._silence))
+
     async def _leave(self) -> None:
         self._context.set_state("leaving")
         self._hold_ups.stop()
@@ -509,6 +522,8 @@ class Peer:
         await self.messenger.close()
         if self.replica is not None and self._island_control.lossy and self._tasks.failure is None:
             await self._checkpoint_saver.save_residual()
+        if self._is_resting and self._tasks.failure is None:
+            await self._answer_open_checks()
 
     # --- news of stalls, peers and heads
 

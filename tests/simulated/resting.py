@@ -69,7 +69,7 @@ class RestingNode:
 
         keeper = SimpleNamespace(trainer=life.island, park=park)
         attending = asyncio.ensure_future(self.rest.attend(life.peer, keeper, Finish.exit))
-        attending.add_done_callback(lambda _: life.peer.leave_chain())
+        attending.add_done_callback(lambda _: life.peer.leave_to_rest())
         try:
             await live(life)
             is_resting = attending.done()

@@ -20,6 +20,7 @@ from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import Limit, Pace, Part, Portion, decode, encode
 
+from ..fairness import penalties_of
 from ..lanes import StagedRun, staged_manifest
 from ..liars import GROSS, RIDES, checked, dishonest
 from ..support.device_islands import Hosts, Mixed, swarm_of
@@ -405,3 +406,28 @@ def test_reducers_below_a_third_of_the_roster_cannot_call_a_member_idle(monkeypa
     assert dishonest(5, {}).play(3).riders() == {}
     slanderers.add(1)
     assert dishonest(5, {}).play(3).riders() != {}
+
+
+@pytest.mark.long
+def test_a_reducer_answers_the_open_checks_before_it_rests(monkeypatch):
+    fetch, checked_late = checking.fetch, []
+
+    async def over_a_slow_link(transport, reducer, *args):
+        await asyncio.sleep(0.1 * swarm.manifest.round.silence)
+        signed = await fetch(transport, reducer, *args)
+        checked_late.append(swarm.name_of(reducer))
+        return signed
+
+    def rest_after_the_commit(name, event, fields):
+        if name == "p1" and event == "commit" and swarm.life(name).peer.head.outer_step:
+            swarm.pause(name, "its hours have ended")
+
+    monkeypatch.setattr(checking, "fetch", over_a_slow_link)
+    monkeypatch.setattr(checking.Checker, "_is_drawn", lambda self, digest: self._state.me == 0)
+    swarm = dishonest(4, {}, run_of(round={"silence": 10}), rests=True)
+    swarm.hooks.append(rest_after_the_commit)
+    swarm.play(12)
+    assert swarm.rests_taken
+    assert "p1" in checked_late
+    assert swarm.named("refused") == []
+    assert not [reason for _, reason, _ in penalties_of(swarm.life("p0").peer) if "partition" in reason]
