@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 import time
 from collections.abc import Callable, Sequence
@@ -130,7 +131,8 @@ class PhaseFiles:
     def serve_stored(self) -> None:
         """Serve the files that have arrived before."""
         for left in self._folder.glob("*.*.part"):
-            left.unlink(missing_ok=True)
+            if re.fullmatch(r"[0-9a-f]{40,64}\.[0-9a-f]+\.part", left.name):  # An upload was interrupted.
+                left.unlink(missing_ok=True)
         self._server.add_folder(self._folder)
 
     async def start(self, signer: Signer, manifest: Manifest) -> None:

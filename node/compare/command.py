@@ -22,6 +22,7 @@ from atoll.node.swarm.launch import text_of
 from atoll.node.swarm.processes import Family, Interrupts
 from atoll.protocol.base.errors import ConfigError, StateLocked, UsageError
 from atoll.protocol.base.file_lock import FileLock, LockHeld
+from atoll.protocol.base.filesystem import set_aside
 from atoll.protocol.base.host_limits import cores
 
 from . import report as reports
@@ -87,6 +88,8 @@ def run_compare(options: CompareOptions) -> int:
     # --no-run takes no lock, so it can show results while another command is running.
     with _alone(options.out) if options.run else contextlib.nullcontext():
         results = Results(options.out)
+        if options.run:
+            _free_report_names(results)
         _note_other_versions(rows, terms, results, options, console)
         complete = not options.run or _run_all(rows, terms, results, options, console)
         lines, missing = survey(rows, terms, _finder(results, options))
@@ -112,6 +115,16 @@ def run_compare(options: CompareOptions) -> int:
     if missing:
         console.print(f"{several(len(missing), 'run')} missing; repeat the command to continue", highlight=False)
     return 0 if complete else INTERRUPTED
+
+
+def _free_report_names(results: Results) -> None:
+    """Set aside files that are named like the reports, in a folder without results from which they could stem."""
+    if results.found:
+        return
+    folder = results.path.parent
+    with writing(folder):
+        paths = [folder / name for name in ("compare.json", "compare.md", "compare.png")]
+        warn([set_aside(path) for path in paths if path.exists()])
 
 
 def _warn_unused(rows: list[Row], terms: Terms, options: CompareOptions) -> None:

@@ -108,11 +108,17 @@ def writing(folder: Path) -> Iterator[None]:
         raise type(fault)(str(fault).replace("--state", "--out").replace("state folder", "folder")) from error
 
 
+def _is_cut_off(line: bytes) -> bool:
+    """Return whether a line is what an interrupted :meth:`Results.add` leaves. A power cut can leave zeros."""
+    start = b'{"key": "'
+    return line.startswith(b"\0") or start.startswith(line.rstrip(b"\0 \r\n")[: len(start)])
+
+
 class Results:
     """The finished runs in ``folder``. Each is appended on its own, so an interruption loses only unfinished runs.
 
     Raises:
-        StateError: The file cannot be read, or a line other than the last is not a result.
+        StateError: The file cannot be read, or a line is neither a result nor the unfinished last one.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -131,7 +137,7 @@ class Results:
                 record = json.loads(line)
                 self.found[record["key"]] = record
             except (ValueError, KeyError, TypeError):
-                if number < len(lines):
+                if number < len(lines) or not _is_cut_off(line):
                     raise StateError(
                         f"line {number} of {self.path} is not a result; remove it, or choose another folder with --out"
                     ) from None

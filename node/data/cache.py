@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
@@ -18,6 +19,7 @@ FOLDER = "data"
 DEFAULT_LIMIT = 4_000_000_000
 RESERVE = 100_000_000
 """Bytes of the disk that are left free for the rest of the state folder."""
+_SHARD_NAME = re.compile(r"([0-9a-f]{40}|[0-9a-f]{64}|\d+\.jsonl|\d+-\d+\.tokens)(\.part)?")
 
 
 class ShardCache:
@@ -70,17 +72,28 @@ class ShardCache:
             write_atomically(self.index, [content])
         if recipe is not None and (known := self.recipe.read_bytes() if self.recipe.exists() else None) != recipe:
             if known is not None:  # An older release has left no recipe, and could not change it.
-                shutil.rmtree(self.shards, ignore_errors=True)
+                self._discard_shards()
             write_atomically(self.recipe, [recipe])
         with disk_errors(self.shards):
             self.shards.mkdir(exist_ok=True)
 
     def clear(self) -> None:
         """Discard everything but the cursor."""
-        shutil.rmtree(self.shards, ignore_errors=True)
+        self._discard_shards()
         with disk_errors(self.index):
             for path in (self.shared, self.index, self.recipe, self.paths):
                 path.unlink(missing_ok=True)
+
+    def _shard_files(self) -> list[Path]:
+        """Return the cache's own files. With ``--state .``, a user may keep data in ``data/shards`` too."""
+        return [path for path in self.shards.iterdir() if _SHARD_NAME.fullmatch(path.name)]
+
+    def _discard_shards(self) -> None:
+        with contextlib.suppress(OSError):
+            for path in self._shard_files():
+                with contextlib.suppress(OSError):
+                    path.unlink()
+            self.shards.rmdir()
 
     def make_room(self, size: int, keep: Collection[Path] = ()) -> None:
         """Delete the oldest files other than ``keep`` until ``size`` more bytes fit into the limit and on the disk.
@@ -91,7 +104,7 @@ class ShardCache:
         with disk_errors(self.shards):
             self.shards.mkdir(parents=True, exist_ok=True)
             files = []
-            for path in self.shards.iterdir():
+            for path in self._shard_files():
                 with contextlib.suppress(FileNotFoundError):  # Another process has finished or removed it.
                     files.append(((found := path.stat()).st_mtime, found.st_size, path))
             used, free = sum(file[1] for file in files), shutil.disk_usage(self.shards).free - RESERVE

@@ -14,10 +14,12 @@ import msgspec
 
 from atoll.node.models.catalog import local_initial
 from atoll.node.models.files import link, looking_in
+from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.anchor import delegate_anchoring, save_delegation
 from atoll.protocol.archive.history import HISTORY_FOLDER, write_initial
 from atoll.protocol.base.disk import FolderDisk, replace_file
 from atoll.protocol.base.errors import ManifestError, PeerMisbehaved, StateError
+from atoll.protocol.base.filesystem import set_aside
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
@@ -163,7 +165,10 @@ class HostFolder:
             for file in files_beside(source).glob("*"):
                 if file.is_file():
                     link(file, self.files / file.name)
-            replace_file(self.manifest, source.read_bytes(), durable=True)
+            content = source.read_bytes()
+            if self.manifest.exists() and self.manifest.read_bytes() != content:
+                print_warning(set_aside(self.manifest))
+            replace_file(self.manifest, content, durable=True)
         except OSError as error:
             raise folder_error(self.path, error) from None
 

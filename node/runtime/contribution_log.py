@@ -78,7 +78,8 @@ class Contributions:
 
     def _remove_old(self, newest: str) -> None:
         """Delete surplus files. Those of later rounds go first, since they belong to an abandoned chain."""
-        others = [path for path in self._folder.glob(f"*{SUFFIX}") if path.name != newest]
+        own = f"{'[0-9]' * 12}-{'[0-9a-f]' * 16}-*{SUFFIX}"
+        others = [path for path in self._folder.glob(own) if path.name != newest]
         others.sort(key=lambda path: (path.name < newest, path.name))
         for path in others[: max(len(others) + 1 - self._count, 0)]:
             path.unlink(missing_ok=True)

@@ -35,6 +35,7 @@ from atoll.protocol.base.errors import (
     UsageError,
 )
 from atoll.protocol.base.event_log import EVENT_FILE, EventLog
+from atoll.protocol.base.filesystem import set_aside
 from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.base.shutdown import aside, ending
@@ -274,7 +275,7 @@ async def open_session(
             store = open_store(stack, folder, first if first.stage_manifests else manifest, log)
             # Save the manifest only now, because opening the store rejects the folder of another run.
             if kept is None:
-                replace_file(folder / MANIFEST_FILE, to_toml(first).encode())
+                keep_manifest(folder, first, log)
             files = FileServer(transport, partial(phases.admits, passes=transport.passes))
             await files.start()
             await stack.enter_async_context(CreditKeeper(gossip, signer, folder))
@@ -489,6 +490,14 @@ def _kept_manifest(folder: Path, run_id: bytes) -> Manifest | None:
             "with --state"
         )
     return manifest if manifest.run_id == run_id else None
+
+
+def keep_manifest(folder: Path, manifest: Manifest, log: EventLog) -> None:
+    """Save the manifest in a folder that lacks it. A file of that name may be the user's draft, so it is set aside."""
+    path = folder / MANIFEST_FILE
+    if path.exists():
+        log.write("warning", message=set_aside(path))
+    replace_file(path, to_toml(manifest).encode())
 
 
 def started(session: Session, name: str, device: str) -> None:

@@ -64,8 +64,9 @@ class FileLock:
                 if error.errno not in NO_FLOCK:
                     raise
                 stack.callback(Claim(path).close)
-            os.ftruncate(descriptor, 0)
-            os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
+            if re.fullmatch(rb"[\d\0]*\n?", os.pread(descriptor, 64, 0)):  # Any other content is a user's.
+                os.ftruncate(descriptor, 0)
+                os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
             self._held = stack.pop_all()
 
     def close(self) -> None:

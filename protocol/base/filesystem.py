@@ -1,9 +1,13 @@
-"""File system calls that differ between Pythons, or that drives such as network, FUSE and FAT ones do not support."""
+"""File system calls that differ between Pythons, or that drives such as network, FUSE and FAT ones do not support.
+
+It also sets aside what is in the way, because atoll deletes or replaces only what it wrote.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import itertools
 import os
 from pathlib import Path
 
@@ -48,3 +52,15 @@ def check_visible(path: Path) -> None:
     """
     with contextlib.suppress(FileNotFoundError, NotADirectoryError, ValueError):
         os.lstat(path)
+
+
+def unused_path(path: Path) -> Path:
+    """Return the first of ``path-1``, ``path-2`` and so on that does not exist."""
+    candidates = (path.with_name(f"{path.name}-{number}") for number in itertools.count(1))
+    return next(candidate for candidate in candidates if not os.path.lexists(candidate))
+
+
+def set_aside(path: Path) -> str:
+    """Rename a file or folder to ``NAME.kept-N``, and return a warning that says so. Raises :class:`OSError`."""
+    kept = path.rename(unused_path(path.with_name(f"{path.name}.kept")))
+    return f"atoll needs the name {path}, and has renamed what was there to {kept.name}"

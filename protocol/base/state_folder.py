@@ -27,6 +27,22 @@ LOCK_FILE = "lock"
 HALF_WRITTEN = re.compile(r"\..+\.\d+\.tmp")
 IRREPLACEABLE = ("identity.key", "manifest.toml", "port", "stage", "tickets-*", "phases/records")
 """The small files of a state folder that a running process writes again if they disappear."""
+REPLACED = (
+    "about.json", "advice.json", "alerts.json", "answers.json", "credits.json", "names.json", "notes.json",
+    "prompts.json", "published.json", "events.jsonl", "events.jsonl.1", "history.sqlite", "monitor.log",
+    "optimizer.state", "notify", "traffic", "data/cursor", "data/index", "data/paths", "data/recipe", "data/shared",
+    "data/shards/*", "store/*", "history/*", "proofs/*.proof", "publish/model", "publish/weights",
+    "on-checkpoint/model", "on-checkpoint/weights",
+)  # fmt: skip
+"""What peers replace or delete by name alone. A folder that has any of it cannot become a state folder."""
+SIGNS_OF_USE = {
+    LOCK_FILE: rb"\A(\d+\n)?\Z",
+    "events.jsonl": rb'"event": ?"\w+", ?"peer":',
+    "host.json": rb'"run_id"',
+    "store/run.json": rb"[0-9a-f]{64}",
+    "history/run.json": rb"[0-9a-f]{64}",
+}
+"""Files, and patterns of their first bytes, that each identify a state folder. A backup may have only some of them."""
 MEND_EVERY = 2.0
 """Seconds between two looks for files that have disappeared."""
 
@@ -61,6 +77,29 @@ def node_folder(folder: Path, index: int) -> Path:
     return folder / f"node-{index}"
 
 
+def _is_state_folder(path: Path) -> bool:
+    for name, pattern in SIGNS_OF_USE.items():
+        if (path / name).is_file():
+            with (path / name).open("rb") as file:
+                if re.search(pattern, file.read(4096)):
+                    return True
+    # `atoll host` leaves files for its observer before that starts.
+    return path.name == OBSERVER_FOLDER and _is_state_folder(path.parent)
+
+
+def _check_no_user_files(path: Path) -> None:
+    """Raise :class:`StateError` if a folder is new to atoll, and has a file that a peer could destroy."""
+    if _is_state_folder(path):
+        return
+    for pattern in (LOCK_FILE, *REPLACED):
+        found = next(path.glob(pattern), None)
+        if found is not None and not _is_state_folder(path):  # Another peer may just have locked it.
+            raise StateError(
+                f"{path} is not a state folder yet, and atoll could overwrite or delete {found.relative_to(path)} in "
+                "it; name a new or empty folder with --state"
+            )
+
+
 class StateFolder:
     """Creates and locks a state folder. Use it as a context manager, or call :meth:`close`.
 
@@ -73,7 +112,7 @@ class StateFolder:
 
     Raises:
         StateLocked: Another process holds the folder.
-        StateError: The folder cannot be used.
+        StateError: The folder cannot be used, or holds files of the user under names that peers write.
         ResourceError: The disk is full or read-only.
     """
 
@@ -84,6 +123,7 @@ class StateFolder:
         """The version and the content of each kept file when it was last seen."""
         try:
             path.mkdir(parents=True, exist_ok=True)
+            _check_no_user_files(path)
             self._lock = FileLock(path / LOCK_FILE)
         except LockHeld as held:
             who = f" ({held.holder})" if held.holder else ""

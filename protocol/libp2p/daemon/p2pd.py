@@ -221,13 +221,19 @@ def _socket_parents() -> list[Path]:
     return sorted(dict.fromkeys(parents), key=lambda parent: not str(parent).isascii())
 
 
+def _is_socket_folder(folder: Path) -> bool:
+    """Return whether a folder holds only what a :class:`PrivateFolder` does. A user's folder may have its prefix."""
+    others = {name for name in os.listdir(folder) if not name.endswith(".sock")}
+    return others in (set(), {"new"}, {"lock"}, {"lock", "identity.key"})
+
+
 def sweep(parent: Path) -> list[Path]:
     """Remove this user's socket folders in ``parent`` whose process has died, and return their paths."""
     removed = []
     for folder in parent.glob(_PREFIX + "*"):
         try:
             state = folder.lstat()
-            if state.st_uid != os.getuid() or folder.is_symlink():
+            if state.st_uid != os.getuid() or folder.is_symlink() or not _is_socket_folder(folder):
                 continue
             try:
                 lock = os.open(folder / "lock", os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)

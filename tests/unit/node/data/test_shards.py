@@ -98,9 +98,9 @@ def test_a_copy_is_checked_with_and_without_the_index(tmp_path):
 
 def test_the_cache_drops_what_is_not_needed_and_reports_a_full_disk(tmp_path):
     cache = ShardCache(tmp_path, limit=250)
-    put(cache.shards, dict.fromkeys("abc", bytes(100)))
-    cache.make_room(100, {cache.shards / "a"})
-    assert [path.name for path in cache.shards.iterdir()] == ["a"]
+    put(cache.shards, {letter * 64: bytes(100) for letter in "abc"})
+    cache.make_room(100, {cache.download("a" * 64)})
+    assert [path.name for path in cache.shards.iterdir()] == ["a" * 64]
     with pytest.raises(DiskFull, match="MB of free space"):
         cache.make_room(1 << 60)
 
