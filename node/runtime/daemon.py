@@ -22,6 +22,7 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.console import ConsoleEcho, several
 from atoll.node.monitor.watch import NodeWatch
 from atoll.node.training.fallbacks import NO_PEER_TO_PEER
+from atoll.protocol.archive.results import VALIDATION
 from atoll.protocol.base.errors import AtollError, Lack, ResourceError, UsageError
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.shutdown import aside, ending
@@ -30,6 +31,7 @@ from atoll.protocol.pipeline.whole import WholeModel
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.storage.store import Store
+from atoll.protocol.watch.curves import METRIC
 from atoll.protocol.watch.results.answers import write_prompts
 from atoll.protocol.wire.address import RunAddress
 
@@ -43,7 +45,7 @@ from .follower import ModelFollower, base_model
 from .following import ALIVE_EVERY, FINAL_TIMEOUTS, follow, open_data, show_alive
 from .member import run_member
 from .model_jobs.answering import Answering, has_unanswered_prompts
-from .model_jobs.job import ModelJob
+from .model_jobs.job import LOSS_WITHIN, Losses, ModelJob
 from .model_jobs.publisher import Publisher, PublishOptions
 from .names import public_name
 from .obstacles import Obstacle, keep_trying, obstacle_of, outlasting
@@ -309,10 +311,19 @@ async def _fetch_and_observe(session: Session, options: ObserverOptions, *jobs: 
                 if is_asked:
                     session.event("warning", message=f"the prompts were not answered: {reason}")
             else:
+                losses = Losses()
                 for job in due:
-                    job.offer(whole)
-                if is_asked:
-                    await _answer_after_stop(session, options, whole)
+                    job.offer(whole, losses)
+                if not options.every or not any(job.needs_loss for job in due):
+                    losses.cancel()
+                try:
+                    if is_asked or not losses.done():
+                        evaluator = evaluated = None  # Its thread may still be busy, so a new one takes its place.
+                        await _evaluate_after_stop(
+                            session, options, whole, losses, is_asked=bool(is_asked), is_first=is_first
+                        )
+                finally:
+                    losses.cancel()
 
     try:
         await follow(session, partial(keep_trying, session, attempt, wait_out), on_idle)
@@ -323,19 +334,32 @@ async def _fetch_and_observe(session: Session, options: ObserverOptions, *jobs: 
             await job.close()
 
 
-async def _answer_after_stop(session: Session, options: ObserverOptions, whole: WholeModel) -> None:
-    """Let the last model of a stopped run answer the prompts."""
+async def _evaluate_after_stop(
+    session: Session, options: ObserverOptions, whole: WholeModel, losses: Losses, *, is_asked: bool, is_first: bool
+) -> None:
+    """Measure the last model of a stopped run if ``losses`` are awaited, and let it answer prompts if ``is_asked``."""
     bootstrap = session.bootstrap(RunAddress.parse(options.address).peer_ids)
     try:
-        async with open_data(session, bootstrap, options.data_cache) as feed:
+        async with asyncio.timeout(LOSS_WITHIN), open_data(session, bootstrap, options.data_cache) as feed:
             if feed is not None:
                 await feed.prepare_validation()
-        evaluator = await _start_evaluator(session, options)
-    except AtollError as error:
-        session.event("warning", message=f"the prompts were not answered: {error}")
+        evaluator = await _start_evaluator(session, options, is_first)
+        if not losses.done():
+            losses.set_result(_results_of(evaluator, await aside(partial(evaluator.loss, whole.params))))
+    except (AtollError, TimeoutError) as error:
+        missed = "the prompts were not answered" if is_asked else "the last model was not evaluated"
+        session.event("warning", message=f"{missed}: {str(error) or 'the data has not arrived in time'}")
         return
-    step = whole.position.head.outer_step
-    await aside(partial(_answering(session).answer, evaluator, whole.params, step, is_last=True))
+    if is_asked:
+        step = whole.position.head.outer_step
+        await aside(partial(_answering(session).answer, evaluator, whole.params, step, is_last=True))
+
+
+def _results_of(evaluator: Any, loss: float) -> dict[str, float]:
+    """Return the evaluation that has just given ``loss``, under the names that a model card uses."""
+    sources = getattr(evaluator, "source_losses", None) or {}
+    results = {VALIDATION: loss} | {METRIC + name: value for name, value in sources.items()}
+    return {name: value for name, value in results.items() if math.isfinite(value)}
 
 
 def _answering(session: Session) -> Answering:
@@ -366,6 +390,7 @@ async def _observe(
         evaluator = await _start_evaluator(session, options, is_first=False)
     rounds, every = session.manifest.outer_steps, options.every * session.manifest.round.fragments
     due: asyncio.Queue[WholeModel | None] = asyncio.Queue()
+    awaited: dict[int, Losses] = {}  # The evaluations that a job waits for, by outer step.
     divergence = await divergence_detector(session)
     cadence = Cadence()
     answering = _answering(session)
@@ -378,22 +403,30 @@ async def _observe(
     def is_wanted(step: int) -> bool:
         return is_scored(step) or any(job.is_due(step) for job in jobs)
 
+    def tell_jobs(step: int, results: dict[str, float]) -> None:
+        if step in awaited:
+            awaited.pop(step).set_result(results)
+
     async def on_model(whole: WholeModel) -> None:
         step = whole.position.head.outer_step
         for job in jobs:
             if job.is_due(step):
-                job.offer(whole)
-        if is_scored(step):
+                if job.needs_loss and every > 0:
+                    awaited.setdefault(step, Losses())
+                job.offer(whole, awaited.get(step))
+        if is_scored(step) or step in awaited:
             # Evaluation can lag behind a fast swarm, so drop the oldest entries to bound the queue.
             while due.qsize() > 2:
-                due.get_nowait()
+                dropped = due.get_nowait()
+                if dropped is not None:
+                    tell_jobs(dropped.position.head.outer_step, {})
             due.put_nowait(whole)
 
     async def score() -> None:
         scored = -1
         while (whole := await due.get()) is not None:
             position = whole.position
-            if position.head.outer_step == scored:
+            if position.head.outer_step == scored and scored not in awaited:
                 continue
             scored = position.head.outer_step
             loss = await aside(partial(evaluator.loss, whole.params))
@@ -402,6 +435,7 @@ async def _observe(
             )
             if values := getattr(evaluator, "source_losses", None):
                 session.event("metrics", outer_step=scored, values=values)
+            tell_jobs(scored, _results_of(evaluator, loss))
             divergence.on_evaluation(scored, loss)
             await aside(partial(answering.answer, evaluator, whole.params, scored, is_last=scored >= rounds))
 
@@ -416,6 +450,8 @@ async def _observe(
         await follower.observe(run_peer, _ends(scoring), afterwards=rest, name=options.name)
     finally:
         scoring.cancel()
+        for step in list(awaited):
+            tell_jobs(step, {})
         await asyncio.gather(scoring, return_exceptions=True)
     if ending().signal is None:
         divergence.check()

@@ -10,6 +10,7 @@ import signal
 import subprocess
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -28,6 +29,11 @@ if TYPE_CHECKING:
     from ..session import Session
 
 NICENESS = 10
+LOSS_WITHIN = 1800.0
+"""The seconds for which a job waits for the evaluation of its model."""
+
+Losses = asyncio.Future[dict[str, float]]
+"""The coming evaluation of a model, by the names of its results. It is cancelled if there will be none."""
 
 
 class ModelJob(ABC):
@@ -39,6 +45,9 @@ class ModelJob(ABC):
         bootstrap: The peers of the run's address, which may be asked about the contributors.
     """
 
+    needs_loss = False
+    """Whether the observer evaluates each model of this job, for its card."""
+
     def __init__(self, session: Session, name: str, bootstrap: Sequence[PeerId]) -> None:
         self._session = session
         self._name = name
@@ -47,7 +56,7 @@ class ModelJob(ABC):
         self._weights = self._folder / "weights"
         self._offered = -1, 0
         """The outer step of the last model that was due, and the last rewind before it."""
-        self._waiting: tuple[WholeModel, Phase] | None = None
+        self._waiting: tuple[WholeModel, Phase, Losses | None] | None = None
         self._running: asyncio.Task[None] | None = None
 
     @abstractmethod
@@ -71,10 +80,11 @@ class ModelJob(ABC):
             return outer_step > last
         return self._is_time(outer_step, last)
 
-    def offer(self, whole: WholeModel) -> None:
-        """Run the job on a model of the session's phase as soon as it is free."""
+    def offer(self, whole: WholeModel, losses: Losses | None = None) -> None:
+        """Run the job on a model of the session's phase as soon as it is free, and ``losses`` are known."""
         phase = self._session.phase
-        self._waiting, self._offered = (whole, phase), (whole.position.head.outer_step, phase.last_rewind)
+        self._waiting = whole, phase, losses if self.needs_loss else None
+        self._offered = whole.position.head.outer_step, phase.last_rewind
         if self._running is None or self._running.done():
             self._running = asyncio.create_task(self._run_all())
 
@@ -117,9 +127,21 @@ class ModelJob(ABC):
         from ..contributors import whole_checkpoint
 
         assert self._waiting is not None
-        (whole, phase), self._waiting = self._waiting, None
+        whole, phase, losses = self._waiting
+        self._waiting = None
+        measured: dict[str, float] = {}
+        if losses is not None:
+            await asyncio.wait([losses], timeout=LOSS_WITHIN)
+            if losses.done() and not losses.cancelled():
+                measured = losses.result()
         found = await whole_checkpoint(self._session, phase, whole, self._session.bootstrap(self._bootstrap))
-        await aside(partial(save, self._weights, found.params, found.metadata, 1, found.provenance))
+        step = found.metadata.outer_step
+        results = dict(found.provenance.results)
+        for name, value in measured.items():  # The servers learn of these only when they next poll the observer.
+            first = [point for point in results.get(name, [])[:1] if point[0] < step]
+            results[name] = [*first, (step, value)]
+        provenance = replace(found.provenance, results=results)
+        await aside(partial(save, self._weights, found.params, found.metadata, 1, provenance))
 
     async def _export(self, *options: str, timeout: float | None = None) -> None:
         """Run ``atoll export`` on the saved weights, which writes the folder ``model``."""

@@ -13,14 +13,16 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from atoll.protocol.base.child_process import ChildFailed
-from atoll.protocol.base.errors import NetworkError, StateError
+from atoll.protocol.base.errors import AtollError, NetworkError, ResourceError, StateError
 from atoll.protocol.base.shutdown import aside, ending
+from atoll.protocol.base.units import human_bytes
 from atoll.protocol.watch.messages import public_reason
 from atoll.protocol.watch.results.publication import Publication, read_publication, write_publication
 
 from ..obstacles import without_places
-from .job import ModelJob, remove
-from .repository import Upload, claim_repository, newest_upload, tag_newest
+from .hub_access import NO_ROOM
+from .job import Losses, ModelJob, remove, tail_of
+from .repository import Upload, claim_repository, make_room, newest_upload, prune, tag_newest
 
 if TYPE_CHECKING:
     from atoll.protocol.pipeline.whole import WholeModel
@@ -30,6 +32,8 @@ if TYPE_CHECKING:
 
     from ..session import Session
 
+KEEP = 8
+"""The default number of uploads that a repository keeps."""
 RETRY_AFTER = 600.0
 """The seconds after a failure from which the next outer step is due."""
 UPLOAD_WITHIN = 12 * 3600.0
@@ -55,6 +59,25 @@ def is_private_in(manifest: Manifest, chosen: bool | None) -> bool:
     return manifest.access.admit != "open" if chosen is None else chosen
 
 
+def _is_merged(manifest: Manifest) -> bool:
+    # Nobody could load an adapter whose base is only on the organiser's machine.
+    return bool(manifest.model.get("lora_rank")) and not manifest.model.get("revision")
+
+
+def describe_storage(manifest: Manifest, keep: int) -> str:
+    """Say how much of the account's storage the weights need in float32, which is the largest type of an export."""
+    from atoll.node.sizing.device import ModelShape
+
+    parameters = manifest.state.parameters
+    if _is_merged(manifest) or not manifest.model.get("lora_rank"):
+        parameters = sum(ModelShape.from_manifest(chain).total for chain in manifest.chains)
+    size = 4 * parameters
+    return (
+        f"--publish needs up to {human_bytes((keep + 1) * size)} on the Hub: {human_bytes(size)} for each upload, "
+        f"of which it keeps {keep} (--publish-keep) while the next one arrives"
+    )
+
+
 def resumed(folder: Path, options: PublishOptions, manifest: Manifest) -> Publication:
     """Return the state of the uploads in an observer's folder, for these options."""
     now = time.time()
@@ -68,6 +91,8 @@ def resumed(folder: Path, options: PublishOptions, manifest: Manifest) -> Public
 class Publisher(ModelJob):
     """Uploads the first outer step that it sees, then one in each interval, and the last. See :class:`ModelJob`."""
 
+    needs_loss = True
+
     def __init__(self, session: Session, options: PublishOptions, bootstrap: Sequence[PeerId]) -> None:
         super().__init__(session, "publish", bootstrap)
         self._options = options
@@ -75,6 +100,9 @@ class Publisher(ModelJob):
         self._offered = self._state.outer_step, self._state.rewind
         self._due = self._state.due
         """When the next model is taken. Unlike that of the stored state, it moves on while an upload is under way."""
+        self._run_id = session.manifest.first.run_id.hex()
+        self._note = ""
+        """What the last upload has said about the owner's files."""
         self._store()
 
     def _store(self, **changes: Any) -> None:
@@ -84,34 +112,68 @@ class Publisher(ModelJob):
     def _is_time(self, outer_step: int, last: int) -> bool:
         return outer_step > last and time.time() >= self._due
 
-    def offer(self, whole: WholeModel) -> None:
+    def offer(self, whole: WholeModel, losses: Losses | None = None) -> None:
         self._due = time.time() + self._options.every
-        super().offer(whole)
+        super().offer(whole, losses)
 
     async def _work(self, outer_step: int, phase: Phase) -> None:
-        options, manifest = self._options, phase.manifest
-        is_private = self._state.is_private
-        claim = partial(claim_repository, options.repository, manifest.first.run_id.hex(), is_private=is_private)
+        options = self._options
+        claim = partial(claim_repository, options.repository, self._run_id, is_private=self._state.is_private)
         name = await aside(claim)
         upload = Upload(phase.last_rewind, outer_step)
-        newest = await aside(partial(newest_upload, name))
+        newest = await aside(partial(newest_upload, name, self._run_id))
         if newest > upload:  # This server may have been restored from a backup, and the Hub may hold the only copy.
             raise StateError(f"{name} holds outer step {newest.outer_step}, and this peer has yet to catch up with it")
-        # Nobody could load an adapter whose base is only on the organiser's machine.
-        is_merged = bool(manifest.model.get("lora_rank")) and not manifest.model.get("revision")
-        words = ["--json", f"--push-to-hub={name}", *["--private"] * is_private, *["--merge"] * is_merged]
-        if options.license:
-            words.append(f"--license={options.license}")
+        url = await self._upload_making_room(name, phase.manifest)
+        commit = await aside(partial(tag_newest, name, self._run_id, upload))
+        self._store(url=url, outer_step=outer_step, rewind=phase.last_rewind, due=self._due, error="")
+        self._session.event("published", outer_step=outer_step, url=url)
+        note = commit.description.strip()
+        if note and note != self._note:
+            self._warn(f"has {note}")
+        self._note = note
+        try:
+            await aside(partial(prune, name, self._run_id, options.keep))
+        except AtollError as error:
+            self._warn(f"has uploaded outer step {outer_step}, but could not delete older uploads: {error}")
+
+    async def _upload_making_room(self, name: str, manifest: Manifest) -> str:
+        """Upload the saved model, and delete older uploads one by one while the Hub has no room for it."""
+        deleted: set[str] = set()
+        while True:
+            try:
+                return await self._upload(name, manifest)
+            except ChildFailed:
+                _, is_full, rest = tail_of(self._folder / "export.err", 2000).rpartition(NO_ROOM)
+                if not is_full:
+                    raise
+            refusal = NO_ROOM + rest.partition("\n")[0]
+            try:
+                freed = await aside(partial(make_room, name, self._run_id))
+            except AtollError as error:
+                self._warn(f"could not delete older uploads: {error}")
+                raise ResourceError(refusal) from None
+            if freed <= deleted:  # The Hub may go on listing a deleted file.
+                raise ResourceError(refusal)
+            deleted |= freed
+            self._warn(f"has deleted its oldest upload, because {refusal}")
+
+    async def _upload(self, name: str, manifest: Manifest) -> str:
+        """Export and upload the saved model, and return the repository's URL."""
+        words = ["--json", f"--push-to-hub={name}"]
+        if self._state.is_private:
+            words.append("--private")
+        if _is_merged(manifest):
+            words.append("--merge")
+        if self._options.license:
+            words.append(f"--license={self._options.license}")
         try:
             await self._export(*words, timeout=UPLOAD_WITHIN)
         except TimeoutError:
             raise ChildFailed(f"the upload has not finished within {UPLOAD_WITHIN / 3600:g} hours") from None
         finally:
             await remove(self._folder / "model")
-        url = json.loads((self._folder / "export.out").read_bytes().splitlines()[-1])["url"]
-        await aside(partial(tag_newest, name, upload, options.keep))
-        self._store(url=url, outer_step=outer_step, rewind=phase.last_rewind, due=self._due, error="")
-        self._session.event("published", outer_step=outer_step, url=url)
+        return str(json.loads((self._folder / "export.out").read_bytes().splitlines()[-1])["url"])
 
     def on_failure(self, outer_step: int, cause: str) -> None:
         super().on_failure(outer_step, cause)

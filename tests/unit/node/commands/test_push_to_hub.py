@@ -7,9 +7,10 @@ import shutil
 from pathlib import Path
 
 import pytest
+from huggingface_hub import constants
 
 from atoll.__main__ import run
-from tests.support.mock_hub_uploads import TOKEN, logged_in
+from tests.support.mock_hub_uploads import FULL, TOKEN, logged_in
 
 FIXTURES = Path(__file__).parents[3] / "fixtures"
 pytestmark = pytest.mark.filterwarnings("ignore:Use .content=")  # huggingface_hub causes it in its HTTP client.
@@ -24,21 +25,50 @@ def hub(monkeypatch, tmp_path):
 
 
 def test_an_upload_has_the_files_of_the_export_and_replaces_only_an_earlier_model(hub, capsys):
-    hub.models["reef/tide"] = {
-        "adapter_config.json": b"{}",
-        "model-00001-of-00002.safetensors": b"",
-        "LICENSE": b"mine",
-    }
+    mine = {"LICENSE": b"mine", "model-best.safetensors": b"best", "adapter_notes.txt": b"notes"}
+    hub.commit("reef/tide", mine)
+    earlier = {"adapter_config.json": b"{}", "model-00001-of-00002.safetensors": b""}
+    hub.commit("reef/tide", mine | earlier, "Outer step 7 of run 0123456789ab")
     assert run(["export", "state", "-o", "out"]) == 0
     Path("out/secret.txt").write_text("not part of the export")
     assert run(["export", "state", "-o", "out", "--force", "--push-to-hub", "reef/tide", "--json"]) == 0
     record = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert record["url"] == f"{hub.endpoint}/reef/tide"
-    assert hub.models["reef/tide"] == {name: Path("out", name).read_bytes() for name in record["files"]} | {
-        "LICENSE": b"mine"
-    }
+    assert hub.models["reef/tide"] == {name: Path("out", name).read_bytes() for name in record["files"]} | mine
     assert b'from_pretrained("reef/tide")' in hub.models["reef/tide"]["README.md"]
     assert hub.messages == [f"Outer step 3 of run {record['run'][:12]}"]
+
+
+@pytest.mark.parametrize("path", ["model.safetensors", "adapter_config.json", "tokenizer.json"])
+def test_a_model_that_atoll_has_not_uploaded_is_not_replaced(hub, capsys, path):
+    hub.models["reef/tide"] = {path: b"mine"}
+    assert run(["export", "state", "--push-to-hub", "reef/tide"]) == 2
+    assert (path in capsys.readouterr().err, hub.models["reef/tide"]) == (True, {path: b"mine"})
+
+
+def test_a_licence_that_the_owner_adds_during_the_transfer_stays_and_the_card_links_the_models(hub):
+    hub.on_transfer = lambda: hub.models["reef/tide"].update(LICENSE=b"mine")
+    Path("terms.txt").write_text("Only for reefs.")
+    assert run(["export", "state", "--push-to-hub", "reef/tide", "--license", "terms.txt"]) == 0
+    files = hub.models["reef/tide"]
+    assert (files["LICENSE"], files["atoll-LICENSE"]) == (b"mine", b"Only for reefs.")
+    assert files["README.md"].count(b"atoll-LICENSE") == files["README.md"].count(b"LICENSE") > 0
+
+
+@pytest.mark.parametrize("is_xet", [False, True])
+def test_a_full_quota_is_reported_in_the_hubs_words(hub, capsys, monkeypatch, tmp_path, is_xet):
+    monkeypatch.setattr(constants, "HF_HUB_DISABLE_XET", not is_xet)
+    monkeypatch.setenv("HF_XET_CACHE", str(tmp_path / "xet"))
+    hub.quota = 0
+    assert run(["export", "state", "--push-to-hub", "reef/tide"]) == 7
+    assert FULL in capsys.readouterr().err
+
+
+def test_a_rejected_card_is_reported_in_the_hubs_words(hub, capsys, monkeypatch):
+    card = "---\nlicense: proprietary\n---\n"
+    monkeypatch.setattr("atoll.node.organiser.exports.model_export.model_card", lambda *_: card)
+    assert run(["export", "state", "--push-to-hub", "reef/tide"]) == 4
+    assert '"proprietary" is not valid' in capsys.readouterr().err
 
 
 def test_an_upload_needs_no_folder_and_stays_private(hub, capsys):

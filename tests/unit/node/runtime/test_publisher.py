@@ -18,7 +18,7 @@ from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.rules.phases import base_at
 from atoll.protocol.watch.results.publication import read_publication
 from atoll.protocol.wire.messages import NO_DIGEST, Head
-from tests.support.mock_hub_uploads import logged_in
+from tests.support.mock_hub_uploads import EXPIRED, FULL, TOKEN, logged_in
 
 from .observers import MODEL, ObserverSession
 
@@ -29,7 +29,12 @@ NAME, HOUR = "reef/tide", 3600.0
 @pytest.fixture
 def hub(monkeypatch, tmp_path):
     async def call(self, name, words, timeout):
-        with (self._folder / f"{name}.out").open("w") as out, contextlib.redirect_stdout(out):
+        with (
+            (self._folder / f"{name}.out").open("w") as out,
+            (self._folder / f"{name}.err").open("w") as err,
+            contextlib.redirect_stdout(out),
+            contextlib.redirect_stderr(err),
+        ):
             if await asyncio.to_thread(run, words[words.index("export") :]):  # It needs an event loop of its own.
                 raise ChildFailed("the export has failed")
 
@@ -78,7 +83,81 @@ def test_uploads_are_regular_tagged_and_bounded_and_a_restart_repeats_none(hub, 
     assert len(hub.stored[NAME]) == 3
     assert json.loads(hub.tags[NAME]["step-9"]["atoll.json"])["outer_step"] == 9
     assert (read_publication(tmp_path).url, hub.private) == (f"{hub.endpoint}/{NAME}", set())
-    assert [path.name for path in (tmp_path / "publish").iterdir()] == ["export.out"]
+    assert {path.name for path in (tmp_path / "publish").iterdir()} == {"export.out", "export.err"}
+
+
+def warnings_of(observer):
+    return [event for event in observer.events if isinstance(event, str)]
+
+
+def test_the_owners_history_tags_weights_and_texts_survive(hub, observer):
+    hub.commit(NAME, {"model.safetensors": b"old"})
+    hub.commit(NAME, {"model.safetensors": b"of another run"}, "Outer step 1200 of run 0123456789ab")
+    tagged = hub.commit(NAME, {"model.safetensors": b"tagged"})
+    tags = dict.fromkeys(["step-1200", "step-5", "rewind-4"], tagged)
+    hub.tags[NAME].update(tags)
+    texts = {"README.md": b"my card", "LICENSE": b"my terms"}
+    hub.commit(NAME, texts)
+    observer.follow([1], keep=1, license="apache-2.0")
+    added = {"model-best.safetensors": b"best", "models/v1/model.safetensors": b"v1", "config.json": b"edited"}
+    hub.commit(NAME, hub.models[NAME] | added | {"model-gone.safetensors": b"gone"})
+    observer.follow([2, 3], keep=1, license="apache-2.0")
+    del hub.models[NAME]["model-gone.safetensors"]
+    observer.follow([4, 5], keep=1, license="apache-2.0")
+    files = hub.models[NAME]
+    assert (texts | added).items() <= files.items()
+    assert {"atoll-README.md", "atoll-LICENSE"} <= files.keys()
+    assert hub.tags[NAME] == tags | {f"step-5-{observer.manifest.run_id.hex()[:12]}": files}
+    stored = {hub.blobs[digest] for digest in hub.stored[NAME]}
+    assert stored == {b"old", b"of another run", b"tagged", b"best", b"v1", b"gone", files["model.safetensors"]}
+    assert "kept the owner's LICENSE, README.md, config.json" in warnings_of(observer)[-1]
+
+
+def test_the_uploads_of_0_6_0_are_continued_and_pruned(hub, observer):
+    for step in (1, 2, 3):
+        files = dict.fromkeys(["model.safetensors", "README.md", "config.json", "atoll.json"], b"%d" % step)
+        title = f"Outer step {step} of run {observer.manifest.run_id.hex()[:12]}"
+        hub.tags[NAME][f"step-{step}"] = hub.commit(NAME, files, title)
+    observer.follow([4])
+    assert (list(hub.tags[NAME]), len(hub.stored[NAME])) == (["step-3", "step-4"], 2)
+    assert b"3" not in hub.models[NAME].values()
+
+
+def test_a_full_quota_costs_the_oldest_uploads_but_never_the_newest(hub, observer):
+    observer.follow(range(6), keep=8)
+    hub.quota = hub.used()
+    observer.follow([6, 7], keep=8)
+    assert list(hub.tags[NAME]) == ["step-3", "step-5", "step-7"]
+    assert FULL in warnings_of(observer)[0]
+    hub.quota //= 3
+    with pytest.raises(NetworkError, match=FULL):
+        observer.follow([9], keep=8)
+    assert (list(hub.tags[NAME]), list(hub.stored[NAME])) == (["step-7"], [weights(hub.models[NAME])])
+
+
+def test_a_failed_pruning_is_no_failed_upload_and_is_made_up_for(hub, observer, tmp_path):
+    hub.may_delete = False
+    observer.follow(range(4), keep=1)
+    assert (read_publication(tmp_path).outer_step, len(hub.stored[NAME])) == (3, 2)
+    assert "could not delete older uploads" in warnings_of(observer)[0]
+    hub.may_delete = True
+    hub.quota = hub.used()
+    observer.follow([9], keep=1)
+    assert list(hub.stored[NAME]) == [weights(hub.tags[NAME]["step-9"])]
+
+
+def test_a_running_publisher_picks_up_a_renewed_token(hub, observer, tmp_path, monkeypatch):
+    def steps():
+        (tmp_path / "token").write_text(TOKEN)
+        yield 1
+        hub.renew("hf_renewed")
+        yield from (2, 3)
+        (tmp_path / "token").write_text("hf_renewed")
+        yield 4
+
+    monkeypatch.delenv("HF_TOKEN")
+    observer.follow(steps())
+    assert (list(hub.tags[NAME]), EXPIRED in warnings_of(observer)[0]) == (["step-1", "step-4"], True)
 
 
 def test_the_upload_has_the_organisers_licence(hub, observer):

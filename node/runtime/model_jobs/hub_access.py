@@ -1,0 +1,66 @@
+"""Write access to the Hub, with errors that tell a full quota from a bad login and pass on the Hub's words."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from atoll.node.models.hub import MAX_EXPLANATION, hub_errors
+from atoll.protocol.base.errors import AtollError, ResourceError, UsageError
+from atoll.protocol.base.installation import hf
+from atoll.protocol.base.printable import printable
+
+if TYPE_CHECKING:
+    from huggingface_hub import HfApi
+
+NO_ROOM = "the Hub has no room for"
+"""The first words of the error for a full quota, by which a publisher recognises it in the output of an export."""
+_FULL = re.compile(r"storage (limit|quota)|exceeded your \w+ storage", re.IGNORECASE)
+
+
+@contextlib.contextmanager
+def writing(name: str) -> Iterator[HfApi]:
+    """Yield a client that looks up the token for each request, and so follows a renewed login.
+
+    Raises:
+        UsageError: The token may not write to the repository ``name``.
+        ResourceError: The account's storage is full.
+        NetworkError: The Hub cannot be reached.
+    """
+    from huggingface_hub import HfApi
+
+    with hub_errors(name, verb="upload"):
+        try:
+            yield HfApi()
+        except AtollError:
+            raise
+        except Exception as error:
+            refusal = refusal_in(error, name)
+            if refusal is None:
+                raise
+            raise refusal from None
+
+
+def refusal_in(error: BaseException, name: str) -> AtollError | None:
+    """Return the error for a full quota or a bad login, if an exception of the Hub's client means one of them."""
+    from huggingface_hub.errors import HfHubHTTPError
+
+    if isinstance(error, HfHubHTTPError):
+        status = error.response.status_code
+        words = error.server_message or error.response.text
+    else:
+        status = None
+        words = str(error.__cause__ or error)
+    shown = printable(" ".join(words.split()), MAX_EXPLANATION) or f"HTTP {status}"
+    if _FULL.search(words):
+        return ResourceError(f"{NO_ROOM} {name} ({shown}); free some of the account's storage, or raise its limit")
+    if status not in (401, 403):
+        return None
+    if os.environ.get("HF_TOKEN"):
+        remedy = "put a token with write access into HF_TOKEN, which overrides any login"
+    else:
+        remedy = f"log in with {hf('auth login')} and a token with write access"
+    return UsageError(f"this account may not write to {name} ({shown}); check the name, or {remedy}")
