@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from typing import Any
 
 from msgspec.structs import replace
 
 from atoll.node.organiser.exports.hub_upload import check_upload
 from atoll.node.organiser.exports.licenses import own_terms
-from atoll.node.runtime.model_jobs.publisher import PublishOptions, is_private_in, resumed
+from atoll.node.runtime.model_jobs.publisher import KEEP, PublishOptions, describe_storage, is_private_in, resumed
 from atoll.node.runtime.model_jobs.repository import claim_repository
 from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
 from atoll.protocol.base.errors import UsageError
@@ -41,9 +42,10 @@ def keep_license(folder: HostFolder, given: str) -> str:
 
 
 def claim(options: dict[str, Any], manifest: Manifest) -> None:
-    """Create the repository, which shows that the token may write there."""
+    """Create the repository, which shows that the token may write there, and say how much room it needs."""
     is_private = is_private_in(manifest, options.get("publish_private"))
     claim_repository(options["publish"], manifest.first.run_id.hex(), is_private=is_private)
+    print(describe_storage(manifest, options.get("publish_keep", KEEP)), file=sys.stderr)
 
 
 def announce(folder: HostFolder, options: dict[str, Any], manifest: Manifest, obstacle: str) -> None:

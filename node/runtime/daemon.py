@@ -6,6 +6,7 @@ import asyncio
 import gc
 import math
 import os
+import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, closing, nullcontext
@@ -46,7 +47,7 @@ from .following import ALIVE_EVERY, FINAL_TIMEOUTS, follow, open_data, show_aliv
 from .member import run_member
 from .model_jobs.answering import Answering, has_unanswered_prompts
 from .model_jobs.job import LOSS_WITHIN, Losses, ModelJob
-from .model_jobs.publisher import Publisher, PublishOptions
+from .model_jobs.publisher import Publisher, PublishOptions, describe_storage
 from .names import public_name
 from .obstacles import Obstacle, keep_trying, obstacle_of, outlasting
 from .options import NodeOptions, ObserverOptions
@@ -208,6 +209,8 @@ async def run_observer(
                 jobs.append(CheckpointCommand(session, on_checkpoint, bootstrap))
             if publish is not None:
                 jobs.append(Publisher(session, publish, bootstrap))
+                if options.log != "json":  # A server, which reads its observer's events, has said it already.
+                    print(await aside(partial(describe_storage, session.manifest, publish.keep)), file=sys.stderr)
             work = _fetch_and_observe(session, options, *jobs)
             return await _logged(session, watch.during(work, session, options.address, phases=session.phases))
 

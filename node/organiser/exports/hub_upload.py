@@ -16,7 +16,7 @@ from atoll.node.models.hub import REPOSITORY
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.runtime.model_jobs.hub_access import refusal_in, writing
-from atoll.node.runtime.model_jobs.hub_history import WEIGHTS, History, title_of
+from atoll.node.runtime.model_jobs.hub_history import MANUAL, WEIGHTS, History, title_of
 from atoll.protocol.base.errors import AtollError, NetworkError, UsageError
 from atoll.protocol.base.installation import hf
 from atoll.protocol.base.printable import printable
@@ -107,11 +107,16 @@ def _commit(history: History, folder: Path, names: Sequence[str], record: Mappin
             history.name,
             [*map(CommitOperationDelete, sorted(stale)), *additions],
             commit_message=title_of(record["run"], record["outer_step"]),
-            commit_description=note,
+            commit_description=note if _is_of_publisher(folder) else MANUAL,
             parent_commit=history.head,
         )
     if note:
         print_warning(f"the upload has {note}")
+
+
+def _is_of_publisher(folder: Path) -> bool:
+    """Return whether an observer's ``--publish`` has asked for the export in ``folder``."""
+    return folder.parts[-2:] == ("publish", "model") and folder.with_name("export.out").is_file()
 
 
 def _has_digest(path: Path, digest: str) -> bool:

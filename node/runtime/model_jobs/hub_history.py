@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 RECORD_FILE = "atoll.json"
 RUN_DIGITS = 12
+MANUAL = "Uploaded with atoll export."
+"""The description of a commit that the owner has asked for, and whose weights ``--publish`` therefore keeps."""
 WEIGHTS = re.compile(r"(adapter_)?model(-\d{5}-of-\d{5})?\.safetensors")
 """The names that an export gives its weights."""
 _MODEL = re.compile(rf"{WEIGHTS.pattern}|model\.safetensors\.index\.json|atoll\.json")
@@ -43,6 +45,10 @@ class Commit(NamedTuple):
     """The first digits of the run's id, or None if the commit is not an upload by atoll."""
     outer_step: int
     description: str
+
+    @property
+    def is_manual(self) -> bool:
+        return MANUAL in self.description
 
 
 def title_of(run_id: str, outer_step: int) -> str:

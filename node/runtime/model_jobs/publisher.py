@@ -66,11 +66,14 @@ def _is_merged(manifest: Manifest) -> bool:
 
 def describe_storage(manifest: Manifest, keep: int) -> str:
     """Say how much of the account's storage the weights need in float32, which is the largest type of an export."""
-    from atoll.node.sizing.device import ModelShape
+    from atoll.node.sizing.shape import ModelShape
 
     parameters = manifest.state.parameters
-    if _is_merged(manifest) or not manifest.model.get("lora_rank"):
-        parameters = sum(ModelShape.from_manifest(chain).total for chain in manifest.chains)
+    if _is_merged(manifest):
+        try:
+            parameters = ModelShape.from_manifest(manifest).total
+        except AtollError:  # The base's configuration has yet to be fetched.
+            return f"--publish needs room for {keep + 1} copies of the base model on the Hub; see --publish-keep"
     size = 4 * parameters
     return (
         f"--publish needs up to {human_bytes((keep + 1) * size)} on the Hub: {human_bytes(size)} for each upload, "
@@ -129,7 +132,7 @@ class Publisher(ModelJob):
         self._store(url=url, outer_step=outer_step, rewind=phase.last_rewind, due=self._due, error="")
         self._session.event("published", outer_step=outer_step, url=url)
         note = commit.description.strip()
-        if note and note != self._note:
+        if note and note != self._note and not commit.is_manual:
             self._warn(f"has {note}")
         self._note = note
         try:

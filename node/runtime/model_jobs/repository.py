@@ -41,7 +41,7 @@ def _writing(name: str) -> Iterator[HfApi]:
 
 
 class _Tags:
-    """The tags that ``--publish`` has given a run's uploads. One on any other commit is the owner's, whatever its name."""
+    """The tags that ``--publish`` has given a run's uploads. All others are the owner's, whatever their names."""
 
     def __init__(self, api: HfApi, name: str, run_id: str) -> None:
         self._api = api
@@ -52,8 +52,9 @@ class _Tags:
         self._pinned = {ref.target_commit for ref in (*refs.branches, *refs.converts, *(refs.pull_requests or ()))}
         """The commits whose files stay, whichever of atoll's tags go."""
         self._pinned.update(upload.id for upload in self.history.uploads[:1])
+        self._pinned.update(upload.id for upload in self.history.uploads if upload.is_manual)
         self.rewind = 0
-        uploads = {upload.id: upload for upload in self.history.uploads}
+        uploads = {upload.id: upload for upload in self.history.uploads if not upload.is_manual}
         steps = {}
         for tag in refs.tags:
             found = re.fullmatch(rf"(step|rewind)-(0|[1-9][0-9]{{0,17}})(-{self.history.run})?", tag.name)
@@ -77,7 +78,7 @@ class _Tags:
         """Tag an upload. If the owner uses that name, the run's id is appended."""
         if tag in self._taken:
             tag = f"{tag}-{self.history.run}"
-        self._api.create_tag(self._name, tag=tag, revision=upload.id)
+        self._api.create_tag(self._name, tag=tag, revision=upload.id, exist_ok=True)
 
     def remove(self, tag: str) -> None:
         """Remove one of :attr:`steps`."""

@@ -141,6 +141,8 @@ def test_no_fault_ends_a_node_and_each_gives_two_messages(tmp_path, monkeypatch)
     assert SECRET not in page + "".join(file.read_text(errors="replace") for file in logs if file.is_file())
     uploaded = hub.tags[REPOSITORY][f"step-{json.loads(page)['outer_step']}"]
     assert uploaded["model.safetensors"] == (tmp_path / "exported" / "model.safetensors").read_bytes()
+    record = json.loads(uploaded["atoll.json"])
+    assert record["results"]["loss/validation"][-1][0] == record["outer_step"]
     (tmp_path / "uploaded").mkdir()
     for name, data in uploaded.items():
         (tmp_path / "uploaded" / name).write_bytes(data)

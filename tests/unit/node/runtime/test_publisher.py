@@ -5,16 +5,23 @@ import contextlib
 import hashlib
 import json
 import socket
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from huggingface_hub import constants, get_session
 
 from atoll.__main__ import run
+from atoll.node.hosting import publishing
+from atoll.node.models.export import save
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
+from atoll.node.runtime import daemon
+from atoll.node.runtime.contributors import whole_checkpoint
 from atoll.node.runtime.model_jobs import publisher, repository
 from atoll.node.runtime.model_jobs.publisher import Publisher, PublishOptions
 from atoll.protocol.base.child_process import ChildFailed
 from atoll.protocol.base.errors import NetworkError
+from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.phases import base_at
 from atoll.protocol.watch.results.publication import read_publication
 from atoll.protocol.wire.messages import NO_DIGEST, Head
@@ -158,6 +165,56 @@ def test_a_running_publisher_picks_up_a_renewed_token(hub, observer, tmp_path, m
     monkeypatch.delenv("HF_TOKEN")
     observer.follow(steps())
     assert (list(hub.tags[NAME]), EXPIRED in warnings_of(observer)[0]) == (["step-1", "step-4"], True)
+
+
+def test_an_export_that_the_owner_has_pushed_is_not_pruned(hub, observer, tmp_path):
+    found = asyncio.run(whole_checkpoint(observer, observer.phase, observer.model(1), []))
+    save(tmp_path / "mine", found.params, found.metadata, 1, found.provenance)
+    assert run(["export", str(tmp_path / "mine"), "--push-to-hub", NAME]) == 0
+    pushed = weights(hub.models[NAME])
+    observer.follow([2, 9], keep=1)
+    assert list(hub.stored[NAME]) == [pushed, weights(hub.models[NAME])]
+
+
+def test_a_server_states_the_size_of_the_kept_uploads_and_one_more(hub, observer, capsys):
+    publishing.claim({"publish": NAME, "publish_keep": 2}, observer.manifest)
+    assert f"{human_bytes(3 * observer.model(1).params.nbytes)} on the Hub" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("step", "is_stopped"), [(9, False), (3, False), (3, True)])
+def test_an_upload_has_the_loss_of_its_own_step(hub, observer, monkeypatch, step, is_stopped):
+    async def observe(follower, _, ends, *, afterwards, name):
+        await follower._on_model(observer.model(step))
+        await afterwards(AsyncMock(return_value=True))
+        await ends
+
+    async def follow(session, run_phase, on_idle):
+        if is_stopped:
+            await on_idle(SimpleNamespace(state="stopped", outer_step=step))
+        else:
+            await daemon._observe(session, options, jobs=[job])
+
+    replaced = {
+        "follow": follow,
+        "base_model": AsyncMock(return_value=observer.model(step)),
+        "open_data": lambda *_: contextlib.nullcontext(),
+        "_start_evaluator": AsyncMock(return_value=SimpleNamespace(loss=lambda params: 1.25)),
+        "divergence_detector": AsyncMock(return_value=Mock()),
+        "fetch_model_files": AsyncMock(),
+        "RunAddress": SimpleNamespace(parse=lambda text: SimpleNamespace(peer_ids=[])),
+        "Rest": Mock(),
+        "_answering": Mock(),
+    }
+    for name, value in replaced.items():
+        monkeypatch.setattr(daemon, name, value)
+    monkeypatch.setattr(daemon.ModelFollower, "observe", observe)
+    on_server = {"loss/validation": [(0, 5.0), (2, 4.0)]}
+    monkeypatch.setattr("atoll.node.runtime.contributors.ask_results", AsyncMock(return_value=on_server))
+    observer.chains = [None]
+    options = SimpleNamespace(address="", timeout=1.0, every=100, data_cache=None, name="")
+    job = Publisher(observer, PublishOptions(NAME, HOUR, 1), [])
+    asyncio.run(daemon._fetch_and_observe(observer, options, job))
+    assert f"5 (outer step 0) | 1.25 (outer step {step})" in hub.models[NAME]["README.md"].decode()
 
 
 def test_the_upload_has_the_organisers_licence(hub, observer):
