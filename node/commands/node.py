@@ -160,8 +160,12 @@ def node(
         unit = write_user_unit(run_id, [*words, "--", address], state)
         typer.echo(f"Wrote {unit.file}. Start it with:\n  {unit.start}\nFollow it with:\n  {unit.logs}")
         return 0
+    from atoll.node.models.login import expiry_warning
+    from atoll.node.monitor.command_warnings import print_warning
     from atoll.node.runtime.daemon import run_node
 
+    if warning := expiry_warning():
+        print_warning(warning)
     require_threads()
     return run_to_end(run_node(options), service=True)
 

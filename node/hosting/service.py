@@ -18,18 +18,24 @@ from typing import NamedTuple
 
 import atoll
 from atoll.node.models.proxy import proxies
+from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.child_process import command
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.state_folder import folder_error
 
 from .folder import HostFolder
+from .service_login import login_for_container, login_for_unit
 
 CERTIFICATES = ("SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE")
 """The variables that name the authorities of a proxy or a mirror."""
 NO_PROXY = ("NO_PROXY", "no_proxy")
-NETWORK_VARIABLES = ("HF_ENDPOINT", *NO_PROXY, *CERTIFICATES)
-TOKENS = ("HF_TOKEN", "WANDB_API_KEY")
-"""What a private file gets besides the proxies, whose URLs may hold a password."""
+HUB_SETTINGS = (
+    "HF_ENDPOINT", "HF_HUB_DISABLE_XET", "HF_XET_HIGH_PERFORMANCE", "HF_HUB_DOWNLOAD_TIMEOUT", "HF_HUB_ETAG_TIMEOUT",
+    "HF_HUB_DISABLE_IMPLICIT_TOKEN", "HF_HUB_DISABLE_TELEMETRY",
+)  # fmt: skip
+NETWORK_VARIABLES = (*HUB_SETTINGS, *NO_PROXY, *CERTIFICATES)
+TOKENS = ("WANDB_API_KEY",)
+"""What a private file gets besides the Hub's token and the proxies, whose URLs may hold a password."""
 VARIABLES = (
     "PATH", "PYTHONPATH", "ATOLL_CACHE", "XDG_CACHE_HOME", "XDG_STATE_HOME",
     "HF_HOME", "HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_XET_CACHE", "HF_HUB_OFFLINE", "HF_TOKEN_PATH",
@@ -79,7 +85,7 @@ TimeoutStopSec=30
 LimitNOFILE=65536
 NoNewPrivileges=yes
 ProtectSystem=full
-ReadWritePaths={folder}
+ReadWritePaths={writable}
 ProtectControlGroups=yes
 ProtectKernelTunables=yes
 RestrictSUIDSGID=yes
@@ -192,7 +198,9 @@ def _write_private(file: Path, text: str) -> Path:
     return file
 
 
-def _unit(template: str, run_id: str, words: list[str], variables: Iterable[str], private: Path, **more: str) -> str:
+def _unit(
+    template: str, run_id: str, words: list[str], variables: Mapping[str, str], private: Path, **more: str
+) -> str:
     """Fill in a unit that runs ``atoll`` with ``words``. systemd would expand a single ``$`` or ``%``."""
     directory = os.getcwd()
     if not directory.isprintable():
@@ -200,7 +208,7 @@ def _unit(template: str, run_id: str, words: list[str], variables: Iterable[str]
     start = command("atoll", *(word.replace("$", "$$") for word in words))
     return template.format(
         run=run_id[:12],
-        environment=" ".join(_quoted(f"{key}={value}") for key, value in _public(variables).items()),
+        environment=" ".join(_quoted(f"{key}={value}") for key, value in variables.items()),
         private=glob.escape(str(private)).replace("%", "%%"),
         directory="-" + directory.replace("%", "%%"),  # With the dash, the unit also starts if the folder is gone.
         start=" ".join(map(_quoted, start)),
@@ -218,8 +226,9 @@ def write_user_unit(run_id: str, words: list[str], state: Path | None = None) ->
         name += f"-{zlib.crc32(bytes(state.resolve())):08x}"
     file = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config", "systemd", "user", f"{name}.service")
     for_gpus = [key for key in sorted(os.environ) if GPU_VARIABLES.fullmatch(key) and not SECRET.search(key)]
-    variables = (*VARIABLES, *for_gpus, "TZ")
-    private = _write_private(file.absolute().with_suffix(".env"), _environment_file(_secrets(TOKENS)))
+    login = login_for_unit()
+    variables = _public((*VARIABLES, *for_gpus, "TZ")) | login.variables
+    private = _write_private(file.absolute().with_suffix(".env"), _environment_file(_secrets(TOKENS) | login.secrets))
     _write_private(file, _unit(USER_UNIT, run_id, ["node", *words], variables, private))
     # `enable` reloads the unit, but its `--now` would leave a running node with its old options.
     start = f"systemctl --user enable {name} && systemctl --user restart {name} && loginctl enable-linger"
@@ -230,14 +239,19 @@ def write_unit(folder: HostFolder, run_id: str) -> Service:
     """Write a systemd unit that runs this installation of atoll as this user, in the current directory."""
     name = f"atoll-{run_id[:12]}"
     words = ["host", "--state", str(folder.path)]
-    private = _write_private(folder.path / f"{name}.env", _environment_file(_secrets(TOKENS)))
+    login = login_for_unit()
+    writable = [str(folder.path)]
+    if login.file is not None:  # A renewal writes there. With the dash, the folder need not exist.
+        writable.append(f"-{login.file.parent}")
+    private = _write_private(folder.path / f"{name}.env", _environment_file(_secrets(TOKENS) | login.secrets))
     installed = Path("/etc/atoll", private.name)
     text = _unit(
         UNIT,
         run_id,
         words,
-        VARIABLES,
+        _public(VARIABLES) | login.variables,
         installed,
+        writable=" ".join(map(_quoted, writable)),
         folder=_quoted(folder.path),
         user=getpass.getuser(),
         load_driver=LOAD_DRIVER,
@@ -251,8 +265,13 @@ def write_unit(folder: HostFolder, run_id: str) -> Service:
     return Service(file, start, f"sudo journalctl -f -u {name}")
 
 
-def write_compose(folder: HostFolder, run_id: str, mounts: Mapping[Path, bool]) -> Service:
-    """Write a Compose file and its build context. ``mounts`` says for each further path whether it is written to."""
+def write_compose(
+    folder: HostFolder, run_id: str, mounts: Mapping[Path, bool], *, needs_login: bool = False
+) -> Service:
+    """Write a Compose file and its build context. ``mounts`` says for each further path whether it is written to.
+
+    With ``needs_login``, the container gets the user's login to the Hub even without ``HF_TOKEN``.
+    """
 
     def quoted(text: object) -> str:
         return json.dumps(str(text), ensure_ascii=False).replace("$", "$$")
@@ -265,7 +284,15 @@ def write_compose(folder: HostFolder, run_id: str, mounts: Mapping[Path, bool]) 
         paths = [Path(os.path.realpath(path)) for path in public[key].split(os.pathsep) if path]
         public[key] = os.pathsep.join(map(str, paths))
         mounts = {**{path: False for path in paths if os.path.exists(path)}, **mounts}
-    secrets = entries(_secrets(TOKENS)) or "      {}\n"
+    login = login_for_container(is_needed=needs_login)
+    public |= login.variables
+    if login.file is not None:
+        mounts = {**mounts, login.file.parent: True}
+        print_warning(
+            f"the container can read and write {login.file.parent}, to renew your login to the Hub; "
+            "to avoid that, set HF_TOKEN to a token that does not expire"
+        )
+    secrets = entries(_secrets(TOKENS) | login.secrets) or "      {}\n"
     _write_private(folder.path / "private.yaml", f"services:\n  host:\n    environment:\n{secrets}")
     build = "image"
     if proxies():  # pip needs them too. Compose takes their values from the shell, and keeps them out of the image.

@@ -23,6 +23,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.base.state_folder import state_home
 from atoll.protocol.sync.file_list import hash_range
 
+from .login import login_advice
 from .proxy import accept_socks, proxies, proxy_error
 
 REPOSITORY = r"^[A-Za-z0-9][\w.-]{0,95}(/[A-Za-z0-9][\w.-]{0,95})?$"
@@ -84,7 +85,7 @@ def hub_errors(
     """
     from huggingface_hub import constants, errors
 
-    login = f"log in with {hf('auth login')} or set HF_TOKEN"
+    login = login_advice()
     endpoint = re.sub(r"//[^/]*@", "//", constants.ENDPOINT)  # A mirror's URL may hold a password.
     accept_socks()
     try:

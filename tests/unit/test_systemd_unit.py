@@ -16,6 +16,7 @@ from atoll.__main__ import app
 from atoll.node.hosting import service
 from atoll.node.hosting.folder import HostFolder
 from atoll.node.hosting.service import LOAD_DRIVER, write_unit, write_user_unit
+from atoll.node.models.login import login_advice
 
 UNIT = Path(__file__).parents[2] / "docker" / "systemd" / "atoll-node.service"
 
@@ -93,6 +94,7 @@ def behind_a_proxy(tmp_path, monkeypatch):
         monkeypatch.delenv(name)
     (tmp_path / "ca.pem").touch()
     public = {"NO_PROXY": "localhost", "SSL_CERT_FILE": str(tmp_path / "ca.pem"), "HF_ENDPOINT": "http://127.0.0.1:9"}
+    public["HF_HUB_DISABLE_XET"] = "1"
     for name, value in (public | PRIVATE | {"XDG_CONFIG_HOME": str(tmp_path)}).items():
         monkeypatch.setenv(name, value)
     return public
@@ -152,3 +154,57 @@ def test_no_unit_stops_for_a_killed_child_and_nodes_restart_for_missing_data():
         assert "\nOOMPolicy=continue\n" in text
     for text in nodes:
         assert "5" not in re.findall("^RestartPreventExitStatus=(.*)", text, re.MULTILINE)[0]
+
+
+@pytest.fixture
+def login(tmp_path, monkeypatch):
+    """Leave the files of a login through the browser that is due for renewal, and return that of its token."""
+    file = tmp_path / "login" / "token"
+    file.parent.mkdir()
+    file.write_text("hf_old")
+    file.with_name("stored_tokens").write_text("[ann]\nhf_token = hf_old\nrefresh_token = again\nexpires_at = 1\n")
+    monkeypatch.setattr("huggingface_hub.constants.HF_TOKEN_PATH", str(file))
+    monkeypatch.setattr(service, "_copy_sources", lambda target: None)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.delenv("HF_TOKEN", raising=False)
+    return file
+
+
+RENEW = """
+from huggingface_hub.utils import _auth
+_auth.refresh_access_token = lambda token: {"access_token": "hf_new", "expires_in": 2592000}
+print(_auth.get_token(), end="")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_server", [False, True])
+def test_the_hubs_client_renews_the_login_in_a_units_environment(tmp_path, monkeypatch, login, is_server):
+    monkeypatch.setenv("HF_TOKEN", "hf_old")
+    written = write_unit(HostFolder(tmp_path), "ab" * 32) if is_server else write_user_unit("ab" * 32, [])
+    (line,) = re.findall("^Environment=(.*)", written.file.read_text(), re.MULTILINE)
+    variables = dict(word.split("=", 1) for word in shlex.split(line))
+    variables |= read_private(written.file.with_suffix(".env"))
+    assert subprocess.check_output([sys.executable, "-c", RENEW], env=variables, text=True) == "hf_new"
+    assert login.read_text() == "hf_new"
+
+
+@pytest.mark.usefixtures("login")
+@pytest.mark.parametrize(("token", "is_expiring"), [("hf_lasting", False), ("hf_oauth_from_elsewhere", True)])
+def test_another_token_is_copied_with_a_warning_if_it_expires(monkeypatch, capsys, token, is_expiring):
+    assert "auth login" in login_advice()
+    monkeypatch.setenv("HF_TOKEN", token)
+    assert read_private(write_user_unit("ab" * 32, []).file.with_suffix(".env"))["HF_TOKEN"] == token
+    assert ("HF_TOKEN expires" in capsys.readouterr().err) == is_expiring
+    assert "auth login" not in login_advice(), "the variable would override it"
+
+
+@pytest.mark.parametrize("needs_login", [False, True])
+def test_a_container_shares_an_expiring_login_only_if_it_needs_one(tmp_path, login, needs_login):
+    (folder := tmp_path / "server").mkdir()
+    written = service.write_compose(HostFolder(folder), "ab" * 32, {}, needs_login=needs_login)
+    host = yaml.safe_load(written.file.read_text())["services"]["host"]
+    writable = [mount["target"] for mount in host["volumes"] if not mount["read_only"]]
+    assert (str(login.parent) in writable) == needs_login
+    assert (host["environment"].get("HF_TOKEN_PATH") == str(login)) == needs_login
+    assert "hf_old" not in (folder / "private.yaml").read_text()
