@@ -172,6 +172,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         transport = await _open_transport(options, signer, log, book, phases)
         stack.push_async_callback(transport.close)
         from atoll.protocol.archive.results import serve_results
+        from atoll.protocol.archive.stated_license import serve_license
         from atoll.protocol.membership.admission import TicketAdmission, open_admission
         from atoll.protocol.phases.disks import FolderDisks
         from atoll.protocol.phases.gossip import PhaseGossip, fetch_phases
@@ -206,6 +207,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             await stack.enter_async_context(CreditKeeper(gossip, signer, run.folder, is_archive=True))
         await stack.enter_async_context(ProofKeeper(gossip, signer, run.folder, is_bootstrap=True))
         await serve_results(transport, run.folder / HISTORY_FILE, partial(phases.admits, passes=transport.passes))
+        await serve_license(transport, run.folder, partial(phases.admits, passes=transport.passes))
         files = FileServer(transport, partial(phases.admits, passes=transport.passes))
         if run.files is not None:
             files.add_folder(run.files)

@@ -78,7 +78,11 @@ def export(
     license: Annotated[
         str | None,
         option(
-            "--license", "Your licence for the model, such as apache-2.0.", "NAME|FILE", env=True, default="the base's"
+            "--license",
+            "Your licence for the model, such as apache-2.0.",
+            "NAME|FILE",
+            env=True,
+            default="the server's or the base's",
         ),
     ] = None,
 ) -> int:
@@ -103,6 +107,7 @@ def export(
     from atoll.node.organiser.exports.model_card import governing_license
     from atoll.node.organiser.exports.model_export import DTYPES, check_target, export_model, has_adapters
     from atoll.node.organiser.exports.past_weights import Wanted
+    from atoll.protocol.archive.stated_license import UNSTATED
 
     if dtype is not None and (dtype := as_choice(dtype, tuple(DTYPES))) not in DTYPES:
         raise UsageError(f"--dtype: there is no type {dtype[:40]!r}; choose from {', '.join(DTYPES)}")
@@ -116,6 +121,10 @@ def export(
         warn_unused(ctx, "without --push-to-hub", "private")
     terms = own_terms(license) if license else None
     checkpoint = read_source(ctx, source, Wanted(step, average, is_published=push_to_hub is not None), state, timeout)
+    stated = checkpoint.provenance.license
+    if terms is None and stated != UNSTATED:
+        name = "the text in LICENSE" if stated.text else stated.name
+        typer.echo(f"licence: {name}, as the run's server states; --license replaces it", err=True)
     is_pretrained = "pretrained" in checkpoint.model.pins()
     if not has_adapters(checkpoint.model):
         is_unknown = is_module(checkpoint.metadata.model) and not is_pretrained

@@ -18,7 +18,7 @@ import typer
 from atoll.node.data.apart import check_apart
 from atoll.node.data.pinning import absolute
 from atoll.node.data.sources import split_weights
-from atoll.node.hosting import HTTP_PORT, PORT, auto_tuning, needs, notifying, publishing, service
+from atoll.node.hosting import HTTP_PORT, PORT, auto_tuning, licensing, needs, notifying, publishing, service
 from atoll.node.hosting.folder import HostFolder, Settings
 from atoll.node.hosting.prompting import keep_prompts
 from atoll.node.hosting.reachability import check_public, free_ports, public_address
@@ -27,9 +27,11 @@ from atoll.node.hosting.server import Server, serve
 from atoll.node.hosting.summary import Summary
 from atoll.node.hosting.tuner import Dates
 from atoll.node.models.files import looking_in
+from atoll.node.models.login import expiry_warning
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.command_warnings import hand_over, print_warning
 from atoll.node.organiser.drafts.summaries import Notes
+from atoll.node.organiser.exports.hub_upload import check_upload
 from atoll.node.organiser.prompts import data_paths, read_prompt_file
 from atoll.node.runtime.checkpoint_command import split_command
 from atoll.protocol.archive.disk_needs import RunSize
@@ -135,6 +137,8 @@ class Host:
             sys.stderr.flush()
             hand_over()
             os.execv(sys.executable, command("atoll", "host", *as_words(self._ctx.command, self._given)))
+        if warning := expiry_warning():
+            print_warning(warning)
         return self._serve(summary, local)
 
     def _test_receivers(self) -> int:
@@ -274,9 +278,7 @@ class Host:
                 raise StateError(f"{self._folder.path / 'host.json'} has an invalid option {name!r}; remove it there")
         publishing.check(self._folder, options, is_given="publish" in given)
         if "license" in given:
-            options["license"] = publishing.keep_license(self._folder, given["license"])
-            if "publish" not in options:
-                print_warning("--license applies to the uploads of --publish; for an export, give it to `atoll export`")
+            options["license"] = licensing.keep_license(self._folder, given["license"])
         listen = listen_addresses(options.setdefault("listen", [str(PORT)]))
         ports = [Multiaddr.parse(text, listen=True).port for text in listen]
         if not all(ports):
@@ -457,6 +459,7 @@ class Host:
     def _remember(self) -> None:
         self._settings.options = self._options
         self._folder.save(self._settings)
+        licensing.state_license(self._folder, self._options.get("license"))
 
     def _serve(self, summary: Summary, local: Multiaddr) -> int:
         folder, options, manifest = self._folder, self._options, summary.manifest
@@ -521,7 +524,7 @@ class Host:
 
     def _write_service(self, summary: Summary) -> int:
         if "publish" in self._options:
-            publishing.export_token(self._options["publish"])
+            check_upload(self._options["publish"], "--publish")
         self._remember()
         folder, options, manifest = self._folder, self._options, summary.manifest
         if self._given["service"] == "systemd":
@@ -531,7 +534,7 @@ class Host:
             data = (_local_data(options) or named) if manifest.data.get("source") in LOCAL_SOURCES else []
             mounts = {Path(path): False for path in (*data, options.get("delegation")) if path and os.path.exists(path)}
             mounts |= {Path(options[n]).parent: True for n in ("address_file", "tensorboard") if n in options}
-            written = service.write_compose(folder, manifest.run_id.hex(), mounts)
+            written = service.write_compose(folder, manifest.run_id.hex(), mounts, needs_login="publish" in options)
             if options.get("on_checkpoint"):
                 print_warning(
                     f"the image lacks the program of --on-checkpoint; add it in {folder.path}/image/Dockerfile"

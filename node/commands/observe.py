@@ -89,9 +89,7 @@ PublishPrivateOption = Annotated[
 ]
 LicenseOption = Annotated[
     str | None,
-    _publishing(
-        "--license", "Your licence for the uploaded model, such as apache-2.0.", "NAME|FILE", default="the base's"
-    ),
+    _publishing("--license", "Your licence for the model, such as apache-2.0.", "NAME|FILE", default="the base's"),
 ]
 PromptsOption = Annotated[
     str | None,

@@ -21,6 +21,7 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
+from atoll.protocol.archive.stated_license import UNSTATED, StatedLicense
 from atoll.protocol.base.disk import TEMPORARY, Buffer, replace_file
 from atoll.protocol.base.errors import CheckpointError, ManifestError, ResourceError, why_unreadable
 from atoll.protocol.base.filesystem import check_visible
@@ -83,6 +84,8 @@ class Provenance:
     """The validation loss and the metrics up to these weights (:data:`atoll.protocol.archive.results.Results`)."""
     averaged: list[int] = field(default_factory=list)
     """The outer steps of which the weights are the mean, if they are one. The other facts are those of the last."""
+    license: StatedLicense = UNSTATED
+    """What the organiser has stated with ``atoll host --license``, if the writer knows of it."""
 
     @classmethod
     def of(cls, manifest: Manifest, commit: str, contributors: Mapping[str, str]) -> Provenance:

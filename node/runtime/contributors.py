@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -11,12 +12,14 @@ from atoll.node.models.config import read_model_table
 from atoll.node.models.export import Checkpoint, Metadata, Provenance
 from atoll.node.monitor.events import EVENT_FILE, read_events
 from atoll.protocol.archive.results import ask_results, validated_since
+from atoll.protocol.archive.stated_license import ask_license
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.pipeline.whole import WholeModel
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.credit_keeper import ask_credits, records_of
 from atoll.protocol.watch.credits import Credits, Ledger, Tally, read_credits
+from atoll.protocol.wire.messages import NO_DIGEST
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId
 
@@ -50,6 +53,26 @@ def credited(provenance: Provenance, credits: Credits) -> Provenance:
     )
 
 
+def commit_of(phase: Phase, stage: int, position: Position) -> str:
+    """Return the hex id of the commit that has made a stage's state at a position of ``phase``.
+
+    Each phase starts its chains from a head without an id. The commit is then that of the base, in an earlier phase.
+    """
+    head = position.head
+    holder: Phase | None = phase
+    while head.id == NO_DIGEST and holder is not None and holder.bases:
+        base = holder.bases[stage]
+        head = base.head
+        holder = holder.holding(base)
+    return head.id.hex()
+
+
+def commits_of(phase: Phase, whole: WholeModel) -> str:
+    """Return :func:`commit_of` for each stage of a model, separated by commas."""
+    commits = [commit_of(phase, stage, position) for stage, position in enumerate(whole.positions)]
+    return ",".join(commits) or whole.commits
+
+
 async def whole_checkpoint(
     session: Session, phase: Phase, whole: WholeModel, bootstrap: Sequence[PeerId]
 ) -> Checkpoint:
@@ -60,10 +83,13 @@ async def whole_checkpoint(
         records = await records_of(transport, session.signer, phase)
         credits = await ask_credits(transport, Ledger(session.folder, phase.line), credits, bootstrap, records)
     present = {record.peer: record.name for record in records if record.tokens}
-    provenance = credited(Provenance.of(manifest, whole.commits, present), credits)
+    provenance = credited(Provenance.of(manifest, commits_of(phase, whole), present), credits)
     outer_step = whole.position.head.outer_step
-    results = await ask_results(transport, bootstrap, validated_since(phase, outer_step), outer_step)
-    provenance = replace(provenance, results=results)
+    results, stated = await asyncio.gather(
+        ask_results(transport, bootstrap, validated_since(phase, outer_step), outer_step),
+        ask_license(transport, bootstrap),
+    )
+    provenance = replace(provenance, results=results, license=stated)
     metadata = Metadata.at(manifest.first, whole.position, whole.digest.hex())
     return Checkpoint(whole.params, read_model_table(manifest.model), metadata, provenance)
 

@@ -17,7 +17,7 @@ from atoll.protocol.base.vectors import SMALL, Floats
 from atoll.protocol.rules.commits import Position
 
 from .cadence import Cadence
-from .contributors import credited, credits_at
+from .contributors import commit_of, credited, credits_at
 from .session import Session
 
 EXPORTS = 4
@@ -86,7 +86,8 @@ class Exporter:
         """Export weights now, and warn if that fails."""
         session = self._session
         metadata = checkpoint.Metadata.at(session.manifest.first.chains[session.stage], position, digest)
-        provenance = checkpoint.Provenance.of(session.manifest, position.head.id.hex(), self._contributors)
+        commit = commit_of(session.phase, session.stage, position)
+        provenance = checkpoint.Provenance.of(session.manifest, commit, self._contributors)
         try:
             credits = await aside(partial(credits_at, session.folder, session.phase, {session.stage: position}))
             provenance = credited(provenance, credits)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import importlib.metadata
 import os
 import re
 import tempfile
@@ -23,26 +22,30 @@ from atoll.node.models import files
 from atoll.node.models.config import AnyModelConfig
 from atoll.node.models.hub import REPOSITORY, cache_home, download_files, list_files
 from atoll.node.models.presets import LICENCE, TOKENIZER
+from atoll.protocol.archive.stated_license import MAX_TEXT, NAME, StatedLicense
 from atoll.protocol.base.errors import AtollError, ConfigError, DataError, UsageError
 from atoll.protocol.base.printable import printable
 
 from ..drafts.unused_settings import warn
 
-MAX_TEXT = 1 << 18
-"""Bytes in the longest licence file."""
 MAX_FILES = 16
 HUB_NAMES = frozenset((
     "afl-3.0", "agpl-3.0", "apache-2.0", "artistic-2.0", "bigcode-openrail-m", "bigscience-bloom-rail-1.0",
-    "bigscience-openrail-m", "bsd", "bsd-2-clause", "bsd-3-clause", "bsl-1.0", "cc-by-3.0", "cc-by-4.0", "cc-by-nc-4.0",
-    "cc-by-nc-nd-4.0", "cc-by-nc-sa-4.0", "cc-by-nd-4.0", "cc-by-sa-3.0", "cc-by-sa-4.0", "cc0-1.0",
-    "creativeml-openrail-m", "epl-2.0", "eupl-1.2", "gemma", "gpl-2.0", "gpl-3.0", "isc", "lgpl-2.1", "lgpl-3.0",
-    "llama2", "llama3", "llama3.1", "llama3.2", "llama3.3", "mit", "mpl-2.0", "odc-by", "openrail", "openrail++",
-    "other", "unlicense", "wtfpl", "zlib",
+    "bigscience-openrail-m", "bsd", "bsd-2-clause", "bsd-3-clause", "bsd-3-clause-clear", "bsl-1.0", "c-uda", "cc",
+    "cc-by-2.0", "cc-by-2.5", "cc-by-3.0", "cc-by-4.0", "cc-by-nc-2.0", "cc-by-nc-3.0", "cc-by-nc-4.0",
+    "cc-by-nc-nd-3.0", "cc-by-nc-nd-4.0", "cc-by-nc-sa-2.0", "cc-by-nc-sa-3.0", "cc-by-nc-sa-4.0", "cc-by-nd-4.0",
+    "cc-by-sa-3.0", "cc-by-sa-4.0", "cc0-1.0", "cdla-permissive-1.0", "cdla-permissive-2.0", "cdla-sharing-1.0",
+    "creativeml-openrail-m", "deepfloyd-if-license", "ecl-2.0", "epl-1.0", "epl-2.0", "etalab-2.0", "eupl-1.1",
+    "eupl-1.2", "gemma", "gfdl", "gpl", "gpl-2.0", "gpl-3.0", "isc", "lgpl", "lgpl-2.1", "lgpl-3.0", "lgpl-lr",
+    "llama2", "llama3", "llama3.1", "llama3.2", "llama3.3", "lppl-1.3c", "mit", "mpl-2.0", "ms-pl", "ncsa", "odbl",
+    "odc-by", "ofl-1.1", "openrail", "openrail++", "osl-3.0", "other", "pddl", "postgresql", "unknown", "unlicense",
+    "wtfpl", "zlib",
 ))  # fmt: skip
 """Common values of ``license`` in a model card. The Hub refuses unknown ones, so others become a ``license_name``."""
 _FILE = r"(?i)^(licen[cs]e|notice|copying|use_policy)([-_][A-Za-z0-9_-]{1,60})?(\.(md|txt))?\Z"
-_NAME = r"^[a-z0-9][a-z0-9.+-]{0,63}\Z"
 _LINK = r"^https://[A-Za-z0-9._~/%#?=&+-]{1,300}\Z"
+_APACHE = Path(__file__).with_name("apache-2.0.txt")
+"""That licence must accompany every copy, but many repositories only name it."""
 
 Role = Literal["base", "tokenizer", "own"]
 
@@ -53,8 +56,8 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
     role: Role
     name: Annotated[str, msgspec.Meta(max_length=300)] = ""
     """The Hub name of the part, or the last name of its folder."""
-    license: Annotated[str, msgspec.Meta(pattern=_NAME)] | None = None
-    license_name: Annotated[str, msgspec.Meta(pattern=_NAME)] | None = None
+    license: Annotated[str, msgspec.Meta(pattern=NAME)] | None = None
+    license_name: Annotated[str, msgspec.Meta(pattern=NAME)] | None = None
     link: Annotated[str, msgspec.Meta(pattern=_LINK)] | None = None
     texts: dict[Annotated[str, msgspec.Meta(pattern=_FILE)], str] = {}
     """The licence files and notices, by their names."""
@@ -64,6 +67,26 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def own_terms(given: str) -> Terms:
     """Return the terms that ``--license`` states, by a name or a file. Raises :class:`UsageError`."""
+    (terms,) = stated_terms(read_license(given))
+    name = terms.license_name
+    if name:
+        warn([f'--license: {name} is not a common name such as apache-2.0 or mit, so the card lists it under "other"'])
+    return terms
+
+
+def stated_terms(stated: StatedLicense) -> list[Terms]:
+    """Return the organiser's own terms, or none if nothing is stated."""
+    if stated.text:
+        return [Terms("own", license="other", texts={"LICENSE": stated.text})]
+    if stated.name is None:
+        return []
+    if stated.name in HUB_NAMES:
+        return [Terms("own", license=stated.name)]
+    return [Terms("own", license="other", license_name=stated.name.replace("+", "-"))]
+
+
+def read_license(given: str) -> StatedLicense:
+    """Check a value of ``--license``, and read its file if it names one. Raises :class:`UsageError`."""
     if os.path.isfile(given):
         try:
             text, size = _read_text(Path(given)), os.path.getsize(given)
@@ -71,14 +94,11 @@ def own_terms(given: str) -> Terms:
             raise UsageError(f"--license: cannot read {given}: {error.strerror}") from None
         if not text.strip() or "\0" in text or text.startswith("%PDF-") or size > MAX_TEXT:
             raise UsageError(f"--license: {given} is empty, too long or no plain text; give the licence as a text file")
-        return Terms("own", license="other", texts={"LICENSE": text})
+        return StatedLicense(text=text)
     name = "-".join(given.lower().split())
-    if not re.match(_NAME, name) or re.match(_FILE, name) or name.endswith((".txt", ".md")):
+    if not re.match(NAME, name) or re.match(_FILE, name) or name.endswith((".txt", ".md")):
         raise UsageError(f"--license takes a name such as apache-2.0, or an existing file, found {given[:80]!r}")
-    if name in HUB_NAMES:
-        return Terms("own", license=name)
-    warn([f'--license: {name} is not a common name such as apache-2.0 or mit, so the card lists it under "other"'])
-    return Terms("own", license="other", license_name=name.replace("+", "-"))
+    return StatedLicense(name)
 
 
 def _read_text(path: Path) -> str:
@@ -106,8 +126,8 @@ def _terms_in(role: Role, name: str, paths: Mapping[str, Path]) -> Terms:
         return value if re.match(pattern, value) else None
 
     texts = {file: _read_text(path) for file, path in sorted(paths.items()) if file != "README.md"}
-    license_name = stated("license_name", _NAME)
-    return Terms(role, name, stated("license", _NAME), license_name, stated("license_link", _LINK), texts)
+    license_name = stated("license_name", NAME)
+    return Terms(role, name, stated("license", NAME), license_name, stated("license_link", _LINK), texts)
 
 
 def _selected(names: Sequence[str]) -> list[str]:
@@ -208,7 +228,7 @@ def write_terms(terms: Sequence[Terms], folder: Path) -> list[dict[str, Any]]:
     for part in terms:
         texts = dict(list(part.texts.items())[:MAX_FILES])
         if part.license == "apache-2.0" and not any(name.lower().startswith("licen") for name in texts):
-            texts |= _apache_text()
+            texts["LICENSE"] = _APACHE.read_text("utf-8")
         for name, text in texts.items():
             stem, dot, suffix = name.partition(".")
             if part is not terms[0] or part.role == "tokenizer":
@@ -223,11 +243,3 @@ def write_terms(terms: Sequence[Terms], folder: Path) -> list[dict[str, Any]]:
         written = list(dict.fromkeys(names[text] for text in texts.values()))
         records.append({"role": part.role, "name": part.name, **stated, "files": written, "unread": part.is_unread})
     return records
-
-
-def _apache_text() -> dict[str, str]:
-    """Return the licence that must accompany every copy, but that many repositories only name. atoll's is the same."""
-    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-        if text := importlib.metadata.distribution("atoll").read_text("licenses/LICENSE"):
-            return {"LICENSE": text}
-    return {}

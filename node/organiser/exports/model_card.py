@@ -17,6 +17,11 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import SCHEME, split_paths
 from atoll.protocol.watch.curves import METRIC
 
+from .licenses import HUB_NAMES
+
+_LINKABLE = ("LICENSE", "LICENSE.md")
+"""The only files that the Hub documents as a ``license_link``. Anything else has to be a URL."""
+
 
 def loader_of(record: Mapping[str, Any]) -> tuple[str, str]:
     """Return the package and the class that load an export of transformers or peft."""
@@ -47,7 +52,7 @@ def model_card(config: AnyModelConfig, record: Mapping[str, Any], location: str)
     facts = {
         "Model": _code(spec_of(public).summary),
         "Run id": _code(record["run"]),
-        "Commit": _code(record["commit"]) if record["commit"] else "not recorded in this checkpoint",
+        "Commit": _commits(record),
         "Outer step": _code(record["outer_step"]),
         unit_of(record).title(): _code(f"{record['tokens']:,}"),
         "State digest": _code(record["digest"]),
@@ -90,20 +95,39 @@ def usage_of(record: Mapping[str, Any], location: str) -> list[str]:
     return usage
 
 
+def _commits(record: Mapping[str, Any]) -> str:
+    """Return the commit of each stage. An id of zeros stands for the start of a chain, and is no commit."""
+    commits = record["commit"].split(",")
+    if all(commit.strip("0") for commit in commits):
+        return ", ".join(map(_code, commits))
+    return "not recorded in this checkpoint" if record["outer_step"] else "none, as these are the initial weights"
+
+
+def _has_license(terms: Mapping[str, Any]) -> bool:
+    """Return whether an entry of ``licenses`` has a licence. A notice alone grants nothing."""
+    has_text = any(not file.lower().startswith("notice") for file in terms["files"])
+    return bool(terms["license"] or terms["license_name"] or has_text)
+
+
 def governing_license(record: Mapping[str, Any]) -> Mapping[str, Any] | None:
     """Return the entry of ``licenses`` that covers the weights: the organiser's own, or else that of the base."""
     stated = (one for one in record.get("licenses", ()) if one["role"] != "tokenizer")
-    return next((one for one in stated if one["license"] or one["files"]), None)
+    return next(filter(_has_license, stated), None)
+
+
+def _license_name(terms: Mapping[str, Any]) -> str | None:
+    return terms["license_name"] or (None if terms["license"] == "other" else terms["license"])
 
 
 def _license_header(record: Mapping[str, Any]) -> list[str]:
     terms = governing_license(record)
     if terms is None:
         return []
-    if terms["license"] not in (None, "other"):
+    if terms["license"] in HUB_NAMES - {"other"}:
         return [f"license: {terms['license']}"]
-    lines = ["license: other", f"license_name: {json.dumps(terms['license_name'] or 'custom')}"]
-    link = next(iter(terms["files"]), terms["link"])
+    name = (_license_name(terms) or "custom").replace("+", "-plus")  # The Hub allows letters, digits, "." and "-".
+    lines = ["license: other", f"license_name: {json.dumps(name)}"]
+    link = next((file for file in terms["files"] if file in _LINKABLE), terms["link"])
     return [*lines, f"license_link: {link}"] if link else lines
 
 
@@ -116,14 +140,14 @@ def _licenses(record: Mapping[str, Any]) -> list[str]:
             "base": f"This model is a modified version of {name}, which is",
             "tokenizer": f"The tokenizer is that of {name}, which is",
         }[terms["role"]]
-        stated = terms["license_name"] or (None if terms["license"] == "other" else terms["license"])
+        stated = _license_name(terms)
         under = f"the licence {_code(stated)}" if stated else "a licence of its own"
-        if not (terms["license"] or terms["files"]):
+        if not _has_license(terms):
             under = "a licence that could not be read" if terms["unread"] else "no licence that this export knows"
         links = ", ".join(f"[{file}]({file})" for file in terms["files"])
         lines.append(f"- {subject} under {under}." + (f" See {links}." if links else ""))
     if not any(terms["role"] == "own" for terms in record.get("licenses", ())):
-        lines.append(f"- The organiser has stated no {'further ' if governing_license(record) else ''}licence.")
+        lines.append("- The source of this export records no licence from the organiser.")
     return lines
 
 

@@ -39,7 +39,7 @@ from .base_files import (
     update_json,
     write_json,
 )
-from .licenses import Terms, inherited_terms, write_terms
+from .licenses import Terms, inherited_terms, stated_terms, write_terms
 from .model_card import model_card
 from .modelfile import GGUF_FILE, MODELFILE, modelfile
 
@@ -106,7 +106,8 @@ def export_model(
         base: The Hub name or the folder of the base model, for a run from ``atoll.create_run``.
         check_base: Compares that base with the organiser's.
         location: Where the model card says to load the model from. The default is the folder's name.
-        license: The organiser's own licence, from :func:`.licenses.own_terms`. Those of the base are added.
+        license: The organiser's own licence, from :func:`.licenses.own_terms`. The default is the one that the
+            run's server states. Those of the base are added.
     """
     check_target(folder, force=force)
     spec = spec_of(checkpoint.model)
@@ -129,7 +130,7 @@ def export_model(
             else:
                 spec.export(checkpoint.params, Path(temporary), dtype=dtype)
                 written = Written()
-            own = [] if license is None else [license]
+            own = stated_terms(checkpoint.provenance.license) if license is None else [license]
             licenses = write_terms([*own, *inherited_terms(checkpoint.model, written.base)], Path(temporary))
             location = location or folder.absolute().name
             record = _write_record(checkpoint, Path(temporary), written, dtype, location, licenses)
@@ -211,6 +212,7 @@ def _write_record(
     if is_multimodal and "processor" not in config.pins():
         warn(["this run does not pin the model's processor; for images, copy *processor_config.json from the base"])
     record = asdict(checkpoint.metadata) | asdict(checkpoint.provenance)
+    del record["license"]  # It is among the licences, unless another has replaced it.
     record |= {"format": written.format, "dtype": dtype, "multimodal": is_multimodal}
     record |= {"loader": written.loader, "base_model": written.base, "licenses": licenses}
     record["model"], record["data"] = _without_folders(record["model"]), _without_folders(record["data"])

@@ -20,7 +20,7 @@ from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.node.models.export import Checkpoint, Metadata, Provenance, obtain_model
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.node.runtime.contributors import credited, credits_at, whole_checkpoint
+from atoll.node.runtime.contributors import commits_of, credited, credits_at, whole_checkpoint
 from atoll.node.runtime.remote_weights import fetch_stage_files
 from atoll.node.runtime.session import MANIFEST_FILE, Session
 from atoll.node.training.schedule import rate, schedule_progress
@@ -386,7 +386,7 @@ def _as_checkpoint(folder: Path, phase: Phase, whole: WholeModel) -> Checkpoint:
     model = read_model_table(phase.manifest.model)
     obtain_model(model, folder)
     credits = credits_at(folder, phase, dict(enumerate(whole.positions)))
-    provenance = credited(Provenance.of(phase.manifest, whole.commits, {}), credits)
+    provenance = credited(Provenance.of(phase.manifest, commits_of(phase, whole), {}), credits)
     return Checkpoint(whole.params, model, Metadata.at(phase.first, whole.position, whole.digest.hex()), provenance)
 
 

@@ -22,11 +22,12 @@ from atoll.node.models.export import Checkpoint, Provenance
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, ADAPTER_WEIGHTS, LoraSpec
 from atoll.node.models.spec import ModelSpec
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.node.runtime.contributors import credited, logged_contributors
+from atoll.node.runtime.contributors import commit_of, credited, logged_contributors
 from atoll.node.runtime.session import MANIFEST_FILE
 from atoll.protocol.archive.history import HISTORY_FOLDER
 from atoll.protocol.archive.restore_points import describe_ranges
 from atoll.protocol.archive.results import validated_since
+from atoll.protocol.archive.stated_license import stored_license
 from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.base.errors import CheckpointError, StateError, StateLocked
 from atoll.protocol.codecs import get_codec
@@ -122,12 +123,13 @@ def _exported_steps(folder: Path) -> dict[int, Path]:
 
 
 def with_records(found: Checkpoint, folders: Sequence[Path]) -> Checkpoint:
-    """Return a checkpoint with the names of its contributors and with its results, as far as state folders know."""
+    """Return a checkpoint with its contributors' names, its results and its licence, as far as state folders know."""
     provenance = _with_names(found.provenance, folders)
     if folders:
         phase = read_phases(folders, Manifest.load(folders[0] / MANIFEST_FILE))[0].newest
         outer_step = found.metadata.outer_step
-        provenance = replace(provenance, results=known_results(folders, validated_since(phase, outer_step), outer_step))
+        results = known_results(folders, validated_since(phase, outer_step), outer_step)
+        provenance = replace(provenance, results=results, license=stored_license(folders))
     return replace(found, provenance=provenance)
 
 
@@ -265,7 +267,8 @@ def _phase_sources(phase: Phase, index: int, folders: Sequence[Path]) -> _Source
     def from_base(state: Path) -> Checkpoint:
         params, position = read_base(state, chain, base.digest).params, Position(base.head, base.cursor, base.tokens)
         metadata = checkpoints.Metadata.at(chain, position, base.digest.hex())
-        return Checkpoint(params, read_model_table(chain.model), metadata, _provenance(state, before, position))
+        provenance = replace(_provenance(state, before, position), commit=commit_of(phase, index, position))
+        return Checkpoint(params, read_model_table(chain.model), metadata, provenance)
 
     for state in folders:
         if phase.state == "running" and phase.error is None:

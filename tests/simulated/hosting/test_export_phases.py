@@ -24,6 +24,7 @@ from atoll.node.organiser.exports.past_weights import (
 from atoll.node.organiser.exports.saved_weights import MissingStep, read_weights
 from atoll.node.runtime.remote_weights import download_newest
 from atoll.protocol.archive.results import serve_results
+from atoll.protocol.archive.stated_license import FILE, StatedLicense, serve_license
 from atoll.protocol.base.errors import CheckpointError
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.watch.history import HISTORY_FILE, History
@@ -71,6 +72,7 @@ async def from_both(run, wanted):
     assert local.params.tobytes() == remote.params.tobytes()
     assert (local.metadata, local.provenance.averaged) == (remote.metadata, remote.provenance.averaged)
     assert local.provenance.results == remote.provenance.results
+    assert local.provenance.license == remote.provenance.license == StatedLicense("mit")
     return local
 
 
@@ -80,10 +82,12 @@ def test_any_archived_step_and_the_mean_are_exported_across_phases(run, monkeypa
         history.set_loss(True, step, 100.0 - step)
     history.flush()
     history.close()
+    (run.folder / FILE).write_text('{"name": "mit"}')
 
     async def main():
         await run.train(13)
         await serve_results(run.roles.gossip.transport, run.folder / HISTORY_FILE, bool)
+        await serve_license(run.roles.gossip.transport, run.folder, bool)
         await run.change("set", outer={"lr": 0.3})
         await run.train(2)
         await run.change("set", outer={"lr": 0.5})
@@ -129,9 +133,10 @@ def test_any_archived_step_and_the_mean_are_exported_across_phases(run, monkeypa
 
 
 def test_the_newest_phase_is_exported_when_running_rewound_paused_and_stopped(run):
-    async def check(step, digest):
+    async def check(head, digest):
         for found in (read_weights(run.folder), await download(run)):
-            assert (found.metadata.outer_step, found.metadata.digest) == (step, digest)
+            assert (found.metadata.outer_step, found.metadata.digest) == (head.outer_step, digest)
+            assert found.provenance.commit == head.id.hex()
             assert found.metadata.run == run.manifest.run_id.hex()
             weights.setdefault(digest, found.params.tobytes())
             assert found.params.tobytes() == weights[digest]
@@ -147,14 +152,17 @@ def test_the_newest_phase_is_exported_when_running_rewound_paused_and_stopped(ru
         await run.train(2)
         await freeze()
         peer = run.peers["p0"][0]
-        await check(peer.head.outer_step, peer.replica.state.digest().hex())
+        await check(peer.head, peer.replica.state.digest().hex())
         await run.start_from("rewind", early)
         await asyncio.sleep(30)
-        await check(1, early[0].digest.hex())
+        await check(early[0].head, early[0].digest.hex())
+        await run.change("set", outer={"lr": 0.4})  # Its base is the start of a phase that has no commit.
+        await asyncio.sleep(30)
+        await check(early[0].head, early[0].digest.hex())
         for kind in ("pause", "stop"):
             await run.start_from(kind, early)
             await asyncio.sleep(30)
-            await check(1, early[0].digest.hex())
+            await check(early[0].head, early[0].digest.hex())
         await run.stop_archive()
         shutil.rmtree(run.folder / "phases" / "bases-0")
         assert read_weights(run.folder).params.tobytes() == weights[early[0].digest.hex()]

@@ -11,6 +11,7 @@ import pytest
 from atoll.__main__ import _without_secrets
 from atoll.bootstrap.archive import ArchiveOptions, permission_expiry
 from atoll.node.commands import host_steps
+from atoll.protocol.archive.stated_license import StatedLicense, stored_license
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.results.publication import read_publication
 from atoll.protocol.wire.identity import load_identity
@@ -92,7 +93,7 @@ def test_a_run_with_tickets_publishes_privately_and_its_service_keeps_the_token(
     Path("token").write_text(TOKEN)  # As a login leaves it.
     assert host("--publish", "reef/tide", "--service", "compose").code == 0
     assert (hub.private, TOKEN in Path("server/private.yaml").read_text()) == ({"reef/tide"}, True)
-    os.environ.pop("HF_TOKEN")
+    assert "HF_TOKEN" not in os.environ
 
     del hub.models["reef/tide"]  # A restart does not ask the Hub.
     assert ("--publish=reef/tide" in host().server.observer, hub.models.get("reef/tide")) == (True, None)
@@ -103,3 +104,24 @@ def test_a_run_with_tickets_publishes_privately_and_its_service_keeps_the_token(
     assert host("--service", "compose").code == 2
     assert TOKEN in Path("server/private.yaml").read_text()
     assert host("--publish", "off").server.observer is None
+
+
+def test_no_service_freezes_a_login_and_a_server_warns_of_a_frozen_one(host, hub, monkeypatch):
+    Path("token").write_text(TOKEN)
+    Path("stored_tokens").write_text(f"[ann]\nhf_token = {TOKEN}\nexpires_at = 9999999999\n")
+    assert "HF_TOKEN expires" in host(*NEW, "--publish", "reef/tide").err
+    monkeypatch.delenv("HF_TOKEN")
+    for kind, public, private in [("systemd", "*.service", "*.env"), ("compose", "compose.yaml", "private.yaml")]:
+        assert host("--service", kind).code == 0
+        assert os.path.abspath("token") in next(Path("server").glob(public)).read_text()
+        assert TOKEN not in next(Path("server").glob(private)).read_text()
+
+
+def test_a_server_states_its_licence_without_publishing(host):
+    assert host(*NEW, "--license", "MIT").code == 0
+    Path("server/stated-license.json").unlink()  # Older servers have the licence only among their options.
+    assert host().code == 0
+    assert stored_license([Path("server")]) == StatedLicense("mit")
+    Path("TERMS.txt").write_text("Be kind.")
+    assert host("--license", "TERMS.txt").code == 0
+    assert stored_license([Path("server")]) == StatedLicense(text="Be kind.")

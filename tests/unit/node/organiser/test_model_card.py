@@ -2,8 +2,10 @@
 
 import json
 import shutil
+from pathlib import Path
 
 import pytest
+import yaml
 from huggingface_hub import ModelCard
 
 from atoll.__main__ import run
@@ -11,9 +13,11 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.node.models.export import save
 from atoll.node.organiser.drafts.model_pins import pin_model
-from atoll.node.organiser.exports.licenses import own_terms
+from atoll.node.organiser.exports.licenses import Terms, own_terms, write_terms
+from atoll.node.organiser.exports.model_card import _commits, _license_header
 from atoll.node.organiser.exports.model_export import export_model
 from atoll.node.organiser.exports.state_folders import known_results
+from atoll.protocol.archive.stated_license import StatedLicense
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.history import HISTORY_FILE, History
@@ -63,7 +67,7 @@ def test_the_card_has_results_and_the_data_in_words(tmp_path):
     assert "only the answers were trained" in card.text
     assert not [word for word in ("best-fit", "reader") if word in card.text]
     assert (card.data.datasets, card.data.license) == (["org/chats"], None)
-    assert "The organiser has stated no licence" in card.text
+    assert "records no licence from the organiser" in card.text
 
 
 @pytest.mark.slow
@@ -75,7 +79,8 @@ def test_the_terms_of_a_hub_base_are_carried_and_a_failure_is_named(hub, tmp_pat
     assert f"lacks the licence of {NAME}" in capsys.readouterr().err
     hub.is_gated = False
     card = exported(config, tmp_path / "a")
-    assert (card.data.license, card.data.license_name, card.data.license_link) == ("other", "reef-1.0", "LICENSE.txt")
+    assert (card.data.license, card.data.license_name) == ("other", "reef-1.0")
+    assert card.data.license_link == f"https://huggingface.co/{NAME}"
     assert [(tmp_path / "a" / name).read_text() for name in ("LICENSE.txt", "NOTICE")] == list(TERMS.values())[1:]
     hub.is_gated = True  # The terms of a commit are asked for only once.
     card = exported(config, tmp_path / "b", own_terms("Apache 2.0"))
@@ -126,3 +131,45 @@ def test_a_licence_that_is_no_name_and_no_file_is_refused(tmp_path, monkeypatch,
 def test_a_licence_file_without_usable_text_is_refused(tmp_path, content):
     with pytest.raises(UsageError, match="as a text file"):
         own_terms(str(put(tmp_path, {"terms": content}) / "terms"))
+
+
+@pytest.mark.parametrize(
+    ("stated", "files", "expected"),
+    [
+        ("mit", ["LICENSE"], ["mit"]),
+        ("proprietary", [], ["other", "proprietary"]),
+        ("gpl-3.0+", ["COPYING", "LICENSE.md"], ["other", "gpl-3.0-plus", "LICENSE.md"]),
+        ("1.0", ["NOTICE"], ["other", "1.0"]),
+        (None, ["LICENSE"], ["other", "custom", "LICENSE"]),
+        (None, ["NOTICE"], []),
+    ],
+)
+def test_the_header_follows_the_hubs_rules_whatever_the_base_states(tmp_path, stated, files, expected):
+    licenses = write_terms([Terms("base", "reef", stated, texts={name: name for name in files})], tmp_path)
+    header = yaml.safe_load("\n".join(_license_header({"licenses": licenses}))) or {}
+    assert header == dict(zip(("license", "license_name", "license_link"), expected, strict=False))
+
+
+def test_the_apache_text_needs_no_package_metadata(tmp_path, monkeypatch):
+    monkeypatch.setattr("importlib.metadata.Distribution.discover", lambda **query: iter(()))
+    write_terms([own_terms("apache-2.0")], tmp_path)
+    assert (tmp_path / "LICENSE").read_text() == (Path(__file__).parents[4] / "LICENSE").read_text()
+
+
+def test_the_card_shows_the_whole_commit_of_each_stage_and_never_zeros():
+    assert _commits({"commit": ",".join(["ab" * 32] * 4), "outer_step": 3}).count("ab" * 32) == 4
+    assert "not recorded" in _commits({"commit": "0" * 64, "outer_step": 3})
+    assert "initial weights" in _commits({"commit": "0" * 64, "outer_step": 0})
+
+
+@pytest.mark.slow
+def test_the_servers_licence_is_the_default_of_an_export(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    config = pinned()
+    found = checkpoint(config, spec_of(config).initial(), license=StatedLicense("mit"))
+    save(tmp_path / "weights", found.params, found.metadata, provenance=found.provenance)
+    for name, words in {"mit": [], "isc": ["--license", "isc"]}.items():
+        assert run(["export", "weights", "-o", name, *words]) == 0
+        card = ModelCard.load(tmp_path / name / "README.md")
+        assert card.data.license == name
+        assert "no licence from the organiser" not in card.text

@@ -1,0 +1,32 @@
+"""Keeps the licence of ``atoll host --license`` for the run's uploads and exports."""
+
+from __future__ import annotations
+
+import contextlib
+
+import msgspec
+
+from atoll.node.monitor.command_warnings import print_warning
+from atoll.node.organiser.exports.licenses import own_terms, read_license
+from atoll.protocol.archive.stated_license import FILE
+from atoll.protocol.base.errors import UsageError
+
+from .folder import HostFolder
+
+
+def keep_license(folder: HostFolder, given: str) -> str:
+    """Check ``--license``, and return the value to remember. A file is copied, so that a service finds it."""
+    text = own_terms(given).texts.get("LICENSE")
+    return given if text is None else str(folder.write("license.txt", text))
+
+
+def state_license(folder: HostFolder, remembered: str | None) -> None:
+    """Write the remembered ``--license`` where the bootstrap peer and an export of the folder read it."""
+    if remembered is None:
+        with contextlib.suppress(OSError):
+            (folder.path / FILE).unlink()
+        return
+    try:
+        folder.write(FILE, msgspec.json.encode(read_license(remembered)).decode())
+    except UsageError as error:
+        print_warning(str(error))
