@@ -21,6 +21,7 @@ from atoll.node.models.proxy import proxies
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.child_process import command
 from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.filesystem import set_aside
 from atoll.protocol.base.state_folder import folder_error
 
 from .folder import HostFolder
@@ -112,6 +113,8 @@ OOMPolicy=continue
 WantedBy=default.target
 """
 
+SIGNATURE = "# Written by `atoll host --service compose`"
+"""How the Compose file and the Dockerfile begin."""
 COMPOSE = """\
 # Written by `atoll host --service compose`. The server's options are in host.json in this folder.
 name: {name}
@@ -279,6 +282,8 @@ def write_compose(
     def entries(variables: Mapping[str, str]) -> str:
         return "".join(f"      {key}: {quoted(value)}\n" for key, value in variables.items())
 
+    dockerfile = DOCKERFILE.format(python=f"{sys.version_info.major}.{sys.version_info.minor}")
+    _keep_users_files(folder.path, dockerfile)
     public = _public(NETWORK_VARIABLES)
     for key in public.keys() & CERTIFICATES:  # The container sees neither the working directory nor links.
         paths = [Path(os.path.realpath(path)) for path in public[key].split(os.pathsep) if path]
@@ -303,7 +308,7 @@ def write_compose(
         for path, is_written in {folder.path: True, **outside}.items()
     ]
     folder.write("image/requirements.txt", _requirements())
-    folder.write("image/Dockerfile", DOCKERFILE.format(python=f"{sys.version_info.major}.{sys.version_info.minor}"))
+    folder.write("image/Dockerfile", dockerfile)
     _copy_sources(folder.path / "image" / "atoll")
     text = COMPOSE.format(
         name=f"atoll-{run_id[:12]}",
@@ -319,6 +324,27 @@ def write_compose(
     file = folder.write("compose.yaml", text)
     compose = f"docker compose -f {shlex.quote(str(file))}"
     return Service(file, f"{compose} up -d --build", f"{compose} logs -f")
+
+
+def _keep_users_files(folder: Path, dockerfile: str) -> None:
+    """Rename what the files for Compose would replace and atoll has not written. Users may also edit the Dockerfile."""
+
+    def content(name: str) -> str:
+        return (folder / name).read_text("utf-8", "replace") if (folder / name).is_file() else ""
+
+    try:
+        foreign = []
+        if not content("compose.yaml").startswith(SIGNATURE):
+            foreign += ["compose.yaml", "private.yaml"]
+        if not content("image/Dockerfile").startswith(SIGNATURE):
+            foreign.append("image")
+        elif content("image/Dockerfile") != dockerfile:
+            foreign.append("image/Dockerfile")
+        for name in foreign:
+            if os.path.lexists(folder / name):
+                print_warning(set_aside(folder / name))
+    except OSError as error:
+        raise folder_error(folder, error) from None
 
 
 def _requirements() -> str:
@@ -342,6 +368,8 @@ def _requirements() -> str:
 
 
 def _copy_sources(target: Path) -> None:
+    if target.resolve() == Path(atoll.__file__).parent.resolve():  # This process runs from the copy.
+        return
     try:
         shutil.rmtree(target, ignore_errors=True)
         shutil.copytree(Path(atoll.__file__).parent, target, ignore=shutil.ignore_patterns("__pycache__"))

@@ -208,3 +208,17 @@ def test_a_container_shares_an_expiring_login_only_if_it_needs_one(tmp_path, log
     assert (str(login.parent) in writable) == needs_login
     assert (host["environment"].get("HF_TOKEN_PATH") == str(login)) == needs_login
     assert "hf_old" not in (folder / "private.yaml").read_text()
+
+
+@pytest.mark.usefixtures("login")
+def test_compose_keeps_the_users_own_files_and_an_edited_dockerfile(tmp_path):
+    (tmp_path / "image").mkdir()
+    for name in ("compose.yaml", "private.yaml", "image/requirements.txt"):
+        (tmp_path / name).write_text("mine")
+    service.write_compose(HostFolder(tmp_path), "ab" * 32, {})
+    with (tmp_path / "image/Dockerfile").open("a") as file:
+        file.write("RUN mine")
+    for _ in range(2):
+        service.write_compose(HostFolder(tmp_path), "ab" * 32, {})
+    kept = [file.read_text() for file in tmp_path.rglob("*") if ".kept-" in str(file) and file.is_file()]
+    assert [text[-4:] for text in kept] == ["mine"] * 4

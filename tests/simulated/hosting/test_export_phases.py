@@ -9,6 +9,7 @@ from functools import partial
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
@@ -156,9 +157,6 @@ def test_the_newest_phase_is_exported_when_running_rewound_paused_and_stopped(ru
         await run.start_from("rewind", early)
         await asyncio.sleep(30)
         await check(early[0].head, early[0].digest.hex())
-        await run.change("set", outer={"lr": 0.4})  # Its base is the start of a phase that has no commit.
-        await asyncio.sleep(30)
-        await check(early[0].head, early[0].digest.hex())
         for kind in ("pause", "stop"):
             await run.start_from(kind, early)
             await asyncio.sleep(30)
@@ -179,6 +177,22 @@ def test_the_newest_phase_is_exported_when_running_rewound_paused_and_stopped(ru
     (run.folder / "phases" / "records").unlink()
     with pytest.raises(CheckpointError, match="damaged or incomplete"):
         read_weights(run.folder)
+
+
+def test_the_commit_is_found_behind_a_phase_without_commits(run):
+    async def main():
+        await run.train(2)
+        (base,) = (await run.points(1)).bases
+        run.crash("p1")  # One node is no quorum.
+        await run.start_from("rewind", (base,))
+        await asyncio.sleep(30)
+        chain = run.log.newest.manifest
+        await run.start_from("pause", (replace(base, chain=chain.run_id, head=chain.start.head),))
+        await asyncio.sleep(30)
+        for found in (read_weights(run.folder), await download(run)):
+            assert found.provenance.commit == base.head.id.hex()
+
+    run.play(main)
 
 
 @pytest.mark.long
