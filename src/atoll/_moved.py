@@ -2,7 +2,7 @@
 
 Importing an old module name returns the module object of its new location, so both names share all state. A name that
 has left its module is looked up in its new home when it is first accessed. A module that has kept its path
-gets its old names back when it is imported. All paths are relative to ``atoll``.
+gets its old names back when it is imported, and its classes their old attributes. All paths are relative to ``atoll``.
 """
 
 from __future__ import annotations
@@ -468,6 +468,17 @@ RENAMED: dict[str, dict[str, str]] = {
 }
 """For a current module, its old names: ``"NewName"``, or ``"module:NewName"`` for a value in another module."""
 
+CLASSES = {
+    "node.compare.scheduler": "Scheduler",
+    "node.compare.timetable": "Timetable",
+    "node.islands.trainer.worker": "Worker",
+    "protocol.averaging.round": "Round",
+    "protocol.averaging.round_state": "RoundState",
+    "protocol.engine.trigger.leader_election": "LeaderElection",
+    "protocol.engine.trigger.round_trigger": "RoundTrigger",
+}
+"""For a current module, the class that gets attributes from :mod:`._old_attributes`."""
+
 
 class _AliasImporter:
     """The ``sys.meta_path`` finder and loader for the names in :data:`MODULES`."""
@@ -510,12 +521,12 @@ def _forward(module: ModuleType, homes: dict[str, str]) -> None:
 
 
 class _RenamedFinder:
-    """The ``sys.meta_path`` finder that has the modules in :data:`RENAMED` loaded by :class:`_RenamedLoader`."""
+    """The ``sys.meta_path`` finder that gives the modules in :data:`RENAMED` and :data:`CLASSES` their loader."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if not name.startswith("atoll.") or name.removeprefix("atoll.") not in RENAMED:
+        if not name.startswith("atoll.") or name.removeprefix("atoll.") not in RENAMED.keys() | CLASSES.keys():
             return None
         spec = PathFinder.find_spec(name, path, target)
         if spec is None or not isinstance(spec.loader, SourceFileLoader):
@@ -525,14 +536,25 @@ class _RenamedFinder:
 
 
 class _RenamedLoader(SourceFileLoader):
-    """Runs a module, and then adds its old names."""
+    """Runs a module, and then adds its old names and attributes."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        for old_name, target in RENAMED[self.name.removeprefix("atoll.")].items():
+        name = self.name.removeprefix("atoll.")
+        if name in CLASSES:
+            _add_old_attributes(getattr(module, CLASSES[name]))
+        for old_name, target in RENAMED.get(name, {}).items():
             path, _, new_name = target.rpartition(":")
             home = importlib.import_module(f"atoll.{path}") if path else module
             setattr(module, old_name, attrgetter(new_name)(home))
+
+
+def _add_old_attributes(kind: type) -> None:
+    from . import _old_attributes
+
+    for name, attribute in vars(getattr(_old_attributes, kind.__name__)).items():
+        if not name.startswith("_"):
+            setattr(kind, name, attribute)
 
 
 def install() -> None:

@@ -1,6 +1,6 @@
 """Prints what ``record_names`` does not see in a source tree: ``python -m tests.releases.record_api TREE > api.json``.
 
-That is ``atoll.__all__``, the attributes that the supported classes set in ``__init__``, the events with their
+That is ``atoll.__all__``, the attributes that the supported classes assign to ``self``, the events with their
 fields, and the services of the Compose files. ``tests/unit/releases/test_released_api.py`` reads the result.
 """
 
@@ -51,8 +51,8 @@ def supported(parsed):
 
 
 def assigned(definition):
-    """Return the public attributes that the ``__init__`` of a class assigns to ``self``."""
-    bodies = [node for node in definition.body if isinstance(node, ast.FunctionDef) and node.name == "__init__"]
+    """Return the public attributes that the methods of a class assign to ``self``."""
+    bodies = [node for node in definition.body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
     targets = [node for body in bodies for node in ast.walk(body) if isinstance(node, ast.Attribute)]
     names = {node.attr for node in targets if isinstance(node.ctx, ast.Store) and ast.unparse(node.value) == "self"}
     return sorted(name for name in names if not name.startswith("_"))

@@ -106,6 +106,13 @@ class Penalties:
         last = self.imposed.get((peer, role))
         return last is not None and last.until > self._now()
 
+    def reason(self, peer: PeerId, role: Role) -> str | None:
+        """Return the reason for a peer's open miss in a role, or else for its latest penalty, even an expired one."""
+        if (peer, role) in self._owed:
+            return self._owed[peer, role]
+        last = self.imposed.get((peer, role))
+        return None if last is None else last.reason
+
     def of(self, role: Role) -> list[PeerId]:
         """Return the peers that are not relied on in a role."""
         recorded = dict.fromkeys([*self.imposed, *self._owed])

@@ -29,6 +29,7 @@ from atoll.protocol.wire.transport import PeerId
 
 from .roster_links import RosterLinks
 
+HASTY = "it has sealed a round before it was due"
 BUSY = "it has claimed to be busy with a round that never came"
 LED_RECENTLY = 64
 """For this many commits after a peer has coordinated one, members refuse the invitations that it sends out of turn.
@@ -412,7 +413,7 @@ class LeaderElection:
     def sealed(self, coordinator: PeerId, *, due: bool) -> None:
         """Penalise a coordinator that has sealed a roster with this peer, unless the round was ``due``."""
         if not due:
-            self._penalties.impose(coordinator, Role.COORDINATOR, "it has sealed a round before it was due")
+            self._penalties.impose(coordinator, Role.COORDINATOR, HASTY)
 
     def neglected(self, coordinator: PeerId, seconds: float) -> None:
         """Penalise a coordinator that did nothing for its round for ``seconds``. More seconds mean a longer penalty."""

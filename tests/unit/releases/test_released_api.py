@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ast
 import importlib
-import inspect
 import json
 from pathlib import Path
 
@@ -17,6 +16,7 @@ import pytest
 import atoll
 
 from ...releases import record_api
+from ...releases.record_attributes import instance_attributes
 
 TREE = Path(__file__).parents[3]
 RELEASES = {path.parent.name: json.loads(path.read_text()) for path in sorted(TREE.glob("tests/fixtures/*/api.json"))}
@@ -50,9 +50,7 @@ def test_every_exported_name_can_be_imported(released):
 def test_the_supported_classes_keep_their_attributes(released):
     for name, attributes in released["attributes"].items():
         kind = getattr(atoll, name)
-        own = [base for base in kind.__mro__ if base.__module__.startswith("atoll.")]
-        assigned = [each for base in own for each in record_api.assigned(ast.parse(inspect.getsource(base)).body[0])]
-        assert set(attributes) <= {*assigned, *dir(kind)}, name
+        assert set(attributes) <= {*instance_attributes(kind), *dir(kind)}, name
 
 
 @pytest.mark.slow

@@ -1,0 +1,139 @@
+"""The attributes that classes had in 0.1.0 and 0.2.0, and where their values are now.
+
+:mod:`._moved` copies the members of each class here to the real class of the same name. atoll itself uses none of
+them, and type checkers do not see them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cached_property
+from operator import attrgetter
+from typing import Any
+
+
+def _moved_to(path: str) -> property:
+    """Return an attribute that reads and writes the dotted ``path``."""
+    owner, _, name = path.rpartition(".")
+
+    def write(instance: object, value: object) -> None:
+        setattr(attrgetter(owner)(instance), name, value)
+
+    return property(attrgetter(path), write, doc=f"The released name of ``{path}``.")
+
+
+class _Derived:
+    """An attribute that is computed on every access. Unlike a property, it lets a program assign its own value."""
+
+    def __init__(self, compute: Callable[[Any], object]) -> None:
+        self._compute = compute
+
+    def __get__(self, instance: object, owner: type | None = None) -> object:
+        return self if instance is None else self._compute(instance)
+
+
+def _penalised(kind: str) -> _Derived:
+    """Return an attribute that shows one kind of the engine's penalties as a ``Backoff``."""
+
+    def view(instance: Any) -> object:
+        from .protocol.engine.trigger.penalty_view import PenaltyView
+
+        return PenaltyView(instance._context.penalties, kind)
+
+    return _Derived(view)
+
+
+class RoundState:
+    chunks = _moved_to("averages.chunks")
+    held = _moved_to("averages.held")
+    failed_reducers = _moved_to("faults.failed")
+
+
+class Round:
+    signature = _moved_to("state.signature")
+    theta = _moved_to("state.theta")
+    silence = _moved_to("state.silence")
+    started = _moved_to("state.started")
+    ends = _moved_to("state.ends")
+    chunks = _moved_to("state.averages.chunks")
+    held = _moved_to("state.averages.held")
+    failed_reducers = _moved_to("state.faults.failed")
+    faulty = _moved_to("state.faults.observed")
+    proposals = _moved_to("voter.proposals")
+    signed = _moved_to("voter.signed")
+
+
+class LeaderElection:
+    reluctant = _penalised("reluctant")
+    sealless = _penalised("sealless")
+    hasty = _penalised("hasty")
+    misleading = _penalised("misleading")
+
+
+class RoundTrigger:
+    deaf = _penalised("deaf")
+
+
+class Worker:
+    steps_taken: int
+
+    @property
+    def stepped(self) -> bool:
+        """Whether this process has taken an inner step."""
+        return self.steps_taken > 0
+
+    @stepped.setter
+    def stepped(self, has_stepped: bool) -> None:
+        self.steps_taken = max(self.steps_taken, 1) if has_stepped else 0
+
+
+class Scheduler:
+    @cached_property
+    def places(self: Any) -> dict[int, int]:
+        """The number of each chunk, by the index of its first parameter."""
+        layout = self.manifest.layout
+        return {layout.span(place).start: place for place in range(layout.count)}
+
+    @_Derived
+    def factors(self: Any) -> object:
+        """The converter of low-rank payloads, if the run sends those. It is valid until the momentum changes."""
+        from .protocol.diloco.lowrank import Factors, LowRankLayout
+
+        layout = self.manifest.layout
+        return Factors(layout) if isinstance(layout, LowRankLayout) else None
+
+
+def _no_parameters(timetable: object) -> object:
+    import numpy as np
+
+    return np.zeros(0, np.float32)
+
+
+class Timetable:
+    """In 0.1.0 a timetable was the simulation of a model without parameters, so its counts of training stayed at 0."""
+
+    cursor = 0
+    steps = 0
+    tokens = 0
+    schedule = 0
+    training_seconds = 0.0
+    lowrank = None
+    params = cached_property(_no_parameters)
+    momentum = cached_property(_no_parameters)
+    curve: cached_property[list[object]] = cached_property(lambda timetable: [])
+    chunks = _Derived(attrgetter("fragments"))
+
+    def on_progress(self, done: int, total: int) -> None:
+        """Do nothing, because a timetable reports no progress."""
+
+    @cached_property
+    def specs(self: Any) -> object:
+        from .node.models.catalog import spec_of
+
+        return spec_of(self.model).tensors
+
+    @cached_property
+    def evaluator(self: Any) -> object:
+        from .node.training.evaluate import Evaluator
+
+        return Evaluator(self.model, self.data)
