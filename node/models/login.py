@@ -1,6 +1,6 @@
 """Tells where this process's token for the Hugging Face Hub comes from, and whether it expires.
 
-The token of ``hf auth login`` expires, and the Hub's client renews it only in its file. A copy in ``HF_TOKEN`` is never
+The token of a browser login expires, and the Hub's client renews it only in its file. A copy in ``HF_TOKEN`` is never
 renewed, and it hides every later login.
 """
 
