@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
+import re
 import shutil
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
@@ -24,7 +26,7 @@ from numpy.typing import NDArray
 from atoll.protocol.archive.stated_license import UNSTATED, StatedLicense
 from atoll.protocol.base.disk import TEMPORARY, Buffer, replace_file
 from atoll.protocol.base.errors import CheckpointError, ManifestError, ResourceError, why_unreadable
-from atoll.protocol.base.filesystem import check_visible
+from atoll.protocol.base.filesystem import check_visible, set_aside
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.checkpoints import MAX_HEADER, file_pieces, float32_header
@@ -32,6 +34,8 @@ from atoll.protocol.storage.checkpoints import MAX_HEADER, file_pieces, float32_
 from .catalog import spec_of
 from .config import AnyModelConfig, DataConfig, read_model_table
 from .files import MissingFile, looking_in, obtain
+
+log = logging.getLogger(__name__)
 
 FORMAT = 1
 KEEP = 3
@@ -119,7 +123,7 @@ def save(
 
     Each file is written atomically and the metadata comes last, so a checkpoint is complete once its metadata exists.
     Only the ``keep`` newest checkpoints remain. Those of later steps are removed too, because they belong to a chain
-    that the peer has left. Calls must not overlap.
+    that the peer has left. Renamed copies and the files of other runs or programs stay. Calls must not overlap.
 
     Raises:
         ResourceError: The disk is full or the folder is not writable.
@@ -139,14 +143,20 @@ def save(
     target = folder / f"step-{metadata.outer_step:08d}.safetensors"
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        for leftover in folder.glob(f".step-*{TEMPORARY}"):  # A process that exited during a write left these.
+        for leftover in folder.glob(f".step-*.*.[0-9]*{TEMPORARY}"):  # A process exited while it wrote these.
             leftover.unlink(missing_ok=True)
+        if not _is_saved(target, metadata.run):
+            for other in filter(os.path.lexists, (target, target.with_suffix(".json"))):
+                log.warning("%s", set_aside(other))
         replace_file(target, hashed(), durable=True)
         record = {"format": FORMAT, **asdict(metadata), "bytes": len(front) + 4 * params.size}
         record["blake3"] = hasher.hexdigest()
         replace_file(target.with_suffix(".json"), json.dumps(record, indent=2).encode() + b"\n", durable=True)
-        steps = _steps(folder)
+        steps = [path for path in _steps(folder) if _is_saved(path, metadata.run)]
         now = steps.index(target.with_suffix(".json")) + 1
+        for later in set(_steps(folder)).difference(steps):
+            if later.stem > target.stem:  # Readers would take it for this run's newest checkpoint.
+                log.warning("%s", set_aside(later))
         for old in [*steps[now:], *steps[:now][: -max(keep, 1)]]:
             # Remove the metadata first, because weights without it are ignored.
             old.unlink(missing_ok=True)
@@ -235,9 +245,7 @@ def newest_provenance(folder: Path) -> Provenance:
     ``folder`` may also be one of a checkpoint's two files.
     """
     try:
-        with (folder if folder.is_file() else _steps(folder)[-1]).with_suffix(".safetensors").open("rb") as file:
-            size = file.read(8)
-            return _provenance(_header_of(size + file.read(min(int.from_bytes(size, "little"), MAX_HEADER))))
+        return _provenance(_read_header(folder if folder.is_file() else _steps(folder)[-1]))
     except (OSError, IndexError):
         return Provenance()
 
@@ -287,6 +295,22 @@ def keep(path: Path, folder: Path) -> Path | None:
     return kept
 
 
+def _is_saved(path: Path, run: str) -> bool:
+    """Return whether :func:`save` wrote the checkpoint of ``path`` for ``run``, and under this name."""
+    header = _read_header(path)
+    return header.get("run") == run and path.stem == f"step-{header.get('outer_step', ''):0>8}"
+
+
+def _read_header(path: Path) -> dict[str, str]:
+    """Return the metadata in the weights' header for one of a checkpoint's files, or nothing if it cannot be read."""
+    try:
+        with path.with_suffix(".safetensors").open("rb") as file:
+            size = file.read(8)
+            return _header_of(size + file.read(min(int.from_bytes(size, "little"), MAX_HEADER)))
+    except OSError:
+        return {}
+
+
 def _header_of(data: bytes) -> dict[str, str]:
     """Return the metadata in the header of a safetensors file, or nothing if it cannot be read."""
     try:
@@ -298,7 +322,9 @@ def _header_of(data: bytes) -> dict[str, str]:
 
 def _steps(folder: Path) -> list[Path]:
     """Return the metadata files of the complete checkpoints in ``folder``, oldest first."""
-    return sorted(p for p in folder.glob("step-*.json") if p.with_suffix(".safetensors").exists())
+    found = sorted(p for p in folder.glob("step-*.json") if p.with_suffix(".safetensors").exists())
+    # A user's copy, such as step-best.json, would otherwise pass for the newest.
+    return [path for path in found if re.fullmatch(r"step-\d{8,}", path.stem)] or found
 
 
 def _read(path: Path) -> bytes:

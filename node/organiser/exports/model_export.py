@@ -39,6 +39,7 @@ from .base_files import (
     update_json,
     write_json,
 )
+from .earlier_export import clear_for_export, file_hashes
 from .licenses import Terms, inherited_terms, stated_terms, write_terms
 from .model_card import model_card
 from .modelfile import GGUF_FILE, MODELFILE, modelfile
@@ -132,14 +133,14 @@ def export_model(
                 written = Written()
             own = stated_terms(checkpoint.provenance.license) if license is None else [license]
             licenses = write_terms([*own, *inherited_terms(checkpoint.model, written.base)], Path(temporary))
-            location = location or folder.absolute().name
-            record = _write_record(checkpoint, Path(temporary), written, dtype, location, licenses)
             for settings in (Path(temporary), Path(temporary, BASE_FOLDER)):
                 add_older_forms(settings)
+            location = location or folder.absolute().name
+            record = _write_record(checkpoint, Path(temporary), written, dtype, location, licenses)
             for file in filter(Path.is_file, Path(temporary).rglob("*")):  # safetensors lets only the owner read.
                 shutil.copymode(Path(temporary, RECORD_FILE), file)
-            _remove_earlier_export(folder)
             folder.mkdir(exist_ok=True)
+            warn(clear_for_export(folder / RECORD_FILE, record["blake3"]))
             for name in record["files"]:
                 os.replace(Path(temporary, name), folder / name)
     except OSError as error:
@@ -218,6 +219,7 @@ def _write_record(
     record["model"], record["data"] = _without_folders(record["model"]), _without_folders(record["data"])
     record["files"] = sorted({*os.listdir(temporary), "README.md", RECORD_FILE})
     (temporary / "README.md").write_text(model_card(config, record, location), "utf-8")
+    record["blake3"] = file_hashes(temporary)
     (temporary / RECORD_FILE).write_text(json.dumps(record, indent=2) + "\n", "utf-8")
     return record
 
@@ -272,18 +274,6 @@ def _has_towers(folder: Path) -> bool:
     if os.path.isfile(folder / ADAPTER_CONFIG):
         return read_settings(folder / ADAPTER_CONFIG, ADAPTER_CONFIG).get("task_type") is None
     return is_multimodal(read_configuration(folder))
-
-
-def _remove_earlier_export(folder: Path) -> None:
-    try:
-        names = set(json.loads((folder / RECORD_FILE).read_bytes())["files"])
-    except (FileNotFoundError, ValueError, KeyError, TypeError):
-        return
-    for path in [path for path in folder.iterdir() if path.name in names]:
-        if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
-        else:
-            path.unlink()
 
 
 def _without_folders(table: dict[str, Any]) -> dict[str, Any]:
