@@ -75,7 +75,15 @@ class OfferServer:
         self._peers[chain] = peer
         try:
             yield
-            self._left[chain] = await self._transport.offload(_logged, peer, peer.store.restorable())
+            restorable = peer.store.restorable()
+            left = await self._transport.offload(_logged, peer, restorable)
+            newest = self._log.newest
+            # The owner does not take a server's word for the state of its pause, and no commit attests the last one.
+            if newest.delegate and newest.state == "paused" and peer.head.height and peer.head.id in restorable:
+                position = peer.replica.position
+                digest = await self._transport.offload(peer.replica.state.digest)
+                left.append(Base(chain, position.head, digest, position.tokens, position.cursor))
+            self._left[chain] = left
         finally:
             del self._peers[chain]
 

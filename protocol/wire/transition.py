@@ -116,6 +116,11 @@ def seal(content: Transition | Announcement, signer: Signer, given: Grant | None
     return encode(_Sealed(content, given, signer.sign(_signed_bytes(content, given))))
 
 
+def grant_of(sealed: bytes) -> Grant | None:
+    """Return the grant under which a verified record was signed, if there is one."""
+    return decode(sealed, _Sealed).grant
+
+
 def _tuned_bytes(tuned: Tuned) -> bytes:
     """The consent is left out, so that the id does not depend on which members have given it."""
     return b"atoll tuning 1\0" + encode(tuned.transition) + encode(tuned.server)

@@ -32,7 +32,7 @@ from atoll.protocol.wire.address import RunAddress, peer_of
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.identity import Signer, load_identity
 from atoll.protocol.wire.peer_records import Record
-from atoll.protocol.wire.transition import MAX_MESSAGE, Announcement, Base, Kind, seal
+from atoll.protocol.wire.transition import MAX_MESSAGE, Announcement, Base, Kind, grant_of, seal
 from atoll.protocol.wire.transport import PeerId
 
 from ..drafts.protection import weak_quorum
@@ -43,6 +43,8 @@ from .changes import Change, revise, with_same_budget
 from .data_handover import check_sharing, hand_over
 from .extension import epoch_tokens
 from .proposal import Message, Proposal, Upload
+from .unconfirmed_pause import PauseFinder, interrupted_by, unconfirmed_pause
+from .withdrawal import Withdrawal, propose_withdrawal
 
 ASKED = 16
 """The most peers of each chain that are asked for their states, and are given the signed record directly."""
@@ -66,12 +68,22 @@ async def open_steering(
         NetworkError: No peer answers.
     """
     address, owner = RunAddress.parse(text), load_identity(key)
-    client = await RunClient.open(address, folder, timeout, quiet=quiet, owner=owner)
-    try:
-        check_owner(await client.manifest(timeout), owner, key)
-        yield Steering(client, address, owner, await client.phases(timeout), folder, timeout)
-    finally:
-        await client.close()
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def connect(identity_folder: Path) -> tuple[RunClient, PhaseLog]:
+            client = await RunClient.open(address, identity_folder, timeout, quiet=quiet, owner=owner)
+            stack.push_async_callback(client.close)
+            check_owner(await client.manifest(timeout), owner, key)
+            return client, await client.phases(timeout)
+
+        client, log = await connect(folder)
+        if log.newest.manifest.access.admit == "list" and unconfirmed_pause(log.newest):
+            # The pause is checked against commits, which these peers serve to the owner's id but to no temporary one.
+            await stack.aclose()
+            (folder / "owner").mkdir()
+            (folder / "owner" / "identity.key").symlink_to(key.resolve())
+            client, log = await connect(folder / "owner")
+        yield Steering(client, address, owner, log, folder, timeout)
 
 
 def check_owner(manifest: Manifest, owner: Signer, key: Path) -> None:
@@ -161,8 +173,29 @@ class Steering:
         # Nodes that are still entering a phase have no record in it yet.
         others = self._others() or [peer for peer in self._transport.contacts() if self._is_trusted(peer)][:ASKED]
         servers = [peer for peer in self.bootstrap() if peer not in self._disbelieved]
-        self._finder = BaseFinder(self._transport, phase, servers, others)
+        pause = unconfirmed_pause(phase)
+        if pause is None:
+            self._finder = BaseFinder(self._transport, phase, servers, others)
+        else:
+            self._finder = PauseFinder(self._transport, self.client.signer, pause, self.bootstrap(), others)
         return phase
+
+    def pausing_expires(self) -> int:
+        """Return the Unix time at which the delegation ends under which the newest phase was signed."""
+        given = grant_of(self._log.shared()[self._log.newest.id])
+        assert given is not None
+        return given.delegation.expires
+
+    def pause_warnings(self, bases: Sequence[Base]) -> list[str]:
+        """Return what the organiser must know if these newest states follow a server's pause."""
+        pause = unconfirmed_pause(self._log.newest)
+        if pause is None or not pause.delegate or tuple(bases) == pause.bases:
+            return []
+        source = "the nodes confirm" if self.holders(bases[0]) else "the available commits attest"
+        return [
+            f"the state that the server's pause names for outer step {pause.outer_step} is not used. The run "
+            f"continues from the newest one that {source}, at outer step {bases[0].head.outer_step}"
+        ]
 
     # --- proposals
 
@@ -243,6 +276,7 @@ class Steering:
             raise UsageError(f"the run is {phase.state} already; `atoll run resume` continues it")
         proposal = Proposal(phase, kind, status, *await self.bases(None))
         proposal.check(self._transport.wall())
+        proposal.warnings += self.pause_warnings(proposal.bases)
         if kind == "stop":
             proposal.notes.append("the nodes exit, so afterwards only an archive or an observer can serve the weights")
         return proposal
@@ -276,7 +310,9 @@ class Steering:
         if change.peers:
             await self._replace_servers(proposal, settings, change.peers)
         proposal.check(self._transport.wall())
-        if to is not None and proposal.outer_step != to:
+        if to is None:
+            proposal.warnings += self.pause_warnings(bases)
+        elif proposal.outer_step != to:
             proposal.notes.append(
                 f"a long round skipped outer step {to}, so the run continues from the state before it, "
                 f"at outer step {proposal.outer_step}"
@@ -326,13 +362,18 @@ class Steering:
         proposal.notes += [f"remove the server {peer}" for peer in (*sorted(dropped), *lost)]
         proposal.warnings += [f"{peer} is running; list it to keep it" for peer in dropped & heard.keys()]
 
+    async def offered(self) -> list[Base]:
+        """Return the newest states on offer, even if the run may be further. Raises :class:`NetworkError`."""
+        return await self._finder.newest()
+
     async def bases(self, to: int | None) -> tuple[list[Base], int | None]:
         """Return the states at outer step ``to``, or else the newest ones, and the step that the run has reached."""
+        pause = unconfirmed_pause(self._log.newest)
         if to is None:
             try:
                 bases = await self._finder.newest()
             except NetworkError as error:
-                if self._log.newest.outer_step or not await self._is_unstarted():
+                if pause or self._log.newest.outer_step or not await self._is_unstarted():
                     if self._log.newest.manifest.access.admit == "list":
                         relay = (
                             "The relay of a run with an access list does not connect this command to nodes behind NAT"
@@ -348,7 +389,7 @@ class Steering:
                     "takes new settings too"
                 )
             return bases, reached
-        newest = list(self._log.newest.bases)
+        newest = list((interrupted_by(pause) if pause else self._log.newest).bases)
         with contextlib.suppress(NetworkError):  # A rewind is also the way out when the newest state is lost.
             newest = await self._finder.newest()
         last = newest[0].head.outer_step if newest else None
@@ -383,7 +424,7 @@ class Steering:
         is_idle = is_start or not any(r.state in ("training", "averaging") for one in self._records for r in one)
         if is_idle and reached < phase.manifest.outer_steps and any(map(self._log.has_ended, phase.manifest.chains)):
             return "although the run has finished"
-        is_young = phase.transition is not None and self._transport.wall() - phase.transition.time < YOUNG
+        is_young = phase.transition is not None and abs(self._transport.wall() - phase.transition.time) < YOUNG
         # An archive that was started a moment ago offers the start of the first phase too.
         is_vouched = self._finder.has_archive and phase.number > 0
         if is_start and not (is_young or is_vouched or await self._is_unstarted()):
@@ -409,24 +450,27 @@ class Steering:
             peers = self.bootstrap(proposal.bootstrap)
             await hand_over(self._transport, self._owner, proposal.settings, peers, self.folder / "files", say)
         await self.client.phases(self.timeout)
-        if (phase := self._log.newest) is not proposal.phase:
+        phase = self._log.newest
+        if isinstance(proposal, Withdrawal) and phase.owners is proposal.phase.owners:
+            proposal = await self._renewed(proposal, say)
+        if phase is not proposal.phase:
             raise UsageError(f"the run has entered phase {phase.number} meanwhile, so nothing was signed; try again")
         now = self._transport.wall()
         nodes = self._nodes([r for r in records if now - r.issued <= OVERDUE] for records in await self._present(phase))
-        to = proposal.outer_step if proposal.kind == "rewind" else None
-        confirmed = proposal.outer_step
-        proposal.bases, proposal.reached = await self.bases(to)
-        if proposal.outer_step < confirmed:
-            raise NetworkError(f"outer step {confirmed} is no longer on offer, so nothing was signed; try again")
+        if not isinstance(proposal, Withdrawal):
+            await self._renew_bases(proposal)
         fields = proposal.to_json()
         self._log.add(seal(proposal.transition(now), self._owner))
-        if (phase := self._log.newest).state != proposal.status:  # Only a running phase can have new settings.
-            kind: Kind = "pause" if proposal.status == "paused" else "stop"
-            self._log.add(seal(phase.next_transition(kind, phase.bases, now=now), self._owner))
+        if self._log.newest.state != proposal.status:
+            self._log.add(seal(proposal.halt(self._log.newest, now), self._owner))
         phase = self._log.newest
-        await self._secure(phase.bases)
+        try:
+            await self._secure(phase.bases)
+        except NetworkError:
+            if not isinstance(proposal, Withdrawal):  # The only holder may be the server that loses its powers.
+                raise
         given = await self._publish()
-        if self._log.newest is not phase:
+        if self._log.newest.owners is not phase:
             raise UsageError("another change was signed at the same time, and has won; see `atoll run history`")
         say(f"signed phase {phase.number} at outer step {phase.outer_step}; {several(len(given), 'peer')} took it")
         nodes = frozenset(peer for peer in nodes if phase.manifest.admits(peer, self._transport.passes))
@@ -440,6 +484,20 @@ class Steering:
         else:
             say("no node is present; nodes follow when they start")
         return fields | {"given_to": len(given), "nodes": len(nodes | followed), "followed": len(followed)}
+
+    async def _renewed(self, shown: Withdrawal, say: Say) -> Withdrawal:
+        """Propose a withdrawal again, or a server could prevent it by changing the run while the organiser reads."""
+        withdrawal = await propose_withdrawal(self)
+        for warning in withdrawal.warnings:
+            if warning not in shown.warnings:
+                say(f"the run has changed meanwhile: {warning}")
+        return withdrawal
+
+    async def _renew_bases(self, proposal: Proposal) -> None:
+        confirmed = proposal.outer_step
+        proposal.bases, proposal.reached = await self.bases(confirmed if proposal.kind == "rewind" else None)
+        if proposal.outer_step < confirmed:
+            raise NetworkError(f"outer step {confirmed} is no longer on offer, so nothing was signed; try again")
 
     async def _tell(self, message: Message, say: Say) -> dict[str, Any]:
         time = max([int(self._transport.wall()), *(told.time + 1 for told in self._log.announcements)])

@@ -7,7 +7,7 @@ import contextlib
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
-from atoll.protocol.archive.restore_points import ask_points, segments
+from atoll.protocol.archive.restore_points import RestorePoints, ask_points, segments
 from atoll.protocol.archive.restore_points import describe_ranges as describe_ranges
 from atoll.protocol.base.errors import NetworkError, TransportError, UsageError
 from atoll.protocol.phases.offers import ask_offers
@@ -36,6 +36,7 @@ class BaseFinder:
         self, transport: Transport, phase: Phase, bootstrap: Sequence[PeerId], others: Sequence[PeerId]
     ) -> None:
         self._transport, self._phase, self._bootstrap = transport, phase, bootstrap
+        self._archives = bootstrap
         self._turns = {peer: asyncio.Lock() for peer in [*bootstrap, *others]}
         """A peer is asked about one chain at a time, because it accepts only a few streams from a stranger."""
         self._silent: set[PeerId] = set()
@@ -78,9 +79,9 @@ class BaseFinder:
         """
         ranges: list[tuple[int, int]] = []
         has_archive, indices = False, range(self._phase.first.stages.count)
-        for peer in self._bootstrap:
+        for peer in self._archives:
             with contextlib.suppress(TransportError):
-                found = await ask_points(self._transport, peer, outer_step)
+                found = await self._points(peer, outer_step)
                 if found.bases:
                     self._offered = {(peer, base.chain): [base] for base in found.bases}
                     return list(found.bases)
@@ -99,10 +100,13 @@ class BaseFinder:
         """Return the newest step up to ``outer_step`` that :meth:`at` can find. Step 0 can always be restored."""
         chains = await asyncio.gather(*map(self._along_line, range(self._phase.first.stages.count)))
         ranges = [(step, step) for step in set.intersection(*map(set, chains))]
-        for peer in self._bootstrap:
+        for peer in self._archives:
             with contextlib.suppress(TransportError):
-                ranges += (await ask_points(self._transport, peer)).ranges
+                ranges += (await self._points(peer)).ranges
         return max(min(last, outer_step) for first, last in ranges if first <= outer_step)
+
+    async def _points(self, peer: PeerId, outer_step: int | None = None) -> RestorePoints:
+        return await ask_points(self._transport, peer, outer_step)
 
     async def _abandoned(self, index: int) -> dict[int, Base]:
         """Return the offered states of the recent phases, including those that a later phase has left behind."""

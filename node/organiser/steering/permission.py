@@ -1,4 +1,4 @@
-"""Gives and withdraws a server's permission to tune a run, and makes a change under it (docs/spec/tuning.md)."""
+"""Gives a server the permission to tune a run, and makes a change under it (docs/spec/tuning.md)."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from atoll.protocol.rules.permission.bounds import most_tokens_left
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.tables.tuning_section import MAX_CHANGES
 from atoll.protocol.watch.phase_rows import settings_of
+from atoll.protocol.wire.delegation import SLACK
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.ticket import format_time
 from atoll.protocol.wire.transition import MAX_MESSAGE, Base, seal_proposal
@@ -27,6 +28,7 @@ from ..expiry import DAY
 from .changes import Change, revise, with_same_budget
 from .extension import epoch_tokens
 from .proposal import Proposal
+from .withdrawal import propose_withdrawal as propose_withdrawal
 
 if TYPE_CHECKING:
     from . import Steering
@@ -100,32 +102,11 @@ async def propose_permission(steering: Steering, *, server: str | None, until: f
     assert isinstance(proposal, Proposal)  # Only new data can be a mere upload.
     assert proposal.settings is not None
     proposal.notes.append(f"the server {describe_permission(proposal.settings)}")
+    last = proposal.phase.transition
+    if last is not None and last.time > steering.client.wall() + SLACK:
+        proposal.warnings.append(f"no server can tune the run before {format_time(last.time)}, its last change's date")
     if not fields["max_tokens"]:
         proposal.warnings.append("the size of the data is unknown, so the server cannot raise the budget")
-    return proposal
-
-
-async def propose_withdrawal(steering: Steering) -> Proposal:
-    """Propose to end the permission. The server may be stolen, so the nodes say where the run continues."""
-    server = (await steering.look()).manifest.tuning.server
-    if not server:
-        raise UsageError("no server may tune this run, so there is nothing to withdraw")
-    change = Change(("tuning.server=",))
-    try:
-        steering.disbelieve([server])
-        proposal = await steering.set(change)
-    except NetworkError:
-        steering.disbelieve([])
-        proposal = await steering.set(change)
-        proposal.warnings.append(
-            "only the server vouches for this outer step. If it was stolen, compare the step with a node's log first"
-        )
-    assert isinstance(proposal, Proposal)
-    if proposal.phase.delegate and proposal.phase.state == "paused":
-        proposal.warnings.append(
-            "a server has paused the run, and chosen its state alone. If it was stolen, use `atoll run rewind` before "
-            "`atoll run resume`"
-        )
     return proposal
 
 

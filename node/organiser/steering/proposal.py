@@ -25,7 +25,7 @@ from atoll.protocol.wire.transition import Base, Kind, Transition
 from ..drafts.data_checks import data_warnings
 from ..drafts.manifest_defaults import budget_units
 
-_RESTART = "add inner.schedule_done=0.5 to enter the schedule again at its middle, or raise inner.final_lr"
+RESTART = "add inner.schedule_done=0.5 to enter the schedule again at its middle, or raise inner.final_lr"
 
 
 @dataclass
@@ -127,6 +127,17 @@ class Proposal:
             self.kind, bases, now=now, settings=self.scheduled(), bootstrap=self.bootstrap, reason=self.reason
         )
 
+    @property
+    def halt_kind(self) -> Kind:
+        return "pause" if self.status == "paused" else "stop"
+
+    def halt(self, changed: Phase, now: float) -> Transition:
+        """Return the pause or stop that follows the phase with the new settings, which has to be a running one."""
+        return changed.next_transition(self.halt_kind, changed.bases, now=now)
+
+    def describe_halt(self) -> str:
+        return f"the run stays {self.status} until `atoll run resume`"
+
     def _position_in_data(self, data: Mapping[str, Any] | None = None) -> int:
         """Return 0 for data that is new to the run, and otherwise about where the run has left it.
 
@@ -171,10 +182,10 @@ class Proposal:
         if (rates := self.learning_rate()) is None:
             return
         if rates["after"] == rates["end"] == 0:
-            raise UsageError(f"the learning rate has decayed to zero, so the run would learn nothing; {_RESTART}")
+            raise UsageError(f"the learning rate has decayed to zero, so the run would learn nothing; {RESTART}")
         inner = InnerConfig.from_table((self.scheduled() or self._source).inner)
         if inner.schedule_done >= 1 and inner.final_lr < 1:
-            self.warnings.append(f"the learning rate has fully decayed, and stays at {rates['end']:.3g}; {_RESTART}")
+            self.warnings.append(f"the learning rate has fully decayed, and stays at {rates['end']:.3g}; {RESTART}")
 
     def learning_rate(self) -> dict[str, float] | None:
         """Return the inner learning rate ``before`` and ``after`` the step and at the run's ``end``, if it has one."""
@@ -209,7 +220,7 @@ class Proposal:
         if (rates := self.learning_rate()) is not None:
             lines.append("  learning rate: {before:.3g} -> {after:.3g} now, and {end:.3g} at the end".format(**rates))
         if self.settings is not None and self.status != "running":
-            lines.append(f"the run stays {self.status} until `atoll run resume`")
+            lines.append(self.describe_halt())
         return lines + self.notes
 
     def to_json(self) -> dict[str, Any]:

@@ -1,0 +1,84 @@
+"""Reads past states from signed commits, so that the peer that serves them need not be trusted."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+from atoll.protocol.archive.reader import Key, Stored
+from atoll.protocol.archive.transfer import RemoteHistory
+from atoll.protocol.base.errors import PeerMisbehaved, TransportError
+from atoll.protocol.pipeline.network import chain_transports
+from atoll.protocol.rules.allotments import cursor_after
+from atoll.protocol.rules.commits import verify_commit
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import base_at
+from atoll.protocol.sync.messages import PAGE_COMMITS
+from atoll.protocol.wire.identity import Signer
+from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Head, hash_of, head_of
+from atoll.protocol.wire.transition import Base
+from atoll.protocol.wire.transport import PeerId, Transport
+
+PATIENCE = 20.0
+"""Seconds for each page of commits that is needed."""
+MAX_SECONDS = 600.0
+
+
+def start_of(chain: Manifest) -> Base:
+    """Return the state from which a chain starts."""
+    return base_at(chain, GENESIS, NO_DIGEST, 0, 0)
+
+
+class AttestedStates:
+    """The states that one peer's commits of a chain attest. A commit holds the digest of the state before it."""
+
+    def __init__(
+        self, transport: Transport, verifier: Signer, chain: Manifest, peer: PeerId, *, is_archive: bool
+    ) -> None:
+        scoped = chain_transports(transport, chain.whole)[chain.index]
+        self._history = RemoteHistory(scoped, chain, peer, is_archive=is_archive)
+        self._verifier = verifier
+        self._chain = chain
+
+    async def newest(self) -> Base | None:
+        """Return the state before a node's last commit, or None if the node does not prove one."""
+        with contextlib.suppress(TransportError, TimeoutError):
+            async with asyncio.timeout(PATIENCE):
+                tip, _ = await self._history.index()
+                return await self._read(tip, tip.height - 1) if tip.height else start_of(self._chain)
+        return None
+
+    async def below(self, tip: Head, height: int) -> Base | None:
+        """Return the state at a height below a commit, or None if the peer does not prove it."""
+        if not 0 <= height < tip.height:
+            return None
+        seconds = min(PATIENCE * (1 + (tip.height - height) / PAGE_COMMITS), MAX_SECONDS)
+        with contextlib.suppress(TransportError, TimeoutError):
+            async with asyncio.timeout(seconds):
+                return await self._read(self._history.note(tip.height, tip.id), height)
+        return None
+
+    async def _read(self, tip: Key, height: int) -> Base:
+        chain = self._chain
+        child = (await self._descend(tip, height + 1)).commit()
+        verify_commit(child, chain, chain.layout, self._verifier)
+        if child.body.height == 1:
+            return start_of(chain)
+        body = (await self._descend(Key.before(child.body), height)).commit().body
+        if hash_of(body) != child.body.parent:
+            raise PeerMisbehaved("a commit that is not the parent of the next")
+        return Base(chain.run_id, head_of(body, child.body.parent), child.body.state, body.tokens, cursor_after(body))
+
+    async def _descend(self, key: Key, height: int) -> Stored:
+        """Return the commit at a height, following the parents from ``key``."""
+        while key.height >= height:
+            page = await self._history.commits(key, min(key.height - height + 1, PAGE_COMMITS))
+            if not page:
+                break
+            body = page[-1].commit().body
+            if body.height == height:
+                return page[-1]
+            if body.height > key.height:
+                break
+            key = Key.before(body)
+        raise TransportError(f"{self._history.peer} lacks the commit at height {height}")

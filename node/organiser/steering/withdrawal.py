@@ -1,0 +1,142 @@
+"""Withdraws a server's powers. The server may be stolen, so no state into which it has brought the run is a refusal."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from atoll.protocol.base.errors import NetworkError, UsageError
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import Phase
+from atoll.protocol.wire.ticket import format_time
+from atoll.protocol.wire.transition import Base, Transition
+
+from .attested import start_of
+from .proposal import RESTART, Proposal
+from .unconfirmed_pause import UNCONFIRMED, unconfirmed_pause
+
+if TYPE_CHECKING:
+    from . import Steering
+
+
+@dataclass
+class Withdrawal(Proposal):
+    """A proposal that is signed even if the run can learn nothing afterwards.
+
+    Args:
+        is_confirmed: Whether the run may train on from the bases. If not, it pauses with them.
+        not_before: The earliest Unix time of the transition.
+    """
+
+    is_confirmed: bool = True
+    not_before: int = 0
+
+    @property
+    def has_finished(self) -> bool:
+        reached = max(base.head.outer_step for base in self.bases)
+        return self.is_confirmed and reached >= self.phase.manifest.outer_steps
+
+    def scheduled(self) -> Manifest | None:
+        return self.settings
+
+    def transition(self, now: float) -> Transition:
+        bases = self.bases
+        if self.has_finished or not self.is_confirmed:
+            # New settings need a base with steps left, and nodes train from it if a server withholds the halt.
+            bases = _starts(self.phase)
+        return self.phase.next_transition("set", bases, now=max(now, self.not_before), settings=self.settings)
+
+    def halt(self, changed: Phase, now: float) -> Transition:
+        is_placeholder = not self.is_confirmed and self.phase.state == "running"
+        reason = UNCONFIRMED if is_placeholder else ""
+        return changed.next_transition(self.halt_kind, self.bases, now=now, reason=reason)
+
+    def describe_halt(self) -> str:
+        if self.has_finished:
+            return f"the run has finished, and is marked as {self.status}; `atoll run extend` adds rounds"
+        return super().describe_halt()
+
+
+async def propose_withdrawal(steering: Steering) -> Withdrawal:
+    """Propose to end the permission to tune, or else the delegation under which a server has just paused the run."""
+    phase = await steering.look()
+    server = phase.manifest.tuning.server or phase.delegate
+    if not server:
+        raise UsageError("no server may tune this run or has paused it, so there is nothing to withdraw")
+    warnings: list[str] = []
+    confirmed = await _confirmed_bases(steering, server, warnings)
+    bases = confirmed or await _placeholders(steering, phase)
+    settings = phase.manifest.replace(tuning={"server": ""})
+    withdrawal = Withdrawal(
+        phase,
+        "set",
+        phase.state,
+        bases,
+        bases[0].head.outer_step,
+        settings,
+        given=["tuning.server"],
+        warnings=warnings,
+        is_confirmed=bool(confirmed),
+    )
+    if phase.state == "running" and not confirmed:
+        withdrawal.status = "paused"
+    elif phase.state == "running" and withdrawal.has_finished:
+        withdrawal.status = "stopped"
+    if confirmed:
+        warnings += steering.pause_warnings(bases)
+        rates = withdrawal.learning_rate()
+        if rates and rates["after"] == rates["end"] == 0 and not withdrawal.has_finished:
+            warnings.append(f"the learning rate is zero, so the run learns nothing; in `atoll run set`, {RESTART}")
+    if not phase.manifest.tuning.server:
+        _end_pausing(withdrawal, steering.pausing_expires())
+    withdrawal.transition(steering.client.wall())
+    return withdrawal
+
+
+async def _confirmed_bases(steering: Steering, server: str, warnings: list[str]) -> list[Base]:
+    """Return the newest states, if possible without the server's word, or none. Add the warnings about them."""
+    steering.disbelieve([server])
+    phase = await steering.look()
+    with contextlib.suppress(NetworkError):
+        return (await steering.bases(None))[0]
+    steering.disbelieve([])
+    await steering.look()
+    if unconfirmed_pause(phase) is None:
+        with contextlib.suppress(NetworkError):
+            bases, _ = await steering.bases(None)
+            warnings.append(
+                "only the server vouches for this outer step. If it was stolen, first compare it with a node's log"
+            )
+            return bases
+    warnings.append(
+        f"{UNCONFIRMED}, so the run does not train after this change. `atoll run resume` looks for that state again; "
+        "start a node that has it first"
+    )
+    return []
+
+
+async def _placeholders(steering: Steering, phase: Phase) -> Sequence[Base]:
+    """Return the bases for a halt at an unknown state. An archive may thin out its history above them."""
+    if phase.state != "running":
+        return phase.bases
+    try:
+        return await steering.offered()
+    except NetworkError:
+        return _starts(phase)
+
+
+def _starts(phase: Phase) -> list[Base]:
+    """Return the states from which the last running phase began, which the owner or the members have signed."""
+    return [start_of(chain) for chain in phase.manifest.chains]
+
+
+def _end_pausing(withdrawal: Withdrawal, expires: int) -> None:
+    """Date the change after a delegation. A pause must be dated within that, and not before the previous change."""
+    withdrawal.not_before = expires + 1
+    withdrawal.notes.append(f"the server {withdrawal.phase.delegate} can no longer pause the run")
+    withdrawal.warnings.append(
+        f"this cannot be undone: changes are dated {format_time(withdrawal.not_before)} at the earliest, when the "
+        "server's delegation ends, and no server can tune the run before then"
+    )
