@@ -24,6 +24,7 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.phases.gossip import fetch_phases
 from atoll.protocol.phases.log import PhaseLog
+from atoll.protocol.phases.unconfirmed import interrupted_by, unconfirmed_pause
 from atoll.protocol.pipeline.census import read_records
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, PhaseState
@@ -42,8 +43,8 @@ from .base_choice import BaseFinder
 from .changes import Change, revise, with_same_budget
 from .data_handover import check_sharing, hand_over
 from .extension import epoch_tokens
+from .pause_finder import PauseFinder
 from .proposal import Message, Proposal, Upload
-from .unconfirmed_pause import PauseFinder, interrupted_by, unconfirmed_pause
 from .withdrawal import Withdrawal, propose_withdrawal
 
 ASKED = 16
@@ -80,10 +81,15 @@ async def open_steering(
         if log.newest.manifest.access.admit == "list" and unconfirmed_pause(log.newest):
             # The pause is checked against commits, which these peers serve to the owner's id but to no temporary one.
             await stack.aclose()
-            (folder / "owner").mkdir()
-            (folder / "owner" / "identity.key").symlink_to(key.resolve())
-            client, log = await connect(folder / "owner")
+            client, log = await connect(_link_identity(folder / "owner", key))
         yield Steering(client, address, owner, log, folder, timeout)
+
+
+def _link_identity(folder: Path, key: Path) -> Path:
+    """Create and return a folder whose identity is ``key``. A link leaves no copy of the key behind."""
+    folder.mkdir()
+    (folder / "identity.key").symlink_to(key.resolve())
+    return folder
 
 
 def check_owner(manifest: Manifest, owner: Signer, key: Path) -> None:

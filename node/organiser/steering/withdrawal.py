@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from atoll.protocol.base.errors import NetworkError, UsageError
+from atoll.protocol.phases.unconfirmed import UNCONFIRMED, unconfirmed_pause
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.ticket import format_time
@@ -15,7 +16,6 @@ from atoll.protocol.wire.transition import Base, Transition
 
 from .attested import start_of
 from .proposal import RESTART, Proposal
-from .unconfirmed_pause import UNCONFIRMED, unconfirmed_pause
 
 if TYPE_CHECKING:
     from . import Steering
