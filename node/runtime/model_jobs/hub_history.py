@@ -25,7 +25,8 @@ WEIGHTS = re.compile(r"(adapter_)?model(-\d{5}-of-\d{5})?\.safetensors")
 """The names that an export gives its weights."""
 _MODEL = re.compile(rf"{WEIGHTS.pattern}|model\.safetensors\.index\.json|atoll\.json")
 _SETTINGS = re.compile(r"((adapter_|generation_|tokenizer_)?config|tokenizer)\.json|chat_template\.jinja")
-_TITLE = re.compile(r"Outer step ([0-9]{1,18}) of run ([0-9a-f]{12})")
+_TITLE = re.compile(r"Outer step ([0-9]{1,18}) of run ([0-9a-f]{12})( \(part [0-9]+\))?")
+"""Up to 0.6.0, the Hub's client could split an upload into several commits."""
 
 
 class File(NamedTuple):

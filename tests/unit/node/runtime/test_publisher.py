@@ -124,6 +124,9 @@ def test_the_uploads_of_0_6_0_are_continued_and_pruned(hub, observer):
     for step in (1, 2, 3):
         files = dict.fromkeys(["model.safetensors", "README.md", "config.json", "atoll.json"], b"%d" % step)
         title = f"Outer step {step} of run {observer.manifest.run_id.hex()[:12]}"
+        if step == 3:
+            hub.commit(NAME, hub.models[NAME] | {"README.md": files["README.md"]}, title)
+            title += " (part 2)"
         hub.tags[NAME][f"step-{step}"] = hub.commit(NAME, files, title)
     observer.follow([4])
     assert (list(hub.tags[NAME]), len(hub.stored[NAME])) == (["step-3", "step-4"], 2)
