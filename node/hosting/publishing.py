@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 from typing import Any
 
 from msgspec.structs import replace
 
 from atoll.node.organiser.exports.hub_upload import check_upload
-from atoll.node.organiser.exports.licenses import own_terms
 from atoll.node.runtime.model_jobs.publisher import KEEP, PublishOptions, describe_storage, is_private_in, resumed
 from atoll.node.runtime.model_jobs.repository import claim_repository
 from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
@@ -35,12 +33,6 @@ def check(folder: HostFolder, options: dict[str, Any], *, is_given: bool) -> Non
         check_upload(options["publish"], "--publish")
 
 
-def keep_license(folder: HostFolder, given: str) -> str:
-    """Check ``--license``, and return the value to remember. A file is copied, so that a service finds it."""
-    text = own_terms(given).texts.get("LICENSE")
-    return given if text is None else str(folder.write("license.txt", text))
-
-
 def claim(options: dict[str, Any], manifest: Manifest) -> None:
     """Create the repository, which shows that the token may write there, and say how much room it needs."""
     is_private = is_private_in(manifest, options.get("publish_private"))
@@ -63,11 +55,3 @@ def has_token() -> bool:
     from huggingface_hub import get_token
 
     return get_token() is not None
-
-
-def export_token(name: str) -> None:
-    """Put the token into the environment, from which a service gets it. Raises :class:`UsageError` without one."""
-    from huggingface_hub import get_token
-
-    check_upload(name, "--publish")
-    os.environ["HF_TOKEN"] = get_token() or ""

@@ -76,6 +76,7 @@ class UploadHub(MockHub):
         if self.models[name] != self.history[name][-1]:
             self.commit(name, self.models[name])
         commits = {commit.id: commit for commit in self.history[name]}
+        commits |= {commit.id[::-1]: commit for commit in self.tags[name].values()}  # The ids of the tags themselves.
         return (commits | self.tags[name] | {"main": self.history[name][-1]}).get(revision)
 
     def used(self):

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from atoll.node.models.hub import MAX_EXPLANATION, hub_errors
+from atoll.node.models.login import login_advice
 from atoll.protocol.base.errors import AtollError, ResourceError, UsageError
-from atoll.protocol.base.installation import hf
 from atoll.protocol.base.printable import printable
 
 if TYPE_CHECKING:
@@ -59,8 +58,7 @@ def refusal_in(error: BaseException, name: str) -> AtollError | None:
         return ResourceError(f"{NO_ROOM} {name} ({shown}); free some of the account's storage, or raise its limit")
     if status not in (401, 403):
         return None
-    if os.environ.get("HF_TOKEN"):
-        remedy = "put a token with write access into HF_TOKEN, which overrides any login"
-    else:
-        remedy = f"log in with {hf('auth login')} and a token with write access"
-    return UsageError(f"this account may not write to {name} ({shown}); check the name, or {remedy}")
+    return UsageError(
+        f"this account may not write to {name} ({shown}); check the name and the token's write access, "
+        f"or {login_advice()}"
+    )
