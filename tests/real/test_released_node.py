@@ -73,7 +73,12 @@ def test_released_nodes_and_a_current_node_reach_the_same_state(tmp_path, source
 
 @pytest.mark.parametrize(
     ("version", "protocol"),
-    [pytest.param("0.3.0", 4, marks=pytest.mark.long), pytest.param("0.4.0", 5, marks=pytest.mark.long), ("0.5.0", 6)],
+    [
+        pytest.param("0.3.0", 4, marks=pytest.mark.long),
+        pytest.param("0.4.0", 5, marks=pytest.mark.long),
+        pytest.param("0.5.0", 6, marks=pytest.mark.long),
+        ("0.6.0", 7),
+    ],
 )
 def test_a_released_node_and_a_current_node_follow_a_change_of_a_run_that_the_release_has_planned(
     tmp_path, sources, version, protocol
@@ -177,14 +182,26 @@ def test_a_released_node_follows_the_change_that_run_tune_signs(tmp_path, source
 
 
 @pytest.mark.long
-def test_a_released_loop_and_a_current_loop_end_with_the_same_weights_and_buffers(tmp_path, sources):
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
+def test_a_released_loop_and_a_current_loop_end_with_the_same_weights_and_buffers(tmp_path, sources, version):
     with runs_in(tmp_path, sources) as runs:
-        loops = runs.loops({"first": CURRENT, "0.5.0": "0.5.0"}, maker="0.5.0")
+        loops = runs.loops({"first": CURRENT, version: version}, maker=version)
     current, released = (load_file(tmp_path / f"{loop.name}.safetensors") for loop in loops)
     for name in released.keys() - {"1.num_batches_tracked"}:  # Each loop counts its own batches.
         assert current[name].tobytes() == released[name].tobytes(), name
     assert [contributors(loop) for loop in loops] == [{each.peer for each in loops}] * 2
-    assert lost_fields("loops", runs.outputs, "0.5.0") == []
+    assert lost_fields("loops", runs.outputs, version) == []
+
+
+@pytest.mark.long
+def test_a_released_node_follows_a_server_that_tunes_a_run_of_that_release(tmp_path, sources):
+    with runs_in(tmp_path, sources) as runs:
+        nodes = runs.unattended({"first": CURRENT, "0.6.0": "0.6.0"}, maker="0.6.0")
+    commit = nodes[0].all("commit", phase=1, averaged=True)[0]
+    assert len({node.all("digest", commit=commit["id"])[0]["digest"] for node in nodes}) == 1
+    assert runs.outputs["run history"][0]["phases"][1]["delegated"]
+    assert runs.outputs["verify"][0]["ok"]
+    assert lost_fields("unattended", runs.outputs, "0.6.0") == []
 
 
 @pytest.mark.long

@@ -111,12 +111,17 @@ class Driver:
         return peer, self.outputs["bootstrap"][-1]["address"]
 
     def host(self, *options, maker=None, nodes=2, rounds=ROUNDS, plan=("--data", f"{HERE}/sums.jsonl")):
-        """Let the version ``maker`` plan a run in the folder ``host``, serve it, and return the server and address."""
+        """Let the version ``maker`` plan a run in the folder ``host``, serve it, and return the server and address.
+
+        If ``rounds`` is None, the options in ``plan`` must give the budget.
+        """
         rows = [{"prompt": f"{a}+{b}=", "completion": str(a + b)} for a in range(0, 120, 9) for b in range(0, 120, 11)]
         write_rows("sums.jsonl", rows)
         listen, folder = free_address(), ("--state", f"{HERE}/host")
         planned = (*SMALL, "--gpu", "cpu", "--nodes", nodes, "--name", "released", *plan)
-        planned += ("--tokens", rounds * nodes * 5 * 2 * 32)  # A node's round has 5 steps of 2 sequences of 32 tokens.
+        if rounds is not None:
+            # A node's round has 5 steps of 2 sequences of 32 tokens.
+            planned += ("--tokens", rounds * nodes * 5 * 2 * 32)
         server = ("--public-name", listen, "--listen", listen, "--http", "127.0.0.1:0", "--anchor-every", 1)
         page = ("--install", "git+https://example.org/atoll", "--description", "Sums", "--contact", "example.org")
         self.command("host", *folder, *planned, *server, *page, "--service", "systemd", version=maker)

@@ -14,7 +14,15 @@ from .json_fields import fields
 from .released import extract
 from .runs import RUNS, runs_in
 
-BY_CHANCE = ("event warning ", "event refused ", "event void ", "event lowest_loss ", "event resumed of an observer")
+BY_CHANCE = (
+    "event warning ",
+    "event refused ",
+    "event void ",
+    "event lowest_loss ",
+    "event resumed of an observer",
+    "event link of an observer",
+    "event verdict ",
+)
 """The beginnings of the labels of events that depend on the machine's speed, so that a later run need not have them."""
 
 

@@ -7,13 +7,21 @@ from pathlib import Path
 
 TREE = Path(__file__).resolve().parents[2]
 CURRENT = "current"
-COMMITS = {"0.1.0": "3b4d20f", "0.2.0": "b06777a", "0.3.0": "11025c90", "0.4.0": "765dc3cc", "0.5.0": "7df790eb"}
+COMMITS = {
+    "0.1.0": "3b4d20f",
+    "0.2.0": "b06777a",
+    "0.3.0": "11025c90",
+    "0.4.0": "765dc3cc",
+    "0.5.0": "7df790eb",
+    "0.6.0": "ed6e9ebb",
+}
 FIXTURES = {
     "0.1.0": TREE / "tests/fixtures/v1",
     "0.2.0": TREE / "tests/fixtures/v3",
     "0.3.0": TREE / "tests/fixtures/v4",
     "0.4.0": TREE / "tests/fixtures/v5",
     "0.5.0": TREE / "tests/fixtures/v6",
+    "0.6.0": TREE / "tests/fixtures/v7",
 }
 
 

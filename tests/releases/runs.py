@@ -7,11 +7,15 @@ code and compares.
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 import tomllib
 from pathlib import Path
+from unittest import mock
 
 from ..real.harness import LOOPBACK, START, place, until
+from ..support.mock_hub_uploads import TOKEN, UploadHub
+from ..support.receiver import receiver
 from .driver import HERE, ROUNDS, SMALL, Driver, reach, write_rows
 from .released import CURRENT, TREE
 
@@ -27,6 +31,7 @@ RUNS = {
     "counted": "0.5.0",
     "replanned": "0.5.0",
     "loops": "0.5.0",
+    "unattended": "0.6.0",
 }
 """The first release that can perform each run."""
 STAGES = 'robust = true\n[stages]\ncount = 2\n[access]\nadmit = "ticket"\n'
@@ -62,6 +67,15 @@ def write_quiz():
     write_rows("quiz/part-nested.jsonl", nested)
     write_rows("quiz/extra.jsonl", [{"text": "In a split that is not loaded."}])
     write_rows("quiz/__old/part-old.jsonl", [{"text": "In a folder that no pattern enters."}])
+
+
+@contextlib.contextmanager
+def local_hub():
+    """Yield a mock Hub, to which new processes are logged in."""
+    with UploadHub() as hub:
+        login = {"HF_ENDPOINT": hub.endpoint, "HF_HOME": str(Path("hf").resolve()), "HF_TOKEN": TOKEN}
+        with mock.patch.dict(os.environ, login, NO_PROXY="127.0.0.1", HF_HUB_DISABLE_XET="1", HF_HUB_OFFLINE="0"):
+            yield hub
 
 
 class Runs(Driver):
@@ -263,8 +277,9 @@ class Runs(Driver):
     def counted(self, versions, maker=None):
         """Train a budget of counted tokens on the quiz, in rounds that skip outer steps. Return the nodes."""
         write_quiz()
-        # So few files get allotments only on request. An epoch of the quiz has 192 sequences.
-        plan = ("--data", f"{HERE}/quiz", "--set=data.epoch_units=192", "--overlap", 5, "--set=round.quorum=2")
+        # So few files get allotments only on request. With the third reader, an epoch has 192 sequences.
+        plan = ("--data", f"{HERE}/quiz", "--set=data.reader=3", "--set=data.epoch_units=192")
+        plan += ("--overlap", 5, "--set=round.quorum=2")
         host, address = self.host("--no-observer", maker=maker, rounds=COUNTED_ROUNDS, plan=plan)
         # At this rate a round outlasts its five planned steps several times, and the nodes train through it.
         nodes = [
@@ -315,6 +330,39 @@ class Runs(Driver):
         self.stop("a bootstrap peer", bootstrap)
         self.json("export", "export", loops[0].name, "-o", f"{HERE}/export")
         return loops
+
+    def unattended(self, versions, maker=None):
+        """Train a run by date until its server has tuned it, notified, answered prompts and uploaded the model.
+
+        Returns the nodes.
+        """
+        # A third of the rows are copies, which the fourth data reader leaves out if their original is held out.
+        numbers = [*range(2000), *range(0, 2000, 2)]
+        write_rows("words.jsonl", ({"text": f"{number} is {number:b} in binary."} for number in numbers))
+        write_rows("prompts.jsonl", [{"prompt": "7 is"}, {"prompt": "12 is"}])
+        with local_hub(), receiver() as hook:
+            plan = ("--data", f"{HERE}/words.jsonl", "--set=round.quorum=2")
+            # The nodes are faster than planned, so the budget has to grow.
+            plan += ("--days", "8min", "--step-time", "500ms", "--overlap", 0)
+            plan += ("--observer", "--device", "cpu", "--every", 5, "--prompts", "prompts.jsonl")
+            plan += ("--notify", hook.url, "--publish", "reef/released", "--license", "mit")
+            host, address = self.host(maker=maker, rounds=None, plan=plan)
+            nodes = [
+                self.join("node", name, address, "--max-upload", "128kbit", version=version, data=())
+                for name, version in versions.items()
+            ]
+            commit = nodes[0].wait_for("commit", 2 * START, phase=1, averaged=True)
+            reach([host, *nodes], commit["outer_step"], phase=1)
+            self.browse(host, lambda run: run["answers"] and run["published"])
+            self.outputs["notification"] += host.wait("a notification", lambda: hook.messages)
+            self.json("run prompts", "run", "prompts", address, "prompts.jsonl", "--key", "host/owner.key")
+            self.stop("a node", *nodes)
+            self.json("run history", "run", "history", address)
+            self.steer("auto-tune", address, "--off", "--dry-run")
+            host.wait("a pack of the first phase", lambda: list(host.state.glob("history/lineage/*.pack")))
+            self.stop("a host", host)
+        self.json("verify", "verify", "host")
+        return nodes
 
     def tools(self, versions=None):
         """Call the commands that need no running run."""

@@ -6,7 +6,6 @@ The imports use the module names of that version.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import json
 import shutil
 import signal
@@ -30,7 +29,6 @@ from atoll.protocol.archive.restore_points import RestorePoints
 from atoll.protocol.archive.restorer import Restorer, Tip, rebuild, stretches_of
 from atoll.protocol.base.disk import FolderDisk
 from atoll.protocol.phases.bases import bases_folder
-from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.allotments import allot, cursor_before
 from atoll.protocol.rules.counting.budget import outer_step_after
 from atoll.protocol.rules.manifest import Manifest
@@ -38,19 +36,18 @@ from atoll.protocol.storage.checkpoints import blank_state
 from atoll.protocol.storage.store import Store
 from atoll.protocol.watch.credits import read_credits
 from atoll.protocol.watch.history import History
-from atoll.protocol.wire.identity import Ed25519Signer
 
 from ...real.harness import START
 from ...recomputed_averages import read_commit
 from ...releases.driver import free_address
 from ...releases.json_fields import is_part
 from ...releases.runs import runs_in
+from ...releases.stored import VERIFIER, hash_batch, hash_tensors, read_phases
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v6"
 EXPECTED = json.loads((FIXTURES / "expected.json").read_text())
 FOLDERS = ["host", "node", "replanned", "loop/state"]
 MANIFESTS = ["host/run.toml", "loop/run.toml", *(f"{folder}/manifest.toml" for folder in FOLDERS)]
-VERIFIER = Ed25519Signer.from_seed(bytes(32))
 BUFFERS = ["1.running_mean", "1.running_var"]
 """The averaged buffers of the loop's model."""
 
@@ -98,21 +95,6 @@ def read_epoch(manifest, path=None):
             data = tables.data.model_copy(update={"path": path})
             samples = open_samples(data, spec_of(tables.model), Path("empty"), is_fed=False)
         return samples.batch(np.arange(tables.data.epoch_units))
-
-
-def hash_batch(batch):
-    return hashlib.sha256(json.dumps([batch.tokens.tolist(), batch.mask.tolist()]).encode()).hexdigest()
-
-
-def hash_tensors(file):
-    tensors = load_file(file)
-    return hashlib.sha256(b"".join(name.encode() + tensors[name].tobytes() for name in sorted(tensors))).hexdigest()
-
-
-def read_phases(folder):
-    log = PhaseLog(Manifest.load(f"{folder}/manifest.toml"), VERIFIER)
-    log.load(Path(folder, "phases/records").read_bytes(), pytest.fail)
-    return log.phases
 
 
 def setting(manifest, key):

@@ -1,0 +1,32 @@
+"""Reads and hashes stored files, for comparison with the ``expected.json`` of a release."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from pathlib import Path
+
+import pytest
+from safetensors.numpy import load_file
+
+from atoll.protocol.phases.log import PhaseLog
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.identity import Ed25519Signer
+
+VERIFIER = Ed25519Signer.from_seed(bytes(32))
+
+
+def hash_batch(batch):
+    mask = None if batch.mask is None else batch.mask.tolist()
+    return hashlib.sha256(json.dumps([batch.tokens.tolist(), mask]).encode()).hexdigest()
+
+
+def hash_tensors(file):
+    tensors = load_file(file)
+    return hashlib.sha256(b"".join(name.encode() + tensors[name].tobytes() for name in sorted(tensors))).hexdigest()
+
+
+def read_phases(folder):
+    log = PhaseLog(Manifest.load(f"{folder}/manifest.toml"), VERIFIER)
+    log.load(Path(folder, "phases/records").read_bytes(), pytest.fail)
+    return log.phases
