@@ -10,6 +10,8 @@ from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.exports.licenses import own_terms, read_license
 from atoll.protocol.archive.stated_license import FILE
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.filesystem import set_aside
+from atoll.protocol.base.state_folder import folder_error
 
 from .folder import HostFolder
 
@@ -17,7 +19,16 @@ from .folder import HostFolder
 def keep_license(folder: HostFolder, given: str) -> str:
     """Check ``--license``, and return the value to remember. A file is copied, so that a service finds it."""
     text = own_terms(given).texts.get("LICENSE")
-    return given if text is None else str(folder.write("license.txt", text))
+    if text is None:
+        return given
+    copy = folder.path / "license.txt"
+    try:
+        # Even the licence stated so far may be the organiser's only copy.
+        if copy.exists() and copy.read_bytes() != text.encode():
+            print_warning(set_aside(copy))
+    except OSError as error:
+        raise folder_error(folder.path, error) from None
+    return str(folder.write(copy.name, text))
 
 
 def state_license(folder: HostFolder, remembered: str | None) -> None:

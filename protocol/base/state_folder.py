@@ -28,8 +28,8 @@ HALF_WRITTEN = re.compile(r"\..+\.\d+\.tmp")
 IRREPLACEABLE = ("identity.key", "manifest.toml", "port", "stage", "tickets-*", "phases/records")
 """The small files of a state folder that a running process writes again if they disappear."""
 REPLACED = (
-    "about.json", "advice.json", "alerts.json", "answers.json", "credits.json", "names.json", "notes.json",
-    "prompts.json", "published.json", "events.jsonl", "events.jsonl.1", "history.sqlite", "monitor.log",
+    "about.json", "advice.json", "alerts.json", "credits.json", "names.json", "notes.json",
+    "published.json", "events.jsonl", "events.jsonl.1", "history.sqlite", "monitor.log",
     "optimizer.state", "notify", "traffic", "data/cursor", "data/index", "data/paths", "data/recipe", "data/shared",
     "data/shards/*", "store/*", "history/*", "proofs/*.proof", "publish/model", "publish/weights",
     "on-checkpoint/model", "on-checkpoint/weights",
@@ -87,12 +87,21 @@ def _is_state_folder(path: Path) -> bool:
     return path.name == OBSERVER_FOLDER and _is_state_folder(path.parent)
 
 
+def _is_prepared(file: Path) -> bool:
+    """Return whether a file is meant for atoll: an empty one, as a shell's ``>`` creates, or a server's receivers."""
+    if not file.is_file():
+        return False
+    with file.open("rb") as stream:
+        start = stream.read(4096)
+    return not start or (file.name == "notify" and re.search(rb"(?m)^\w+://", start) is not None)
+
+
 def _check_no_user_files(path: Path) -> None:
     """Raise :class:`StateError` if a folder is new to atoll, and has a file that a peer could destroy."""
     if _is_state_folder(path):
         return
     for pattern in (LOCK_FILE, *REPLACED):
-        found = next(path.glob(pattern), None)
+        found = next((file for file in path.glob(pattern) if not _is_prepared(file)), None)
         if found is not None and not _is_state_folder(path):  # Another peer may just have locked it.
             raise StateError(
                 f"{path} is not a state folder yet, and atoll could overwrite or delete {found.relative_to(path)} in "

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
 
 from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.filesystem import set_aside
 from atoll.protocol.base.printable import readable
 from atoll.protocol.base.state_folder import OBSERVER_FOLDER
 
@@ -51,11 +53,25 @@ class Answers(msgspec.Struct, frozen=True):
     rows: list[Answer]
 
 
+def _keep_users_file(path: Path, kind: Any) -> None:
+    """Set a file aside, unless it is a value of the type ``kind`` exactly as this module encodes it."""
+    if not path.exists():
+        return
+    with path.open("rb") as file:
+        content = file.read(MAX_BYTES)
+    with contextlib.suppress(ValueError, RecursionError, msgspec.DecodeError):
+        if msgspec.json.encode(msgspec.json.decode(content, type=kind)) == content:
+            return
+    logging.getLogger(__name__).warning("%s", set_aside(path))
+
+
 def write_prompts(folder: Path, prompts: list[Prompt] | None) -> None:
     """Give an observer new prompts, and take the answers to its old ones off the page. Raises :class:`OSError`."""
     if (folder / PROMPTS_FILE).exists() and read_prompts(folder) == prompts:
         return
     folder.mkdir(parents=True, exist_ok=True)
+    _keep_users_file(folder / PROMPTS_FILE, Prompts | None)
+    _keep_users_file(folder / ANSWERS_FILE, Answers)
     replace_file(folder / PROMPTS_FILE, msgspec.json.encode(prompts))
     (folder / ANSWERS_FILE).unlink(missing_ok=True)
 
@@ -70,6 +86,7 @@ def read_prompts(folder: Path) -> list[Prompt] | None:
 
 def write_answers(folder: Path, answers: Answers) -> None:
     """Store the answers. Raises :class:`OSError`."""
+    _keep_users_file(folder / ANSWERS_FILE, Answers)
     replace_file(folder / ANSWERS_FILE, msgspec.json.encode(answers))
 
 

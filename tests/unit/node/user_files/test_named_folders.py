@@ -12,6 +12,7 @@ from atoll.node.compare.command import _free_report_names
 from atoll.node.compare.results import Results
 from atoll.node.data.cache import ShardCache
 from atoll.node.hosting.folder import HostFolder
+from atoll.node.hosting.licensing import keep_license
 from atoll.node.organiser.exports.earlier_export import clear_for_export, file_hashes
 from atoll.node.runtime.contribution_log import Contributions
 from atoll.node.runtime.session import keep_manifest
@@ -20,13 +21,16 @@ from atoll.protocol.base.file_lock import FileLock
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.libp2p.daemon.p2pd import sweep
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.watch.results.answers import Answers, Prompt, write_answers, write_prompts
 
 from .folders import FIXTURES, contents, put
 
 MANIFEST = FIXTURES / "v1/state/manifest.toml"
 
 
-@pytest.mark.parametrize("name", ["data/shards/0.jsonl", "notes.json", "events.jsonl", "lock", "publish/model/a"])
+@pytest.mark.parametrize(
+    "name", ["data/shards/0.jsonl", "notes.json", "events.jsonl", "lock", "notify", "publish/model/a"]
+)
 def test_a_folder_with_endangered_files_does_not_become_a_state_folder(name, tmp_path):
     put(tmp_path, {name: "mine"})
     with pytest.raises(StateError, match="not a state folder yet"):
@@ -40,6 +44,24 @@ def test_a_folder_with_other_files_becomes_a_state_folder(tmp_path):
     put(tmp_path, {"notes.json": "{}", "observer/prompts.json": "[]"})
     StateFolder(tmp_path).close()
     StateFolder(tmp_path / "observer").close()
+
+
+def test_an_organisers_inputs_do_not_prevent_the_first_start(tmp_path):
+    mine = {"prompts.json": '["Hi"]', "answers.json": "{}", "notify": "json://127.0.0.1\n", "events.jsonl": ""}
+    put(tmp_path, mine)
+    StateFolder(tmp_path).close()
+    assert mine.items() <= contents(tmp_path).items()
+
+
+def test_only_a_users_prompts_answers_and_licence_are_set_aside(tmp_path):
+    mine = {"prompts.json": '[{"content": "Hi", "note": 1}]', "answers.json": "[" * 9999, "license.txt": "mine"}
+    put(tmp_path, mine | {"terms.txt": "new"})
+    for prompts in (None, [Prompt("a")], []):
+        write_prompts(tmp_path, prompts)
+        write_answers(tmp_path, Answers(1, []))
+        keep_license(HostFolder(tmp_path), str(tmp_path / "terms.txt"))
+    kept = {name: text for name, text in contents(tmp_path).items() if "kept" in name}
+    assert kept == {f"{name}.kept-1": text for name, text in mine.items()}
 
 
 def test_the_state_folders_of_releases_are_recognised_without_their_locks(tmp_path):
