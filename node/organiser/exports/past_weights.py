@@ -36,6 +36,7 @@ from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.base.errors import CheckpointError, StateError, TransportError
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.phases.unconfirmed import UNCONFIRMED_WEIGHTS, unconfirmed_pause
 from atoll.protocol.pipeline.network import chain_transports
 from atoll.protocol.pipeline.whole import StageState, WholeModel
 from atoll.protocol.rules.commits import Position
@@ -398,6 +399,8 @@ async def download_wanted(
     newest: Callable[[], Awaitable[Checkpoint]],
 ) -> Checkpoint:
     """Return weights of the session's run. The last three arguments are those of ``remote_weights.Choose``."""
+    if unconfirmed_pause(session.phase):
+        print_warning(UNCONFIRMED_WEIGHTS)
     bootstrap = session.bootstrap(bootstrap)
     if wanted.outer_step is None:
         found = await newest()

@@ -33,6 +33,7 @@ from atoll.protocol.base.errors import CheckpointError, StateError, StateLocked
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.phases.log import FOLDER
+from atoll.protocol.phases.unconfirmed import UNCONFIRMED_WEIGHTS, unconfirmed_pause
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
@@ -170,6 +171,8 @@ def _newest(path: Path, folders: list[Path], outer_step: int | None = None) -> C
         raise CheckpointError(f"{damage[0]}; start the peer once to fetch them again, or give the run's address")
     if not (phase := log.newest).number:
         return join_chains(path, log.first, folders, _from_store, outer_step)
+    if unconfirmed_pause(phase):
+        print_warning(UNCONFIRMED_WEIGHTS)
     sources = [_phase_sources(phase, index, folders) for index in range(len(phase.bases))]
     if outer_step is None and not any(sources):
         raise CheckpointError(
