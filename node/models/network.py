@@ -39,7 +39,12 @@ class Network(Protocol):
         """Return the logits [batch, time, vocabulary] for ``tokens`` and their ``positions``, both [batch, time]."""
 
     def loss(
-        self, tokens: Tensor, reduction: str = "mean", mask: Tensor | None = None, positions: Tensor | None = None
+        self,
+        tokens: Tensor,
+        reduction: str = "mean",
+        mask: Tensor | None = None,
+        positions: Tensor | None = None,
+        scored: Tensor | None = None,
     ) -> Tensor:
         """Return the cross-entropy, in nats, of predicting each next token.
 
@@ -51,6 +56,8 @@ class Network(Protocol):
             mask: With shape [batch, time], which predictions count. None means all.
             positions: With shape [batch, time], the position of each of ``tokens[:, :-1]`` in its example, or -1 for
                 padding. A token attends only to its own example. None means that each sequence is one example.
+            scored: The flat indices of the predictions whose logits are computed. They include all that ``mask``
+                keeps, so the loss is the same. None means all.
 
         Raises:
             ConfigError: A sequence has several examples, and the model cannot keep them apart.
@@ -61,6 +68,17 @@ class Network(Protocol):
 
     def eval(self) -> object:
         """Switch dropout off."""
+
+
+def select(values: Tensor, scored: Tensor | None) -> Tensor:
+    """Return the tokens of ``values`` [batch, time, ...] at the flat indices ``scored``, as one sequence."""
+    return values if scored is None else values.flatten(0, 1).index_select(0, scored)[None]
+
+
+def targets_of(tokens: Tensor, mask: Tensor | None, scored: Tensor | None) -> Tensor:
+    """Return the next token of each scored prediction, or :data:`IGNORED` where it does not count."""
+    targets = tokens[:, 1:]
+    return select(targets if mask is None else targets.masked_fill(~mask, IGNORED), scored)
 
 
 def cross_entropy(logits: Tensor, targets: Tensor, reduction: str, mask: Tensor | None) -> Tensor:

@@ -16,8 +16,15 @@ from .cuts import projection
 from .huggingface.balancing import add_routing, loss_of_routing
 from .huggingface.hf import HFSpec
 from .huggingface.hf_loading import outside_stage
-from .huggingface.hf_network import autocast_experts, avoid_quadratic_attention, moved, position_inputs, use_views
-from .network import NextLogits, cross_entropy, views_of
+from .huggingface.hf_network import (
+    autocast_experts,
+    avoid_quadratic_attention,
+    moved,
+    position_inputs,
+    scored_output,
+    use_views,
+)
+from .network import NextLogits, cross_entropy, select, targets_of, views_of
 from .spec import Floats, ModelSpec
 from .tensor_specs import matrices
 from .transformer import Block, RMSNorm, rotations, run_blocks
@@ -42,7 +49,7 @@ class CutModel(Protocol):
 
 
 class Stage(nn.Module):
-    """One stage, whose parameters are views into ``flat``."""
+    """One stage, whose parameters are views into ``flat``. Only the last one uses ``scored``, for its logits."""
 
     def __init__(self, spec: CutModel, flat: Tensor) -> None:
         super().__init__()
@@ -73,14 +80,14 @@ class BuiltinStage(Stage):
         self.register_buffer("turn", turn.to(flat.device), persistent=False)
         self.matrices = {name: rows for name, rows in matrices(config) if name in named}
 
-    def forward(self, x: Tensor, positions: Tensor | None = None) -> Tensor:
+    def forward(self, x: Tensor, positions: Tensor | None = None, scored: Tensor | None = None) -> Tensor:
         if self.is_first:
             x = F.embedding(x, self.named["embedding"])
         elif self.up is not None:
             x = F.linear(x, self.up).float()
         x = run_blocks(self.blocks, x, self.turn, positions)
         if self.norm is not None:
-            return F.linear(self.norm(x), self.named["head"])
+            return F.linear(select(self.norm(x), scored), self.named["head"])
         return x if self.down is None else F.linear(x, self.down)
 
 
@@ -117,12 +124,14 @@ class HFStage(Stage):
         self._options = {"use_cache": False} | ({"output_router_logits": False} if spec.experts else {})
         self.train()
 
-    def forward(self, x: Tensor, positions: Tensor | None = None) -> Tensor:
-        return self._run(x, positions)[0]
+    def forward(self, x: Tensor, positions: Tensor | None = None, scored: Tensor | None = None) -> Tensor:
+        return self._run(x, positions, scored)[0]
 
-    def routed(self, x: Tensor, sums: Tensor, positions: Tensor | None = None) -> tuple[Tensor, Tensor]:
+    def routed(
+        self, x: Tensor, sums: Tensor, positions: Tensor | None = None, scored: Tensor | None = None
+    ) -> tuple[Tensor, Tensor]:
         """Like :meth:`forward`, but also add this stage's layers to the sums of :func:`add_routing`."""
-        output, router_logits = self._run(x, positions, output_router_logits=self._has_routers)
+        output, router_logits = self._run(x, positions, scored, output_router_logits=self._has_routers)
         is_text = torch.ones(x.shape[:2], device=x.device) if positions is None else positions >= 0
         return output, add_routing(sums, router_logits, self.model.config.num_experts_per_tok, is_text)
 
@@ -130,10 +139,15 @@ class HFStage(Stage):
         """Return what a mixture of experts adds to the loss of a prediction, from the sums of the last stage."""
         return self._balancing * loss_of_routing(sums, self.model.config.num_experts_per_tok)
 
-    def _run(self, x: Tensor, positions: Tensor | None, **options: bool) -> tuple[Tensor, Sequence[Tensor]]:
+    def _run(
+        self, x: Tensor, positions: Tensor | None, scored: Tensor | None, **options: bool
+    ) -> tuple[Tensor, Sequence[Tensor]]:
         given = {"input_ids": x} if self.is_first else {"inputs_embeds": x.to(self._hidden_dtype)}
-        module = self.model if self.is_last else self.model.model
-        output = module(**given, **position_inputs(self._settings, positions), **self._options | options)
+        arguments = {**given, **position_inputs(self._settings, positions), **self._options, **options}
+        if self.is_last:
+            output = scored_output(self.model, x.shape[:2], scored, arguments)
+        else:
+            output = self.model.model(**arguments)
         return output.logits if self.is_last else output.last_hidden_state, output.get("router_logits") or ()
 
     @property
@@ -163,17 +177,22 @@ class JoinedStages(nn.Module):
         self.embeddings = stages[0].embeddings
         self._context = context
 
-    def forward(self, tokens: Tensor, positions: Tensor | None = None) -> Tensor:
+    def forward(self, tokens: Tensor, positions: Tensor | None = None, scored: Tensor | None = None) -> Tensor:
         x = tokens
         for stage in self.stages:
-            x = stage(x, positions)
+            x = stage(x, positions, scored)
         return x
 
     def loss(
-        self, tokens: Tensor, reduction: str = "mean", mask: Tensor | None = None, positions: Tensor | None = None
+        self,
+        tokens: Tensor,
+        reduction: str = "mean",
+        mask: Tensor | None = None,
+        positions: Tensor | None = None,
+        scored: Tensor | None = None,
     ) -> Tensor:
         """See :meth:`.network.Network.loss`."""
-        return cross_entropy(self(tokens[:, :-1], positions), tokens[:, 1:], reduction, mask)
+        return cross_entropy(self(tokens[:, :-1], positions, scored), targets_of(tokens, mask, scored), reduction, None)
 
     def predictor(self) -> NextLogits:
         """See :meth:`.network.Network.predictor`."""

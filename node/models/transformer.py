@@ -22,6 +22,8 @@ from .network import (
     cross_entropy,
     groups_cost_memory,
     linear_head,
+    select,
+    targets_of,
     views_of,
 )
 from .tensor_specs import EMBEDDINGS, matrices, tensor_specs
@@ -112,14 +114,19 @@ class Transformer(nn.Module):
         return self.norm(run_blocks(self.blocks, F.embedding(tokens, self.embedding), self.turn, positions))
 
     def loss(
-        self, tokens: Tensor, reduction: str = "mean", mask: Tensor | None = None, positions: Tensor | None = None
+        self,
+        tokens: Tensor,
+        reduction: str = "mean",
+        mask: Tensor | None = None,
+        positions: Tensor | None = None,
+        scored: Tensor | None = None,
     ) -> Tensor:
         """See :meth:`.network.Network.loss`."""
-        inputs, targets = tokens[:, :-1], tokens[:, 1:]
-        if rows := chunk_rows(self.logits_at_once, inputs.numel(), self.config.vocab):
-            hidden = self._hidden(inputs, positions)
-            return chunked_cross_entropy(hidden, linear_head(self.head), targets, reduction, mask, rows)
-        return cross_entropy(self(inputs, positions), targets, reduction, mask)
+        hidden = select(self._hidden(tokens[:, :-1], positions), scored)
+        targets = targets_of(tokens, mask, scored)
+        if rows := chunk_rows(self.logits_at_once, targets.numel(), self.config.vocab):
+            return chunked_cross_entropy(hidden, linear_head(self.head), targets, reduction, None, rows)
+        return cross_entropy(F.linear(hidden, self.head), targets, reduction, None)
 
     def predictor(self) -> NextLogits:
         """See :meth:`.network.Network.predictor`."""

@@ -14,6 +14,7 @@ from atoll.node.data.samples import ArraySamples, Batch, Samples
 from atoll.node.data.shards import ShardSamples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, DataConfig
+from atoll.node.sizing.passes import pass_lengths
 from atoll.protocol.base.errors import DataError
 
 if TYPE_CHECKING:
@@ -71,7 +72,7 @@ class Evaluator:
         self.bytes = sum(map(predictions, self._batches))
         """The number of tokens that are scored."""
         self.tokens = sum(batch.tokens[:, 1:].size for batch in self._batches)
-        """The number of tokens that go through the model, including those that a loss mask excludes."""
+        """The number of tokens in the scored sequences, including padding and others that a loss mask excludes."""
 
     @cached_property
     def corpus(self) -> Corpus:
@@ -104,17 +105,18 @@ class Evaluator:
         """Return the loss of the flat float32 ``params`` in nats per token, on one of ``every`` batches."""
         import torch
 
-        from .device_model import to_device
         from .learner import within_memory
+        from .trimming import trim, trimmed_lengths
 
+        lengths = pass_lengths(self._config.context)
         totals = dict.fromkeys(self._sets, 0.0)
         counts = dict.fromkeys(self._sets, 0)
         with within_memory(self._device), torch.inference_mode():
             self._flat.copy_(torch.from_numpy(params))
             for name, batches in self._sets.items():
                 for batch in batches[::every]:
-                    tokens, mask, positions = to_device(batch, self._device)
-                    totals[name] += float(self._model.loss(tokens, "sum", mask, positions))
+                    part = trim(batch, int(trimmed_lengths(batch, lengths).max()))
+                    totals[name] += float(self._model.loss(*part.arguments(self._device, "sum")))
                     counts[name] += predictions(batch)
         losses = {name: totals[name] / max(counts[name], 1) for name in totals}
         self.source_losses = {f"validation/{name}": loss for name, loss in losses.items() if name}

@@ -22,6 +22,7 @@ from atoll.node.models.config import AnyModelConfig, InnerConfig
 from atoll.node.models.spec import ModelSpec
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW, longest
 from atoll.node.sizing.device import Fit, device_memory
+from atoll.node.sizing.passes import CPU_PASS_TOKENS, GPU_PASS_TOKENS, fixed_passes, grouped_passes, pass_lengths
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.host_limits import available_memory, pool_threads
@@ -29,13 +30,14 @@ from atoll.protocol.base.host_limits import available_memory, pool_threads
 from .device import choose_device as choose_device
 from .device import unusable_gpu as unusable_gpu
 from .device_model import MOVED_AT_ONCE as MOVED_AT_ONCE
-from .device_model import DeviceModel, to_device
+from .device_model import DeviceModel
 from .device_model import is_retryable as is_retryable
 from .device_model import move_weights as move_weights
 from .fitting import fit_with_options
 from .microbatch import FIRST_TRY, MicroBatch, PassCost, out_of_memory
 from .optim import progress_of_run
 from .options import DeviceOptions
+from .trimming import Pass, split, trimmed_lengths
 
 LISTENS = 1.0
 """The target number of seconds between two points at which a step can be interrupted. A sequence is never split."""
@@ -63,7 +65,8 @@ class Learner(DeviceModel):
         text: The run's samples, or an array of tokens.
         host: The trained weights as a float32 vector, which may be shared with another process.
         device: A name for :func:`.device.choose_device`, or a ``torch.device``, which is used unchecked.
-        micro_batch: The most sequences in a forward pass at first. A step's gradient always covers the whole batch.
+        micro_batch: The most full sequences in a forward pass at first. A pass may hold more short ones. A step's
+            gradient always covers the whole batch.
         patience: Seconds before :meth:`grow` tries to double the micro-batch.
         fragments: The number of fragments that the model is split into.
         apart: Whether to train on a copy of ``host`` even on a CPU.
@@ -108,8 +111,12 @@ class Learner(DeviceModel):
         largest = micro_batch or (ANY_SIZE if options.is_batch_variable else inner.batch)
         self._compiled_size = self._size_to_compile(spec, fit, device, largest) if options.compile else ANY_SIZE
         self.tokens_per_step = inner.batch * model.context
+        self.lengths = pass_lengths(model.context)
+        """The lengths to which passes are trimmed, in ascending order."""
+        self._has_balancing_loss = bool(getattr(model, "router_aux_loss_coef", None))
+        """That loss depends on which sequences share a pass, so they are then not grouped by length."""
         self._pace = longest(device.type, spec.total_parameters, model.context)
-        """Seconds per sequence in the last step. Before the first step, it is an upper estimate."""
+        """Seconds per full sequence in the last step. Before the first step, it is an upper estimate."""
         self._cost = PassCost()
         self._longest = min(LONGEST_PART, LONGEST_TIMEOUTS * options.silence)
         self.in_vain = 0
@@ -237,41 +244,65 @@ class Learner(DeviceModel):
         Return that loss and the gradient's norm. The mean is over the predictions that the batch's mask keeps. If it
         keeps none, the loss is NaN and the gradient is zero.
         """
-        tokens, mask, positions = to_device(batch, self.device)
+        batch, lengths = self._ordered(batch)
+        return self._accumulate(batch, lengths, between)
+
+    def _ordered(self, batch: Batch) -> tuple[Batch, list[int]]:
+        """Return the sequences in the order of their passes, and the length to which each may be trimmed."""
+        lengths = trimmed_lengths(batch, self.lengths)
+        if self._has_balancing_loss:
+            return batch, lengths.tolist()
+        order = np.argsort(-lengths, kind="stable")
+        return batch.rows(order), lengths[order].tolist()
+
+    def _passes(self, batch: Batch, lengths: list[int], size: int) -> list[Pass]:
+        """Divide ordered sequences into passes with at most the tokens of ``size`` full sequences."""
+        if self._has_balancing_loss:
+            return split(batch, fixed_passes(lengths, size), keeps_positions=True)
+        is_pass_cheap = self.device.type == "cpu" and self.fit.settings.shards == 1
+        pass_tokens = CPU_PASS_TOKENS if is_pass_cheap else GPU_PASS_TOKENS
+        return split(batch, grouped_passes(lengths, size, batch.tokens.shape[1] - 1, pass_tokens))
+
+    def _accumulate(self, batch: Batch, lengths: list[int], between: Callable[[], None] | None) -> tuple[float, float]:
+        """Like :meth:`_gradient`, for the result of :meth:`_ordered`."""
+        sequences, context = batch.tokens[:, 1:].shape
         # A lane cannot tell a mask that keeps everything from none, and must round in the same way.
         counted = None if batch.mask is None or batch.mask.all() else int(batch.mask.sum())
         reduction = "mean" if counted is None else "sum"
         total = torch.zeros((), device=self.device)
-        at_once = self._uninterrupted(tokens.shape[1] - 1) if between is not None else len(tokens)
-        at_once = math.ceil(len(tokens) / math.ceil(len(tokens) / at_once))  # Equal parts are as few, and shorter.
-        parts = tokens.split(min(self.micro_batch, at_once))
-        began, done, listened = time.monotonic(), 0, 0
-        for part in parts:
-            if between is not None and done - listened >= at_once:
+        at_once = self._uninterrupted(context) if between is not None else sequences
+        at_once = math.ceil(sequences / math.ceil(sequences / at_once))  # Equal parts are as few, and shorter.
+        parts = self._passes(batch, lengths, min(self.micro_batch, at_once))
+        # A copy between two passes could wait for the first one.
+        inputs = [part.arguments(self.device, reduction) for part in parts]
+        began = time.monotonic()
+        done = listened = 0.0  # Both count full sequences.
+        for part, arguments in zip(parts, inputs, strict=True):
+            rows, length = part.batch.tokens[:, 1:].shape
+            if between is not None and math.ceil(done - listened) >= at_once:
                 float(total)  # Wait for the device, which runs asynchronously.
                 paused, listened = time.monotonic(), done
                 between()
                 began += time.monotonic() - paused
-            extras = [whole[done : done + len(part)] for whole in (mask, positions) if whole is not None]
             with self._autocast():
-                loss = self.model.loss(part, reduction, *extras) if extras else self.model.loss(part)
+                loss = self.model.loss(*arguments)
             if counted is not None:
                 loss = loss / max(counted, 1)
-            elif len(part) != len(tokens):
-                loss = loss * (len(part) / len(tokens))
+            elif rows != sequences:
+                loss = loss * (rows / sequences)
             scaled = loss if self.loss_scale is None else loss * self.loss_scale.value
             scaled.backward()  # type: ignore[no-untyped-call]
             total += loss.detach()
-            done += len(part)
+            done += rows * length / context
         mean, norm = torch.stack([total, self.optimizer.norm()]).tolist()  # One wait for the device gives both.
         seconds = time.monotonic() - began
-        self._pace = seconds / len(tokens)
+        self._pace = seconds / done
         if self._has_stepped:  # The first step also loads libraries and selects kernels.
-            self._cost.note(len(tokens) / len(parts), seconds / len(parts))
+            self._cost.note(done / len(parts), seconds / len(parts))
         return mean if counted != 0 else math.nan, norm
 
     def _uninterrupted(self, context: int) -> int:
-        """Return the number of sequences between two points at which a step can be interrupted."""
+        """Return the number of full sequences between two points at which a step can be interrupted."""
         efficient = max(-(-EFFICIENT_TOKENS // context), self._efficient_size())
         return max(int(LISTENS / self._pace), min(efficient, int(self._longest / self._pace)), 1)
 

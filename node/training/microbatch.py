@@ -92,11 +92,11 @@ class PassCost:
         self._age = 0
 
     def note(self, size: float, seconds: float) -> None:
-        """Record the mean number of sequences and the mean duration of a step's passes."""
+        """Record the mean size, in full sequences, and the mean duration of a step's passes."""
         self._age += 1
-        if self._last is not None and self._last[0] != size:
+        if self._last is not None and not _are_similar(self._last[0], size):
             self._other, self._age = self._last, 0
-        elif self._age >= REMEMBERED:
+        elif self._age >= REMEMBERED or (self._other is not None and _are_similar(self._other[0], size)):
             self._other = None
         self._last = size, seconds
 
@@ -114,6 +114,11 @@ class PassCost:
         each = 0.0 if self._other is None else (took - self._other[1]) / (size - self._other[0])
         wanted = math.inf if each <= 0 else min((took / each - size) / FIXED_SHARE, 1 + seconds / each)
         return max(int(min(wanted, 2 * size)), 1)
+
+
+def _are_similar(size: float, other: float) -> bool:
+    """Return whether the durations of two sizes differ mostly by noise. Trimmed passes vary a little in every step."""
+    return math.isclose(size, other, rel_tol=0.15)
 
 
 def longer(patience: float) -> float:

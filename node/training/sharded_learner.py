@@ -24,6 +24,7 @@ from atoll.node.models.config import AnyModelConfig, InnerConfig
 from atoll.node.models.network import Network
 from atoll.node.models.spec import ModelSpec
 from atoll.node.sizing.device import Fit
+from atoll.node.sizing.passes import fixed_passes
 from atoll.protocol.base.errors import ResourceError
 
 from .collectives import Ranks
@@ -301,11 +302,14 @@ class ShardedLearner(Learner):
         return super().step(units, outer_step, steps, pause if between is not None else None)
 
     def _gradient(self, batch: Batch, between: Callable[[], None] | None) -> tuple[float, float]:
+        batch, lengths = self._ordered(batch)
+        # All ranks must make the same passes, so each sequence counts as the longest of those dealt out with it.
+        common = [shape.length for shape in fixed_passes(lengths, self.ranks.size)]
         mine, total = self._share(batch), predictions(batch)
         # FSDP2 takes the plain mean of the ranks' gradients.
         self._sharded.weight = self.ranks.size * predictions(mine) / max(total, 1)
         try:
-            loss, norm = super()._gradient(mine, between)
+            loss, norm = self._accumulate(mine, common, between)
         except RuntimeError as error:
             if is_retryable(error):  # Change the type, because the other ranks would not take part in a retry.
                 raise RuntimeError(f"{self.device} ran out of memory with {self.settings}: {error}") from None

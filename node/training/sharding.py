@@ -63,14 +63,26 @@ class ShardedNetwork(nn.Module):
         self.named = {name: nn.Parameter(_local(parameter).zero_()) for name, parameter in self._sharded.items()}
         """This rank's rows of each trained tensor, as plain parameters that share the memory of FSDP2's."""
 
-    def forward(self, tokens: Tensor, reduction: str, mask: Tensor | None, positions: Tensor | None = None) -> Tensor:
-        return self.network.loss(tokens, reduction, mask, positions) * self.weight
+    def forward(
+        self,
+        tokens: Tensor,
+        reduction: str,
+        mask: Tensor | None,
+        positions: Tensor | None = None,
+        scored: Tensor | None = None,
+    ) -> Tensor:
+        return self.network.loss(tokens, reduction, mask, positions, scored) * self.weight
 
     def loss(
-        self, tokens: Tensor, reduction: str = "mean", mask: Tensor | None = None, positions: Tensor | None = None
+        self,
+        tokens: Tensor,
+        reduction: str = "mean",
+        mask: Tensor | None = None,
+        positions: Tensor | None = None,
+        scored: Tensor | None = None,
     ) -> Tensor:
         """Return the network's loss times :attr:`weight`. It is the forward pass, around which FSDP2 gathers."""
-        return self(tokens, reduction, mask, positions)
+        return self(tokens, reduction, mask, positions, scored)
 
     def abandon_pass(self) -> None:
         """Make the network usable again after a pass that failed on all ranks."""

@@ -1,7 +1,10 @@
 """Training of one pipeline stage on one device, without processes or messages.
 
 With float32 activations, the stages of a lane compute the same bits as a :class:`.learner.Learner` of the whole model
-with the same micro-batch size. :class:`atoll.protocol.pipeline.compute.Compute` describes the methods.
+with the same passes. :class:`atoll.protocol.pipeline.compute.Compute` describes the methods.
+
+Activations travel with the whole context. Each stage cuts off the padding that the positions show, and sends zeros in
+its place.
 
 Gradients cross a cut at their true size. A stage in float16 multiplies them by its loss scale as they arrive and
 divides them as they leave, so its neighbours may compute in any precision.
@@ -17,16 +20,18 @@ from typing import Protocol, TypeVar, cast
 import msgspec
 import numpy as np
 import torch
+import torch.nn.functional as F
 from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.checkpoint import get_device_states, set_device_states
 
-from atoll.node.data.samples import Samples
+from atoll.node.data.samples import PADDING, Samples
 from atoll.node.models.config import InnerConfig
-from atoll.node.models.network import cross_entropy
+from atoll.node.models.network import cross_entropy, select
 from atoll.node.models.stage_network import HFStage, JoinedStages
 from atoll.node.models.staged import StagedSpec
 from atoll.node.sizing.device import Fit, Settings
+from atoll.node.sizing.passes import pass_lengths
 from atoll.protocol.base.errors import NonFinite, Overflow
 from atoll.protocol.codecs import MAX_MAGNITUDE
 from atoll.protocol.pipeline.compute import StepShape
@@ -36,6 +41,7 @@ from .device_model import DeviceModel
 from .fitting import fit_with_options
 from .optim import progress_of_run
 from .options import DeviceOptions
+from .trimming import covering_lengths, has_several_examples, scored_tokens
 
 Values = Sequence[Tensor]
 """What enters or leaves a stage: tokens, hidden states or logits, and any sums for the balancing loss of experts."""
@@ -86,6 +92,10 @@ class StageLearner(DeviceModel):
         """The input and the output of each micro-batch that awaits its backward pass."""
         self._positions: dict[int, Tensor | None] = {}
         """The positions of the tokens of each micro-batch of the step."""
+        self.lengths = pass_lengths(shape.context)
+        """The lengths to which passes are trimmed, in ascending order."""
+        self._trimmed: dict[int, int] = {}
+        """The length of each micro-batch of the step."""
         self._random: dict[int, tuple[Tensor, list[int], list[Tensor]]] = {}
         """The state of the CPU's and the device's random generators before each of those forward passes."""
         self._losses: list[Tensor] = []
@@ -173,7 +183,7 @@ class StageLearner(DeviceModel):
     def score(self, index: int, activations: bytes, targets: bytes, counted: int, positions: bytes = b"") -> bytes:
         def attempt() -> bytes:
             given = self._input(index, activations)
-            loss = self._loss(self._output(given, self._positions[index]), targets, counted)
+            loss = self._loss(index, given, targets, counted)
             payload = self._propagate(given, [loss], [torch.ones_like(loss)])
             if counted:
                 self._losses.append(loss.detach())
@@ -240,22 +250,34 @@ class StageLearner(DeviceModel):
             self._passes.clear()
             self._losses.clear()
             self._forget()
-        self._positions[index] = self._integers(positions) if positions else None
+        self._positions[index] = None
+        self._trimmed[index] = self._shape.context
+        if not positions:
+            return
+        places = self._integers(positions)
+        length = int(covering_lengths(places != PADDING, self.lengths).max())
+        self._trimmed[index] = length
+        if self._shape.sums or has_several_examples(places):
+            self._positions[index] = self._on_device(places[:, :length])
 
-    def _integers(self, payload: bytes) -> Tensor:
-        values = np.frombuffer(payload, "<i4").astype(np.int64)
-        return torch.from_numpy(values).view(-1, self._shape.context).to(self.device)
+    def _integers(self, payload: bytes) -> NDArray[np.int64]:
+        return np.frombuffer(payload, "<i4").astype(np.int64).reshape(-1, self._shape.context)
+
+    def _on_device(self, values: NDArray[np.int64]) -> Tensor:
+        return torch.from_numpy(values.copy()).to(self.device)
 
     def _input(self, index: int, activations: bytes) -> Values:
         if not activations:
-            return self._with_sums(self._inputs[index])
+            return self._with_sums(self._inputs[index][:, : self._trimmed[index]])
         return [values.requires_grad_() for values in self._decode(index, activations)]
 
     def _with_sums(self, given: Tensor) -> Values:
         return [given, torch.zeros(2, self._shape.sums // 2, device=self.device)] if self._shape.sums else [given]
 
     def _encode(self, values: Values) -> bytes:
-        payload = self._wire.encode(values[0])
+        hidden = values[0]
+        padding = self._shape.context - hidden.shape[1]
+        payload = self._wire.encode(F.pad(hidden, (0, 0, 0, padding)) if padding else hidden)
         if not self._shape.sums:
             return payload
         sums = values[1].cpu().numpy().astype("<f4")
@@ -266,6 +288,8 @@ class StageLearner(DeviceModel):
     def _decode(self, index: int, payload: bytes) -> Values:
         shape, size = self._shape, len(payload) - 4 * self._shape.sums
         hidden = self._wire.decode(payload[:size], (shape.sequences(index), shape.context, shape.width), self.device)
+        if self._trimmed[index] < shape.context:
+            hidden = hidden[:, : self._trimmed[index]].clone(memory_format=torch.contiguous_format)
         if not shape.sums:
             return [hidden]
         sums = np.frombuffer(payload, "<f4", offset=size).astype(np.float32)
@@ -276,11 +300,13 @@ class StageLearner(DeviceModel):
         """The model of a stage whose experts have a balancing loss."""
         return cast(HFStage, cast(JoinedStages, self.model).stages[0])
 
-    def _output(self, given: Values, positions: Tensor | None, is_kept: bool = True) -> Values:
+    def _output(
+        self, given: Values, positions: Tensor | None, is_kept: bool = True, scored: Tensor | None = None
+    ) -> Values:
         with self._autocast(), torch.set_grad_enabled(is_kept):
             if self._shape.sums:
-                return self._mixture.routed(given[0], given[1], positions)
-            return [self.model(given[0], positions)]
+                return self._mixture.routed(given[0], given[1], positions, scored)
+            return [cast(JoinedStages, self.model)(given[0], positions, scored)]
 
     def _repeat(self, index: int, given: Values) -> Values:
         """Repeat a forward pass with the dropout masks of the first one."""
@@ -291,13 +317,19 @@ class StageLearner(DeviceModel):
             set_device_states(devices, states, device_type=kind)
             return self._output(given, self._positions[index])
 
-    def _loss(self, output: Values, targets: bytes, counted: int) -> Tensor:
-        shape, logits, wanted = self._shape, output[0], self._integers(targets)
-        counts, is_mean = wanted != IGNORED, counted == shape.batch * shape.context
-        loss = cross_entropy(logits, wanted, "mean" if is_mean else "sum", counts)
+    def _loss(self, index: int, given: Values, targets: bytes, counted: int) -> Tensor:
+        shape = self._shape
+        on_host = self._integers(targets)[:, : self._trimmed[index]]
+        indices = scored_tokens(on_host != IGNORED)
+        scored = None if indices is None else self._on_device(indices)
+        wanted = select(self._on_device(on_host), scored)
+        output = self._output(given, self._positions[index], scored=scored)
+        counts = wanted != IGNORED
+        is_mean = counted == shape.batch * shape.context
+        loss = cross_entropy(output[0], wanted, "mean" if is_mean else "sum", counts)
         if shape.sums:
             loss = loss + self._mixture.balancing_loss(output[1]) * (1 if is_mean else counts.sum())
-        return loss * (len(logits) / shape.batch) if is_mean else loss / max(counted, 1)
+        return loss * (len(on_host) / shape.batch) if is_mean else loss / max(counted, 1)
 
     def _propagate(self, given: Values, output: Values, gradients: Values) -> bytes:
         """Run a backward pass from the true gradients of its output, and return those of its input.

@@ -21,6 +21,8 @@ from ..network import (
     cross_entropy,
     groups_cost_memory,
     linear_head,
+    select,
+    targets_of,
     views_of,
 )
 from .balancing import balancing_losses, has_balancing_loss
@@ -77,29 +79,41 @@ class HFNetwork(nn.Module):
         return self.model(input_ids=tokens, use_cache=False, **options).logits
 
     def loss(
-        self, tokens: Tensor, reduction: str = "mean", mask: Tensor | None = None, positions: Tensor | None = None
+        self,
+        tokens: Tensor,
+        reduction: str = "mean",
+        mask: Tensor | None = None,
+        positions: Tensor | None = None,
+        scored: Tensor | None = None,
     ) -> Tensor:
         """See :meth:`..network.Network.loss`."""
         options = position_inputs(self._settings, positions)
+        inputs = tokens[:, :-1]
+        targets = targets_of(tokens, mask, scored)
         if not (self._balancing and self.training):
-            return self._cross_entropy(tokens, reduction, mask, options)
+            return self._cross_entropy(inputs, targets, reduction, scored, options)
         counts = torch.ones_like(tokens[:, 1:], dtype=torch.bool) if mask is None else mask
         # Without positions, padding is whatever follows the last prediction that counts.
         is_text = counts.flip(1).cumsum(1).flip(1) > 0 if positions is None else positions >= 0
         with balancing_losses(self.model, is_text) as found:
-            loss = self._cross_entropy(tokens, reduction, mask, options | {"output_router_logits": True})
+            loss = self._cross_entropy(inputs, targets, reduction, scored, options | {"output_router_logits": True})
         weight = self._balancing * (counts.sum() if reduction == "sum" else 1)
         return loss + weight * found[-1] if found else loss
 
-    def _cross_entropy(self, tokens: Tensor, reduction: str, mask: Tensor | None, options: Mapping[str, Any]) -> Tensor:
-        inputs, targets = tokens[:, :-1], tokens[:, 1:]
-        rows = chunk_rows(self.logits_at_once, inputs.numel(), self._vocab)
+    def _cross_entropy(
+        self, inputs: Tensor, targets: Tensor, reduction: str, scored: Tensor | None, options: Mapping[str, Any]
+    ) -> Tensor:
+        # A failed test of the head repeats the pass. Sharded ranks must do so together, and only their inputs agree.
+        tokens = inputs.numel() if self._is_head_separable is None else targets.numel()
+        rows = chunk_rows(self.logits_at_once, tokens, self._vocab)
         if rows and self._is_head_separable is not False and (hidden := self._hidden(inputs, options)) is not None:
             module = self.model.get_output_embeddings()
             is_plain = type(module) is nn.Linear and not hasattr(module, CHANGES)
             head = linear_head(module.weight, module.bias) if is_plain else module
-            return chunked_cross_entropy(hidden, lambda x: self._adjusted(head(x)), targets, reduction, mask, rows)
-        return cross_entropy(self._logits(inputs, options), targets, reduction, mask)
+            hidden = select(hidden, scored)
+            return chunked_cross_entropy(hidden, lambda x: self._adjusted(head(x)), targets, reduction, None, rows)
+        output = scored_output(self.model, inputs.shape, scored, {"input_ids": inputs, "use_cache": False, **options})
+        return cross_entropy(output.logits, targets, reduction, None)
 
     def _hidden(self, tokens: Tensor, options: Mapping[str, Any]) -> Tensor | None:
         """Return the input of the model's head, or None if the logits cannot be computed from it separately.
@@ -159,6 +173,35 @@ class HFNetwork(nn.Module):
             return output.logits[0, -1]
 
         return next_logits
+
+
+def scored_output(model: Any, shape: torch.Size, scored: Tensor | None, arguments: Mapping[str, Any]) -> Any:
+    """Call a transformers or peft model, and return its output with the logits of only the ``scored`` tokens.
+
+    Its own ``logits_to_keep`` takes the same positions of every sequence. Here the head's input is replaced, so the
+    model still scales or caps the logits in its own way.
+
+    Args:
+        model: The model.
+        shape: The batch and the time of its input.
+        scored: See :meth:`..network.Network.loss`.
+        arguments: The keyword arguments of the call.
+    """
+    if scored is None:
+        return model(**arguments)
+    is_selected = False
+
+    def intercept(_: nn.Module, args: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+        nonlocal is_selected
+        is_selected = len(args) == 1 and args[0].shape[:-1] == shape
+        return (select(args[0], scored),) if is_selected else args
+
+    head = model.get_output_embeddings()
+    with contextlib.nullcontext() if head is None else head.register_forward_pre_hook(intercept):
+        output = model(**arguments)
+    if not is_selected:
+        output.logits = select(output.logits, scored)
+    return output
 
 
 def use_views(model: Any, named: Mapping[str, nn.Parameter]) -> None:
