@@ -177,8 +177,12 @@ def source_names(paths: list[str]) -> list[str]:
 
 @contextlib.contextmanager
 def reporting() -> Iterator[list[Survey]]:
-    """Print progress while data is read within the block, and collect what was found in the yielded list."""
+    """Print progress while data is read within the block, and collect what was found in the yielded list.
+
+    Steps that share a block also share one reading of the data.
+    """
     from atoll.node.data.pinning import watching
+    from atoll.node.data.shortcuts.memory import remembering
 
     surveys: list[Survey] = []
     due = time.monotonic() + REPORT_EVERY
@@ -189,7 +193,7 @@ def reporting() -> Iterator[list[Survey]]:
             due = time.monotonic() + REPORT_EVERY
             print(f"reading the data: {human_bytes(done)} of {human_bytes(total)}", file=sys.stderr, flush=True)
 
-    with watching(on_progress, surveys.append):
+    with watching(on_progress, surveys.append), remembering():
         yield surveys
 
 

@@ -12,18 +12,22 @@ import msgspec
 
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
+from atoll.protocol.base.host_limits import pool_threads
 from atoll.protocol.sync.file_list import OnProgress
 
 from .cache import ShardCache, disk_errors
 from .formats.copies import digest_at
+from .formats.documents import Reader
 from .formats.overlap import Overlap
 from .formats.report import Report
-from .index import Shard
+from .formats.streams import Source
+from .index import Member, Shard
 from .schedule import HELD_OUT_SHARE, Part
 from .sequences import Tally
 from .shards import ShardTokenizer
+from .shortcuts.memory import RememberingEncoder, RememberingReader
 from .survey import Survey
-from .tokens.packing import Encoded
+from .tokens.packing import Encoded, Encoder
 from .tokens.tokenizer import ByteTokenizer, Tokenizer
 
 COUNTED_HUB_BYTES = 1 << 28
@@ -35,6 +39,19 @@ MARGIN = 1.04
 """An estimate that is too high only adds padding, while one that is too low leaves examples to the next epoch."""
 
 
+class ShardCounter(ShardTokenizer):
+    """Tokenises shards for a survey, which has parsed the rows of local files already."""
+
+    def source_of(self, member: Member) -> Source:
+        """Return how to read a piece, which is downloaded if it is on the Hub."""
+        return self._source(member)
+
+    def _reader(self, shard: int) -> Reader:
+        if self._is_on_hub(self._members[shard][0]):
+            return super()._reader(shard)
+        return RememberingReader(self._config.of_source(self._index.shards[shard].source), self.row_report)
+
+
 def hold_out_rows(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int | None) -> None:
     """Name the held-out rows in the index of ``survey``, for each source that has no validation files.
 
@@ -43,11 +60,11 @@ def hold_out_rows(survey: Survey, config: DataConfig, tokenizer: Tokenizer, cont
     """
     digests: set[str] = set()
     below: dict[int, str] = {}
-    with _shards(survey, config, tokenizer, context or ANY_CONTEXT) as (shards, _):
+    with open_counter(survey, config, tokenizer, context or ANY_CONTEXT) as (shards, _):
         for number, schedule in enumerate(shards.schedule.sources):
             for part in [] if schedule.has_validation_files else schedule.validation:
                 source = [one for one in survey.parts or [survey] if one.first_shard <= part.shard][-1]
-                if _is_read(source, tokenizer):
+                if is_read(source, tokenizer):
                     digests.update(shards.choose_held_out(part, digests))
                 else:  # About the quota of this part's rows lies below the bound.
                     shard = survey.index.shards[part.shard]
@@ -55,7 +72,7 @@ def hold_out_rows(survey: Survey, config: DataConfig, tokenizer: Tokenizer, cont
     survey.index = msgspec.structs.replace(survey.index, held_out=sorted(digests), held_out_below=below)
 
 
-def _is_read(source: Survey, tokenizer: Tokenizer) -> bool:
+def is_read(source: Survey, tokenizer: Tokenizer) -> bool:
     """Return whether signing reads the rows of a source. That would take too long for a large one on the Hub."""
     if source.revision is None:
         return True
@@ -73,13 +90,13 @@ def count_examples(
         NetworkError: A file on the Hub cannot be downloaded.
     """
     for source in survey.parts or [survey]:
-        _count(survey, source, config, tokenizer, context, on_progress)
+        count_source(survey, source, config, tokenizer, context, on_progress)
     tallies = [source.tally for source in survey.parts if source.tally is not None]
     if tallies and (len(tallies) == len(survey.parts) or any(tally.has_examples for tally in tallies)):
         survey.tally = sum(tallies, Tally())
 
 
-def _count(
+def count_source(
     survey: Survey, source: Survey, config: DataConfig, tokenizer: Tokenizer, context: int, on_progress: OnProgress
 ) -> None:
     """Count the shards of ``source``, which is ``survey`` itself or one of its parts."""
@@ -88,7 +105,7 @@ def _count(
     sizes: dict[int, int] = {}  # The bytes of each of the source's shards, by its number in the whole index.
     for number, members in enumerate(source.index.members(), source.first_shard):
         sizes[number] = sum(member.piece.size for member in members)
-    if not _is_read(source, tokenizer):
+    if not is_read(source, tokenizer):
         if source.example_shards and config.tokens_per_byte is None:
             _estimate(survey, config, tokenizer, context, sizes)
         return
@@ -99,7 +116,7 @@ def _count(
     total = Tally()
     counted = list(index.shards)
     counted_validation_parts = 0
-    with _shards(survey, config, tokenizer, context) as (shards, cache):
+    with open_counter(survey, config, tokenizer, context) as (shards, cache):
         shards.encoder.report = survey.report
         # The rows of local files have been read and reported before.
         shards.row_report = survey.report if is_hub else Report()
@@ -157,7 +174,7 @@ def _estimate(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context:
     first = min(sizes)
     parts = index.shards[first].parts
     numbers = range(0, parts, -(-parts // SAMPLED_PARTS))
-    with _shards(survey, config, tokenizer, context) as (shards, _):
+    with open_counter(survey, config, tokenizer, context) as (shards, _):
         shards.encoder.report = shards.row_report = survey.report
         tally = sum((shards.count(Part(first, number)) for number in numbers), Tally())
     if tally.examples:
@@ -181,20 +198,24 @@ def first_documents(
     survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int, count: int, shard: int = 0
 ) -> list[Encoded]:
     """Return the first examples as they are trained, and of plain text the first sequence of each document."""
-    with _shards(survey, config, tokenizer, context) as (shards, _):
+    with open_counter(survey, config, tokenizer, context) as (shards, _):
+        shards.encoder = Encoder(tokenizer, config)  # It stops at the last example that is asked for.
         if survey.tally is None and not survey.report.lines():  # Nothing of the Hub data set has been read yet.
             shards.encoder.report = shards.row_report = survey.report
         return shards.first(count, shard)
 
 
 @contextlib.contextmanager
-def _shards(
+def open_counter(
     survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int
-) -> Iterator[tuple[ShardTokenizer, ShardCache]]:
+) -> Iterator[tuple[ShardCounter, ShardCache]]:
+    """Yield what tokenises the shards of a survey, and its temporary cache."""
     paths = [file.path for file in survey.selection.files if file.path is not None]
     config = config.model_copy(update={"revision": survey.revision})
     with tempfile.TemporaryDirectory(prefix="atoll-data-") as folder:
         cache = ShardCache(Path(folder))
         with disk_errors(cache.shards):
             cache.shards.mkdir()
-        yield ShardTokenizer(config, survey.index, paths, cache, tokenizer, context), cache
+        counter = ShardCounter(config, survey.index, paths, cache, tokenizer, context)
+        counter.encoder = RememberingEncoder(tokenizer, config, counter.row_report, processes=pool_threads())
+        yield counter, cache

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import PurePosixPath
 
@@ -64,7 +64,12 @@ def has_sources(config: DataConfig) -> bool:
     return bool(config.weights) or len(_by_origin(split_paths(config.path) + split_paths(config.val_path))) > 1
 
 
-def survey_sources(config: DataConfig, tokenizer: Tokenizer | None, on_progress: OnProgress) -> Survey:
+def survey_sources(
+    config: DataConfig,
+    tokenizer: Tokenizer | None,
+    on_progress: OnProgress,
+    survey_files: Callable[..., Survey] = survey_local,
+) -> Survey:
     """Survey each source as if it were a run's only data, and join the results. Raises as the surveys do."""
     paths = split_paths(config.path)
     weights = parse_weights(config.weights) if config.weights else []
@@ -104,7 +109,7 @@ def survey_sources(config: DataConfig, tokenizer: Tokenizer | None, on_progress:
         else:
             # The files of --val-data are read as training files, but their rows must count as validation rows.
             rows = Overlap(overlap.validation, overlap.validation) if is_held else overlap
-            part = survey_local(group_config, tokenizer, on_progress, adjust, rows)
+            part = survey_files(group_config, tokenizer, on_progress, adjust, rows)
         if is_held or (held_groups and not weights):  # Nothing is held out of these files, so repeats do no harm.
             part.warnings.clear()
         for file in part.selection.files:

@@ -16,7 +16,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import OnProgress, Piece, hash_range, split_paths
 
 from .formats.copies import Repeats
-from .formats.documents import Chunk, Reader, format_of
+from .formats.documents import Chunk, format_of
 from .formats.overlap import Overlap
 from .formats.report import Report
 from .formats.rows import MAX_ROW, is_json_lines
@@ -24,6 +24,7 @@ from .formats.streams import Source, compression_of, detect_encoding, head_of
 from .index import Index, IndexedFile, Member, Shard, group, shard_size
 from .selection import Adjust, Candidate, Selection, check_all_used, local_candidates, select
 from .sequences import Tally
+from .shortcuts.memory import RememberingReader
 from .tokens.packing import Encoder, check_ids
 from .tokens.tokenizer import ByteTokenizer, Tokenizer
 
@@ -67,6 +68,8 @@ class Survey:
     origin: str | None = None
     warnings: list[str] = field(default_factory=list)
     """What concerns the data set as a whole, and so is in no report on its rows."""
+    sampled: int = 0
+    """The examples that were read if the counts are scaled up from them (:mod:`.shortcuts.estimate`), or else 0."""
 
     def count(self, split: str) -> int | None:
         """Return the number of documents in a split."""
@@ -119,7 +122,7 @@ def survey_local(
     files = []
     for file, path in zip(selection.files, paths, strict=True):
         pieces = []
-        for offset, length in _cut(file, path, size):
+        for offset, length in cut_file(file, path, size):
             pieces.append(Piece(length, hash_range(path, hashlib.sha256(), offset, length)))
             on_progress((done := done + length) // 2, total)
         files.append(IndexedFile(file.name, pieces, file.column))
@@ -133,7 +136,7 @@ def survey_local(
     def read(members: list[Member]) -> Iterator[Chunk]:
         nonlocal done
         for member in members:
-            reader, name = Reader(config, survey.report), member.file.name
+            reader, name = RememberingReader(config, survey.report), member.file.name
             chunks = reader.read(source_of(member, paths[member.number]), member.file.column or "")
             if overlap:
                 chunks = overlap.watch(chunks, name, is_validation=member.number >= train_files)
@@ -170,7 +173,7 @@ def survey_local(
     return survey
 
 
-def _cut(file: Candidate, path: Path, size: int) -> Iterator[tuple[int, int]]:
+def cut_file(file: Candidate, path: Path, size: int) -> Iterator[tuple[int, int]]:
     """Yield the offset and length of each piece of a file. A file that cannot be read from the middle is one piece."""
     kind, source = format_of(file.name), Source(file.name, path)
     can_cut = file.size > 2 * size and not compression_of(file.name) and kind in ("text", "json", "tokens")

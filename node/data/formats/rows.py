@@ -65,7 +65,7 @@ def json_rows(source: Source, wanted: Collection[str]) -> Rows:
     with open_text(source) as text:
         if by_line:
             for line in _lines(text):
-                if line is None or line.strip():
+                if (line is None or line.strip()) and _is_taken(source):
                     yield BROKEN if line is None else _parse(line.lstrip("\ufeff"))
             return
         values = _json_values(text, source)
@@ -74,7 +74,11 @@ def json_rows(source: Source, wanted: Collection[str]) -> Rows:
             lists = [value for value in first[0].values() if isinstance(value, list) and value]
             if len(lists) == 1 and isinstance(lists[0][0], dict):
                 first = lists[0]
-        yield from itertools.chain(first, values)
+        yield from (value for value in itertools.chain(first, values) if _is_taken(source))
+
+
+def _is_taken(source: Source) -> bool:
+    return source.takes_row is None or source.takes_row()
 
 
 def _parse(line: str) -> Any:
@@ -175,11 +179,12 @@ def csv_rows(source: Source, wanted: Collection[str], *, exact: bool = False, tr
             except StopIteration:
                 return
             except csv.Error:
-                yield broken(line)
+                if _is_taken(source):
+                    yield broken(line)
                 continue
             if not header:
                 header = repeated = row if reader.line_num > skip else []
-            elif any(cell.strip() for cell in row) and row != repeated:
+            elif any(cell.strip() for cell in row) and row != repeated and _is_taken(source):
                 fits = len(row) >= len(header) - _trailing_blanks(header) and not any(row[len(header) :])
                 yield dict(zip(header, row, strict=False)) if fits else broken(line)
 
@@ -302,9 +307,11 @@ def arrow_rows(source: Source, columns: Collection[str] | None, *, exact: bool =
                 batches = pyarrow.ipc.open_stream(file)
             for batch in batches:
                 selected = batch.select(chosen(batch.schema.names))
-                for start in range(0, len(selected), BATCH_ROWS):
-                    some = selected.slice(start, BATCH_ROWS)
-                    yield from _decoded_rows(some) if exact else some.to_pylist()
+                step = BATCH_ROWS if source.takes_row is None else 1
+                for start in range(0, len(selected), step):
+                    if _is_taken(source):
+                        some = selected.slice(start, step)
+                        yield from _decoded_rows(some) if exact else some.to_pylist()
         except pyarrow.ArrowException as error:
             raise damaged(source, error) from None
 

@@ -10,7 +10,7 @@ import io
 import lzma
 import re
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO, Any, NamedTuple, cast
 
@@ -45,6 +45,7 @@ class Source(NamedTuple):
         size: The number of bytes, or None for all of ``path``.
         is_first: Whether the bytes include the start of the data file.
         is_last: Whether the bytes include the end of the data file.
+        takes_row: For a sample of a table, it is called for each row, and says whether to read it.
     """
 
     name: str
@@ -53,6 +54,7 @@ class Source(NamedTuple):
     size: int | None = None
     is_first: bool = True
     is_last: bool = True
+    takes_row: Callable[[], bool] | None = None
 
 
 def compression_of(name: str) -> str | None:

@@ -6,6 +6,7 @@ change.
 
 from __future__ import annotations
 
+import functools
 import math
 import re
 from collections.abc import Iterable, Iterator
@@ -20,7 +21,7 @@ from atoll.protocol.base.errors import DataError
 from ..formats.documents import Chunk
 from ..formats.examples import Example, shared_length
 from ..formats.report import LeftOut, Report
-from .templates import Chat, template_of
+from .templates import Chat, Tokenised, template_of
 from .tokenizer import PretrainedTokenizer, Tokenizer
 
 NO_LOSS = 1 << 31
@@ -48,17 +49,20 @@ class Encoder:
         tokenizer: The run's tokenizer.
         config: The run's data.
         report: Receives the rows that are left out, what the chat template does not use, and notes.
+        processes: The most processes that render the chat template.
 
     Attributes:
         start: The tokens before each document of plain text.
     """
 
-    def __init__(self, tokenizer: Tokenizer, config: DataConfig, report: Report | None = None) -> None:
+    def __init__(
+        self, tokenizer: Tokenizer, config: DataConfig, report: Report | None = None, *, processes: int = 1
+    ) -> None:
         self._tokenizer, self._config = tokenizer, config
         self.report = Report() if report is None else report
         self.start = tokenizer.start if config.examples else []
         self._has_template = bool(config.examples) and template_of(tokenizer, config) is not None
-        self._chat: Chat | None = None
+        self._processes = processes
 
     def encode(self, chunks: Iterable[Chunk]) -> Iterator[Encoded]:
         """Yield the tokens of each chunk.
@@ -67,16 +71,32 @@ class Encoder:
             DataError: The data does not fit the tokenizer, or the chat template is missing or unusable.
         """
         for batch in _batches(chunks):
-            self._count_unknown(batch)
-            plain = _pack_batch([chunk for chunk in batch if chunk.example is None], self._tokenizer)
-            for chunk in batch:
-                if chunk.example is not None:
-                    yield Encoded(self._example(chunk.example), True)
-                    continue
-                tokens = next(plain)
-                if not len(tokens) and chunk.messages:
-                    self.report.drop("the chat template rejects the conversation")
-                yield Encoded(self._document(chunk, tokens) if chunk.text and self._config.examples else tokens, False)
+            yield from self._encode_batch(batch)
+
+    def _encode_batch(self, batch: list[Chunk]) -> Iterator[Encoded]:
+        self._count_unknown(batch)
+        plain = _pack_batch([chunk for chunk in batch if chunk.example is None], self._tokenizer)
+        chats = self._tokenise([chunk.example for chunk in batch if chunk.example and self._is_chat(chunk.example)])
+        for chunk in batch:
+            if chunk.example is not None:
+                yield Encoded(self._example(chunk.example, chats), True)
+                continue
+            tokens = next(plain)
+            if not len(tokens) and chunk.messages:
+                self.report.drop("the chat template rejects the conversation")
+            yield Encoded(self._document(chunk, tokens) if chunk.text and self._config.examples else tokens, False)
+
+    def _is_chat(self, example: Example) -> bool:
+        """Return whether an example is written by the chat template."""
+        return bool(example.messages) and not example.completion and (self._has_template or not _is_plain(example))
+
+    @functools.cached_property
+    def _chat(self) -> Chat:
+        return Chat(self._tokenizer, self._config, processes=self._processes)
+
+    def _tokenise(self, conversations: list[Example]) -> Iterator[Tokenised]:
+        """This is a generator, so that data without conversations needs no chat template."""
+        yield from self._chat.tokenise(conversations)
 
     def _count_unknown(self, batch: list[Chunk]) -> None:
         if not batch or not isinstance(self._tokenizer, PretrainedTokenizer) or not self._tokenizer.is_lossy:
@@ -94,9 +114,9 @@ class Encoder:
             tokens = np.concatenate([np.array(self.start, np.uint32), tokens])
         return tokens
 
-    def _example(self, example: Example) -> Packed:
+    def _example(self, example: Example, chats: Iterator[Tokenised]) -> Packed:
         try:
-            ids, mask = self._ids_and_mask(example)
+            ids, mask = self._ids_and_mask(example, chats)
             if not any(mask[1:]):
                 raise LeftOut("it has no answer to train on")
         except LeftOut as reason:
@@ -106,7 +126,7 @@ class Encoder:
         tokens[~np.array(mask, bool)] |= NO_LOSS
         return tokens
 
-    def _ids_and_mask(self, example: Example) -> tuple[list[int], list[bool]]:
+    def _ids_and_mask(self, example: Example, chats: Iterator[Tokenised]) -> tuple[list[int], list[bool]]:
         encode, is_all = self._tokenizer.encode, self._config.loss_on == "all"
         if example.completion:
             if self._has_template:
@@ -118,9 +138,8 @@ class Encoder:
             ids = self._ended(ids)
             shared = 0 if is_all else shared_length(prompt, ids)  # A token that spans the boundary is trained.
             return ids, [at >= shared for at in range(len(ids))]
-        if example.messages and (self._has_template or not _is_plain(example)):
-            self._chat = self._chat or Chat(self._tokenizer, self._config)
-            return self._chat.encode(example, self.report, is_all=is_all)
+        if self._is_chat(example):
+            return self._chat.mask(example, next(chats), self.report, is_all=is_all)
         if example.messages:
             self.report.note("there is no chat template, so a newline follows each instruction, and EOS each answer")
             pieces = [(self.start, is_all)]

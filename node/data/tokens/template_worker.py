@@ -2,7 +2,8 @@
 
 A template is a program that comes with a manifest. Jinja's sandbox keeps it away from Python and from files, but not
 from looping or allocating without end, so it runs in this process, whose time and memory the operating system limits.
-Each line from the parent is a :class:`~.templates.Request`, and is answered with a :class:`~.templates.Rendered`.
+Each line from the parent is a list of :class:`~.template_pool.Request`, and is answered with a list of
+:class:`~.template_pool.Rendered`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ import psutil
 from atoll.protocol.base.child_process import send
 
 from .rendering import Rejected, Renderer
-from .templates import MAX_MEMORY, Rendered, Request
+from .template_pool import Rendered, Request
+from .templates import MAX_MEMORY
 
 _renderer = functools.lru_cache(maxsize=4)(Renderer)
 
@@ -31,9 +33,19 @@ def main() -> None:
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
     with socket.socket(fileno=0) as channel, channel.makefile("rb") as lines:
         for line in lines:
-            request = msgspec.json.decode(line, type=Request)
-            signal.setitimer(signal.ITIMER_PROF, request.seconds)  # The signal ends the process, even in C code.
-            send(channel, _answer(request, longest=16 * len(line) + (1 << 16)))
+            send(channel, _answer_all(msgspec.json.decode(line, type=list[msgspec.Raw])))
+
+
+def _answer_all(requests: list[msgspec.Raw]) -> list[Rendered]:
+    """Answer up to the first fatal error. The limits on time and length hold for each conversation."""
+    replies = []
+    for encoded in requests:
+        request = msgspec.json.decode(encoded, type=Request)
+        signal.setitimer(signal.ITIMER_PROF, request.seconds)  # The signal ends the process, even in C code.
+        replies.append(_answer(request, longest=16 * (len(encoded) + 1) + (1 << 16)))
+        if replies[-1].is_fatal:
+            break
+    return replies
 
 
 def _answer(request: Request, longest: int) -> Rendered:

@@ -6,23 +6,23 @@ import bisect
 import functools
 import os
 import re
-import signal
-import weakref
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
-
-import msgspec
+from typing import Any, NamedTuple
 
 from atoll.node.models.data_config import MAX_TEMPLATE, DataConfig
 from atoll.node.models.files import read_settings
 from atoll.node.models.hub import REPOSITORY, download_files, list_files
-from atoll.protocol.base.child_process import BlockingChild, exit_text, line
 from atoll.protocol.base.errors import ConfigError, DataError
 from atoll.protocol.base.printable import printable
 
 from ..formats.conversations import Turn
 from ..formats.examples import Example
 from ..formats.report import LeftOut, Report
+from .template_pool import Rendered as Rendered
+from .template_pool import Request as Request
+from .template_pool import Span as Span
+from .template_pool import TemplatePool
 from .tokenizer import PretrainedTokenizer, Tokenizer
 
 MAX_SECONDS = 60.0
@@ -30,35 +30,13 @@ MAX_SECONDS = 60.0
 MAX_MEMORY = 1 << 30
 MAX_TURNS = 500
 """Turns in the longest conversation. The time to find the answers grows with the square of their number."""
+_TOO_LONG = f"the conversation has more than {MAX_TURNS} turns"
 NO_TEMPLATE = (
     "the run's tokenizer has no chat template; name a model or a file that has one with --chat-template, or choose an "
     "instruction-tuned model"
 )
 _FILES = ("chat_template.jinja", "tokenizer_config.json", "chat_template.json")
 """The files of a model that may hold its template, in order of preference."""
-
-Span = tuple[int, int]
-
-
-class Request(msgspec.Struct):
-    template: str
-    messages: list[Turn]
-    variables: dict[str, Any]
-    is_prompt: bool
-    seconds: float
-    is_corrected: bool = False
-
-
-class Rendered(msgspec.Struct, omit_defaults=True):
-    text: str = ""
-    answers: dict[int, Span] = {}
-    """The characters of each answer, by the number of its turn."""
-    blocks: list[Span] = []
-    """The characters in the template's ``{% generation %}`` blocks."""
-    unused: list[str] = []
-    error: str = ""
-    is_fatal: bool = False
-    """Whether the error is a fault of the template, as opposed to this conversation."""
 
 
 def pin_template(config: DataConfig) -> DataConfig:
@@ -151,10 +129,10 @@ def chat_prompt(tokenizer: Tokenizer, messages: list[Turn], data: DataConfig | N
 class _Tokens:
     """The tokens of a rendered conversation. A token belongs to the span in which it ends."""
 
-    def __init__(self, text: str, backend: Any, added: dict[int, Any]) -> None:
-        encoded = backend(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
-        self.ids: list[int] = encoded["input_ids"]
-        self._text, self._offsets = text, encoded["offset_mapping"]
+    def __init__(self, text: str, ids: list[int], offsets: list[Span], added: dict[int, Any]) -> None:
+        self.ids = ids
+        self._text = text
+        self._offsets = offsets
         # An added token may have swallowed the white space after it.
         self._ends = [
             start + (len(text[start:end].rstrip()) or end - start) if token in added else end
@@ -170,14 +148,23 @@ class _Tokens:
         return next((at for at in positions if self._text[slice(*self._offsets[at])].strip()), None)
 
 
+class Tokenised(NamedTuple):
+    """A conversation as its template writes it. It has no tokens if ``rendered`` has an error."""
+
+    rendered: Rendered
+    tokens: _Tokens
+
+
 class Chat:
-    """Applies a run's chat template, in a process of its own that ends with this object.
+    """Applies a run's chat template, in up to ``processes`` processes of its own that end with this object.
 
     Raises:
         DataError: The run has no chat template, or its tokenizer cannot be used with one.
     """
 
-    def __init__(self, tokenizer: Tokenizer, data: DataConfig | None, *, is_corrected: bool = False) -> None:
+    def __init__(
+        self, tokenizer: Tokenizer, data: DataConfig | None, *, is_corrected: bool = False, processes: int = 1
+    ) -> None:
         if not isinstance(tokenizer, PretrainedTokenizer):
             raise DataError("conversations need a tokenizer with a chat template; choose --model or --tokenizer")
         if template_of(tokenizer, data) is None:
@@ -192,10 +179,7 @@ class Chat:
         if data is not None and data.has_fourth_reader:
             self._special -= unknown
         self._variables = dict(tokenizer.backend.special_tokens_map)
-        self._child = BlockingChild("atoll.node.data.tokens.template_worker")
-        self._replies = self._child.channel.makefile("rb")
-        weakref.finalize(self, self._child.close, 5.0)
-        weakref.finalize(self, self._replies.close)
+        self._pool = TemplatePool(processes)
 
     def render(self, messages: list[Turn], variables: dict[str, Any], *, is_prompt: bool = False) -> Rendered:
         """Render a conversation.
@@ -205,24 +189,34 @@ class Chat:
             DataError: The template is invalid, or exceeds its limits.
         """
         if len(messages) > MAX_TURNS:
-            raise LeftOut(f"the conversation has more than {MAX_TURNS} turns")
-        template = str(template_of(self._tokenizer, self._data, has_tools="tools" in variables))
-        request = Request(template, messages, self._variables | variables, is_prompt, MAX_SECONDS, self._is_corrected)
-        try:
-            self._child.channel.sendall(line(request))
-            reply = msgspec.json.decode(self._replies.readline(), type=Rendered)
-        except (OSError, msgspec.DecodeError):
-            code, words = self._child.wait(5.0)
-            late = f"it took more than {MAX_SECONDS:g} s for one conversation"
-            error = late if code == -signal.SIGPROF else f"the process that renders it {exit_text(code, words)}"
-            reply = Rendered(error=error, is_fatal=True)
-        if reply.is_fatal:
-            raise DataError(
-                f"the chat template cannot be used: {printable(reply.error)}; choose another with --chat-template"
-            )
+            raise LeftOut(_TOO_LONG)
+        ((reply,),) = self._render([self._request(messages, variables, is_prompt)])
         if reply.error:
             raise LeftOut(reply.error)
         return reply
+
+    def tokenise(self, examples: Sequence[Example]) -> Iterator[Tokenised]:
+        """Render and tokenise conversations for :meth:`mask`. Raises :class:`DataError` as :meth:`render` does."""
+        _ = self.stop_tokens  # Later, the worker is busy, and finding them would start another.
+        allowed = [example for example in examples if len(example.messages) <= MAX_TURNS]
+        groups = self._render([self._request(example.messages, example.variables) for example in allowed])
+        results = (result for group in groups for result in self._tokenised(group))
+        for example in examples:
+            if len(example.messages) <= MAX_TURNS:
+                yield next(results)
+            else:
+                yield from self._tokenised([Rendered(error=_TOO_LONG)])
+
+    def _request(self, messages: list[Turn], variables: dict[str, Any], is_prompt: bool = False) -> Request:
+        template = str(template_of(self._tokenizer, self._data, has_tools="tools" in variables))
+        return Request(template, messages, self._variables | variables, is_prompt, MAX_SECONDS, self._is_corrected)
+
+    def _render(self, requests: list[Request]) -> Iterator[list[Rendered]]:
+        for replies in self._pool.render(requests):
+            if replies[-1].is_fatal:
+                reason = printable(replies[-1].error)
+                raise DataError(f"the chat template cannot be used: {reason}; choose another with --chat-template")
+            yield replies
 
     @functools.cached_property
     def stop_tokens(self) -> list[int]:
@@ -235,7 +229,7 @@ class Chat:
                 rendered = self.render(messages, {})
             except LeftOut:
                 break
-            tokens = self._tokens(rendered.text)
+            tokens = self._tokenised([rendered])[0].tokens
             span = tokens.within(rendered.answers[1])
             found: list[int] = []
             while (last := tokens.first_visible(span[::-1])) is not None and tokens.ids[last] in self._ends:
@@ -247,18 +241,28 @@ class Chat:
         return []
 
     def encode(self, example: Example, report: Report, *, is_all: bool = False) -> tuple[list[int], list[bool]]:
+        """Like :meth:`mask`, for a single conversation that is not tokenised yet."""
+        return self.mask(example, next(self.tokenise([example])), report, is_all=is_all)
+
+    def mask(
+        self, example: Example, tokenised: Tokenised, report: Report, *, is_all: bool = False
+    ) -> tuple[list[int], list[bool]]:
         """Return the tokens of a conversation, and whether each is trained.
 
         Args:
             example: The conversation.
+            tokenised: Its result from :meth:`tokenise`.
             report: Receives what the template leaves out.
             is_all: Whether to train every token except those of answers with the weight 0.
 
         Raises:
             LeftOut: The template rejects the conversation.
         """
-        messages, rendered = example.messages, self.render(example.messages, example.variables)
-        tokens, closers = self._tokens(rendered.text), self._special.union(self.stop_tokens)
+        rendered, tokens = tokenised
+        if rendered.error:
+            raise LeftOut(rendered.error)
+        messages = example.messages
+        closers = self._special.union(self.stop_tokens)
         ids, mask = list(tokens.ids), [is_all] * len(tokens.ids)
         for at, turn in enumerate(messages):
             if turn["role"] != "assistant":
@@ -293,10 +297,20 @@ class Chat:
         tokens = sorted(self._special.union(self.stop_tokens))
         return re.compile("|".join(map(re.escape, self._tokenizer.backend.convert_ids_to_tokens(tokens))))
 
-    def _tokens(self, text: str) -> _Tokens:
+    def _tokenised(self, group: list[Rendered]) -> list[Tokenised]:
         if not self._tokenizer.backend.is_fast:
             raise DataError("conversations need a tokenizer that has a tokenizer.json; choose one with --tokenizer")
-        return _Tokens(text, self._tokenizer.backend, self._added)
+        encoded = self._tokenizer.backend(  # The library divides a batch among the cores.
+            [rendered.text for rendered in group],
+            add_special_tokens=False,
+            return_attention_mask=False,
+            return_offsets_mapping=True,
+            verbose=False,
+        )
+        return [
+            Tokenised(rendered, _Tokens(rendered.text, ids, offsets, self._added))
+            for rendered, ids, offsets in zip(group, encoded["input_ids"], encoded["offset_mapping"], strict=True)
+        ]
 
     @staticmethod
     def _closing(tokens: _Tokens, span: range, closers: set[int]) -> int | None:

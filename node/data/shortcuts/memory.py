@@ -1,0 +1,178 @@
+"""Lets one command parse and tokenise each example once, although planning, drafting and signing all ask for it.
+
+A whole survey is reused if its settings are the same. Otherwise, as with another packing, its rows and tokens are.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import zlib
+from collections.abc import Callable, Hashable, Iterator
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+import numpy as np
+from blake3 import blake3
+
+from atoll.node.models.data_config import DataConfig
+from atoll.protocol.base.errors import DataError, why_unreadable
+from atoll.protocol.sync.file_list import local_paths
+
+from ..formats.columns import is_examples
+from ..formats.documents import Chunk, Reader
+from ..formats.report import Report
+from ..formats.streams import Source
+from ..selection import local_candidates
+from ..tokens.packing import Encoded, Encoder
+from ..tokens.tokenizer import PretrainedTokenizer, Tokenizer
+
+if TYPE_CHECKING:
+    from ..survey import Survey
+
+MAX_BYTES = 1 << 27
+"""The most memory for compressed rows and tokens. Those that do not fit are computed again if they are needed."""
+BLOCK_ROWS = 64
+"""Rows that are compressed together."""
+_RESULTS = ("files", "count", "epoch_units")
+"""The fields of ``[data]`` that follow from a survey."""
+_UNREAD = (*_RESULTS, "path", "val_path", "revision", "packing", "overlong")
+"""The fields that change neither the rows of a file nor their tokens."""
+
+
+class _Rows(NamedTuple):
+    blocks: list[bytes]
+    reader: Reader
+    """The reader that has read only these rows, with its counts and its report."""
+
+
+class _Tokens(NamedTuple):
+    block: bytes
+    report: Report
+
+
+@dataclass
+class _Memory:
+    room: int
+    surveys: dict[Hashable, Survey] = field(default_factory=dict)
+    rows: dict[Hashable, _Rows] = field(default_factory=dict)
+    tokens: dict[Hashable, _Tokens] = field(default_factory=dict)
+
+    def compress(self, content: bytes) -> bytes:
+        """Return a block to keep, and take its size from the room."""
+        block = zlib.compress(content, 1)
+        self.room -= len(block)
+        return block
+
+
+_memory: ContextVar[_Memory | None] = ContextVar("memory", default=None)
+
+
+@contextlib.contextmanager
+def remembering() -> Iterator[None]:
+    """Within the block, reuse what has been read of files that have not changed."""
+    token = _memory.set(_memory.get() or _Memory(MAX_BYTES))
+    try:
+        yield
+    finally:
+        _memory.reset(token)
+
+
+def survey_once(
+    read: Callable[[DataConfig, Tokenizer | None, int | None], Survey],
+    config: DataConfig,
+    tokenizer: Tokenizer | None,
+    context: int | None,
+) -> Survey:
+    """Call ``read`` with the other arguments, unless its result is remembered."""
+    memory = _memory.get()
+    if memory is None:
+        return read(config, tokenizer, context)
+    files = local_candidates(local_paths(config.path, config.val_path))
+    stamps = tuple(_stamp(file.path) for file in files if file.path)
+    key = (read, _settings(config, _RESULTS), _name(tokenizer), context, stamps)
+    if key not in memory.surveys:
+        memory.surveys[key] = read(config, tokenizer, context)
+    return memory.surveys[key]
+
+
+class RememberingReader(Reader):
+    """A reader that parses the examples in each piece of a file once."""
+
+    def read(self, source: Source, column: str) -> Iterator[Chunk]:
+        memory = _memory.get()
+        if memory is None or self._config is None or not is_examples(column):
+            yield from super().read(source, column)
+            return
+        key = (_stamp(source.path), source.offset, source.size, column, _settings(self._config, _UNREAD))
+        if key in memory.rows:
+            rows = memory.rows[key]
+            for block in rows.blocks:
+                yield from msgspec.json.decode(zlib.decompress(block), type=list[Chunk])
+        else:
+            rows = _Rows([], Reader(self._config))
+            chunks = rows.reader.read(source, column)
+            while batch := list(itertools.islice(chunks, BLOCK_ROWS)):
+                if memory.room > 0:
+                    rows.blocks.append(memory.compress(msgspec.json.encode(batch)))
+                yield from batch
+            if memory.room > 0:  # The room never grows, so no block is missing.
+                memory.rows[key] = rows
+        self.documents += rows.reader.documents
+        self.broken += rows.reader.broken
+        self.report.add(rows.reader.report)
+
+
+class RememberingEncoder(Encoder):
+    """An encoder that tokenises each batch of examples once."""
+
+    def _encode_batch(self, batch: list[Chunk]) -> Iterator[Encoded]:
+        memory = _memory.get()
+        if memory is None or not all(chunk.is_example for chunk in batch):
+            yield from super()._encode_batch(batch)
+            return
+        key = (blake3(msgspec.json.encode(batch)).digest(), _name(self._tokenizer), _settings(self._config, _UNREAD))
+        if key in memory.tokens:
+            block, report = memory.tokens[key]
+            examples = msgspec.msgpack.decode(zlib.decompress(block), type=list[bytes])
+        else:
+            with self._reporting_apart() as report:
+                encoded = super()._encode_batch(batch)
+                examples = [example.tokens.tobytes() for example in encoded]
+            if memory.room > 0:
+                memory.tokens[key] = _Tokens(memory.compress(msgspec.msgpack.encode(examples)), report)
+        self.report.add(report)
+        for tokens in examples:
+            yield Encoded(np.frombuffer(tokens, np.uint32), True)
+
+    @contextlib.contextmanager
+    def _reporting_apart(self) -> Iterator[Report]:
+        whole = self.report
+        self.report = Report()
+        try:
+            yield self.report
+        finally:
+            self.report = whole
+
+
+def _settings(config: DataConfig, without: tuple[str, ...]) -> str:
+    return blake3(repr(config.model_dump(exclude=set(without))).encode()).hexdigest()
+
+
+def _name(tokenizer: Tokenizer | None) -> str:
+    """Return what identifies a tokenizer. The folder of a pinned one is named by its hash."""
+    if isinstance(tokenizer, PretrainedTokenizer):
+        return str(tokenizer.backend.name_or_path)
+    return type(tokenizer).__name__
+
+
+def _stamp(path: Path) -> Hashable:
+    """Return a value that changes when a file does."""
+    try:
+        status = path.stat()
+    except OSError as error:
+        raise DataError(why_unreadable(path, error)) from None
+    return path, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
