@@ -1,4 +1,4 @@
-"""``atoll host``: plans, signs and serves a public run. :mod:`.host_steps` does the work."""
+"""``atoll host``: plans, signs and serves a public run. :mod:`atoll.node.hosting` does the work."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from atoll.node.hosting import HTTP_PORT, PORT
 from atoll.options import JsonOption, monitoring_option, network_option, option
 
 from .observe import observe
-from .options.inherited import Command, Inherited, inherit
+from .options.inherited import Command, inherit
 from .plan import LIVE_OPTIONS, plan
 
 
@@ -22,7 +22,6 @@ class ServiceKind(StrEnum):
     compose = "compose"
 
 
-_inherited: list[Inherited] = []
 _source = partial(option, group="An existing run")
 
 
@@ -103,9 +102,9 @@ def host(
 
       atoll host --join ADDRESS --public-name second.example.org --state /srv/atoll
     """
-    from .host_steps import Host
+    from .host_steps import run_host
 
-    return Host(ctx, _inherited[0]).run()
+    return run_host(ctx)
 
 
 def register(app: typer.Typer, bootstrap: Command) -> None:
@@ -113,11 +112,7 @@ def register(app: typer.Typer, bootstrap: Command) -> None:
     roles = ("manifest", "state", "json", "share_data", "data", "archive", "relay")
     own = ("address", "state", "data", "val_data", "listen", "seed", "timeout", "log", "http")
     planned = ("parameters", "layers", "width", "output", "force", "as_json", "relay_rate", "helper_rate")
-    _inherited[:] = [
-        Inherited(
-            inherit(host, plan, without=(*planned, *LIVE_OPTIONS)),
-            inherit(host, bootstrap, without=roles),
-            inherit(host, observe, without=(*own, "max_upload", "max_download")),
-        )
-    ]
+    inherit(host, plan, without=(*planned, *LIVE_OPTIONS))
+    inherit(host, bootstrap, without=roles)
+    inherit(host, observe, without=(*own, "max_upload", "max_download"))
     app.command(short_help="Start a public run on this server.", rich_help_panel="Organise a run")(host)

@@ -30,7 +30,7 @@ from .options.model_options import (
     PlannedPresetOption,
     TokenizerOption,
 )
-from .options.setting_options import AdmitOption, ForceOption, SetOption, choice_enums, setting
+from .options.setting_options import AdmitOption, ForceOption, LrOption, SetOption, choice_enums, setting
 
 __getattr__ = choice_enums(__name__, without=["lowrank"], PlannedCodec="codec.name")
 
@@ -184,6 +184,7 @@ def plan(
         Path | None,
         option("--key", "The owner's key or a server's identity, to measure a run with an access list.", "KEYFILE"),
     ] = None,
+    lr: LrOption = None,
 ) -> int:
     """Predict whether a run will work and how long it will take, and choose its settings.
 

@@ -19,8 +19,7 @@ from atoll.protocol.rules.tables.tuning_section import TUNED_KEYS
 from atoll.protocol.rules.versions import TUNING_PROTOCOL
 
 from .folder import Settings
-
-DATE_OPTIONS = ("days", "until")
+from .options import DateOptions
 
 
 def obstacle_of(manifest: Manifest, protocol: int) -> str:
@@ -53,20 +52,19 @@ def with_permission(
     return manifest.replace(tuning=fields | {"keep": [key for key in TUNED_KEYS if key in kept]})
 
 
-def move_date(settings: Settings, given: Mapping[str, Any]) -> bool:
+def move_date(settings: Settings, given: DateOptions) -> bool:
     """Apply ``--days`` or ``--until`` to a run that exists, and return whether its date has moved.
 
     A command line that is merely repeated moves nothing, although ``--days`` counts from now.
     """
-    options = {name: given[name] for name in DATE_OPTIONS if name in given}
-    first = {name: value for name, value in (settings.planned or {}).items() if name in DATE_OPTIONS}
-    is_repeated = options == (settings.moved_by or first) or (options == first and "days" in options)
-    if not options or is_repeated:
+    first = None if settings.planned is None else settings.planned.date
+    is_repeated = given == (settings.moved_by or first) or (given == first and given.days is not None)
+    if given.is_empty or is_repeated:
         return False
-    deadline = Deadline.read(options.get("days"), options.get("until"))
+    deadline = Deadline.read(given.days, given.until)
     assert deadline is not None
     settings.until = deadline.at
-    settings.moved_by = options
+    settings.moved_by = given
     return True
 
 

@@ -8,7 +8,7 @@ import os
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 
@@ -32,6 +32,7 @@ from atoll.protocol.wire.identity import Ed25519Signer, load_identity, load_or_c
 from atoll.protocol.wire.ticket import LATEST, Invitation
 
 from . import PORT
+from .options import DateOptions, OptionGroup, RunOptions, ServerOptions, local_paths
 
 DELEGATION_DAYS = 365
 MAX_SETTINGS = 1 << 20
@@ -44,9 +45,9 @@ class Settings(msgspec.Struct):
 
     run_id: str = ""
     """It is empty until the manifest is complete."""
-    planned: dict[str, Any] | None = None
+    planned: RunOptions | None = None
     """The options from which the run was planned, or None if it came from elsewhere."""
-    options: dict[str, Any] = {}
+    options: ServerOptions = msgspec.field(default_factory=ServerOptions)
     """The server's options: those that were given last, over those that were chosen for this run and machine."""
     observer_memory: int = 0
     """The bytes of RAM that the server needs with an observer."""
@@ -58,8 +59,21 @@ class Settings(msgspec.Struct):
     """The Unix time at which a run that was planned with ``--days`` or ``--until`` should end."""
     since: _Time | None = None
     """The Unix time at which the run got its first date."""
-    moved_by: dict[str, Any] | None = None
+    moved_by: DateOptions | None = None
     """The ``--days`` or ``--until`` that has last replaced the planned one."""
+
+    @property
+    def needs_data_copy(self) -> bool:
+        """Whether ``--data`` names this server's copy, because the run is from elsewhere or its data has moved."""
+        if self.planned is None:
+            return True
+        return any(os.path.isabs(path) and not os.path.exists(path) for path in local_paths(self.planned.data))
+
+
+class _StoredOptions(msgspec.Struct):
+    """The options in ``host.json`` before they are checked."""
+
+    options: dict[str, object] = {}
 
 
 @dataclass(frozen=True)
@@ -119,7 +133,11 @@ class HostFolder:
         file = self.path / "host.json"
         try:
             with file.open("rb") as stream:
-                return msgspec.convert(json.loads(stream.read(MAX_SETTINGS)), Settings)
+                stored = json.loads(stream.read(MAX_SETTINGS))
+            for name, value in msgspec.convert(stored, _StoredOptions).options.items():
+                if not ServerOptions.accepts(name, value):
+                    raise StateError(f"{file} has an invalid option {name!r}; remove it there")
+            return msgspec.convert(stored, Settings)
         except FileNotFoundError:
             return None
         except (OSError, ValueError, RecursionError, msgspec.DecodeError) as error:
@@ -129,7 +147,8 @@ class HostFolder:
 
     def save(self, settings: Settings) -> None:
         # Unlike msgspec, json can hold a path that is not UTF-8.
-        self.write("host.json", json.dumps(msgspec.structs.asdict(settings), indent=2) + "\n")
+        text = json.dumps(msgspec.structs.asdict(settings), indent=2, default=OptionGroup.by_name)
+        self.write("host.json", text + "\n")
 
     def write(self, name: str, text: str, *, is_secret: bool = False) -> Path:
         """Replace a file in the folder, and return its path."""

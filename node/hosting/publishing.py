@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -18,32 +17,38 @@ from atoll.protocol.watch.options import OFF
 from atoll.protocol.watch.results.publication import EVERY_MINUTES, FILE, write_publication
 
 from .folder import HostFolder
+from .options import ServerOptions
 
 
-def check(folder: HostFolder, options: dict[str, Any], *, is_given: bool) -> None:
-    """Check a new value of ``--publish`` without the network. ``off`` removes it from ``options``, with its traces."""
-    if options.get("publish") == OFF:
-        for name in [name for name in options if name.startswith("publish")]:
-            del options[name]
+def checked(folder: HostFolder, options: ServerOptions, *, is_given: bool) -> ServerOptions:
+    """Check a new value of ``--publish`` without the network. ``off`` removes it from the result, with its traces."""
+    if options.publish is None:
+        return options
+    if options.publish == OFF:
         with contextlib.suppress(OSError):
             (folder.path / OBSERVER_FOLDER / FILE).unlink()
-    elif "publish" in options and options.get("observer") is False:
+        return options.without_publishing()
+    if options.observer is False:
         raise UsageError("--publish needs the observer; add --observer, or --publish off")
-    elif is_given:
-        check_upload(options["publish"], "--publish")
+    if is_given:
+        check_upload(options.publish, "--publish")
+    return options
 
 
-def claim(options: dict[str, Any], manifest: Manifest) -> None:
+def claim(options: ServerOptions, manifest: Manifest) -> None:
     """Create the repository, which shows that the token may write there, and say how much room it needs."""
-    is_private = is_private_in(manifest, options.get("publish_private"))
-    claim_repository(options["publish"], manifest.first.run_id.hex(), is_private=is_private)
-    print(describe_storage(manifest, options.get("publish_keep", KEEP)), file=sys.stderr)
+    assert options.publish is not None
+    is_private = is_private_in(manifest, options.publish_private)
+    claim_repository(options.publish, manifest.first.run_id.hex(), is_private=is_private)
+    keep = KEEP if options.publish_keep is None else options.publish_keep
+    print(describe_storage(manifest, keep), file=sys.stderr)
 
 
-def announce(folder: HostFolder, options: dict[str, Any], manifest: Manifest, obstacle: str) -> None:
+def announce(folder: HostFolder, options: ServerOptions, manifest: Manifest, obstacle: str) -> None:
     """Tell the page that uploads are expected, so that it raises an alert even if no observer ever tries one."""
-    every = 60 * options.get("publish_every", EVERY_MINUTES)
-    chosen = PublishOptions(options["publish"], every, keep=1, is_private=options.get("publish_private"))
+    assert options.publish is not None
+    minutes = EVERY_MINUTES if options.publish_every is None else options.publish_every
+    chosen = PublishOptions(options.publish, 60 * minutes, keep=1, is_private=options.publish_private)
     observer = folder.path / OBSERVER_FOLDER
     with contextlib.suppress(OSError):
         observer.mkdir(exist_ok=True)

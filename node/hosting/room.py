@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any
 
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.planning.server import ServerPlan, model_files
@@ -17,6 +16,7 @@ from atoll.protocol.rules.manifest import Manifest
 
 from . import needs
 from .folder import HostFolder, Settings
+from .options import ServerOptions
 
 
 class Room:
@@ -28,7 +28,7 @@ class Room:
         options: Its options, including the remembered ones.
     """
 
-    def __init__(self, folder: HostFolder, settings: Settings, options: dict[str, Any]) -> None:
+    def __init__(self, folder: HostFolder, settings: Settings, options: ServerOptions) -> None:
         self._folder = folder
         self._settings = settings
         self._options = options
@@ -45,12 +45,12 @@ class Room:
 
     def server_plan(self, run: RunSize) -> ServerPlan:
         settings = self._settings
-        options = settings.options | self._options
+        options = self._options.over(settings.options)
         # An export is made from a copy of the weights, both in float32.
-        exports = 8 * run.parameters * len(exporting(options))
+        exports = 8 * run.parameters * options.export_count
         return ServerPlan(
             run,
-            units.parse_size(options["archive_size"], "--archive-size") if "archive_size" in options else BUDGET,
+            units.parse_size(options.archive_size, "--archive-size") if options.archive_size is not None else BUDGET,
             model_files=max(settings.model_files, bytes_in([self._folder.files])),
             observer_files=settings.observer_files + exports,
             data_files=bytes_in([self._folder.uploads]),
@@ -63,10 +63,12 @@ class Room:
         old states when a change needs the room.
         """
         folder = self._folder.path
-        has_observer = self._options.get("observer", self._settings.observer_memory <= available_memory())
+        has_observer = self._options.observer
+        if has_observer is None:
+            has_observer = self._settings.observer_memory <= available_memory()
         unchanged = self.server_plan(dataclasses.replace(run, is_steerable=False))
         spare_without_changes = needs.spare_disk(unchanged, folder, has_observer=has_observer)
-        if spare_without_changes < 0 and not self._options.get("skip_check"):
+        if spare_without_changes < 0 and not self._options.skip_check:
             raise needs.disk_error(unchanged, folder, has_observer=has_observer)
         spare = needs.spare_disk(self.server_plan(run), folder, has_observer=has_observer)
         if spare < 0 <= spare_without_changes:
@@ -79,10 +81,11 @@ class Room:
     def fit_archive(self, run: RunSize) -> None:
         """Check the disk, and choose the default of ``--archive-size``."""
         spare = self.spare_disk(run)
-        self._settings.options["archive_size"] = needs.archive_size(spare, run.parameters)
+        chosen = needs.archive_size(spare, run.parameters)
+        self._settings.options = dataclasses.replace(self._settings.options, archive_size=chosen)
         size = self.server_plan(run).archive_size
         count = checkpoints_within(size, run.checkpoint_bytes)
-        if "archive_size" not in self._options:
+        if self._options.archive_size is None:
             if count < SERIES:
                 print_warning(
                     f"this disk has room for only {count} of the {SERIES} old states that a rewind should have"
@@ -90,8 +93,3 @@ class Room:
         elif size > spare:
             room = units.human_bytes(max(spare, 0))
             print_warning(f"this disk has room for an --archive-size of only {room}; lower it, or free some space")
-
-
-def exporting(options: dict[str, Any]) -> list[str]:
-    """Return the options for which the observer exports the model."""
-    return [name for name in ("on_checkpoint", "publish") if options.get(name)]

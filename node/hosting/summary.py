@@ -22,6 +22,7 @@ from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
 from .auto_tuning import TuningStatus
 from .folder import DELEGATION_DAYS, HostFolder
 from .notifying import stored_values
+from .options import ServerOptions
 
 
 @dataclass(frozen=True)
@@ -32,7 +33,7 @@ class Summary:
     manifest: Manifest
     public: Multiaddr
     key: Path | None
-    options: dict[str, Any]
+    options: ServerOptions
     no_observer: str
     server: ServerPlan | None = None
     tuning: TuningStatus | None = None
@@ -40,9 +41,9 @@ class Summary:
     def fields(self, served: dict[str, Any]) -> dict[str, Any]:
         """Return the output of ``--json``, given that of the bootstrap peer."""
         address, url = served["address"], served.get("url")
-        if url and parse_endpoint(self.options["http"])[0] in ("0.0.0.0", "::", EVERYWHERE):
+        if url and parse_endpoint(self.options.http_or_default)[0] in ("0.0.0.0", "::", EVERYWHERE):
             url = f"http://{self._host}:{urlsplit(url).port}/"
-        shown = PageTexts(self.folder.path, self.manifest, Recruiting(install=self.options.get("install"))).shown
+        shown = PageTexts(self.folder.path, self.manifest, Recruiting(install=self.options.install)).shown
         return served | {
             "url": url,
             "install": install_command(shown.install, is_library=has_own_loop(self.manifest)),
@@ -51,11 +52,11 @@ class Summary:
             "key": self.key and str(self.key),
             "observer": not self.no_observer,
             "disk": self.server and self.server.disk(has_observer=not self.no_observer).total,
-            "anchors": self.folder.is_delegated() or "delegation" in self.options,
+            "anchors": self.folder.is_delegated() or self.options.delegation is not None,
             "pauses_on_divergence": self._pauses,
             "tunes_itself": self.tuning is not None and self.tuning.is_active,
             "until": self.tuning and self.tuning.until,
-            "publish": self.options.get("publish"),
+            "publish": self.options.publish,
             "sign": self._signature(RunAddress.parse(address), served["peer"]),
         }
 
@@ -75,12 +76,12 @@ class Summary:
             blocks.append(["For the run to use this server, the owner signs:", fields["sign"]])
             if self.manifest.access.admit == "ticket" and self.manifest.protocol < GRANTERS_PROTOCOL:
                 blocks.append(["Below protocol 5, it accepts only the invitations that are issued for its address."])
-        elif self.options.get("peer") and not self.manifest.access.steerable:
+        elif self.options.peer and not self.manifest.access.steerable:
             blocks.append(["This run cannot be steered. A node uses this server once it starts with the new address."])
         if not fields["anchors"]:
-            what = "in place of the other" if self.options.get("peer") else "the run"
+            what = "in place of the other" if self.options.peer else "the run"
             delegate = f"atoll anchor delegate {address} --key owner.key --to {fields['peer']} --days {DELEGATION_DAYS}"
-            if self.options.get("pause_on_divergence"):
+            if self.options.pause_on_divergence:
                 delegate += " --pause-on-divergence"
             blocks.append([f"To let this server anchor {what}:", self._piped(delegate, self.folder.delegation)])
         if self.tuning is not None:
@@ -89,7 +90,9 @@ class Summary:
         if self.server is not None:
             blocks.append([f"Until the end of the run, this server needs {human_bytes(fields['disk'])} of disk space."])
         if self.no_observer:
-            lost = "no validation loss" + " and no --on-checkpoint" * bool(self.options.get("on_checkpoint"))
+            lost = "no validation loss"
+            if self.options.on_checkpoint:
+                lost += " and no --on-checkpoint"
             blocks.append([f"There is no observer, and so {lost}: {self.no_observer}."])
         elif self.manifest.access.admit == "ticket" and not self.folder.invitation.exists():
             issue = f"atoll ticket issue {address} --key owner.key --label observer --expires 10y"
@@ -99,7 +102,7 @@ class Summary:
             blocks.append(["The server stops when this terminal closes. To keep it running, stop it and run:", service])
         test = f"Open TCP port {' and port '.join(map(str, ports))} in any firewall. To test that, on another machine:"
         blocks += [[test, f"atoll doctor {self._entry(address)}"], self.key_lines()]
-        return [text for block in blocks if block for text in ("", block[0], *(f"    {line}" for line in block[1:]))]
+        return paragraphs(blocks)
 
     @property
     def _pauses(self) -> bool:
@@ -112,8 +115,8 @@ class Summary:
             sentences.append("With --notify URL, it tells you when the run needs you.")
         else:
             sentences.append("It notifies you when the run needs you, and once a day.")
-        if "publish" in self.options:
-            sentences.append(f"It uploads the model to {self.options['publish']}.")
+        if self.options.publish is not None:
+            sentences.append(f"It uploads the model to {self.options.publish}.")
         else:
             sentences.append("With --publish USER/MODEL, it keeps a copy of the model on the Hub.")
         return " ".join(sentences)
@@ -134,7 +137,7 @@ class Summary:
     def _signature(self, address: RunAddress, own: str) -> str | None:
         """Return the command with which the owner adds this server, unless that is done or impossible."""
         phase = self.folder.newest_phase()
-        given = [text for texts in self.options.get("peer", ()) for text in texts.split(",")]
+        given = [text for texts in self.options.peer or () for text in texts.split(",")]
         is_further_server = bool(given) or own in phase.servers.removed
         if not (self.manifest.access.steerable and is_further_server):
             return None
@@ -163,3 +166,12 @@ class Summary:
     @property
     def _login(self) -> str:
         return shlex.quote(f"{getpass.getuser()}@{self.public.name}")
+
+
+def paragraphs(blocks: list[list[str]]) -> list[str]:
+    """Return the lines for blocks that each hold a sentence and its commands, or nothing."""
+    lines = []
+    for sentence, *commands in filter(None, blocks):
+        lines += ["", sentence]
+        lines += [f"    {command}" for command in commands]
+    return lines

@@ -4,24 +4,15 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 Command = Callable[..., int]
 
 
-class Inherited(NamedTuple):
-    """The names of the parameters that ``atoll host`` passes on to each command."""
-
-    plan: frozenset[str]
-    bootstrap: frozenset[str]
-    observe: frozenset[str]
-
-
-def inherit(command: Command, source: Command, without: Collection[str] = ()) -> frozenset[str]:
+def inherit(command: Command, source: Command, without: Collection[str] = ()) -> None:
     """Add the options of ``source`` to ``command``, which receives them in its ``**`` parameter.
 
-    An option that ``command`` declares itself is kept. Returns the names of the parameters that ``source`` takes from
-    it, which are all but ``ctx`` and those in ``without``.
+    An option that ``command`` declares itself is kept. ``ctx`` and the parameters in ``without`` are left out.
     """
     declared = inspect.signature(command, eval_str=True).parameters
     parameters = {name: one for name, one in declared.items() if one.kind is not one.VAR_KEYWORD}
@@ -30,7 +21,6 @@ def inherit(command: Command, source: Command, without: Collection[str] = ()) ->
     parameters |= {n: theirs[n].replace(kind=inspect.Parameter.KEYWORD_ONLY) for n in names if n not in parameters}
     command.__signature__ = inspect.Signature(list(parameters.values()))  # type: ignore[attr-defined]
     command.__annotations__ = {name: one.annotation for name, one in parameters.items()}
-    return frozenset(names)
 
 
 def defaults_of(command: Command) -> dict[str, Any]:

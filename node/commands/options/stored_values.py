@@ -1,4 +1,4 @@
-"""Turns the values of options into JSON, and checks those that are read back."""
+"""Turns the values of options into JSON."""
 
 from __future__ import annotations
 
@@ -12,16 +12,11 @@ import typer
 from .declarations import declaration
 
 
-def suits(ctx: typer.Context, name: str, value: object) -> bool:
-    """Return whether a stored value, which a person may have edited, has the form of its option."""
-    parameter = next((one for one in ctx.command.params if one.name == name), None)
-    if parameter is None or isinstance(value, list) != parameter.multiple:
-        return False
-    kinds: dict[type, Any] = {bool: bool, int: int, float: int | float}
-    kind = kinds.get(declaration(ctx.command, parameter)[0], str)
-    return all(
-        isinstance(item, kind) and "\0" not in str(item) for item in (value if isinstance(value, list) else [value])
-    )
+def given_values(ctx: typer.Context) -> dict[str, Any]:
+    """Return the options that the command line or a variable has given, by parameter name."""
+    sources = {name: getattr(ctx.get_parameter_source(name), "name", "") for name in ctx.params}
+    given = [name for name, source in sources.items() if source in ("COMMANDLINE", "ENVIRONMENT")]
+    return {name: plain_value(ctx, name) for name in given}
 
 
 def plain_value(ctx: typer.Context, name: str) -> Any:

@@ -16,10 +16,10 @@ import yaml
 from atoll.__main__ import app, run
 from atoll.bootstrap.archive import read_delegation
 from atoll.bootstrap.run_archive import history_folder
-from atoll.node.commands import host_steps
 from atoll.node.hosting import reachability, room
 from atoll.node.hosting.needs import least_run, spare_disk
 from atoll.node.hosting.reachability import public_address
+from atoll.node.hosting.startup import observer_setup
 from atoll.node.hosting.summary import Summary
 from atoll.node.planning.server import ServerPlan, model_files
 from atoll.node.sizing.shape import ModelShape
@@ -168,7 +168,7 @@ def test_a_folder_that_holds_something_else_is_left_alone(host, signed, tmp_path
 
 
 def test_a_manifest_from_elsewhere_needs_no_key(host, signed, tmp_path, monkeypatch):
-    monkeypatch.setattr(host_steps, "available_memory", lambda: 10**9)
+    monkeypatch.setattr(observer_setup, "available_memory", lambda: 10**9)
     monkeypatch.setenv("ATOLL_HTTP", "127.0.0.1:0")
     found = host(*signed, "--data", "text")
     assert list(map(str, parsed("bootstrap", found.server.bootstrap)["data"])) == [str(tmp_path / "text")]

@@ -13,6 +13,7 @@ from huggingface_hub import constants, get_session
 
 from atoll.__main__ import run
 from atoll.node.hosting import publishing
+from atoll.node.hosting.options import ServerOptions
 from atoll.node.models.export import save
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.runtime import daemon
@@ -180,7 +181,7 @@ def test_an_export_that_the_owner_has_pushed_is_not_pruned(hub, observer, tmp_pa
 
 
 def test_a_server_states_the_size_of_the_kept_uploads_and_one_more(hub, observer, capsys):
-    publishing.claim({"publish": NAME, "publish_keep": 2}, observer.manifest)
+    publishing.claim(ServerOptions(publish=NAME, publish_keep=2), observer.manifest)
     assert f"{human_bytes(3 * observer.model(1).params.nbytes)} on the Hub" in capsys.readouterr().err
 
 

@@ -1,0 +1,106 @@
+"""Turns a server that is ready into the processes to start now, or into a service that starts them later."""
+
+from __future__ import annotations
+
+import os
+import time
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from atoll.node.monitor.command_warnings import print_warning
+from atoll.node.organiser.exports.hub_upload import check_upload
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
+from atoll.protocol.sync.file_list import split_paths
+from atoll.protocol.wire.address import Multiaddr, announce_addresses
+
+from .. import notifying, service
+from ..options import BootstrapOptions, OptionGroup, ServerOptions, local_paths
+from ..server import Server
+from ..tuner import Dates
+from .context import Host
+from .observer_setup import observer_options
+from .steps import ReadyHost
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Roles(OptionGroup):
+    """The options of the bootstrap peer that a server sets itself."""
+
+    manifest: Path
+    state: Path
+    notify: list[str]
+    share_data: bool
+    archive: bool = True
+    relay: bool = True
+
+
+def server_for(ready: ReadyHost) -> Server:
+    """Return what :func:`..server.serve` starts."""
+    host = ready.host
+    summary = ready.summary
+    manifest = summary.manifest
+    command_line = host.command_line
+    observing = observer_options(host, manifest, summary.no_observer)
+    # The options that came from variables are among the words, and the others are not meant for these peers.
+    variables = {*command_line.variables("bootstrap"), *command_line.variables("observe")}
+    can_be_tuned = manifest.access.steerable and not manifest.stage_manifests
+    dates = None
+    if host.settings.until is not None:
+        dates = Dates(host.settings.since or time.time(), host.settings.until)
+    return Server(
+        host.folder,
+        bootstrap=_bootstrap_words(host, manifest, summary.public),
+        observer=None if summary.no_observer else command_line.words("observe", observing.by_name()),
+        environment={name: value for name, value in os.environ.items() if name not in variables},
+        local=ready.local,
+        has_tickets=manifest.access.admit == "ticket",
+        key=summary.key,
+        on_advice=command_line.say if can_be_tuned else None,
+        dates=dates,
+        may_tune=host.options.auto_tune is not False,
+    )
+
+
+def _bootstrap_words(host: Host, manifest: Manifest, public: Multiaddr) -> list[str]:
+    options = BootstrapOptions.pick(host.options.by_name())
+    announced = [str(public), *announce_addresses(options.announce or ())]
+    options = replace(options, announce=list(dict.fromkeys(announced)))
+    source = manifest.data.get("source")
+    roles = _Roles(
+        manifest=host.folder.manifest,
+        state=host.folder.path,
+        notify=notifying.stored_values(host.folder),
+        share_data=source in LOCAL_SOURCES or (manifest.access.steerable and source != "private"),
+    )
+    paths = local_paths(host.options.data) if source in LOCAL_SOURCES else []
+    return [*host.command_line.words("bootstrap", options.by_name() | roles.by_name()), "--", *paths]
+
+
+def write_service(ready: ReadyHost) -> service.Service:
+    """Remember the options, and write the files of the service that was asked for."""
+    host = ready.host
+    options = host.options
+    manifest = ready.summary.manifest
+    if options.publish is not None:
+        check_upload(options.publish, "--publish")
+    host.remember()
+    if host.given.call.service == "systemd":
+        return service.write_unit(host.folder, manifest.run_id.hex())
+
+    mounts = _mounts(options, manifest)
+    written = service.write_compose(host.folder, manifest.run_id.hex(), mounts, needs_login=options.publish is not None)
+    if options.on_checkpoint:
+        print_warning(f"the image lacks the program of --on-checkpoint; add it in {host.folder.path}/image/Dockerfile")
+    return written
+
+
+def _mounts(options: ServerOptions, manifest: Manifest) -> dict[Path, bool]:
+    """Return the paths that a container needs besides the state folder, and whether it writes to each."""
+    data = []
+    if manifest.data.get("source") in LOCAL_SOURCES:
+        named = [path for key in ("path", "val_path") for path in split_paths(str(manifest.data.get(key, "")))]
+        data = local_paths(options.data) or named
+    inputs = [Path(path) for path in (*data, options.delegation) if path and os.path.exists(path)]
+    outputs = [Path(path).parent for path in (options.address_file, options.tensorboard) if path is not None]
+    return dict.fromkeys(inputs, False) | dict.fromkeys(outputs, True)

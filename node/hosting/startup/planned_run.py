@@ -1,0 +1,142 @@
+"""Plans and signs a new run in a server's folder, as ``atoll plan -o`` and ``atoll manifest sign`` would."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from atoll.node.organiser.drafts.new_draft import Draft
+from atoll.node.organiser.drafts.signing import sign_draft
+from atoll.node.organiser.drafts.summaries import Notes
+from atoll.node.organiser.drafts.unused_settings import warn
+from atoll.node.planning import given_settings
+from atoll.node.planning.models import planned_shape, resolved
+from atoll.node.planning.planner import Plan, PlanOptions, plan_for_host, write_plan
+from atoll.node.planning.recommendation import recommend
+from atoll.protocol.base.errors import UsageError
+from atoll.protocol.libp2p.streams.rate_options import read_caps
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.versions import NEWEST_PROTOCOL
+
+from .. import auto_tuning, needs
+from ..options import RunOptions
+from .context import Host
+
+
+def plan_and_sign(host: Host) -> bool:
+    """Print the plan and sign its manifest. Return False, without a manifest, if the model does not fit the nodes."""
+    with host.command_line.showing_progress():
+        options = _complete_options(host)
+        _check_least_room(host, options)  # Planning reads the data, which can take long.
+        plan = plan_for_host(options)
+        _keep_plan(host, options, plan)
+        _tell(host, Notes(plan.lines(host.room.server_plan(plan.server.run)), plan.warnings))
+        draft = write_plan(plan)
+        if draft is None:
+            return False
+        _tell(host, draft.notes)
+        _sign(host, options, draft)
+    return True
+
+
+def _plan_options(host: Host, run: RunOptions) -> PlanOptions:
+    """Return the options of ``atoll plan`` for a run on this server."""
+    caps = read_caps(host.options.max_upload, host.options.max_download)
+    return replace(
+        PlanOptions.read(replace(run, name=None).by_name()),
+        machines=None if run.machines is None else Path(run.machines),
+        plot=None if run.plot is None else Path(run.plot),
+        relay_rate=host.options.relay_rate,
+        server=replace(caps, is_helper=host.options.helper is not False),
+        output=host.folder.manifest,
+        force=True,
+    )
+
+
+def _complete_options(host: Host) -> PlanOptions:
+    """Return the planner's options, with the model, the name and the tokenizer that the user has left open."""
+    run = host.given.run
+    recommendation = recommend(_plan_options(host, run))
+    if recommendation:
+        run = replace(run, preset=recommendation.preset)
+        _tell(host, Notes(recommendation.lines()))
+
+    given = _plan_options(host, run).given
+    models = [source for source in (given.model.preset, given.model.model, given.model.init_from) if source]
+    if len(models) != 1:
+        raise UsageError("choose the model with one of --model NAME, --preset 150m and --init-from PATH")
+    server = host.folder.peer_id()
+    if given.values.get("access.admit") == "list" and server not in given.values.get("access.peers", ()):
+        raise UsageError(f"access.peers must list this server, which is {server}; or use --admit ticket")
+
+    name = run.name
+    if name is None and "name" not in given.values:
+        name = Path(str(models[0])).name[:64] or "run"
+    if name is not None:
+        run = replace(run, settings=[*(run.settings or ()), f"name={name}"])
+    if given.model.model:  # That loads transformers, and may ask the Hub.
+        host.command_line.say("planning the run, which reads the model's settings and the data")
+    return _plan_options(host, run).with_tokenizer(expects_text=True)
+
+
+def _check_least_room(host: Host, options: PlanOptions) -> None:
+    """Refuse a disk that is too small for even the shortest run of this model."""
+    full = resolved(options.given)
+    shape = planned_shape(full, parameters=None) if full.model.model else given_settings.shape(full, None)
+    stages = full.model.stages or 1
+    host.room.note_model(shape, stages, is_pretrained=full.model.model is not None)
+    host.room.spare_disk(needs.least_run(shape, stages))
+
+
+def _keep_plan(host: Host, options: PlanOptions, plan: Plan) -> None:
+    """Check the disk for the planned run, and store what a restart must know of the plan."""
+    job = plan.found.job
+    size = plan.server.run
+    host.room.note_model(job.shape, size.stages, job.is_pretrained)
+    if plan.found.fits:
+        host.room.fit_archive(size)
+    host.settings.planned = host.given.run
+    if options.deadline is not None:
+        host.settings.until = options.deadline.at
+        host.settings.since = options.deadline.at - options.deadline.seconds
+    host.folder.save(host.settings)  # Without a run id, it marks the manifest as unfinished.
+
+
+def _sign(host: Host, options: PlanOptions, draft: Draft) -> None:
+    file = host.folder.manifest
+    permit = _permit(host, options, draft.manifest)
+    host.command_line.say("signing the run, which downloads the model and reads the data")
+    notes = sign_draft(file, host.key_file, permit).notes
+    # Signing repeats much of what the draft has said, some of it after the file's name.
+    told = {*draft.notes.warnings, *(f"{file}: {warning}" for warning in draft.notes.warnings)}
+    new_lines = [line for line in notes.lines if line not in draft.notes.lines]
+    new_warnings = [warning for warning in notes.warnings if warning not in told]
+    _tell(host, Notes(new_lines, new_warnings))
+
+
+def _permit(host: Host, options: PlanOptions, draft: Manifest) -> Callable[[Manifest], Manifest]:
+    """Return what gives a new run's manifest the permission to be tuned, if it is to have one."""
+    given = options.given.values
+    obstacle = auto_tuning.obstacle_of(draft, given.get("protocol", NEWEST_PROTOCOL))
+    is_wanted = host.options.auto_tune
+    if is_wanted and obstacle:
+        raise auto_tuning.refusal(obstacle)
+    if is_wanted is None:
+        is_wanted = options.deadline is not None
+    if obstacle or not is_wanted:
+        return lambda manifest: manifest
+    return partial(
+        auto_tuning.with_permission,
+        server=host.folder.peer_id(),
+        until=host.settings.until,
+        given=given,
+        has_budget=options.tokens is not None or options.epochs is not None,
+    )
+
+
+def _tell(host: Host, notes: Notes) -> None:
+    for line in notes.lines:
+        host.command_line.say(line)
+    warn(notes.warnings)
