@@ -11,10 +11,11 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import Counter, deque
-from collections.abc import Callable
-from typing import NamedTuple, TypeVar
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple, TypeVar
 
 from atoll.node.models.tensor_specs import longest
+from atoll.node.sizing.passes import SHORTEST
 
 LOOK = 1.0
 """Seconds between two checks of the child."""
@@ -101,6 +102,11 @@ def first_limit(device: str, parameters: int, tokens: int) -> float:
     return FIRST + longest(device, parameters, tokens)
 
 
+def step_spread(model: Mapping[str, Any], data: Mapping[str, Any]) -> float:
+    """Return how many times the tokens of one step another may have, given the tables ``[model]`` and ``[data]``."""
+    return max(model["context"] / SHORTEST, 1.0) if data.get("packing") == "single" else 1.0
+
+
 class Watchdog:
     """Measures how long a child has been silent while it should be training. One watchdog serves all restarts."""
 
@@ -109,6 +115,8 @@ class Watchdog:
         """The seconds since the last heartbeat that count towards the limit."""
         self.more = 0.0
         """Extra seconds for steps and orders, which ranks and stages need to copy their weights."""
+        self.spread = 1.0
+        """See :func:`step_spread`."""
         self._first = FIRST
         self._recent: deque[float] = deque(maxlen=RECENT)
         self._stepped = False
@@ -127,13 +135,18 @@ class Watchdog:
         return max(self._recent, default=0.0)
 
     @property
+    def for_long_examples(self) -> float:
+        """Extra seconds for a step of long examples after only short ones. The limit of a first step covers any."""
+        return min((self.spread - 1) * self.longest, self._first)
+
+    @property
     def limit(self) -> float:
         """Seconds of silence after which the current child counts as hung.
 
         The first step gets more time, and that time doubles after each child that hung before finishing a step, so that
         a slow machine does not make the node give up.
         """
-        limit = SLACK + STEPS * self.longest + self.more
+        limit = SLACK + STEPS * self.longest + self.for_long_examples + self.more
         if self._stepped and self._recent:
             return limit
         return float(max(limit, self._first) * 2 ** min(self._missed["step"], MAX_DOUBLINGS))

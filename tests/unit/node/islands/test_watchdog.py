@@ -269,3 +269,12 @@ def test_every_kind_of_answer_gets_twice_the_time_after_a_miss() -> None:
         assert await ask("blocked", 150, lambda: Share(0.0, False)) == 10
 
     SimNetwork().run(main(), limit=3600)
+
+
+@pytest.mark.parametrize(("packing", "is_hung"), [("single", False), ("best-fit", True)])
+def test_a_long_chat_after_short_ones_is_no_hang(packing, is_hung):
+    child = Child()
+    child.dog.spread = watchdog.step_spread({"context": 1024}, {"packing": packing})
+    child.writes, child.stepping, child.took = 1, 2.0, 2.0
+    assert any(child.look() for _ in range(2 * 1024 // 32)) == is_hung
+    assert any(child.look() for _ in range(int(FIRST)))
