@@ -58,12 +58,14 @@ def _median_batch_seconds(needs: list[Needs], counts: list[float]) -> float:
 
 def _with_step_time(kind: Needs, seconds: float, batch: int) -> Needs:
     """Return ``kind`` with the batch at which its step takes ``seconds``, but with at least one sequence."""
-    batch_seconds = kind.step_seconds - kind.update_seconds
+    batch_seconds = kind.step_seconds - kind.update_seconds - kind.spare_seconds
     size = max((seconds - kind.update_seconds) / batch_seconds, 1 / batch)
-    step_seconds = kind.update_seconds + size * batch_seconds
+    spare_seconds = max(kind.launch_seconds - size * batch_seconds, 0.0)
+    step_seconds = kind.update_seconds + size * batch_seconds + spare_seconds
     return replace(
         kind,
         size=size,
+        spare_seconds=spare_seconds,
         step_seconds=step_seconds,
         compute_seconds=kind.compute_seconds * step_seconds / kind.step_seconds,
         link_seconds=kind.link_seconds * size,

@@ -56,7 +56,7 @@ class Job:
     counts_tokens: bool = False
     """Whether a run with a divided batch gets ``budget.by = "tokens"``, so that its rounds may grow longer."""
     is_mfu_fixed: bool = False
-    """Whether ``mfu`` holds as given. Otherwise a card's memory bandwidth can lower it."""
+    """Whether ``mfu`` holds as given. Otherwise a card's memory bandwidth or its host can lower it."""
 
     @property
     def nodes(self) -> int:

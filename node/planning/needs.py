@@ -11,7 +11,9 @@ from atoll.node.organiser.drafts.stage_drafts import IN_FLIGHT_PER_STAGE
 from atoll.node.sizing import host
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit
 from atoll.node.sizing.device import DEVICE_CODECS, Fit
+from atoll.node.sizing.passes import most_sequences
 from atoll.node.sizing.shape import ModelShape
+from atoll.node.sizing.step_time import computed_tokens, launch_seconds
 from atoll.protocol.rules.manifest import rounds_in_flight
 
 from .job import Job, Settings
@@ -64,6 +66,10 @@ class Needs:
     """Its batch as a multiple of the planned one."""
     arrived: float = 1.0
     """The share of its work that arrives, in a run whose batch and rounds count only that."""
+    launch_seconds: float = 0.0
+    """The time in which the host launches one pass of a whole model, however small."""
+    spare_seconds: float = 0.0
+    """The part of a step in which the device waits for that, and which a larger batch would fill."""
 
     @property
     def fits(self) -> bool:
@@ -134,7 +140,9 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
     updates = [0.0]
     if job.optimizer == "muon" and not shape.frozen and not job.step_time:
         updates = [MUON_OPERATIONS * shape.width * stage.trained / _speed(job, peer, device) for stage in stages]
-    compute = settings.batch * statistics.fmean(passes) + statistics.fmean(updates)
+    in_passes = settings.batch * statistics.fmean(passes)
+    launching = _launch_seconds(job, shape, peer, device) if settings.stages == 1 else 0.0
+    compute = max(in_passes, launching) + statistics.fmean(updates)
     needs = Needs(
         machine,
         device,
@@ -145,6 +153,8 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
         compute_seconds=compute,
         repeated=settings.batch * statistics.fmean(repeats) / compute,
         update_seconds=max(updates),
+        launch_seconds=launching,
+        spare_seconds=max(launching - in_passes, 0.0),
     )
     if settings.stages == 1:
         return needs
@@ -164,10 +174,39 @@ def stage_seconds(job: Job, settings: Settings, machine: Machine) -> list[float]
         return [job.step_time / machine.speed / settings.batch] * settings.stages
     peer = as_nodes(machine, settings.stages)
     seconds = {
-        stage: _passes(stage, fit) * _forward_operations(job.shape, stage) / _pass_speed(job, stage, peer, fit)
+        stage: _sequence_seconds(job, settings, stage, peer, fit)
         for stage, fit in _device_fits(job, settings, peer).items()
     }
     return [seconds[stage] for stage in stages_of(job.shape, settings.stages)]
+
+
+def busy_batch(job: Job, batch: int, limit: int) -> int:
+    """Return ``batch``, raised towards ``limit`` while every GPU waits for its host, so that no step gets longer."""
+    for larger in range(batch + 1, limit + 1):
+        settings = Settings(larger, inner_steps=1)
+        if not all(needs_of(job, settings, machine).spare_seconds for machine in job.machines):
+            return larger - 1
+    return max(batch, limit)
+
+
+def _sequence_seconds(job: Job, settings: Settings, stage: ModelShape, peer: Machine, device: Fit) -> float:
+    """Return what a sequence adds to a step. The host launches kernels while the device runs, so the slower counts."""
+    computing = _passes(stage, device) * _forward_operations(job.shape, stage) / _pass_speed(job, stage, peer, device)
+    launching = _launch_seconds(job, stage, peer, device)
+    if settings.stages > 1:
+        return max(computing, launching)
+    at_once = peer.gpus * most_sequences(computed_tokens(stage), device.settings.micro_batch, stage.context)
+    passes = math.ceil(settings.batch / at_once)
+    if passes == 1:  # The host's time does not grow with the batch.
+        return computing
+    return max(computing, passes * launching / settings.batch)
+
+
+def _launch_seconds(job: Job, stage: ModelShape, peer: Machine, device: Fit) -> float:
+    """Return the host's time for a pass. A speed that the user gives includes it, and so does that of a CPU."""
+    if job.step_time or job.is_mfu_fixed or peer.gpu.name == "cpu":
+        return 0.0
+    return launch_seconds(stage, device.settings)
 
 
 def reachable_mfu(job: Job, gpu: Gpu, stage: ModelShape | None = None) -> float:
@@ -179,8 +218,8 @@ def reachable_mfu(job: Job, gpu: Gpu, stage: ModelShape | None = None) -> float:
     if job.is_mfu_fixed:
         return job.mfu
     stage = stage or job.shape
-    traffic = BLOCK_TRAFFIC * stage.layers * stage.width + LOGIT_TRAFFIC * stage.vocab
-    waiting = traffic * stage.context / gpu.bandwidth
+    traffic = BLOCK_TRAFFIC * stage.layers * stage.width * computed_tokens(stage) + LOGIT_TRAFFIC * _logits(stage)
+    waiting = traffic / gpu.bandwidth
     computing = 3 * _forward_operations(job.shape, stage) / (gpu.tflops * 1e12)
     return min(job.mfu, REACHED * computing / (computing + waiting))
 
@@ -208,7 +247,13 @@ def _passes(shape: ModelShape, device: Fit) -> int:
 
 def _forward_operations(whole: ModelShape, stage: ModelShape) -> float:
     """Return the floating-point operations of one sequence's forward pass through a stage or the whole model."""
-    weights = stage.total - stage.embeddings + stage.vocab * stage.width  # The input embedding is only looked up.
+    weights = stage.total - stage.embeddings  # The input embedding is only looked up, and the head counts below.
     if whole.experts:  # A token meets only its own experts, whose widths add up to ``ffn``.
         weights -= stage.layers * max(whole.experts // whole.layers - 3 * whole.width * whole.ffn, 0)
-    return (2 * weights + 2 * stage.layers * stage.width * stage.context) * stage.context
+    tokens = computed_tokens(stage)
+    return (2 * weights + 2 * stage.layers * stage.width * tokens) * tokens + 2 * stage.width * _logits(stage)
+
+
+def _logits(stage: ModelShape) -> float:
+    """Return the mean number of logits of a sequence."""
+    return stage.vocab * stage.context * stage.fill * stage.scored

@@ -71,6 +71,10 @@ class ModelShape:
     """Whether the activation function is made of several operations that each keep a tensor, as in GPT-2."""
     has_capped_logits: bool = False
     """Whether the logits pass through a tanh, whose output is kept."""
+    fill: float = 1.0
+    """The mean share of a sequence that is not padding. It saves time, but the memory must suffice for a full one."""
+    scored: float = 1.0
+    """The share of those tokens that are trained, and so get logits."""
 
     @property
     def total(self) -> int:
