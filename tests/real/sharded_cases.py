@@ -28,6 +28,7 @@ from atoll.node.training.fallbacks import Fallbacks
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
 from atoll.node.training.sharded_learner import ShardedLearner
+from tests.support.chats import ChatSamples
 from tests.support.packed import PackedSamples
 
 STEPS = 4
@@ -88,6 +89,8 @@ def exercise(learner, host):
 def run_case(ranks, case):
     model, inner = read_model_table(case["model"]), InnerConfig.from_table({"warmup": 0.0} | case["inner"])
     samples, originals, notices = Samples(model.context, case.get("masked"), case.get("packed")), [], []
+    if "chats" in case:
+        samples = ChatSamples(case["chats"], model.context)
     precision = getattr(torch, case.get("precision", "float32"))
     build = sharding.ShardedNetwork.__init__
 

@@ -22,6 +22,10 @@ ODD = MODEL | {"ffn": 51, "kv_heads": 1, "layers": 2, "tied": True}
 CASES = {
     "muon": {"model": ODD, "inner": {"batch": 6, "weight_decay": 0.1, "grad_clip": 0.05}, "micro_batch": 2},
     "masked": {"model": ODD, "inner": {"batch": 3, "optimizer": "adamw"}, "masked": True, "checkpointing": True},
+    "short chats": {  # By its own lengths, one rank would often make a pass more than the other.
+        "model": ODD | {"context": 512}, "inner": {"batch": 7}, "micro_batch": 1,
+        "chats": [[9], [400], [20, 30], [70], [12], [40], [5], [33], [8]],
+    },
     "one sequence": {"model": MODEL, "inner": {"batch": 1}, "compile": True},
     "8 bits": {"model": ODD, "inner": {"batch": 2}, "bits": 8, "tolerance": 0.1},
     "float16": {"model": MODEL, "inner": {"batch": 2}, "precision": "float16", "tolerance": 0.1},
