@@ -47,7 +47,7 @@ class Corpus:
     files: str
     """The hex digest of the file list."""
     held_out: tuple[str, ...]
-    """The names of the validation files. It is empty if the end of the text was held out instead."""
+    """The names of the validation files. It is empty if a share of the text was held out instead."""
 
 
 def pin(config: DataConfig) -> DataConfig:
@@ -147,7 +147,7 @@ def _variants(files: list[File]) -> Iterator[list[File]]:
 
 
 def _split(files: list[File], config: DataConfig) -> tuple[NDArray[np.uint8], NDArray[np.uint8], tuple[str, ...]]:
-    train, validation, names = split(files)
+    train, validation, names = split(files, is_spread=config.is_spread)
     if not len(train) or not len(validation):
         raise DataError(f"the {config.source} data has too little text: {sum(len(f.data) for f in files)} bytes")
     return train, validation, names

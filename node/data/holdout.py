@@ -13,10 +13,12 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
+from .spreading.validation import Split
+
 HELD_OUT = 56
 SMALLEST, LARGEST = 1 << 10, 6 << 10
 TAIL = 1 << 18
-"""The most bytes that are held out from the end of a text with too few files."""
+"""The most bytes that are held out from a text with too few files."""
 
 
 @dataclass(frozen=True)
@@ -26,11 +28,14 @@ class File:
     data: bytes
 
 
-def split(files: list[File]) -> tuple[NDArray[np.uint8], NDArray[np.uint8], tuple[str, ...]]:
+def split(
+    files: list[File], *, is_spread: bool = False
+) -> tuple[NDArray[np.uint8], NDArray[np.uint8], tuple[str, ...]]:
     """Return the training bytes, the validation bytes, and the names of the validation files.
 
     If fewer than twice ``HELD_OUT`` files have a suitable size, or the chosen files are more than a twentieth of the
     text, the last twentieth of the joined bytes (at most ``TAIL``) is held out instead, and no names are returned.
+    With ``is_spread``, that twentieth consists of excerpts from the whole text.
     """
     files = sorted(files, key=lambda f: f.name)
     eligible = [f for f in files if SMALLEST <= len(f.data) <= LARGEST]
@@ -42,7 +47,14 @@ def split(files: list[File]) -> tuple[NDArray[np.uint8], NDArray[np.uint8], tupl
             return train, _join([f for f in files if f.name in held_out]), tuple(sorted(held_out))
     joined = _join(files)
     cut = len(joined) - min(len(joined) // 20, TAIL)
-    return joined[:cut], joined[cut:], ()
+    if not is_spread or not cut:
+        return joined[:cut], joined[cut:], ()
+    sides = Split.evenly(len(joined), len(joined) - cut)
+    return _gather(joined, sides.train), _gather(joined, sides.held_out), ()
+
+
+def _gather(text: NDArray[np.uint8], stretches: list[range]) -> NDArray[np.uint8]:
+    return np.concatenate([text[stretch.start : stretch.stop] for stretch in stretches])
 
 
 def _join(files: list[File]) -> NDArray[np.uint8]:

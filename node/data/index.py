@@ -69,6 +69,8 @@ class Index(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     """The digests of the rows that are held out, and of which no copy is trained (:mod:`.formats.copies`)."""
     held_out_below: dict[int, str] = {}
     """For each source that signing has not read, by its number, the digest below which its rows are held out."""
+    bos: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)] | None = None
+    """The token with which every sequence of plain text starts."""
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)
@@ -80,6 +82,11 @@ class Index(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         """Return the pieces of each shard."""
         pieces = members_of(self.files)
         return [list(itertools.islice(pieces, shard.pieces)) for shard in self.shards]
+
+    def sizes(self) -> list[int]:
+        """Return the bytes of each shard."""
+        sizes = (piece.size for file in self.files for piece in file.pieces)
+        return [sum(itertools.islice(sizes, shard.pieces)) for shard in self.shards]
 
     @classmethod
     def decode(cls, content: bytes) -> Index:

@@ -19,7 +19,7 @@ from . import load
 from .cache import ShardCache, disk_errors
 from .index import Index
 from .pinning import open_index, recipe_of
-from .samples import ArraySamples, Samples
+from .samples import ArraySamples, Samples, bos_of
 from .shards import ShardSamples, ShardTokenizer, schedule_of
 from .tokens.packing import Encoder
 from .tokens.tokenizer import Tokenizer, load_tokenizer
@@ -48,7 +48,7 @@ def open_samples(data: DataConfig, model: ModelSpec, cache: Path | None = None, 
     train, held_out = (_tokenized(text, tokenizer, start) for text in (corpus.train, corpus.validation))
     if len(train) <= context:
         raise DataError(f"the training text has {len(train)} tokens, fewer than one sequence of {context + 1}")
-    return ArraySamples(train, held_out, context, seed)
+    return ArraySamples(train, held_out, context, seed, bos_of(data, tokenizer))
 
 
 def _open_shards(data: DataConfig, model: ModelSpec, folder: Path | None, is_fed: bool) -> ShardSamples:

@@ -160,7 +160,9 @@ class Mixture:
         self.context = context
         self.names = index.sources
         self.weights = parse_weights(config.weights or "1")
-        self.sources = [Schedule(index, context, seed, val_tokens, number) for number in range(len(index.sources))]
+        self.sources = [
+            Schedule(index, context, seed, val_tokens, number, config.mix_bytes) for number in range(len(index.sources))
+        ]
         if sum(source.units > 0 for source in self.sources) != len(self.weights):
             raise DataError('data.weights does not suit the data; write files = "auto" in [data], and sign again')
         self._shards = index.shards
@@ -236,6 +238,15 @@ class Mixture:
             source_units.setdefault(source, []).append(source_unit)
         for source in rows:
             yield self.sources[source], rows[source], np.array(source_units[source], np.int64)
+
+    def open_shards(self, unit: int) -> set[int]:
+        """Like :meth:`Schedule.open_shards`, for the next unit of every source."""
+        ranks = counts(self.weights, unit)
+        shards: set[int] = set()
+        for source in self._active:
+            source_unit, _ = self._positions[source].spans(ranks[source], 1)[0]
+            shards |= self.sources[source].open_shards(source_unit)
+        return shards
 
     def needs(self, spans: Iterable[Span]) -> Iterator[tuple[int, list[Part]]]:
         """Like :meth:`Schedule.needs`. Each run has the next parts of every source, so that a cache keeps them all."""

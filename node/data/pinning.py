@@ -13,6 +13,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from blake3 import blake3
 
 from atoll.node.models.config import AnyModelConfig, DataConfig
@@ -29,7 +30,8 @@ from .formats.documents import Reader, find_columns, format_of
 from .formats.streams import Source, compression_of
 from .index import Index
 from .mixture import Mixture
-from .schedule import MIXED
+from .samples import bos_of
+from .schedule import FEW_PARTS as FEW_PARTS
 from .selection import local_candidates, select
 from .shards import schedule_of
 from .sources import has_sources, survey_sources
@@ -38,8 +40,6 @@ from .tokens.tokenizer import Tokenizer
 
 SMALL_TEXT = 32 << 20
 """Bytes up to which plain text is held in memory, so that nodes of every release can train on it."""
-FEW_PARTS = 4 * MIXED
-"""Up to this many parts, every node downloads all of the data, and leases are adjacent."""
 SEARCHED = 1 << 23
 """The characters at the start of a file in which repeated rows are looked for, unless all data is being read."""
 PRIVATE = hashlib.sha256(b"private").hexdigest()
@@ -162,6 +162,8 @@ def survey_of(config: DataConfig, tokenizer: Tokenizer | None, context: int | No
     else:
         survey = survey_local(config, tokenizer, on_progress)
     survey.warnings[:0] = survey.selection.warnings
+    if tokenizer is not None:
+        survey.index = msgspec.structs.replace(survey.index, bos=bos_of(config, tokenizer))
     if config.has_fourth_reader and tokenizer is not None:
         hold_out_rows(survey, config, tokenizer, context)
     if config.examples and tokenizer is not None and context is not None:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple, Protocol, Self
+from typing import NamedTuple, Protocol, Self, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
+from atoll.node.models.data_config import DataConfig
+
+from .tokens.tokenizer import Tokenizer
 from .units import Units
 
 PADDING = -1
 """The position of a token that belongs to no example."""
+
+Token = TypeVar("Token", bound=np.integer)
 
 
 class _Pair(NamedTuple):
@@ -62,6 +67,24 @@ class Samples(Protocol):
         """Return the held-out sequences, which are the same on every call and are never returned by :meth:`batch`."""
 
 
+def bos_of(config: DataConfig, tokenizer: Tokenizer) -> int | None:
+    """Return the token with which a run starts every sequence of plain text, if it has one."""
+    return tokenizer.start[0] if config.is_spread and tokenizer.start else None
+
+
+def with_bos(windows: NDArray[Token], bos: int | None) -> NDArray[Token]:
+    """Return windows of plain text, along the last axis, with ``bos`` as their first token.
+
+    Some models, such as Gemma, predict badly without it. It replaces a token that the previous window predicts, so
+    every token is still predicted once. If a document begins at the second token, the window starts with two.
+    """
+    if bos is None:
+        return windows
+    started = windows.copy()
+    started[..., :1] = bos
+    return started
+
+
 class ArraySamples:
     """Samples from token arrays that are held in memory.
 
@@ -70,14 +93,18 @@ class ArraySamples:
         held_out: The validation tokens.
         context: The number of predicted tokens in a sequence.
         seed: The seed of the order in which sample units visit ``train``.
+        bos: The first token of every sequence.
     """
 
-    def __init__(self, train: NDArray[np.integer], held_out: NDArray[np.integer], context: int, seed: int) -> None:
+    def __init__(
+        self, train: NDArray[np.integer], held_out: NDArray[np.integer], context: int, seed: int, bos: int | None = None
+    ) -> None:
         self.train, self.held_out, self.context = train, held_out, context
         self.units = Units(len(train), context, seed)
+        self._bos = bos
 
     def batch(self, units: NDArray[np.int64]) -> Batch:
-        return Batch(self.units.batch(self.train, units))
+        return Batch(with_bos(self.units.batch(self.train, units), self._bos))
 
     def validation(self) -> list[Batch]:
         """Cut the held-out tokens into windows so that every token but the first is predicted exactly once."""
@@ -85,4 +112,4 @@ class ArraySamples:
         count = max(len(text) - 1, 0) // context
         windows = text[np.arange(count)[:, None] * context + np.arange(context + 1)]
         rest = text[count * context :][None]
-        return [Batch(tokens) for tokens in (windows, rest) if len(tokens) and tokens.shape[1] > 1]
+        return [Batch(with_bos(tokens, self._bos)) for tokens in (windows, rest) if len(tokens) and tokens.shape[1] > 1]

@@ -2,8 +2,9 @@
 
 Each part has a fixed number of slots, which the index gives or which follows from its token count, and an epoch visits
 every slot once.
-The shards are shuffled for each epoch. Their parts are then taken :data:`MIXED` at a time, and the slots of such a
-group are shuffled together. All nodes compute the same mapping from the index, the context and the seed.
+Each epoch puts the parts in an order and cuts that into small groups, whose slots are shuffled together. The order is
+that of :mod:`.spreading.interleaving`, or in older runs one shuffled shard after another. All nodes compute the same
+mapping from the index, the context and the seed. docs/spec/samples.md specifies it.
 """
 
 from __future__ import annotations
@@ -15,14 +16,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .index import Index
+from .spreading.interleaving import Circle, Interleaving
+from .spreading.validation import choose_parts
 from .units import permute
 
 MANY_EPOCHS = 4
 """Up to this many epochs, repeated data is almost as good as new data (arXiv:2305.16264)."""
+GROUP = 8
+"""The most parts whose sequences are shuffled together. A node's first step waits for them."""
+FEW_PARTS = 16
+"""Up to this many parts, every node downloads all of the data, and leases are adjacent."""
 MIXED = 4
-"""Parts whose sequences are shuffled together."""
+"""Like :data:`GROUP`, in a run without ``data.sampling``."""
 VALIDATION_PARTS = 4
-"""The most parts that the validation set is taken from."""
+"""The most parts that the validation set of such a run is taken from."""
 HELD_OUT_SHARE = 20
 """Without validation files, at most one in this many tokens of a part is held out."""
 
@@ -39,6 +46,7 @@ class _Epoch(NamedTuple):
     """The parts in the order of this epoch."""
     bounds: NDArray[np.int64]
     """The first slot of each part in that order, followed by the number of slots."""
+    circle: Circle | None
 
 
 class Schedule:
@@ -49,16 +57,22 @@ class Schedule:
         context: The number of predicted tokens in a sequence.
         seed: The seed of the order.
         val_tokens: The most tokens in the validation set.
+        mix_bytes: The most bytes of files that are mixed at once, or None for the order of older runs.
 
     Attributes:
         slots: The number of sample units that each part gives in an epoch, by its position in the index.
         units: The number of sample units in an epoch.
         validation: The parts that the validation set is taken from.
+        group_size: The most parts whose sequences are shuffled together.
+        bos: The first token of every sequence of plain text, if there is one.
     """
 
-    def __init__(self, index: Index, context: int, seed: int, val_tokens: int, source: int = 0) -> None:
+    def __init__(
+        self, index: Index, context: int, seed: int, val_tokens: int, source: int = 0, mix_bytes: int | None = None
+    ) -> None:
         self.context = context
         self.seed = seed
+        self.bos = index.bos
         self.names = [""]
         shards = [shard for shard in index.shards if shard.source == source]
         self._offset = sum(shard.source < source for shard in index.shards)
@@ -70,9 +84,13 @@ class Schedule:
         is_validation = np.array([shard.is_validation for shard in shards])[self._shard]
         self.has_validation_files = bool(is_validation.any())
         pool = np.flatnonzero((is_validation == self.has_validation_files) & (tokens > 0))
-        if counts[self._shard[pool]].max(initial=1) > 1:  # An observer should not have to download several large files.
-            pool = pool[self._shard[pool] == self._shard[pool[np.argmax(tokens[pool])]]]
-        chosen = np.unique(pool[np.arange(VALIDATION_PARTS) * len(pool) // VALIDATION_PARTS]) if len(pool) else pool
+        self.interleaving: Interleaving | None = None
+        if mix_bytes is None:
+            chosen = self._validation_from_few_files(pool, counts, tokens)
+        else:
+            sizes = np.maximum(index.sizes()[self._offset : self._offset + len(shards)], 1)
+            chosen = pool[choose_parts(self._shard[pool], sizes, mix_bytes)]
+            self.interleaving = Interleaving(np.where(is_validation[self._first], 0, sizes), counts, mix_bytes)
         self.validation = [self.part(int(position)) for position in chosen]
         self.quota = max(val_tokens // max(len(chosen), 1), 2)
         if not self.has_validation_files:
@@ -84,6 +102,25 @@ class Schedule:
         self.units = int(self.slots.sum())
         self._used = np.flatnonzero(self.slots)
         self._epochs: dict[int, _Epoch] = {}
+        self._groups = self._cut_groups()
+        self.group_size = int(np.diff(self._groups).max(initial=1))
+
+    def _validation_from_few_files(
+        self, pool: NDArray[np.int64], counts: NDArray[np.int64], tokens: NDArray[np.int64]
+    ) -> NDArray[np.int64]:
+        """Return the validation parts of an older run, which takes them from one file if any has several parts."""
+        if counts[self._shard[pool]].max(initial=1) > 1:
+            pool = pool[self._shard[pool] == self._shard[pool[np.argmax(tokens[pool])]]]
+        return np.unique(pool[np.arange(VALIDATION_PARTS) * len(pool) // VALIDATION_PARTS]) if len(pool) else pool
+
+    def _cut_groups(self) -> NDArray[np.int64]:
+        """Return where each group starts in the order of an epoch, followed by the number of parts."""
+        parts = len(self._used)
+        if self.interleaving is None:
+            return np.append(np.arange(0, parts, MIXED), parts)
+        # With adjacent leases, all nodes are in the same group, so it must have all of the data.
+        count = 1 if parts <= FEW_PARTS else -(-parts // GROUP)
+        return np.arange(count + 1) * parts // count
 
     @property
     def sources(self) -> list[Schedule]:
@@ -103,7 +140,10 @@ class Schedule:
         return int(self.slots[self._first[part.shard - self._offset] + part.number])
 
     def held_out(self, part: Part, tokens: int) -> range:
-        """Return the positions of the validation tokens in a part that has ``tokens`` tokens."""
+        """Return the positions of the validation tokens in a part that has ``tokens`` tokens.
+
+        With an interleaving, only their number counts, because they are excerpts from the whole part.
+        """
         if part not in self.validation:
             return range(tokens, tokens)
         if self.has_validation_files:
@@ -112,12 +152,12 @@ class Schedule:
 
     def locate(self, units: NDArray[np.int64]) -> Iterator[tuple[int, int, int, int]]:
         """Yield the row in ``units``, the epoch, the position of the part and the slot in that part for each unit."""
-        rows: dict[tuple[int, int], list[int]] = {}
+        rows: dict[tuple[int, int, int], list[int]] = {}
         for row, unit in enumerate(units.tolist()):
             rows.setdefault(self._group_of(unit), []).append(row)
-        for (epoch, first), chosen in rows.items():
-            order, bounds = self._epoch(epoch)
-            start, stop = int(bounds[first]), int(bounds[min(first + MIXED, len(order))])
+        for (epoch, first, end), chosen in rows.items():
+            order, bounds, _ = self._epoch(epoch)
+            start, stop = int(bounds[first]), int(bounds[end])
             key = (self.seed + first + 1) % 2**64
             mixed = start + permute(units[chosen] % self.units - start, stop - start, key, epoch)
             for row, slot, at in zip(chosen, mixed, np.searchsorted(bounds, mixed, "right") - 1, strict=True):
@@ -126,26 +166,45 @@ class Schedule:
     def needs(self, spans: Iterable[tuple[int, int]]) -> Iterator[tuple[int, list[Part]]]:
         """Split spans of (first unit, count) into runs of units, and yield the length and the parts of each run."""
         for start, count in spans:
-            if len(self._used) <= MIXED:
+            if len(self._used) <= self.group_size:
                 yield count, [self.part(int(position)) for position in self._used]
                 continue
             while count:
-                epoch, first = self._group_of(start)
-                order, bounds = self._epoch(epoch)
-                taken = min(count, int(bounds[min(first + MIXED, len(order))]) - start % self.units)
-                yield taken, [self.part(int(position)) for position in order[first : first + MIXED]]
+                epoch, first, end = self._group_of(start)
+                order, bounds, _ = self._epoch(epoch)
+                taken = min(count, int(bounds[end]) - start % self.units)
+                yield taken, [self.part(int(position)) for position in order[first:end]]
                 start, count = start + taken, count - taken
 
-    def _group_of(self, unit: int) -> tuple[int, int]:
+    def open_shards(self, unit: int) -> set[int]:
+        """Return the shards that take turns around a unit. A node that deleted one would soon download it again."""
+        epoch, first, _ = self._group_of(unit)
+        order, _, circle = self._epoch(epoch)
+        if self.interleaving is None or circle is None:
+            return set()
+        return set((self._offset + self.interleaving.open_shards(circle, int(order[first]))).tolist())
+
+    def _group_of(self, unit: int) -> tuple[int, int, int]:
+        """Return the epoch of a unit, and where its group starts and ends in the order of that epoch."""
         epoch, within = divmod(unit, self.units)
-        return epoch, (int(self._epoch(epoch).bounds.searchsorted(within, "right")) - 1) // MIXED * MIXED
+        rank = self._epoch(epoch).bounds.searchsorted(within, "right") - 1
+        following = self._groups.searchsorted(rank, "right")
+        return epoch, int(self._groups[following - 1]), int(self._groups[following])
 
     def _epoch(self, epoch: int) -> _Epoch:
         if epoch not in self._epochs:
             if len(self._epochs) >= 4:
                 del self._epochs[next(iter(self._epochs))]
-            shards, parts = len(self._first), len(self._shard)
-            shard_rank = permute(np.arange(shards), shards, self.seed, epoch)[self._shard[self._used]]
-            order = self._used[np.lexsort((permute(self._used, parts, self.seed, epoch), shard_rank))]
-            self._epochs[epoch] = _Epoch(order, np.concatenate([[0], np.cumsum(self.slots[order])]))
+            if self.interleaving is None:
+                circle = None
+                order = self._shard_by_shard(epoch)
+            else:
+                circle = self.interleaving.circle(self.seed, epoch)
+                order = self._used[circle.parts[self._used].argsort(kind="stable")]
+            self._epochs[epoch] = _Epoch(order, np.concatenate([[0], np.cumsum(self.slots[order])]), circle)
         return self._epochs[epoch]
+
+    def _shard_by_shard(self, epoch: int) -> NDArray[np.int64]:
+        shards, parts = len(self._first), len(self._shard)
+        shard_rank = permute(np.arange(shards), shards, self.seed, epoch)[self._shard[self._used]]
+        return self._used[np.lexsort((permute(self._used, parts, self.seed, epoch), shard_rank))]

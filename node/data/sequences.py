@@ -17,13 +17,15 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from .samples import PADDING, Batch
+from .samples import PADDING, Batch, with_bos
 from .tokens.packing import NO_LOSS, Packed
 from .units import permute
 
 MAGIC = 0xFFFFFFFF
 """The last number of a token file that has a table. No token has this value."""
 HELD_OUT_MAGIC = 0xFFFFFFFE
+NEEDS_BOS = 1 << 31
+"""The bit that marks the length of a window of plain text. Windows overlap, so they get BOS when they are read."""
 
 
 class Tally(msgspec.Struct, omit_defaults=True):
@@ -83,6 +85,7 @@ class Layout(NamedTuple):
         is_validation: Whether the part comes from validation files, so that nothing of it is trained on.
         slots: Examples are spread over at least so many sequences, so that no sample unit is empty.
         quota: The most tokens that are kept of the rows that the index holds out.
+        has_bos: Whether windows of plain text start with BOS.
     """
 
     context: int
@@ -92,6 +95,7 @@ class Layout(NamedTuple):
     is_validation: bool = False
     slots: int = 0
     quota: int = 0
+    has_bos: bool = False
 
     def fit(self, tokens: Packed) -> Packed | None:
         """Return the tokens of an example that go into a sequence, or None if it is dropped."""
@@ -103,6 +107,7 @@ class _Span(NamedTuple):
     start: int
     length: int
     trained: int
+    mark: int = 0
 
 
 class _Trailer(NamedTuple):
@@ -150,7 +155,7 @@ def token_file(
     def cut_text(first: int, stop: int) -> None:
         for start in range(first, stop - 1, layout.context):
             length = min(layout.context + 1, stop - start)
-            spans.append(_Span(start, length, length - 1))
+            spans.append(_Span(start, length, length - 1, NEEDS_BOS if layout.has_bos else 0))
 
     def add(tokens: Packed, is_example: bool) -> Iterator[bytes]:
         nonlocal text_start, end
@@ -194,7 +199,9 @@ def token_file(
     rows, scored = _spread(_sequences(train, layout), layout.slots), _sequences(held_out, layout)
     tally.sequences, tally.held_out = len(rows), sum(span.length for span in held_out)
     tally.tokens, tally.trained = sum(span.length for span in train), sum(span.trained for span in train)
-    yield np.array([span[:2] for row in rows + scored for span in row], np.uint32).tobytes()
+    yield np.array(
+        [(span.start, span.length | span.mark) for row in rows + scored for span in row], np.uint32
+    ).tobytes()
     yield np.cumsum([0, *map(len, rows + scored)]).astype(np.uint32).tobytes()
     yield np.array(_Trailer(len(train) + len(held_out), len(rows), len(scored)), np.uint32).tobytes()
 
@@ -256,11 +263,15 @@ class Sequences:
         """Return the sequences of a token file, or None if it is a plain stream."""
         return cls(read, length) if length and read(range(length - 1, length))[0] == MAGIC else None
 
-    def examples(self, sequence: int) -> list[Packed]:
-        """Return the examples in a sequence."""
+    def examples(self, sequence: int, bos: int | None = None) -> list[Packed]:
+        """Return the examples in a sequence. ``bos`` starts those that are windows of plain text."""
         first, stop = self._read(range(self._bounds + sequence, self._bounds + sequence + 2)).tolist()
         spans = self._read(range(self._spans + 2 * first, self._spans + 2 * stop)).reshape(-1, 2).tolist()
-        return [self._read(range(start, start + length)) for start, length in spans]
+        examples = []
+        for start, length in spans:
+            tokens = self._read(range(start, start + length % NEEDS_BOS))
+            examples.append(with_bos(tokens, bos) if length & NEEDS_BOS else tokens)
+        return examples
 
 
 def batch_of(rows: Sequence[Sequence[Packed]], width: int, *, has_examples: bool) -> Batch:

@@ -27,9 +27,10 @@ from .formats.report import Report
 from .formats.streams import Source
 from .index import Index, Member
 from .mixture import Mixture
-from .samples import Batch
+from .samples import Batch, with_bos
 from .schedule import HELD_OUT_SHARE, Part, Schedule
 from .sequences import HELD_OUT_MAGIC, Layout, Sequences, Tally, batch_of, held_out_rows, token_file
+from .spreading.validation import PLACES, Split
 from .survey import source_of
 from .tokens.packing import NO_LOSS, Encoded, Encoder, Packed
 from .tokens.tokenizer import ByteTokenizer, Tokenizer
@@ -51,7 +52,7 @@ def schedule_for(data: DataConfig, index: Index, context: int, seed: int = 0, *,
     val_tokens = val_tokens_of(data, is_bytes=is_bytes)
     if data.weights or index.sources:
         return Mixture(data, index, context, seed, val_tokens)
-    return Schedule(index, context, seed, val_tokens)
+    return Schedule(index, context, seed, val_tokens, mix_bytes=data.mix_bytes)
 
 
 def val_tokens_of(config: DataConfig, *, is_bytes: bool) -> int:
@@ -218,6 +219,7 @@ class ShardTokenizer(ShardReader):
             is_validation=self._index.shards[part.shard].is_validation,
             slots=slots,
             quota=next((source.quota for source in schedule.sources if part in source.validation), 0),
+            has_bos=self._index.bos is not None,
         )
 
     def _chunks(self, part: Part, reader: Reader, tally: Tally) -> Iterator[Chunk]:
@@ -302,7 +304,8 @@ class ShardSamples:
         for (schedule, position), found in rows.items():
             part, slots, context = schedule.part(position), int(schedule.slots[position]), schedule.context
             sequences = Sequences.of(partial(self._read, part), length := self._length(part))
-            targets = self._held_out_tokens(schedule, part, length).start - 1
+            split = self._split(schedule, part, length)
+            targets = split.train_tokens - 1
             count = targets // context if sequences is None else len(sequences.train)
             turns = [slot for _, _, slot in found]
             if count > slots:
@@ -311,12 +314,14 @@ class ShardSamples:
             has_examples |= sequences is not None
             for (row, epoch, _), turn in zip(found, turns, strict=True):
                 if sequences is not None:
-                    pieces[row] = sequences.examples(turn) if turn < count else []
+                    pieces[row] = sequences.examples(turn, schedule.bos) if turn < count else []
                 elif count > slots:
-                    pieces[row] = [self._read(part, range(turn * context, (turn + 1) * context + 1))]
+                    pieces[row] = [
+                        self._window(part, split.locate(turn * context, (turn + 1) * context + 1), schedule.bos)
+                    ]
                 elif targets >= 1:
                     start, stop = _slot_range(turn, slots, epoch, targets, context)
-                    pieces[row] = [self._read(part, range(start, stop + 1))]
+                    pieces[row] = [self._window(part, split.locate(start, stop + 1), schedule.bos)]
         return batch_of(pieces, self.schedule.context + 1, has_examples=has_examples)
 
     def validation(self) -> list[Batch]:
@@ -333,22 +338,33 @@ class ShardSamples:
         rows: list[list[Packed]] = []
         for part in schedule.validation:
             if (sequences := Sequences.of(partial(self._read, part), length := self._length(part))) is None:
-                streams.append(self._read(part, self._held_out_tokens(schedule, part, length)))
+                streams += [self._read(part, excerpt) for excerpt in self._split(schedule, part, length).held_out]
             else:
-                rows += map(sequences.examples, sequences.validation)
-        tokens = np.concatenate(streams)
-        if not rows and not (tokens[1:] < NO_LOSS).any():
+                rows += [sequences.examples(number, schedule.bos) for number in sequences.validation]
+        if schedule.interleaving is None:  # Older runs let a window run on into the text of the next part.
+            streams = [np.concatenate(streams)]
+        if not rows and not any((tokens[1:] < NO_LOSS).any() for tokens in streams):
             raise DataError("the validation data has no token to score; give more data, or some with --val-data")
-        windows = [[tokens[start : start + context + 1]] for start in range(0, len(tokens) - 1, context)]
+        windows = [
+            [with_bos(tokens[start : start + context + 1], schedule.bos)]
+            for tokens in streams
+            for start in range(0, len(tokens) - 1, context)
+        ]
         return _by_width(windows, has_examples=False) + _by_width(rows, has_examples=True)
 
-    def _held_out_tokens(self, schedule: Schedule, part: Part, length: int) -> range:
-        """Return the positions of the validation tokens in the token file of a part without examples."""
+    def _split(self, schedule: Schedule, part: Part, length: int) -> Split:
+        """Return the training and the validation tokens in the token file of a part without examples."""
+        held_out = schedule.held_out(part, length)
         if part in schedule.validation and length > 2:
             tokens, magic = self._read(part, range(length - 2, length)).tolist()
             if magic == HELD_OUT_MAGIC:
-                return held_out_rows(length, tokens)
-        return schedule.held_out(part, length)
+                held_out = held_out_rows(length, tokens)
+            elif schedule.interleaving is not None:
+                return Split.evenly(length, len(held_out), -(-PLACES // len(schedule.validation)))
+        return Split([range(held_out.start)], [held_out])
+
+    def _window(self, part: Part, stretches: list[range], bos: int | None) -> Packed:
+        return with_bos(np.concatenate([self._read(part, positions) for positions in stretches]), bos)
 
     def _length(self, part: Part) -> int:
         if self._prepare is not None:

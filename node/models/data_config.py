@@ -22,6 +22,8 @@ COLUMN_ROLES = (
 """What a column can be used as."""
 NEWEST_READER = 4
 """The ``data.reader`` of a new run."""
+MIX_MB = 1000
+"""The default ``data.mix_mb``. Unpacked, so many megabytes of files fit into a node's default cache."""
 MAX_TEMPLATE = 1 << 15
 """Characters in the longest chat template that a manifest can hold."""
 MAX_SOURCES = 64
@@ -102,6 +104,12 @@ class DataConfig(Table):
     reader: int | None = Field(default=None, ge=2, le=NEWEST_READER)
     """2 reads cards, and more writers and chat templates. 3 adds choices, nested answers and exact card patterns. 4
     trains on no copy of a held-out row."""
+    sampling: int | None = Field(default=None, ge=1, le=2)
+    """2 mixes many files in every round, holds out text from the whole corpus, and starts every sequence of plain text
+    with the tokenizer's BOS."""
+    mix_mb: int | None = Field(default=None, ge=1, le=1_000_000)
+    """The most megabytes of a source's files that a node mixes at once, and that its validation set comes from. The
+    default is 1000, which a new run divides among its weighted sources."""
     scripts: bool | None = None
     """Whether source code is trained on also where there are tables beside it, or on the Hub."""
     weights: str | None = None
@@ -142,6 +150,8 @@ class DataConfig(Table):
                 raise ValueError(f"{name} needs files or Hub data, a reader and protocol 5; set them, or remove it")
         if self.scripts is not None and not self.has_fourth_reader:
             raise ValueError("scripts needs files or Hub data, reader = 4 and protocol = 7; set them, or remove it")
+        if self.mix_mb is not None and not self.is_spread:
+            raise ValueError("mix_mb needs sampling = 2 and protocol = 8; set them, or remove it")
         sources = 1 if self.weights is None else len(parse_weights(self.weights)) + 1  # The last is for validation.
         for number in range(sources):
             roles = parse_columns(self.of_source(number).columns or "text=")
@@ -167,6 +177,16 @@ class DataConfig(Table):
     def has_fourth_reader(self) -> bool:
         """Whether all copies of a row are on one side of the automatic validation split."""
         return (self.reader or 0) >= 4
+
+    @property
+    def is_spread(self) -> bool:
+        """Whether samples and validation data are drawn from the whole corpus, and plain text starts with BOS."""
+        return self.sampling == 2
+
+    @property
+    def mix_bytes(self) -> int | None:
+        """The most bytes of a source's files that are mixed at once, or None if the run reads one after another."""
+        return (self.mix_mb or MIX_MB) * 1_000_000 if self.is_spread else None
 
     def of_source(self, number: int) -> DataConfig:
         """Return the settings with which a source is read. With weights, | separates the ``columns`` of each."""

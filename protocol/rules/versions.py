@@ -102,6 +102,8 @@ FEATURES: tuple[Feature, ...] = (
     Feature(6, "data", "reader", above=2),
     Feature(7, "data", "reader", above=3),
     Feature(7, "model", "license_hash", is_any_value=True),
+    Feature(8, "data", "sampling", is_any_value=True),
+    Feature(8, "data", "mix_mb", is_any_value=True),
 )
 
 

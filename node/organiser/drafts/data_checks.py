@@ -16,7 +16,8 @@ from atoll.node.data.mixture import Epoch, Mixture
 from atoll.node.data.pinning import as_list, old_faults, read_pinned, repeat_warnings, survey_of
 from atoll.node.data.schedule import MANY_EPOCHS as MANY_EPOCHS
 from atoll.node.data.selection import local_candidates
-from atoll.node.data.shards import schedule_for
+from atoll.node.data.shards import schedule_for, schedule_of
+from atoll.node.data.spreading.advice import mixing_warnings, validation_lines
 from atoll.node.data.survey import Survey
 from atoll.node.data.tokens.templates import pin_template
 from atoll.node.data.tokens.tokenizer import load_tokenizer
@@ -25,6 +26,7 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig, read_model_table
 from atoll.node.models.faults import model_faults
 from atoll.node.models.module_config import is_module
+from atoll.node.monitor.event_lines import several
 from atoll.protocol.base.errors import DataError, UsageError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.rules.manifest import Manifest
@@ -96,19 +98,31 @@ def epoch_of(manifest: Manifest, folder: Path | None = None) -> Epoch | None:
 
 
 def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None = None) -> tuple[list[str], list[str]]:
-    """Return :func:`describe_epochs` for a manifest. Where the length depends on it, ``peers`` nodes are assumed."""
+    """Return lines and warnings on how a run uses its data. Where that depends on it, ``peers`` nodes are assumed."""
     rules, epoch = manifest.round, epoch_of(manifest, folder)
     if epoch is None:
         return [], []
+    peers = peers or rules.quorum
+    tokens = None
+    warnings: list[str] = []
     if rules.by == "time":
         line = f"epochs: one for every {epoch.tokens:,} tokens that the nodes train in the run's time"
-        return [line, *source_lines(epoch.tokens, epoch)], []
-    if manifest.round_tokens:
-        return describe_epochs(manifest.round_tokens * manifest.budget.rounds, epoch)
-    peers = peers or rules.quorum
-    step = int(manifest.inner["batch"]) * int(manifest.model["context"]) * peers
-    condition = f" with {peers} {'lane' if manifest.stages.count > 1 else 'node'}{'s' * (peers > 1)}"
-    return describe_epochs(step * rules.inner_steps * manifest.budget.rounds, epoch, condition)
+        lines = [line, *source_lines(epoch.tokens, epoch)]
+    elif manifest.round_tokens:
+        tokens = manifest.round_tokens * manifest.budget.rounds
+        lines, warnings = describe_epochs(tokens, epoch)
+    else:
+        step = int(manifest.inner["batch"]) * int(manifest.model["context"]) * peers
+        tokens = step * rules.inner_steps * manifest.budget.rounds
+        trainers = several(peers, "lane" if manifest.stages.count > 1 else "node")
+        lines, warnings = describe_epochs(tokens, epoch, f" with {trainers}")
+    data = DataConfig.from_table(manifest.data)
+    index = _index(data, folder)
+    if index is not None:
+        schedule = schedule_of(data, index, read_model_table(manifest.model))
+        lines += validation_lines(index, schedule)
+        warnings += mixing_warnings(data, index, schedule, tokens, rules.nodes or peers)
+    return lines, warnings
 
 
 def source_uses(tokens: float, epoch: Epoch | None) -> list[dict[str, Any]]:

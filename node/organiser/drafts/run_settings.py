@@ -13,7 +13,7 @@ from typing import Any
 
 from atoll.node.data.pinning import absolute, as_list, data_table
 from atoll.node.data.sources import split_weights
-from atoll.node.models.data_config import NEWEST_READER
+from atoll.node.models.data_config import MIX_MB, NEWEST_READER
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.toml_writer import toml_value
 from atoll.protocol.codecs.sparse import NEW_DENSITY
@@ -39,12 +39,13 @@ BYTES = "bytes"
 EXAMPLES_PROTOCOL = lowest_version({"data": {"examples": True}})
 READER_PROTOCOL = lowest_version({"data": {"reader": 2}})
 RECLAIM_PROTOCOL = lowest_version({"round": {"reclaim": True}})
+SAMPLING_PROTOCOL = lowest_version({"data": {"sampling": 2}})
 STEERING_PROTOCOL = lowest_version({"access": {"steerable": True}})
 WITH_ROBUST = tuple(key for key, new in marked(Manifest, NewRuns) if new.needs_robust)
 """The features of new runs that only robust merging uses."""
 _PATHS = ("data.path", "data.val_path")
 _EXAMPLE_KEYS = (*EXAMPLE_FLAGS.values(), "data.examples", "data.packing", "data.overlong")
-_RESOLVED = {*MODEL_FLAGS.values(), *DATA_FLAGS.values(), "data.examples", "data.reader", "protocol"}
+_RESOLVED = {*MODEL_FLAGS.values(), *DATA_FLAGS.values(), "data.examples", "data.reader", "data.sampling", "protocol"}
 """The keys that are interpreted instead of copied: a path becomes absolute, and the protocol is a limit."""
 
 
@@ -246,6 +247,8 @@ class RunSettings:
             further.pop("examples", None)  # It changes nothing, and would keep older nodes out.
         if table["source"] in ("stdlib", "text") and "data.reader" not in self.assigned:
             further.pop("reader", None)
+        if is_bytes and table["source"] == "stdlib":  # It has no BOS, and many of its files are held out anyway.
+            further.pop("sampling", None)
         if further.get("source", table["source"]) != table["source"]:
             raise UsageError(
                 f"data.source = {further['source']} does not suit {', '.join(self.data)}, whose source is "
@@ -267,4 +270,10 @@ class RunSettings:
             reader = max(n for n in range(2, NEWEST_READER + 1) if lowest_version({"data": {"reader": n}}) <= limit)
         if "weights" in fields and not reader:
             raise UsageError(f"weights need protocol {READER_PROTOCOL}, data.examples and data.reader; leave them out")
+        if fields.get("sampling") == 1:  # Older nodes would reject the key.
+            del fields["sampling"]
+        elif "sampling" not in fields and is_whole and limit >= SAMPLING_PROTOCOL:
+            fields["sampling"] = 2
+            if "weights" in fields:  # The sources share a node's cache.
+                fields.setdefault("mix_mb", max(MIX_MB // len(fields["weights"].split(",")), 1))
         return fields | ({"examples": True} if is_whole else {}) | ({"reader": reader} if reader else {})

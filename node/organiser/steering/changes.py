@@ -116,7 +116,7 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     raw = _with(raw, _following(before, raw, values.keys()))
     has_new_data = any(key.startswith("data.") for key in changed)
     if has_new_data:
-        raw["data"] = _data_table(raw, values)
+        raw["data"] = _data_table(raw, values, changed)
     # Only these need the model's files, which the organiser's machine may lack.
     has_shapes = raw["codec"]["name"] == "lowrank" or raw["round"]["average"] == "radial"
     is_reshaped = has_shapes and bool(changed & {"codec.name", "round.average"})
@@ -248,7 +248,7 @@ def _with_defaults(raw: Mapping[str, Any]) -> dict[str, Any]:
     return full | {name: raw[name] for name in ("model", "data", "inner")}
 
 
-def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
+def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[str]) -> dict[str, Any]:
     """Return the ``[data]`` table without its pins. Validation data that was named stays, so that losses compare."""
     if is_module(raw["model"]):
         raise UsageError("the nodes of this run bring their own training loop and data, so it has no data to change")
@@ -256,6 +256,13 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, 
     is_moved = "data.path" in values
     old_paths = split_paths(table.get("path"))
     paths = absolute(values.get("data.path", old_paths))
+    if not is_moved or set(paths) & set(old_paths):
+        for key in ("sampling", "mix_mb"):
+            if f"data.{key}" in changed:
+                raise UsageError(
+                    f"data.{key} decides the order of the data and what is held out, so a change would repeat samples; "
+                    "change it together with --data, or start a new run from these weights with --init-from"
+                )
     if table.get("weights"):
         has_other_keys = any(key.startswith("data.") and key not in ("data.path", "data.weights") for key in values)
         only_weights_change = paths == old_paths and not has_other_keys and (not is_moved or "data.weights" in values)
@@ -283,6 +290,8 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, 
         del fields["data.val_path"]
     if table["source"] in SHARDED:
         fields = {"data.examples": False, "data.reader": "data.weights" in values} | fields
+    if table["source"] != "stdlib":  # Data that stays must keep its order and its validation set.
+        fields.setdefault("data.sampling", 1)
     fields["protocol"] = max(raw["protocol"], EXAMPLES_PROTOCOL)  # Nodes that have joined must be able to follow.
     fields |= {key: value for key, value in values.items() if key.startswith("data.")}
     return RunSettings(fields).data_table(is_bytes=reads_bytes(raw["model"]))

@@ -16,12 +16,14 @@ from atoll.node.data.pinning import read_pinned
 from atoll.node.data.prefetch import Speed, parts_ahead
 from atoll.node.data.schedule import MANY_EPOCHS, MIXED, Part
 from atoll.node.data.shards import schedule_of
+from atoll.node.data.spreading.advice import mixing_remedy
 from atoll.node.data.worker import Reply
 from atoll.node.models.faults import model_faults
 from atoll.node.models.hub import check_space
 from atoll.protocol.base.errors import AtollError, DataError, NetworkError, ResourceError, StateError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.shutdown import aside
+from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.allotments import allotted_to
 from atoll.protocol.wire.cursor import Cursor
 from atoll.protocol.wire.transport import PeerId
@@ -44,6 +46,8 @@ RUNWAY = 0.5
 """The share of a shard that is fetched ahead until the trainer's speed has been measured."""
 OUTAGE = 3600.0
 """Seconds of training for which a node stores data that comes from peers, in case they go down."""
+UNPACKED = 3
+"""About how many times larger a shard is when it is unpacked."""
 PLAN_EVERY = 0.5
 """Seconds between two looks for a shard to fetch."""
 MAX_RETRY_DELAY = 120.0
@@ -109,8 +113,12 @@ class DataFeed:
         self._fetcher = DataWorker(session, cache, is_fetching=True)
         self._index = Index.decode(cache.index.read_bytes())
         self._members = self._index.members()
-        self._sizes = [sum(member.piece.size for member in members) for members in self._members]
+        self._sizes = self._index.sizes()
         self._schedule = schedule_of(session.data, self._index, session.model)
+        self._group_size = max(MIXED, *(source.group_size for source in self._schedule.sources))
+        self._interleavings = [source.interleaving for source in self._schedule.sources if source.interleaving]
+        self._bytes_at_once = max([*self._sizes, *(interleaving.window for interleaving in self._interleavings)])
+        """What must be fetched of a source before training goes on at another place in it."""
         self._is_on_hub = [session.data.source == "hub" or bool(shard[0].file.origin) for shard in self._members]
         self._is_from_peers = session.data.path is None and session.data.source == "files"
         """Whether the shards that are not on the Hub come from peers."""
@@ -121,6 +129,8 @@ class DataFeed:
         """The parts to tokenise, and whether each is leased already."""
         self._ahead: list[Part] = []
         """The parts whose shards are to be fetched."""
+        self._open: set[int] = set()
+        """The shards that take turns at the trainer's place in the data."""
         self._busy: set[Part] = set()
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._changed = asyncio.Event()
@@ -149,10 +159,15 @@ class DataFeed:
                 f"an epoch of the data has {units:,} sequences, but data.epoch_units is {data.epoch_units:,}, so nodes "
                 'would repeat samples; ask the organiser to write files = "auto" in [data], and to sign again'
             )
+        if data.source == "private" and any(interleaving.is_coarse for interleaving in self._interleavings):
+            self._warn(f"your files are too large to mix, so this node reads few at a time. {mixing_remedy(data)}")
         if any(self._cache.shards.iterdir()):
             return
         largest = max(map(self._space_for, range(len(self._members))))
-        check_space(self._cache.folder, largest + RESERVE, "the training data", "--state")
+        mixed = UNPACKED * sum(self._sizes[shard] for shard in self._schedule.open_shards(0))
+        if self._cache.limit < min(mixed, DEFAULT_LIMIT):
+            self._warn(f"the files that this run mixes take up to {human_bytes(mixed)}, which exceeds --data-cache")
+        check_space(self._cache.folder, max(largest, mixed) + RESERVE, "the training data", "--state")
         # A node that joins while the bootstrap peer is down may find only some pieces, and then waits for its own.
         shared = [shard for shard, is_on_hub in zip(self._members, self._is_on_hub, strict=True) if not is_on_hub]
         if self._is_from_peers and not await self._shared.has_any([shard[0].piece.digest for shard in shared]):
@@ -185,7 +200,7 @@ class DataFeed:
         self._used += used
         if self._has_data_since is not None:  # Waiting for data must not make the trainer seem slow.
             self._training.add(used, now - self._has_data_since)
-        lead = LOOKAHEAD + MARGIN * MIXED / self._tokenising.per_second
+        lead = LOOKAHEAD + MARGIN * self._group_size / self._tokenising.per_second
         enough = min(max(at_least, self._training.per_second * lead), max(at_least, self._schedule.units))
         wanted: dict[Part, bool] = {}
         units = ready = 0
@@ -274,6 +289,8 @@ class DataFeed:
             now, cursor = time.monotonic(), self.position()
             if isinstance(cursor, int) and isinstance(seen[1], int):
                 self._leasing.add(max(cursor - seen[1], 0), now - seen[0])
+            if self._spans:
+                self._open = self._schedule.open_shards(self._spans[0][0])
             seen, self._ahead = (now, cursor), self._plan(cursor)
             # Only at the start do two downloads share the link. Later, the more urgent one has it alone.
             free = (part for part in self._ahead if self._used or not self._locks[part.shard].locked())
@@ -295,7 +312,8 @@ class DataFeed:
         """Return the parts whose shards should be fetched by now, as far as the cache has room for them."""
         speed = self._training.per_second
         sources = len(self._schedule.sources)
-        seconds_to_prepare = max(self._sizes) / self._fetching.per_second + MIXED / self._tokenising.per_second
+        seconds_to_prepare = self._bytes_at_once / self._fetching.per_second
+        seconds_to_prepare += self._group_size / self._tokenising.per_second
         seconds = LOOKAHEAD + MARGIN * sources * seconds_to_prepare
         # The reserve grows with what the node has used, so that a short visit downloads little in vain.
         reserve = min(speed * OUTAGE, self._used / 2) if self._is_from_peers else 0
@@ -308,11 +326,13 @@ class DataFeed:
             parts += [part for part in later if self._index.shards[part.shard].parts > MIXED]
         spaces: dict[int, int] = {}
         room = self._cache.limit
+        # Even a full cache takes the shards in use and the next one of each source.
+        beyond_open = sources if self._open else 2 * sources
         for at, part in enumerate(parts):
             if part.shard not in spaces:
                 spaces[part.shard] = self._space_for(part.shard)
                 room -= spaces[part.shard]
-                if room < 0 and len(spaces) > 2 * sources:
+                if room < 0 and len(spaces.keys() - self._open) > beyond_open:
                     return parts[:at]
         return parts
 
@@ -338,6 +358,7 @@ class DataFeed:
             try:
                 needed = {*self._wanted, *self._ahead, *self._busy}
                 keep = {cache.tokens(one) for one in needed} | {cache.unpacked(one.shard) for one in needed}
+                keep |= set(map(cache.unpacked, self._open))
                 keep |= {path for one in {one.shard: one for one in needed}.values() for path in self._downloads(one)}
                 size = 4 * shard.tokens // shard.parts if is_fetched else self._space_for(part.shard)
                 await aside(partial(cache.make_room, size, keep))
@@ -400,7 +421,7 @@ class DataFeed:
         if self._is_remote[number]:
             space += self._sizes[number]
         if shard.parts > 1:  # It is unpacked.
-            space += 3 * self._sizes[number]
+            space += UNPACKED * self._sizes[number]
         return space
 
     def _warn(self, message: str) -> None:

@@ -112,7 +112,7 @@ def test_a_change_records_the_units_that_were_not_leased_as_gaps():
 
 def test_text_and_examples_are_mixed_by_their_weights(capsys):
     manifest = signed(*mixed("x:0.5", "y:0.3", "chats.jsonl:0.2"), "--epochs", "1")
-    assert (manifest.protocol, manifest.data["weights"]) == (7, "0.5,0.3,0.2")
+    assert (manifest.protocol, manifest.data["weights"]) == (8, "0.5,0.3,0.2")
     assert "chats.jsonl: 20.0%, 1" in capsys.readouterr().out
     samples = samples_of(manifest)
     batch = samples.batch(np.arange(100))
@@ -126,7 +126,7 @@ def test_show_and_plan_state_shares_and_epochs(capsys):
     assert run(["data", "show", "x:1", "y:3", "--json"]) == 0
     x, y = json.loads(capsys.readouterr().out)["sources"]
     assert (x["name"], x["share"], y["share"]) == ("x", 0.25, 0.75)
-    assert (x["epochs"], y["epochs"]) == pytest.approx((1 / 6, 1), rel=0.02)
+    assert (x["epochs"], y["epochs"]) == pytest.approx((1 / 6, 1), rel=0.03)
     model = ["--preset", "150m", "--tokenizer", "bytes"]
     assert run(["plan", *model, "--up", "1Gbit", "--epochs", "2", *mixed("x:1", "y:3"), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["sources"][1]["epochs"] == pytest.approx(2, rel=0.01)

@@ -87,6 +87,8 @@ def test_the_first_versions():
         Feature(6, "data", "reader", above=2),
         Feature(7, "data", "reader", above=3),
         Feature(7, "model", "license_hash", is_any_value=True),
+        Feature(8, "data", "sampling", is_any_value=True),
+        Feature(8, "data", "mix_mb", is_any_value=True),
         Feature(7, "round", "reclaim"),
         Feature(7, "state", "exact"),
         *(Feature(7, "tuning", key) for key in ("server", "expires", "changes", "max_tokens", "keep")),
