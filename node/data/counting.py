@@ -22,7 +22,7 @@ from .formats.overlap import Overlap
 from .formats.report import Report
 from .formats.streams import Source
 from .index import Member, Shard
-from .schedule import HELD_OUT_SHARE, Part
+from .schedule import HELD_OUT_SHARE, VALIDATION_PARTS, Part
 from .sequences import Tally
 from .shards import ShardTokenizer
 from .shortcuts.memory import RememberingEncoder, RememberingReader
@@ -68,7 +68,9 @@ def hold_out_rows(survey: Survey, config: DataConfig, tokenizer: Tokenizer, cont
                     digests.update(shards.choose_held_out(part, digests))
                 else:  # About the quota of this part's rows lies below the bound.
                     shard = survey.index.shards[part.shard]
-                    below[number] = digest_at(min(schedule.quota * shard.parts / shard.tokens, 1 / HELD_OUT_SHARE))
+                    # With many parts, the quota is less than a usual row, and most parts would have none.
+                    tokens = schedule.quota * max(len(schedule.validation) // VALIDATION_PARTS, 1)
+                    below[number] = digest_at(min(tokens * shard.parts / shard.tokens, 1 / HELD_OUT_SHARE))
     survey.index = msgspec.structs.replace(survey.index, held_out=sorted(digests), held_out_below=below)
 
 

@@ -34,6 +34,7 @@ from .samples import bos_of
 from .schedule import FEW_PARTS as FEW_PARTS
 from .selection import local_candidates, select
 from .shards import schedule_of
+from .shortcuts.memory import survey_once
 from .sources import has_sources, survey_sources
 from .survey import Survey, survey_local
 from .tokens.tokenizer import Tokenizer
@@ -154,7 +155,14 @@ def _is_clean(data: bytes) -> bool:
 
 def survey_of(config: DataConfig, tokenizer: Tokenizer | None, context: int | None = None) -> Survey:
     """Read the local files of ``config``, or list its Hub data set. With a ``context``, examples are also packed."""
-    on_progress, on_survey = _watchers.get()
+    survey = survey_once(_survey, config, tokenizer, context)
+    _, on_survey = _watchers.get()
+    on_survey(survey)
+    return survey
+
+
+def _survey(config: DataConfig, tokenizer: Tokenizer | None, context: int | None) -> Survey:
+    on_progress, _ = _watchers.get()
     if has_sources(config):
         survey = survey_sources(config, tokenizer, on_progress)
     elif config.source == "hub":
@@ -170,7 +178,6 @@ def survey_of(config: DataConfig, tokenizer: Tokenizer | None, context: int | No
         count_examples(survey, config, tokenizer, context, on_progress)
     if survey.overlap:
         survey.report.notes.extend(survey.overlap.warnings())
-    on_survey(survey)
     return survey
 
 

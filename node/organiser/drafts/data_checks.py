@@ -17,6 +17,7 @@ from atoll.node.data.pinning import as_list, old_faults, read_pinned, repeat_war
 from atoll.node.data.schedule import MANY_EPOCHS as MANY_EPOCHS
 from atoll.node.data.selection import local_candidates
 from atoll.node.data.shards import schedule_for, schedule_of
+from atoll.node.data.shortcuts.estimate import estimate_of
 from atoll.node.data.spreading.advice import mixing_warnings, validation_lines
 from atoll.node.data.survey import Survey
 from atoll.node.data.tokens.templates import pin_template
@@ -195,9 +196,11 @@ def data_warnings(manifest: Manifest, folder: Path | None = None) -> list[str]:
 
 
 def survey_for(
-    table: Mapping[str, Any], model: str | None, tokenizer: str | None, context: int | None
+    table: Mapping[str, Any], model: str | None, tokenizer: str | None, context: int | None, may_estimate: bool = False
 ) -> tuple[Survey | None, DataConfig, Path | None, int]:
     """Read the data of a ``[data]`` table as a new run with these options would, but without the model's weights.
+
+    With ``may_estimate``, only a sample of many examples is read.
 
     Returns:
         The survey, which only files and Hub data have, the completed table, the tokenizer's folder and the context.
@@ -215,7 +218,9 @@ def survey_for(
     data = with_packing(data, config)
     if data.source not in ("files", "hub"):
         return None, data, folder, context
-    return survey_of(data, load_tokenizer(folder), context), data, folder, context
+    loaded = load_tokenizer(folder)
+    estimate = estimate_of(data, loaded, context) if may_estimate else None
+    return estimate or survey_of(data, loaded, context), data, folder, context
 
 
 def _index(data: DataConfig, folder: Path | None) -> Index | None:
