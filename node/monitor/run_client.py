@@ -23,6 +23,7 @@ from atoll.protocol.watch.lies import LieRow, ask_lies
 from atoll.protocol.watch.links import Link
 from atoll.protocol.watch.messages import known_reachability
 from atoll.protocol.watch.recruiting import unit_of
+from atoll.protocol.watch.view.model import LIVE
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.ticket import LATEST, Invitation
@@ -30,7 +31,7 @@ from atoll.protocol.wire.transport import Admission, PeerId
 
 from .command_warnings import print_warning
 from .join_diagnostics import Reasons, in_words, tell_reasons
-from .snapshot import LIVE, OVERDUE, TRAINERS, Snapshot, with_stages
+from .snapshot import OVERDUE, TRAINERS, Snapshot, with_stages
 
 if TYPE_CHECKING:
     from atoll.protocol.libp2p.transport import HivemindTransport
@@ -330,7 +331,8 @@ class RunClient:
                 async with asyncio.timeout(POLL_TIMEOUT):
                     statuses[record.peer] = await ask_report(via, PeerId(record.peer), GetReport(), GetStatus())
 
-        present = [record for record in snapshot.records if self.wall() - record.issued <= OVERDUE]
+        now = self.wall()
+        present = [record for record in snapshot.records if now - record.issued <= OVERDUE]
         await asyncio.gather(*map(poll, _to_poll(present)))
         rests: dict[str, str] = {}
         reasons: dict[str, str] = {}
@@ -352,6 +354,7 @@ class RunClient:
             divergences={peer: public_reason(status.divergence) for peer, status in statuses.items()},
             reasons=reasons,
             links=links,
+            read_at=now,
         )
 
     async def _survey(self, snapshot: Snapshot, present: list[Record], statuses: dict[str, Status]) -> Survey | None:

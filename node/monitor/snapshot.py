@@ -9,9 +9,12 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from atoll.protocol.watch.lies import LieRow
-from atoll.protocol.watch.links import Link, link_fields, pace_setter
+from atoll.protocol.watch.links import Link, link_fields
 from atoll.protocol.watch.messages import known_reachability
 from atoll.protocol.watch.suspects import Suspect, removal_of, suspects
+from atoll.protocol.watch.updates import PeerRow
+from atoll.protocol.watch.view import judgements
+from atoll.protocol.watch.view.model import RunView
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.connection import Connection, connection_of, has_relay
 from atoll.protocol.wire.messages import GENESIS, Head, better
@@ -29,8 +32,6 @@ if TYPE_CHECKING:
 
 TRAINERS = ("joining", "training", "averaging", "waiting", "finished", "leaving", "starting", "standby")
 """The states of nodes, as opposed to bootstrap peers and observers."""
-LIVE = ("training", "averaging", "waiting")
-"""The states of nodes that count towards the quorum."""
 OVERDUE = 25.0
 """Seconds within which a running peer renews its record."""
 
@@ -98,6 +99,47 @@ class Snapshot:
     """Whether nodes go on training while they average."""
     observers: frozenset[str] = frozenset()
     """The peers that have answered as observers. While one starts or ends, its record looks like that of a node."""
+    read_at: float = 0.0
+    """The Unix time at which the peers were asked."""
+
+    def view(self, now: float | None = None) -> RunView:
+        """Return the view on which the run is judged at the Unix time ``now``, by default when it was read."""
+        from atoll.protocol.watch.phase_rows import phase_row
+
+        peers = self._present(now, stage=None)
+        for number, stage in enumerate(self.stages):
+            peers += stage._present(now, number)
+        return RunView(
+            peers=peers,
+            quorum=self.quorum,
+            stages=len(self.stages) or 1,
+            is_complete=self.over,
+            phase=phase_row(self.phase) if self.phase is not None and self.phase.number else None,
+            problems=[] if self.census is None else self.census.problems(),
+            compute=None if self.survey is None else self.survey.use,
+        )
+
+    def _present(self, now: float | None, stage: int | None) -> list[PeerRow]:
+        """Return the admitted peers whose records are not overdue."""
+        now = self.read_at if now is None else now
+        return [
+            PeerRow(
+                peer=record.peer,
+                name=record.name,
+                state=self.rests.get(record.peer, record.state),
+                reachable=self.reachable.get(record.peer),
+                outer_step=record.head.outer_step,
+                weight=record.head.weight,
+                tokens=record.tokens,
+                reason=self.reasons.get(record.peer),
+                divergence=self.divergences.get(record.peer),
+                stage=stage,
+                link=self.links.get(record.peer),
+                is_observer=record.peer in self.observers,
+            )
+            for record in self.records
+            if now - record.issued <= OVERDUE and (self.admitted is None or record.peer in self.admitted)
+        ]
 
     def connection_of(self, record: Record) -> Connection:
         """Return how others connect to a peer."""
@@ -118,7 +160,7 @@ class Snapshot:
     @property
     def pace_setter(self) -> str | None:
         """The peer whose link sets the pace of the rounds, if any does."""
-        return pace_setter(self.links.values(), None if self.survey is None else self.survey.use.shares)
+        return judgements.pace_setter(self.view())
 
     def link_of(self, record: Record) -> dict[str, Any]:
         """Return the JSON fields about a peer's link."""
@@ -132,17 +174,13 @@ class Snapshot:
     @property
     def state(self) -> str:
         """``running``, ``paused``, ``stopped`` or ``finished``."""
-        if self.phase and self.is_halted:
-            return self.phase.state
-        return "finished" if self.over else "running"
+        view = self.view()
+        return "running" if judgements.is_running(view) else judgements.state_of(view)
 
     @property
     def diverged(self) -> bool | None:
-        """Whether more than half of the peers that answered have diverged, or None if none answered."""
-        if not self.divergences:
-            return None
-        diverged = sum(1 for reason in self.divergences.values() if reason)
-        return 2 * diverged > len(self.divergences)
+        """Whether the run has diverged, or None if no node answered."""
+        return judgements.has_diverged(self.view())
 
     def holds(self, record: Record) -> bool:
         """Return whether a peer claims that its chain contains the anchor."""
@@ -161,17 +199,11 @@ class Snapshot:
 
     def live(self, now: float) -> int:
         """Return the number of peers whose records show that they could join a round, in the thinnest stage."""
-        if self.stages:
-            return min(stage.live(now) for stage in self.stages)
-        return sum(
-            record.state in LIVE and now - record.issued <= OVERDUE
-            for record in self.records
-            if self.admitted is None or record.peer in self.admitted
-        )
+        return judgements.nodes_for_round(self.view(now))
 
     def below_quorum(self, now: float) -> bool | None:
         """Return whether too few peers are present for a round, or None if the quorum is unknown."""
-        return None if self.quorum is None else self.state == "running" and self.live(now) < self.quorum
+        return judgements.is_below_quorum(self.view(now))
 
     def to_json(self, now: float) -> dict[str, Any]:
         fields = self._own_json(now) | {

@@ -25,6 +25,9 @@ from atoll.protocol.base.state_folder import LOCK_FILE
 from atoll.protocol.base.units import format_rate
 from atoll.protocol.watch.phase_rows import phase_row
 from atoll.protocol.watch.suspects import describe_suspects
+from atoll.protocol.watch.view.judgements import has_diverged, is_paused_by_server
+from atoll.protocol.watch.view.model import RunView
+from atoll.protocol.watch.view.vote import Vote
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.peer_records import is_helper
 
@@ -215,7 +218,7 @@ def _peers(snapshot: Snapshot, now: float, columns: Sequence[str]) -> Table:
             f"{record.step_time * 1000:.0f} ms" if record.step_time else "-",
             f"{record.tokens:,}",
             *(
-                Text(bound + format_rate(link[way]) if link[way] else "-", "yellow" * link["slow"])
+                Text(bound + format_rate(link[way]) if link[way] else "-", "yellow" if link["slow"] else "")
                 for way in ("upload", "download")
             ),
             snapshot.connection_of(record),
@@ -229,17 +232,8 @@ def _peers(snapshot: Snapshot, now: float, columns: Sequence[str]) -> Table:
 
 def shortcomings(snapshot: Snapshot, now: float) -> list[str]:
     """Return one line of explanation for each problem of the run."""
-    lines = []
+    lines = _describe_divergence(snapshot.view())
     names = {record.peer: record.name or short(record.peer) for record in snapshot.records}
-    diverged = {peer: reason for peer, reason in snapshot.divergences.items() if reason}
-    if snapshot.diverged:
-        peer, reason = next(iter(diverged.items()))
-        lines.append(
-            f"training has diverged on {len(diverged)} of the {several(len(snapshot.divergences), 'peer')} that "
-            f"answered ({names[peer]}: {reason}); {RUN_REMEDY}"
-        )
-    else:
-        lines += [f"training has diverged on {names[peer]}: {reason}" for peer, reason in diverged.items()]
     for lack in (*Lack, STANDING_BY):
         if peers := [peer for peer, state in snapshot.rests.items() if state == lack]:
             lines.append(f"{lack}: {several(len(peers), 'peer')} ({names[peers[0]]}: {snapshot.reasons[peers[0]]})")
@@ -261,6 +255,19 @@ def shortcomings(snapshot: Snapshot, now: float) -> list[str]:
     if snapshot.lone:
         lines.append(f"{in_a_row(snapshot.lone)} made by a single peer: {ALONE}")
     return lines
+
+
+def _describe_divergence(view: RunView) -> list[str]:
+    """Return one line if the run has diverged, and otherwise one for each peer that has."""
+    names = {peer.peer: peer.name or short(peer.peer) for peer in view.peers}
+    if not has_diverged(view):
+        return [f"training has diverged on {names[row.peer]}: {row.divergence}" for row in view.peers if row.divergence]
+    if is_paused_by_server(view):
+        return [f"training has diverged, so the server has paused the run; {RUN_REMEDY}"]
+    vote = Vote.among(view.peers)
+    peer, reason = next(iter(vote.reasons.items()))
+    count = f"{len(vote.reasons)} of the {several(vote.turnout, 'peer')} that trained and answered"
+    return [f"training has diverged on {count} ({names[peer]}: {reason}); {RUN_REMEDY}"]
 
 
 def describe_offenders(rows: Sequence[dict[str, Any]]) -> list[str]:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from atoll.protocol.base.event_log import is_missing
+from atoll.protocol.watch.view.vote import Vote
 
 Event = dict[str, Any]
 NUMBERED = ("commit", "digest", "evaluation", "void")
@@ -81,6 +82,13 @@ class NodeRow:
     last_event: float = 0.0
     stage: int | None = None
     """The pipeline stage that the node holds."""
+
+    @property
+    def vote(self) -> str | None:
+        """Its answer in a :class:`Vote`. A node that has never trained, such as one on standby, has none."""
+        if self.divergence is not None:
+            return str(self.divergence.get("reason"))
+        return None if self.loss is None else ""
 
 
 @dataclass
@@ -201,11 +209,10 @@ class Ledger:
         row.divergence = None
 
     def divergence(self) -> Event | None:
-        """Return a ``diverged`` event if the observer's holds, or those of more than half of the nodes."""
-        nodes = [row.divergence for name, row in self.rows.items() if name.startswith("node")]
-        diverged = [event for event in nodes if event is not None]
-        if 2 * len(diverged) > len(nodes):
-            return diverged[0]
+        """Return a ``diverged`` event if the nodes vote so, or if that of the swarm's own observer holds."""
+        vote = Vote({name: row.vote for name, row in self.rows.items() if name.startswith("node")})
+        if vote.is_diverged:
+            return self.rows[next(iter(vote.reasons))].divergence
         return self.rows["observer"].divergence if "observer" in self.rows else None
 
     def _on_state(self, row: NodeRow, event: Event, t: float) -> None:

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from collections.abc import Iterable, Iterator, Sequence
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from atoll.protocol.wire.connection import connection_of
+
 from .alerts.conditions import CONDITIONS
 from .board import Board
+from .updates import RelayRow
+from .view.judgements import is_over, pace_setter, state_of
+from .view.model import MonitorView
+from .view.page import count_versions
 
 GAUGES = {
     "outer_step": ("outer_step", "Outer steps taken so far."),
@@ -34,12 +39,6 @@ GAUGES = {
     "last_update_timestamp_seconds": ("updated", "Unix time at which the monitor last polled the run."),
 }
 """For each gauge, its field in ``/api/run`` and its help text. A gauge is absent while its value is unknown."""
-RELAY_GAUGES = {
-    "reservations": ("reservations", "Peers that can be reached through this peer's relay."),
-    "circuits": ("circuits", "Open connections through the relay."),
-    "bytes_per_second": ("rate", "Recent traffic of the relay."),
-    "limit_bytes_per_second": ("limit", "The cap on the relay's traffic."),
-}
 
 
 class RunCollector(Collector):
@@ -49,44 +48,63 @@ class RunCollector(Collector):
         self._board = board
 
     def collect(self) -> Iterator[Metric]:
-        view = self._board.view()
-        yield _labelled("run_info", "The run's id and name.", ["run_id", "name"], [view])
+        fields = self._board.view()
         for name, (key, text) in GAUGES.items():
-            if view[key] is not None:
-                yield GaugeMetricFamily(f"atoll_{name}", text, value=view[key])
-        is_over = view["state"] in ("finished", "stopped")
-        yield GaugeMetricFamily("atoll_finished", "1 if the run has finished or was stopped.", value=is_over)
-        yield GaugeMetricFamily("atoll_paused", "1 while the run is paused.", value=view["state"] == "paused")
-        yield CounterMetricFamily("atoll_tokens", "Tokens averaged into the model.", value=view["tokens"])
-        yield CounterMetricFamily("atoll_aborted_rounds", "Rounds that were aborted.", value=view["aborted_rounds"])
-        raised = {row["kind"] for row in view["alerts"]}
-        alerts = [{"kind": kind, "n": kind in raised} for kind in CONDITIONS]
-        yield _labelled("alert", "1 while the run needs its organiser for this reason.", ["kind"], alerts, "n")
-        kinds = Counter((peer["state"], peer["connection"]) for peer in view["peers"])
-        peers = [{"state": state, "connection": connection, "n": n} for (state, connection), n in sorted(kinds.items())]
-        yield _labelled("peers", "Peers that are present.", ["state", "connection"], peers, "n")
-        text = "Averaged tokens of each peer on the leaderboard."
-        yield _labelled("contributed_tokens", text, ["peer", "name"], view["leaderboard"], "tokens")
-        yield _labelled("metric", "Latest value of each named metric.", ["name"], view["metrics"], "value")
-        text = "The node whose link sets the pace of the rounds."
-        yield _labelled("pace_setter_info", text, ["peer", "name"], filter(None, [view["pace_setter"]]))
-        versions = [{"version": version, "n": n} for version, n in view["versions"].items()]
-        yield _labelled("peer_versions", "Present peers with each version of atoll.", ["version"], versions, "n")
-        compute = view["compute"] or {}
-        shares = [{"kind": kind, "n": share} for kind, share in compute.get("shares", {}).items()]
-        text = "The share of the volunteers' compute that went each way in the recent rounds."
-        yield _labelled("compute_ratio", text, ["kind"], shares, "n")
-        if view["advice"] is not None:
-            text = "The share by which `atoll run tune` would make the run learn faster."
-            yield GaugeMetricFamily("atoll_tuning_gain_ratio", text, value=view["advice"]["gain"])
-        for name, (key, text) in RELAY_GAUGES.items():
-            if (value := (view["relay"] or {}).get(key)) is not None:
-                yield GaugeMetricFamily(f"atoll_relay_{name}", text, value=value)
+            yield from _gauge(name, text, fields[key])
+        view = self._board.current()
+        yield from _run_metrics(view)
+        yield from _peer_metrics(view)
+        if view.relay is not None:
+            yield from _relay_metrics(view.relay)
 
 
-def _labelled(name: str, text: str, labels: list[str], rows: Iterable[Mapping[str, Any]], value: str = "") -> Metric:
-    """Return a gauge with a sample for each row. ``labels`` and ``value`` are keys of the rows; the default is 1."""
+def _run_metrics(view: MonitorView) -> Iterator[Metric]:
+    yield _labelled("run_info", "The run's id and name.", ["run_id", "name"], [([view.run.run_id, view.run.name], 1)])
+    yield from _gauge("finished", "1 if the run has finished or was stopped.", is_over(view))
+    yield from _gauge("paused", "1 while the run is paused.", state_of(view) == "paused")
+    yield CounterMetricFamily("atoll_tokens", "Tokens averaged into the model.", value=view.tokens)
+    yield CounterMetricFamily("atoll_aborted_rounds", "Rounds that were aborted.", value=view.aborted_rounds)
+    raised = {alert.kind for alert in view.alerts}
+    alerts = [([kind], kind in raised) for kind in CONDITIONS]
+    yield _labelled("alert", "1 while the run needs its organiser for this reason.", ["kind"], alerts)
+    values = [([name], value) for name, (_, value) in view.metrics.items()]
+    yield _labelled("metric", "Latest value of each named metric.", ["name"], values)
+    shares = {} if view.compute is None else view.compute.shares
+    text = "The share of the volunteers' compute that went each way in the recent rounds."
+    yield _labelled("compute_ratio", text, ["kind"], [([kind], round(share, 4)) for kind, share in shares.items()])
+    if view.advice is not None:
+        text = "The share by which `atoll run tune` would make the run learn faster."
+        yield from _gauge("tuning_gain_ratio", text, view.advice.gain)
+
+
+def _peer_metrics(view: MonitorView) -> Iterator[Metric]:
+    kinds = Counter((peer.state, connection_of(peer.reachable, peer.is_relayed)) for peer in view.peers)
+    yield _labelled("peers", "Peers that are present.", ["state", "connection"], sorted(kinds.items()))
+    leaders = [([leader.peer, leader.name], leader.tokens) for leader in view.leaders]
+    yield _labelled("contributed_tokens", "Averaged tokens of each peer on the leaderboard.", ["peer", "name"], leaders)
+    pacer = pace_setter(view)
+    pacers = [([peer.peer, peer.name], 1) for peer in view.live if peer.peer == pacer]
+    yield _labelled("pace_setter_info", "The node whose link sets the pace of the rounds.", ["peer", "name"], pacers)
+    versions = [([version], count) for version, count in count_versions(view).items()]
+    yield _labelled("peer_versions", "Present peers with each version of atoll.", ["version"], versions)
+
+
+def _relay_metrics(relay: RelayRow) -> Iterator[Metric]:
+    yield from _gauge("relay_reservations", "Peers that can be reached through this peer's relay.", relay.reservations)
+    yield from _gauge("relay_circuits", "Open connections through the relay.", relay.circuits)
+    yield from _gauge("relay_bytes_per_second", "Recent traffic of the relay.", relay.rate)
+    yield from _gauge("relay_limit_bytes_per_second", "The cap on the relay's traffic.", relay.limit)
+
+
+def _gauge(name: str, text: str, value: float | None) -> Iterator[Metric]:
+    """Yield a gauge, unless its value is unknown."""
+    if value is not None:
+        yield GaugeMetricFamily(f"atoll_{name}", text, value=value)
+
+
+def _labelled(name: str, text: str, labels: list[str], samples: Iterable[tuple[Sequence[str], float]]) -> Metric:
+    """Return a gauge whose samples each have the values of the ``labels``, and a number."""
     family = GaugeMetricFamily(f"atoll_{name}", text, labels=labels)
-    for row in rows:
-        family.add_metric([row[label] for label in labels], row[value] if value else 1)
+    for label_values, value in samples:
+        family.add_metric(label_values, value)
     return family

@@ -224,7 +224,8 @@ class Poller:
         def turn(peer: PeerId) -> tuple[bool, float]:
             polled = self._polled[peer]
             # Observers are the only source of the validation loss, so they are asked more often.
-            return peer != own, polled.asked - polled.is_observer * EVERY * len(peers) / (2 * ASKED)
+            head_start = EVERY * len(peers) / (2 * ASKED) if polled.is_observer else 0.0
+            return peer != own, polled.asked - head_start
 
         return sorted(filter(is_due, peers), key=turn)[: max(ASKED - len(self._asking), 0)]
 

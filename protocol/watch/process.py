@@ -71,20 +71,21 @@ async def serve(notify: Notify) -> None:
     def print_verdict(address: str) -> None:
         """Print each new verdict at once, without the pauses that limit the notifications."""
         nonlocal printed_verdict
-        for row in board.view()["alerts"]:
-            if row["kind"] == "finished" and row["text"] != printed_verdict:
-                printed_verdict = row["text"]
-                text = describe_end(Finding(row["text"], row["command"]), board.view(), address, shown_folder)
+        for row in board.current().alerts:
+            if row.kind == "finished" and row.text != printed_verdict:
+                printed_verdict = row.text
+                text = describe_end(Finding(row.text, row.command), board.run.export, address, shown_folder)
                 notify(Notice("verdict", {"message": text}))
 
     def tell(update: Update) -> None:
         changes = board.judge(update.expiries)
         print_verdict(update.address)
-        messages = [describe_change(change, board.view(), update.address, shown_folder) for change in changes]
-        news = describe_news(update.phases, read_notes(folder), board.view())
+        view = board.current()
+        messages = [describe_change(change, view, update.address, shown_folder) for change in changes]
+        news = describe_news(update.phases, read_notes(folder), view.run.name, view.updated)
         messages += [news[key] for key in alerts.take_news(news)]
-        if alerts.take_summary(board.view()["updated"]):
-            messages.append(describe_day(board.view()))
+        if alerts.take_summary(view.updated):
+            messages.append(describe_day(view))
         for message in messages:
             for outbox in outboxes:
                 outbox.put(message)

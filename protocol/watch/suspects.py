@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any
+from typing import Any, TypedDict
 
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import Riding
@@ -13,8 +13,17 @@ from .lies import LieRow
 
 _IDLE = {"zero": "zeros", "average": "the previous average", "copy": "a copy of another member's contribution"}
 
-Suspect = dict[str, Any]
-"""A row of the JSON field ``suspects``, which docs/reference/monitoring.md describes."""
+
+class Suspect(TypedDict):
+    """A row of the JSON field ``suspects``, which docs/reference/monitoring.md describes."""
+
+    peer: str
+    name: str
+    kind: str
+    finding: str
+    outer_step: int | None
+    banned: bool
+    command: str | None
 
 
 def removal_of(manifest: Manifest) -> str | None:
@@ -74,7 +83,8 @@ def describe_suspects(rows: Iterable[Suspect]) -> list[str]:
     for row in rows:
         if row["kind"] != "clipped":  # Those have a section of their own, because they may be honest.
             name = f" ({row['name']})" if row["name"] else ""
-            lines.append(f"{row['kind']}: {row['peer']}{name} {row['finding']}{'; it is banned' * row['banned']}")
+            ban = "; it is banned" if row["banned"] else ""
+            lines.append(f"{row['kind']}: {row['peer']}{name} {row['finding']}{ban}")
         if row["command"]:
             commands[row["command"]] = None
     return [*lines, "the organiser can remove such a peer with:", *commands] if commands else lines

@@ -4,18 +4,31 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from atoll.protocol.base.errors import Lack
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import format_duration, format_rate
 
-from ..results.publication import Publication
 from ..results.verdict import OWNER
-from ..updates import Expiry, PeerRow, PhaseRow, RunInfo
+from ..updates import Expiry
+from ..view.judgements import (
+    has_diverged,
+    has_loss_risen,
+    is_over,
+    is_paused_by_server,
+    is_running,
+    is_skipping_steps,
+    is_training,
+    remaining_seconds,
+    state_of,
+)
+from ..view.model import MonitorView
+from ..view.sentences import describe_next_round
+from ..view.vote import Vote
 
 MINUTE, HOUR, DAY = 60.0, 3600.0, 86_400.0
 STALLED_AFTER = 10 * MINUTE
@@ -40,20 +53,8 @@ class Facts:
     """What the conditions are judged on."""
 
     now: float
-    view: Mapping[str, Any]
-    """The response of ``/api/run``."""
-    run: RunInfo
-    peers: list[PeerRow]
-    phase: PhaseRow | None = None
-    """The newest phase, unless it is the first."""
-    round_seconds: float | None = None
-    """The usual time between two commits that take an outer step."""
-    best_step: int = 0
-    """The outer step with the lowest loss."""
-    validated_step: int | None = None
-    """The newest outer step that has a validation loss."""
+    view: MonitorView
     expiries: tuple[Expiry, ...] = ()
-    publication: Publication | None = None
     excused_at: float = 0.0
     """When the run last had a known reason to take no outer step."""
 
@@ -97,47 +98,43 @@ def inert(text: str, longest: int = 200) -> str:
 
 
 def _is_running(facts: Facts) -> bool:
-    return facts.view["state"] in ("training", "waiting") and not facts.run.is_shut_out
-
-
-def _is_over(facts: Facts) -> bool:
-    return facts.view["state"] in ("finished", "stopped")
+    return is_running(facts.view) and not facts.view.run.is_shut_out
 
 
 def _steering(facts: Facts, action: str, words: str = "") -> str | None:
-    return f"atoll run {action} {OWNER} {words}".strip() if facts.run.is_steerable else None
-
-
-def _is_paused_by_server(facts: Facts) -> bool:
-    return facts.phase is not None and facts.phase.is_delegated
+    return f"atoll run {action} {OWNER} {words}".strip() if facts.view.run.is_steerable else None
 
 
 def _have_nodes_diverged(facts: Facts) -> bool:
-    """Return whether most nodes say so. Unlike the curve of the loss, no single peer can fake that."""
-    view = facts.view
-    reporting: int = max(view["diverged_peers"], view["non_finite_peers"])
-    return 2 * reporting > max(int(view["nodes"]), 1)
+    """Return whether the present nodes say so. A divergence that is only remembered hides no other alert."""
+    return bool(Vote.among(facts.view.peers).is_diverged)
 
 
 def _diverging(facts: Facts) -> Judgement:
-    if _is_paused_by_server(facts):
-        text = "The run has diverged, so the server has paused it. The nodes wait with their GPUs free."
-    elif _have_nodes_diverged(facts):
-        text = "Most nodes report a loss that has risen sharply or is not finite."
-    else:
+    view = facts.view
+    if not has_diverged(view):
         return None
-    if not facts.run.is_steerable:
+    if is_paused_by_server(view):
+        text = "The run has diverged, so the server has paused it. The nodes wait with their GPUs free."
+    else:
+        text = "Most nodes have reported a loss that has risen sharply or is not finite."
+    if not view.run.is_steerable:
         return Finding(f"{text} Start a new run with a lower learning rate.")
-    rewind = _steering(facts, "rewind", f"--to {facts.best_step} {facts.run.lower_rate}")
-    if facts.view["state"] == "paused":  # A rewind does not end a pause.
+    loss = view.validation_loss or view.train_loss
+    best_step = 0 if loss is None else loss.lowest_step
+    rewind = _steering(facts, "rewind", f"--to {best_step} {view.run.lower_rate}")
+    if state_of(view) == "paused":  # A rewind does not end a pause.
         rewind = f"{rewind}\n{_steering(facts, 'resume')}"
     return Finding(f"{text} Go back to the lowest loss, and continue with a lower learning rate.", rewind)
 
 
 def _rising(facts: Facts) -> Judgement:
-    if _is_over(facts) or _diverging(facts) is not None:
+    if is_over(facts.view) or has_diverged(facts.view):
         return UNKNOWN
-    if not facts.view["diverging"]:
+    if is_skipping_steps(facts.view):
+        text = "Most nodes keep skipping steps whose gradients are not finite. A lower learning rate usually helps."
+        return Finding(text, "atoll status ADDRESS")
+    if not has_loss_risen(facts.view):
         return None
     text = (
         "The loss is far above its lowest value, although the present nodes report no divergence. The model may be "
@@ -147,18 +144,19 @@ def _rising(facts: Facts) -> Judgement:
 
 
 def _blocked(facts: Facts) -> Judgement:
+    view = facts.view
     if not _is_running(facts):
         return UNKNOWN
     replace_data = _steering(facts, "set", "--data PATH")
-    if facts.run.has_changed_data:
+    if view.run.has_changed_data:
         text = "The server's data files have changed, so nodes cannot get them. Restore them, or replace the data."
         return Finding(text, replace_data)
-    nodes = [peer for peer in facts.peers if peer.volunteer is not None]
+    nodes = [peer for peer in view.peers if peer.volunteer is not None]
     blocked = [peer for peer in nodes if peer.state in _LACKS]
     # One volunteer's own fault, or lie, is not the organiser's business.
     is_widespread = 4 * len(blocked) > len(nodes) and len(blocked) >= min(2, len(nodes))
     # Below the quorum, the other nodes stop before they get to the missing data.
-    costs_quorum = facts.view["state"] == "waiting" and facts.view["nodes"] + len(blocked) >= facts.view["quorum"]
+    costs_quorum = state_of(view) == "waiting" and len(view.live) + len(blocked) >= view.run.quorum
     if not (is_widespread or (blocked and costs_quorum)):
         return None if nodes else UNKNOWN
     state = Counter(peer.state for peer in blocked).most_common(1)[0][0]
@@ -175,13 +173,13 @@ def _few_nodes(facts: Facts) -> Judgement:
     view = facts.view
     if not _is_running(facts) or isinstance(_blocked(facts), Finding) or _have_nodes_diverged(facts):
         return UNKNOWN
-    if view["state"] == "training" or not view["outer_step"]:  # A new run is expected to wait for its volunteers.
+    if is_training(view) or not view.outer_step:  # A new run is expected to wait for its volunteers.
         return None
-    nodes, quorum = view["nodes"], view["quorum"]
+    nodes, quorum = len(view.live), view.run.quorum
     if nodes >= quorum:
-        return Finding(f"{inert(view['next_round'], 400)} Ask for more volunteers.", "atoll status ADDRESS")
+        return Finding(f"{inert(describe_next_round(view), 400)} Ask for more volunteers.", "atoll status ADDRESS")
     text = f"Only {nodes} of the {quorum} nodes that a round needs are training. Ask for more volunteers"
-    if nodes >= 2 and facts.run.is_steerable:
+    if nodes >= 2 and view.run.is_steerable:
         return Finding(f"{text}, or lower the quorum.", _steering(facts, "set", f"round.quorum={nodes}"))
     return Finding(f"{text}.", "atoll status ADDRESS")
 
@@ -191,22 +189,22 @@ def _stalled(facts: Facts) -> Judgement:
     if not _is_running(facts):
         return UNKNOWN
     limit = FIRST_STEP_WITHIN
-    if facts.round_seconds is not None:
-        limit = max(STALLED_AFTER, STALLED_ROUNDS * facts.round_seconds)
-    last = view["last_step_time"]
+    if view.pace is not None:
+        limit = max(STALLED_AFTER, STALLED_ROUNDS * view.pace.round_seconds)
+    last = view.last_step_time
     if last is not None and facts.now - last < limit:
         return None
-    is_explained = view["state"] == "waiting" or isinstance(_blocked(facts), Finding) or _have_nodes_diverged(facts)
+    is_explained = state_of(view) == "waiting" or isinstance(_blocked(facts), Finding) or _have_nodes_diverged(facts)
     if is_explained or facts.now - facts.excused_at < limit:
         return UNKNOWN
     waited = format_duration(facts.now - (last or facts.excused_at))
-    text = f"The run has taken no outer step for {waited}. {inert(view['next_round'], 400)} Look at the nodes."
+    text = f"The run has taken no outer step for {waited}. {inert(describe_next_round(view), 400)} Look at the nodes."
     return Finding(text, "atoll status ADDRESS")
 
 
 def _suspects(facts: Facts) -> Judgement:
-    rows = {row["peer"]: row for row in reversed(facts.view["suspects"]) if not row["banned"]}
-    if _is_over(facts):
+    rows = {row["peer"]: row for row in reversed(facts.view.suspects) if not row["banned"]}
+    if is_over(facts.view):
         return UNKNOWN
     if not rows:
         return None
@@ -222,30 +220,31 @@ def _suspects(facts: Facts) -> Judgement:
 
 
 def _relay(facts: Facts) -> Judgement:
-    relay = facts.view["relay"]
-    if relay is None or not relay["full"]:
+    relay = facts.view.relay
+    if relay is None or not relay.full:
         return None
+    limit = format_rate(relay.limit or 0.0)
     text = (
-        f"The server's relay is at its limit of {format_rate(relay['limit'])} or of its connections, which slows every "
+        f"The server's relay is at its limit of {limit} or of its connections, which slows every "
         "round. Restart the server with a higher --relay-rate, or add a second server."
     )
     return Finding(text, "atoll host --join ADDRESS --public-name second.example.org")
 
 
 def _disk(facts: Facts) -> Judgement:
-    warnings = facts.view["full_disks"]
+    warnings = facts.view.full_disks
     if not warnings:
         return None
     return Finding(" ".join(f"{text[0].upper()}{text[1:]}." for text in warnings), "atoll host --archive-size SIZE")
 
 
 def _expiry(facts: Facts) -> Judgement:
-    if _is_over(facts):
+    if is_over(facts.view):
         return UNKNOWN
     soon = [expiry for expiry in facts.expiries if expiry.time < facts.now + EXPIRY_NOTICE]
     if not soon:
         return None
-    remaining = facts.view["eta_seconds"]
+    remaining = remaining_seconds(facts.view)
     soon = [expiry for expiry in soon if remaining is None or expiry.time < facts.now + 2 * remaining]
     if not soon:  # The run will probably be over before.
         return UNKNOWN
@@ -257,17 +256,17 @@ def _expiry(facts: Facts) -> Judgement:
 
 
 def _tuning(facts: Facts) -> Judgement:
-    if facts.view["state"] != "training":
+    if not is_training(facts.view):
         return UNKNOWN
-    advice = facts.view["advice"]
-    return None if advice is None else Finding(advice["summary"], _steering(facts, "tune"))
+    advice = facts.view.advice
+    return None if advice is None else Finding(advice.summary, _steering(facts, "tune"))
 
 
 def _upload(facts: Facts) -> Judgement:
-    publication = facts.publication
+    publication = facts.view.publication
     if publication is None:
         return None
-    last_step = facts.view["last_step_time"] or 0.0
+    last_step = facts.view.last_step_time or 0.0
     cause = publication.error
     if not cause and last_step > publication.due + max(publication.every, FIRST_STEP_WITHIN):
         cause = "the observer that uploads it does not follow the run"
@@ -279,18 +278,20 @@ def _upload(facts: Facts) -> Judgement:
 
 
 def _finished(facts: Facts) -> Judgement:
-    view, publication = facts.view, facts.publication
-    if not _is_over(facts):
+    view = facts.view
+    publication = view.publication
+    if view.verdict is None:
         return None
-    step = view["outer_step"]
-    is_validated = facts.validated_step is None or facts.validated_step >= step or view["state"] == "stopped"
+    step = view.outer_step
+    validation = view.validation_loss
+    is_validated = validation is None or validation.outer_step >= step or state_of(view) == "stopped"
     is_uploaded = publication is None or publication.outer_step == step or bool(publication.error)
-    if not (is_validated and is_uploaded) and facts.now - (view["last_step_time"] or 0.0) < LAST_LOSS_WITHIN:
+    if not (is_validated and is_uploaded) and facts.now - (view.last_step_time or 0.0) < LAST_LOSS_WITHIN:
         return UNKNOWN
-    ending = "The run has finished" if view["state"] == "finished" else "The run was stopped"
-    verdict = view["verdict"]
+    ending = "The run has finished" if state_of(view) == "finished" else "The run was stopped"
+    verdict = view.verdict
     # The step is a subject, so that the end of a short extension is news too.
-    return Finding(f"{ending} at outer step {step:,}. {verdict['text']}", verdict["command"], frozenset([str(step)]))
+    return Finding(f"{ending} at outer step {step:,}. {verdict.text}", verdict.command, frozenset([str(step)]))
 
 
 CONDITIONS = {

@@ -6,12 +6,14 @@ import contextlib
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from atoll.protocol.base.disk import replace_file
 
+from ..view.judgements import state_of
+from ..view.model import OpenAlert
 from .conditions import CONDITIONS, DAY, MINUTE, UNKNOWN, Facts, Finding
 
 FILE = "alerts.json"
@@ -65,10 +67,10 @@ class Alerts:
         self._excused_at: float | None = None
 
     @property
-    def rows(self) -> list[dict[str, Any]]:
-        """The open alerts whose conditions still hold, for the field ``alerts`` of ``/api/run``."""
+    def rows(self) -> list[OpenAlert]:
+        """The open alerts whose conditions still hold."""
         return [
-            {"kind": kind, "title": CONDITIONS[kind].title, "text": finding.text, "command": finding.command}
+            OpenAlert(kind, CONDITIONS[kind].title, finding.text, finding.command)
             for kind, finding in self._findings.items()
             if self._alert(kind).is_open
         ]
@@ -76,9 +78,9 @@ class Alerts:
     def update(self, facts: Facts) -> list[Change]:
         """Judge all conditions, and return what the organiser should be told."""
         if self._excused_at is None:
-            self._excused_at = facts.view["last_step_time"] or facts.now
-        is_new_run = facts.view["state"] == "waiting" and not facts.view["outer_step"]
-        if is_new_run or any(CONDITIONS[row["kind"]].stops_training for row in self.rows):
+            self._excused_at = facts.view.last_step_time or facts.now
+        is_new_run = state_of(facts.view) == "waiting" and not facts.view.outer_step
+        if is_new_run or any(CONDITIONS[row.kind].stops_training for row in self.rows):
             self._excused_at = facts.now
         facts = replace(facts, excused_at=self._excused_at)
 

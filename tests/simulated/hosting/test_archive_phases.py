@@ -11,7 +11,6 @@ import msgspec
 import pytest
 
 from atoll.bootstrap.archive import DELEGATION_FILE, ArchiveOptions, parse_size
-from atoll.bootstrap.divergence import has_diverged
 from atoll.node.hosting.needs import archive_size
 from atoll.node.organiser import verify
 from atoll.protocol.archive.quota import checkpoints_within, kept_steps, least_needed
@@ -236,14 +235,6 @@ def test_the_archive_anchors_in_every_phase_and_pauses_only_if_it_may_and_most_n
         await run.train(2)
 
     run.play(main)
-
-
-def test_no_single_peer_decides_about_a_divergence():
-    assert not has_diverged({"a": 9}, ["a"])
-    assert not has_diverged({"a": 9, "b": 1}, ["a"])
-    assert not has_diverged({"a": 1, "b": 1, "c": 9}, ["a", "b"])
-    assert has_diverged({"a": 5, "b": 5, "c": 9}, ["a", "b"])
-    assert has_diverged({"a": 0, "b": 0}, ["a", "b"])
 
 
 def test_a_plain_bootstrap_peer_keeps_changes_and_each_phases_anchor_over_a_restart(tmp_path):

@@ -85,7 +85,7 @@ def test_a_long_run_changes_every_six_hours_and_is_told_each_thing_once_across_r
     assert datetime.fromisoformat(run.options[0].removeprefix("--until=")).timestamp() == run.dates.until
 
     rows = [phase_row(phase) for phase in run.phase.line[1:]]
-    news = describe_news(rows, read_notes(tmp_path), {"name": "reef", "updated": run.now - HOUR})
+    news = describe_news(rows, read_notes(tmp_path), "reef", run.now - HOUR)
     told = [news[key] for key in Alerts(tmp_path).take_news(news)]
     assert [one.title for one in told] == ["reef: The server has tuned the run"] * 4 + ["reef: More data would help"]
     assert "by the server; A crowd all came; max group from 16 to 17" in told[0].body

@@ -47,9 +47,9 @@ class Run:
                 update.losses = [LossRow("a", self.step, True, loss)] if loss else []
             self.board.apply(update)
             changes = self.board.judge(update.expiries)
-            self.messages += [describe_change(change, self.board.view(), ADDRESS) for change in changes]
+            self.messages += [describe_change(change, self.board.current(), ADDRESS) for change in changes]
             if self.alerts.take_summary(self.now):
-                self.messages.append(describe_day(self.board.view()))
+                self.messages.append(describe_day(self.board.current()))
         return [message.title.removeprefix("reef: ") for message in self.messages[before:]]
 
     def change(self, status, action, **fields):

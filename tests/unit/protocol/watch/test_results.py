@@ -102,12 +102,12 @@ def test_the_verdicts_command_names_a_key_that_is_still_on_the_server(tmp_path, 
     if is_on_server:
         (tmp_path / "owner.key").touch()
     finding = Finding("It is over.", "atoll run extend ADDRESS --key owner.key")
-    text = describe_end(finding, {"export": ""}, ADDRESS, str(tmp_path))
+    text = describe_end(finding, None, ADDRESS, str(tmp_path))
     assert text.endswith(f"--key {tmp_path}/owner.key" if is_on_server else "--key owner.key")
 
 
 def test_the_terminal_gets_the_real_folder_and_several_lines():
-    text = describe_end(Finding("It is over."), {"export": "atoll export STATE_FOLDER -o x"}, ADDRESS, "/srv/my run")
+    text = describe_end(Finding("It is over."), "atoll export STATE_FOLDER -o x", ADDRESS, "/srv/my run")
     assert text.endswith("\natoll export '/srv/my run' -o x")
     assert describe_event({"event": "verdict", "source": "monitor", "message": text}) == text
 

@@ -1,0 +1,87 @@
+"""The sentences about a run that the page and the alerts show."""
+
+from __future__ import annotations
+
+import statistics
+from collections import Counter
+
+from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
+
+from .judgements import is_below_quorum, nodes_for_round, state_of
+from .model import AbortedRound, MonitorView
+
+ABORTS = 3
+"""The aborted rounds in a row after which the page says so in place of the next round."""
+
+
+def describe_next_round(view: MonitorView) -> str:
+    """Return a sentence that says what the next round is waiting for."""
+    live = view.live
+    if view.run.is_shut_out:
+        return "This server shows the run once the organiser has signed it."
+    if state_of(view) == "paused":
+        return "The run is paused until its organiser resumes it."
+    if view.run.has_changed_data:
+        return "The server's data files have changed, so nodes cannot get them. The organiser must restore them."
+    if view.problems:
+        return f"Waiting for nodes: {'; '.join(view.problems)}."
+    if is_below_quorum(view):
+        return _missing_quorum(view)
+    aborted = _aborted_in_a_row(view)
+    if len(aborted) >= ABORTS:
+        return f"The run does not advance: the last {len(aborted)} rounds were aborted ({aborted[0].reason})."
+    averaging = sum(peer.state == "averaging" for peer in live)
+    if averaging:
+        return f"A round is in progress: {averaging} of {len(live)} nodes are averaging."
+    reasons = Counter(peer.reason for peer in live if peer.reason)
+    if reasons and 2 * reasons.total() >= len(live):
+        reason, count = reasons.most_common(1)[0]
+        hint = " Enough nodes have announced themselves, so they may be unable to reach each other."
+        return f"{count} of {len(live)} nodes are waiting: {reason}.{hint if is_missing(reason) else ''}"
+    steps = [peer.steps for peer in live if peer.steps is not None]
+    if not steps:
+        return "Waiting for the nodes to finish their inner steps."
+    done = statistics.median_low(steps)
+    if not view.run.counts_steps:
+        return f"The nodes are training: the median node has taken {done} steps since its last round."
+    if done >= view.run.inner_steps:
+        return "Most nodes have taken their inner steps, and are waiting for the round to start."
+    return f"Waiting for inner steps: the median node has taken {done}, and a round has {view.run.inner_steps}."
+
+
+def _missing_quorum(view: MonitorView) -> str:
+    """Return a sentence that says how many nodes are missing, and how many may soon be there."""
+    live_nodes = nodes_for_round(view)
+    sentence = f"Waiting for nodes: {missing(live_nodes, view.run.quorum)}"
+    starting = sum(peer.state in ("starting", "joining") for peer in view.peers)
+    if starting:
+        sentence += f", and {starting} more {'is' if starting == 1 else 'are'} starting"
+    paused = sum(peer.state == "paused" for peer in view.peers)
+    if paused:
+        sentence += f", and {paused} {'is' if paused == 1 else 'are'} paused"
+    if view.run.is_steerable and view.run.quorum > 2:
+        sentence += f"; start more nodes, or {quorum_remedy(live_nodes)}"
+    return f"{sentence}."
+
+
+def _aborted_in_a_row(view: MonitorView) -> list[AbortedRound]:
+    aborted = []
+    for row in view.rounds:
+        if not isinstance(row, AbortedRound):
+            break
+        aborted.append(row)
+    return aborted
+
+
+def describe_protection(view: MonitorView) -> str | None:
+    """Return a warning if the present nodes withstand fewer dishonest ones than the planned nodes would.
+
+    A run withstands a quarter of its nodes, rounded down: 2 of 8, 1 of 7, and none of 3.
+    """
+    present = len(view.live) // view.stages
+    planned = view.run.planned
+    withstood = present // 4
+    if withstood >= planned // 4:
+        return None
+    protection = f"is protected against only {withstood}" if withstood else "is not protected against"
+    return f"Only {present} of the {planned} planned nodes train, so the model {protection} dishonest ones."

@@ -1,0 +1,143 @@
+"""The same records and reports pass through both collectors, and everything that judges a run must agree."""
+
+import asyncio
+import contextlib
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from atoll.node.monitor.run_client import RunClient, Snapshot
+from atoll.node.swarm.ledger import Ledger, NodeRow
+from atoll.protocol.base.errors import TransportError
+from atoll.protocol.watch import phase_rows, poller
+from atoll.protocol.watch.alerts.conditions import MINUTE
+from atoll.protocol.watch.messages import Details, Status
+from atoll.protocol.watch.metrics import RunCollector
+from atoll.protocol.watch.view.vote import Vote
+from atoll.protocol.wire.identity import Ed25519Signer
+from atoll.protocol.wire.messages import GENESIS
+from tests.simulated.swarm import manifest
+from tests.unit.protocol.watch.alerted import STEERED, Run
+from tests.unit.protocol.watch.runs import peer_id
+
+from .snapshots import snapshot, told
+
+NOW = 103.0
+SIGNER = Ed25519Signer.from_seed(bytes(32))
+TRANSPORT = SimpleNamespace(now=lambda: NOW, wall=lambda: NOW, passes={}, add_runs=lambda runs: None)
+HEALTHY = Status(b"", 0, "node", "CPU", "training", "", True, GENESIS, 0, 2.0, 0.0, True, [])
+DIVERGED = replace(HEALTHY, divergence="the loss is 9")
+KINDS = {
+    "h": HEALTHY,
+    "D": DIVERGED,
+    "s": replace(HEALTHY, state="standby", loss=None),
+    "P": replace(DIVERGED, details=Details(rest=("paused", "its owner needs the GPU"))),
+    "o": replace(HEALTHY, state="observing", loss=None),
+    "O": replace(DIVERGED, state="observing", loss=None),
+    "F": replace(DIVERGED, state="finished"),
+    "f": replace(HEALTHY, state="finished", loss=None),
+    "?": None,
+}
+"""What each kind of peer answers. Capitals report a divergence, and ``?`` trains without answering."""
+
+# The quorum is 3.
+STATES = [
+    # peers, what has happened to the run, its state, its nodes, whether it has diverged
+    ("hhhh", "", "training", 4, False),
+    ("DDDDDDDDssssssss", "", "training", 8, True),
+    ("DDhh", "", "training", 4, False),
+    ("DDhooo", "", "training", 3, True),
+    ("hhhOOOO", "", "training", 3, False),
+    ("hhhPPPP", "", "training", 3, False),
+    ("DD???", "", "training", 5, True),
+    ("D???", "", "training", 4, False),
+    ("???", "", "training", 3, False),
+    ("hhPs", "", "waiting", 2, False),
+    ("D", "", "waiting", 1, True),
+    ("", "", "waiting", 0, False),
+    ("FFfff", "end", "finished", 0, True),
+    ("fff", "end", "finished", 0, False),
+    ("h", "owner's pause", "paused", 1, False),
+    ("h", "server's pause", "paused", 1, True),
+]
+
+
+def record_of(peer, status):
+    status = status or HEALTHY
+    tokens = 0 if status.loss is None else 100
+    addresses = ("/ip4/127.0.0.1/tcp/9",)
+    return replace(snapshot().records[0], peer=peer, state=status.state, tokens=tokens, addresses=addresses)
+
+
+def polled_rows(records, answers):
+    collector = poller.Poller(TRANSPORT, SIGNER, manifest())
+    collector._records = {record.peer: (0, record) for record in records}
+    return [collector._row(peer, poller._Polled(answered=NOW, status=status)) for peer, status in answers.items()]
+
+
+def read_snapshot(monkeypatch, records, answers, **fields):
+    async def ask_report(transport, peer, *requests):
+        if answers[peer] is None:
+            raise TransportError("no answer")
+        return answers[peer]
+
+    monkeypatch.setattr(poller, "ask_report", ask_report)
+    address = snapshot().address
+    client = RunClient(address, TRANSPORT, SIGNER)
+    return asyncio.run(client._with_reports(Snapshot(address, records, 0, quorum=STEERED.quorum, **fields)))
+
+
+@pytest.mark.parametrize(("kinds", "event", "state", "nodes", "is_diverged"), STATES)
+def test_the_status_the_page_the_alerts_and_the_metrics_agree(monkeypatch, kinds, event, state, nodes, is_diverged):
+    answers = {peer_id(number): KINDS[kind] for number, kind in enumerate(kinds)}
+    records = tuple(record_of(peer, status) for peer, status in answers.items())
+    run = Run(info=replace(STEERED, outer_steps=2) if event == "end" else STEERED)
+    phase = None
+    with contextlib.closing(run.history):
+        run.go(2 * MINUTE)
+        if "pause" in event:
+            run.change("paused", "pause", is_delegated="server" in event)
+            phase = SimpleNamespace(number=1, state="paused", manifest=manifest())
+            monkeypatch.setattr(phase_rows, "phase_row", lambda phase: run.phases[-1])
+            monkeypatch.setattr("atoll.node.monitor.status.phase_row", phase_rows.phase_row)
+        run.go(15 * MINUTE, advances=False, peers=polled_rows(records, answers))
+        page = run.board.view()
+        metrics = {metric.name: metric.samples for metric in RunCollector(run.board).collect()}
+    text, status = told(read_snapshot(monkeypatch, records, answers, over=event == "end", phase=phase), NOW)
+    alerts = {alert["kind"] for alert in page["alerts"]}
+
+    assert bool(status["diverged"]) == ("atoll run rewind" in " ".join(text.split())) == is_diverged
+    assert page["diverging"] == ("diverging" in alerts) == is_diverged
+    assert status["live"] == page["nodes"] == metrics["atoll_nodes"][0].value == nodes
+    assert page["state"] == state
+    assert status["state"] == ("running" if state in ("training", "waiting") else state)
+    assert status["below_quorum"] == (state == "waiting")
+    assert ("few_nodes" in alerts) == (state == "waiting" and not is_diverged)
+    assert ("finished" in alerts) == metrics["atoll_finished"][0].value == (state == "finished")
+    assert {sample.labels["kind"] for sample in metrics["atoll_alert"] if sample.value} == alerts
+
+
+@pytest.mark.parametrize(("kinds", "is_diverged"), [("DDss", True), ("DDhh", False), ("DDh", True), ("D", True)])
+def test_a_swarm_counts_the_same_votes(kinds, is_diverged):
+    ledger = Ledger()
+    for number, kind in enumerate(kinds):
+        event = {"reason": "the loss is 9"} if kind == "D" else None
+        ledger.rows[f"node-{number}"] = NodeRow(f"node-{number}", loss=KINDS[kind].loss, divergence=event)
+    assert (ledger.divergence() is not None) == is_diverged
+
+
+@pytest.mark.parametrize(
+    ("kinds", "tokens", "is_paused"),
+    [
+        ("D", [9], False),
+        ("Dh", [9, 1], False),
+        ("DDh", [1, 1, 9], False),
+        ("DD??", [9, 9, 1, 1], False),
+        ("DDh", [5, 5, 9], True),
+        ("DD", [0, 0], True),
+    ],
+)
+def test_a_pause_needs_several_nodes_most_members_and_most_tokens(kinds, tokens, is_paused):
+    vote = Vote({str(number): KINDS[kind] and KINDS[kind].divergence for number, kind in enumerate(kinds)})
+    assert vote.justifies_pause(dict(zip(vote.answers, tokens, strict=True))) == is_paused
