@@ -211,6 +211,7 @@ class TrainerProcess(Island):
                 "held": held,
                 "waited": max(now - since - trained - held, 0.0) if since else 0.0,
             },
+            token_mix=tuple(self._memory.token_mix.tolist()),
         )
 
     def set_batch(self, batch: float) -> None:

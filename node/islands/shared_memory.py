@@ -29,6 +29,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from atoll.node.data.tokens.token_mix import BUCKETS
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.base.vectors import FileMapping, scratch_file
@@ -138,6 +139,7 @@ class SharedMemory:
     """A mapping of the shared memory.
 
     Attributes:
+        token_mix: The fingerprint of the recent batches. It is a moving average, so a torn read does no harm.
         array: The weights, float32 [parameters].
         frozen: The snapshot, float32 [parameters], or None if it was not requested.
         encoded: The bytes of an encoded contribution. It is empty if none were requested.
@@ -155,6 +157,7 @@ class SharedMemory:
         self._writes = np.frombuffer(self._map, np.int64, 1)
         # Every counter is stored as float64, which is exact for integers below 2**53.
         self._slots = [np.frombuffer(self._map, np.float64, _FIELDS, SLOT * (1 + slot)) for slot in range(2)]
+        self.token_mix: NDArray[np.float64] = np.frombuffer(self._map, np.float64, BUCKETS, 3 * SLOT)
         self.array: NDArray[np.float32] = np.frombuffer(self._map, np.float32, parameters, PAGE)
         self.frozen: NDArray[np.float32] | None = None
         if frozen:

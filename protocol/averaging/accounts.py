@@ -79,6 +79,7 @@ class Accounts:
             of.step_time,
             of.loss,
             of.fields,
+            of.token_mix,
         )
 
     def snapshot(self, of: Snapshot, fragment: int) -> Snapshot:

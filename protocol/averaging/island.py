@@ -39,6 +39,8 @@ class Progress(msgspec.Struct, frozen=True):
     """Training loss of the latest steps, in nats per token."""
     fields: dict[str, float] = msgspec.field(default_factory=dict)
     """Extra values for the event log, such as the learning rate and memory use."""
+    token_mix: tuple[float, ...] = ()
+    """A fingerprint of the data behind ``loss``, if the island keeps one. The protocol does not read it."""
 
 
 @dataclass(frozen=True)
