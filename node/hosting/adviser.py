@@ -10,6 +10,9 @@ from pathlib import Path
 
 import msgspec
 
+from atoll.protocol.base.child_process import ChildFailed
+from atoll.protocol.base.errors import AtollError
+from atoll.protocol.base.printable import printable
 from atoll.protocol.watch.compute.advice import Advice, write_advice
 
 from .tuner import Note, Request, Tuner
@@ -78,6 +81,16 @@ async def _act_on(output: bytes, tuner: Tuner) -> None:
     tuner.tell_changes()
 
 
+def _failure_text(error: Exception) -> str:
+    """Return why a look has failed."""
+    cause = printable(str(error), 500)
+    if isinstance(error, ChildFailed):
+        return f"the planner {cause}"
+    if isinstance(error, AtollError):
+        return f"the planner cannot measure the run: {cause}"
+    return f"it cannot measure the run, because the planner's answer is unreadable: {cause}"
+
+
 async def keep_advising(
     folder: Path,
     plan: Callable[[], Awaitable[bytes]],
@@ -89,23 +102,30 @@ async def keep_advising(
 
     Args:
         folder: The server's state folder, from which the page reads the advice.
-        plan: Returns the planner's JSON for the run, or nothing if it has failed.
+        plan: Returns the planner's JSON for the run, or raises :class:`AtollError` or :class:`ChildFailed`.
         command: The command that applies the advice.
         say: Prints a line.
         tuner: Applies the advice while the server may. The organiser is then not asked to.
     """
     pause = FIRST_LOOK
     told_at: dict[int, float] = {}  # When the terminal last showed advice, by phase.
+    has_told_crash = False  # Since the last look that has worked.
     while True:
         await asyncio.sleep(pause if tuner is None else tuner.pause(pause))
         pause = min(2 * pause, LOOK_EVERY)
-        output = await plan()
         try:
+            output = await plan()
             advice = advice_in(output, time.time())
-        except msgspec.DecodeError:
+        except (AtollError, ChildFailed, msgspec.DecodeError) as error:
+            why = _failure_text(error)
+            # An ordinary error, such as a peer that does not answer, matters only if it lasts.
+            if not isinstance(error, AtollError) and not has_told_crash:
+                has_told_crash = True
+                say(f"The server could not look at the run, and will try again: {why}")
             if tuner is not None:
-                tuner.note_failure("it cannot measure the run; `atoll plan ADDRESS` shows why")
-            continue  # No peer has answered. The last advice expires by itself.
+                tuner.note_failure(why)
+            continue  # The last advice expires by itself.
+        has_told_crash = False
         if tuner is not None:
             await _act_on(output, tuner)
             if tuner.is_run_tuned:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import logging
 import subprocess
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -16,7 +17,16 @@ import msgspec
 
 from atoll.node.monitor.events import EVENT_FILE, last_event
 from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
-from atoll.protocol.base.child_process import command, die_with_parent, exit_text, keep_running, kill
+from atoll.protocol.base.child_process import (
+    ChildFailed,
+    command,
+    die_with_parent,
+    exit_text,
+    inherited_descriptors,
+    keep_running,
+    kill,
+    tail,
+)
 from atoll.protocol.base.disk import temporary_folder
 from atoll.protocol.base.errors import AtollError, ResourceError
 from atoll.protocol.phases.log import FILE, FOLDER, PhaseLog
@@ -25,11 +35,14 @@ from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.watch.results.answers import ANSWERS_FILE, PROMPTS_FILE
 from atoll.protocol.wire.address import Multiaddr, RunAddress, read_address
 from atoll.protocol.wire.identity import Ed25519Signer
+from atoll.protocol.wire.ticket import without_secrets
 
 from .adviser import keep_advising, tune_command
 from .folder import HostFolder
 from .observer_lines import show_observer
 from .tuner import Dates, Outcome, Request, Tuner
+
+log = logging.getLogger(__name__)
 
 LEAVE_WITHIN = 12.0
 """Seconds for a process to end after SIGTERM."""
@@ -205,10 +218,8 @@ def _entry(server: Server, address: RunAddress) -> str:
 
 
 async def _plan_once(server: Server, address: RunAddress, options: Sequence[str] = ()) -> bytes:
-    """Return the JSON of the planner for the live run, or nothing if it cannot get into the run."""
-    with contextlib.suppress(AtollError, TimeoutError):
-        return await _output(server, ["plan", _entry(server, address), *options, "--json"])
-    return b""
+    """Return the JSON of the planner for the live run. It raises the errors of :func:`_output`."""
+    return await _output(server, ["plan", _entry(server, address), *options, "--json"])
 
 
 async def _tune_once(server: Server, address: RunAddress, request: Request) -> Outcome:
@@ -217,14 +228,34 @@ async def _tune_once(server: Server, address: RunAddress, request: Request) -> O
         return msgspec.json.decode(await _output(server, words, "atoll.node.hosting.retune"), type=Outcome)
     except AtollError as error:
         return Outcome("failed", str(error))
-    except (TimeoutError, msgspec.DecodeError):
-        return Outcome("failed", "the process that makes the change gave no answer")
+    except ChildFailed as error:
+        return Outcome("failed", f"the process that makes the change {error}")
+    except msgspec.DecodeError as error:
+        return Outcome("failed", f"the process that makes the change gave an unreadable answer: {error}")
 
 
 async def _output(server: Server, words: Sequence[str], module: str = "atoll") -> bytes:
-    async with _running(server, words, subprocess.PIPE, subprocess.DEVNULL, module) as process:
-        output, _ = await asyncio.wait_for(process.communicate(), PLAN_WITHIN)
+    """Run a child to its end, and return the JSON object that it prints.
+
+    Raises:
+        AtollError: The child could not start, or has reported an ordinary error, such as a run without peers.
+        ChildFailed: It has crashed, was killed or took too long.
+    """
+    async with _running(server, words, subprocess.PIPE, subprocess.PIPE, module) as process:
+        assert process.stdout is not None
+        ending = asyncio.gather(process.stdout.read(), tail(process.stderr), process.wait())
+        try:
+            output, errors, code = await asyncio.wait_for(ending, PLAN_WITHIN)
+        except TimeoutError:
+            raise ChildFailed(f"did not answer within {PLAN_WITHIN:.0f} s") from None
+    log.debug("%s %s ended with code %d. %s", module, words[0], code, errors)
+    if output.rstrip().endswith(b"}"):  # A change has been made, even if its process then fails to clean up.
         return output
+    errors = without_secrets(errors)
+    _, marker, message = errors.rpartition("atoll: error: ")
+    if marker and code > 1:  # 1 is the exit code of a defect.
+        raise AtollError(message.splitlines()[0])
+    raise ChildFailed(exit_text(code, errors))
 
 
 def _cause(code: int) -> str:
@@ -285,6 +316,7 @@ async def _running(
             stdout=output,
             stderr=errors,
             env=server.environment,
+            pass_fds=inherited_descriptors(),
             start_new_session=True,
             preexec_fn=die_with_parent,
         )

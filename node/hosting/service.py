@@ -38,7 +38,7 @@ NETWORK_VARIABLES = (*HUB_SETTINGS, *NO_PROXY, *CERTIFICATES)
 TOKENS = ("WANDB_API_KEY",)
 """What a private file gets besides the Hub's token and the proxies, whose URLs may hold a password."""
 VARIABLES = (
-    "PATH", "PYTHONPATH", "ATOLL_CACHE", "XDG_CACHE_HOME", "XDG_STATE_HOME",
+    "PATH", "PYTHONPATH", "ATOLL_CACHE", "ATOLL_DEBUG", "XDG_CACHE_HOME", "XDG_STATE_HOME",
     "HF_HOME", "HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_XET_CACHE", "HF_HUB_OFFLINE", "HF_TOKEN_PATH",
     *NETWORK_VARIABLES,
 )  # fmt: skip
@@ -284,7 +284,7 @@ def write_compose(
 
     dockerfile = DOCKERFILE.format(python=f"{sys.version_info.major}.{sys.version_info.minor}")
     _keep_users_files(folder.path, dockerfile)
-    public = _public(NETWORK_VARIABLES)
+    public = _public((*NETWORK_VARIABLES, "ATOLL_DEBUG"))
     for key in public.keys() & CERTIFICATES:  # The container sees neither the working directory nor links.
         paths = [Path(os.path.realpath(path)) for path in public[key].split(os.pathsep) if path]
         public[key] = os.pathsep.join(map(str, paths))

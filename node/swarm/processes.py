@@ -29,8 +29,9 @@ PATIENCE = 8.0
 
 
 def child_environment(threads: int) -> dict[str, str]:
-    """Return a child's environment, with libraries limited to ``threads`` and no ATOLL_ variable but the cache."""
-    env = {key: value for key, value in os.environ.items() if not key.startswith("ATOLL_") or key == "ATOLL_CACHE"}
+    """Return a child's environment, with libraries limited to ``threads`` and no variable that sets an option."""
+    kept = ("ATOLL_CACHE", "ATOLL_DEBUG")
+    env = {key: value for key, value in os.environ.items() if not key.startswith("ATOLL_") or key in kept}
     for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMBA_NUM_THREADS"):
         env[name] = str(threads)
     env["PYTHONUNBUFFERED"] = "1"

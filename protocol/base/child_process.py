@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import os
 import signal
 import socket
@@ -39,6 +40,8 @@ TRIM_EVERY = 10.0
 
 HEADER = 4
 """Bytes in the length of a binary frame."""
+DEBUG_OUTPUT = "ATOLL_DEBUG_OUTPUT"
+"""The variable that tells a child which descriptor takes its debug log. Its standard error is seldom the user's."""
 
 T = TypeVar("T")
 _sending = threading.Lock()
@@ -51,6 +54,34 @@ class ChildFailed(Exception):
 def command(module: str, *arguments: object) -> list[str]:
     """Return the command line that runs ``module``. ``-P`` keeps the current folder off the import path."""
     return [sys.executable, "-P", "-m", module, *map(str, arguments)]
+
+
+def share_debug_output() -> None:
+    """Make the standard error of this process the place for the debug log of its descendants."""
+    with contextlib.suppress(OSError):
+        os.environ[DEBUG_OUTPUT] = _identify(fcntl.fcntl(2, fcntl.F_DUPFD_CLOEXEC, 3))
+
+
+def debug_output() -> int | None:
+    """Return the descriptor of :func:`share_debug_output`, if this process holds it."""
+    stated = os.environ.get(DEBUG_OUTPUT, "")
+    with contextlib.suppress(OSError, ValueError, OverflowError):
+        descriptor = int(stated.partition(":")[0])
+        # A program in between may have passed on only the variable, and the number may now be another file's.
+        if _identify(descriptor) == stated:
+            return descriptor
+    return None
+
+
+def _identify(descriptor: int) -> str:
+    status = os.fstat(descriptor)
+    return f"{descriptor}:{status.st_dev}:{status.st_ino}"
+
+
+def inherited_descriptors(own: Sequence[int] = ()) -> list[int]:
+    """Return the ``pass_fds`` of a child: its ``own``, and that of the debug log."""
+    debug = debug_output()
+    return list(own) if debug is None else [*own, debug]
 
 
 def line(message: object) -> bytes:
@@ -199,7 +230,7 @@ class ChildProcess:
                         stdin=theirs.fileno(),
                         stdout=output or subprocess.DEVNULL,
                         stderr=output or subprocess.PIPE,
-                        pass_fds=pass_fds,
+                        pass_fds=inherited_descriptors(pass_fds),
                         start_new_session=True,
                         env={**os.environ, **(env or {})},
                     )
@@ -273,7 +304,7 @@ class BlockingChild:
                 stdin=theirs.fileno(),
                 stdout=subprocess.DEVNULL,
                 stderr=self._stderr,
-                pass_fds=pass_fds,
+                pass_fds=inherited_descriptors(pass_fds),
                 start_new_session=True,
                 env=os.environ | small_pools(),
             )
@@ -353,7 +384,12 @@ def call(module: str, *arguments: object, kind: type[T], timeout: float | None =
     """
     try:
         done = subprocess.run(
-            command(module, *arguments), stdin=subprocess.DEVNULL, capture_output=True, timeout=timeout, check=False
+            command(module, *arguments),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            pass_fds=inherited_descriptors(),
+            timeout=timeout,
+            check=False,
         )
     except subprocess.TimeoutExpired:
         raise ChildFailed(f"did not answer within {timeout:.0f} s") from None

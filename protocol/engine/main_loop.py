@@ -152,7 +152,7 @@ class MainLoop:
         if invitation is not None:
             await self._member.take_part(invitation)
             return True
-        if self._agenda.reached(self._trigger.rests_until):
+        if not self._trigger.is_resting():
             due = self._trigger.due()
             if due is not None:
                 await self._coordinator.call(due)

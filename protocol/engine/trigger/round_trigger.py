@@ -26,7 +26,8 @@ from .late_peers import LatePeers
 from .leader_election import LeaderElection
 from .peer_progress import PeerProgress
 from .roster_review import omits_most
-from .who_calls import Candidate, Situation, our_turn, what_is_due
+from .wait_log import WaitLog
+from .who_calls import Candidate, Situation, Wait, our_turn, what_is_due
 from .who_calls import Due as Due
 
 MEETING = PUBLISH_EVERY + 2 * READ_EVERY[1]
@@ -92,12 +93,22 @@ class RoundTrigger:
         self._is_call_unsealed = False
         """Whether our last invitation on this base has led to no roster."""
         self._objection_timer: _ObjectionTimer | None = None
+        self._wait_log = WaitLog(core.transport.now)
+
+    def is_resting(self) -> bool:
+        """Return whether the pause before our next call is still running."""
+        if self._reached(self.rests_until):
+            return False
+        self._wait_log.note_wait(Wait.RESTING)
+        return True
 
     def due(self) -> Due | None:
         """Return the kind of round that this peer should start now, or None."""
         if self._must_wait_for_flights():
+            self._wait_log.note_wait(Wait.IN_FLIGHT)
             return None
         if self.looks_for_the_run():
+            self._wait_log.note_wait(Wait.LOOKING)
             self._starved_since = None
             return None
         known = self._situation()
@@ -108,6 +119,7 @@ class RoundTrigger:
         if self._is_cut_off() and all(self._reached(earlier.awaited_until) for earlier in self._candidates_ahead()):
             self._election.pass_turn()
         if decision.due is None:
+            self._wait_log.note_wait(decision.wait, known)
             return None
         turn = our_turn(
             self._candidates_ahead(),
@@ -117,7 +129,11 @@ class RoundTrigger:
             silence=self._silence,
         )
         self._reached(turn.look_at)
-        return decision.due if turn.is_ours else None
+        if not turn.is_ours:
+            self._wait_log.note_wait(Wait.TURN, known)
+            return None
+        self._wait_log.note_call(decision.due, known)
+        return decision.due
 
     def _must_wait_for_flights(self) -> bool:
         """Return whether a round in flight has to finish before another one starts."""

@@ -30,6 +30,22 @@ class Due(Enum):
     LEASES = "leases"
 
 
+class Wait(Enum):
+    """Why a peer calls no round, in the words of the debug log."""
+
+    ALONE = "this peer is alone, and waits for others"
+    QUORUM = "fewer peers than the quorum report to this one"
+    WORK = "the work that is reported to this peer does not fill a round"
+    OBJECTIONS = "most recent contributors are missing, so the members would object"
+    LATE_PEER = "a peer is still fetching the last commit"
+    STRAGGLERS = "some peers are almost ready"
+    NO_SAMPLES = "no peer has samples yet"
+    TURN = "it is due, but another candidate comes first"
+    IN_FLIGHT = "an earlier round has to finish"
+    LOOKING = "others have begun the run, and this peer is looking for them"
+    RESTING = "this peer pauses between two calls"
+
+
 @dataclass(frozen=True, kw_only=True)
 class Situation:
     """What one peer knows at one moment. Times are seconds on its own clock."""
@@ -80,6 +96,8 @@ class Decision(NamedTuple):
     """Since when a regular round has been due."""
     starved_since: float | None = None
     """Since when a lease-only round has been due that this peer would call in another candidate's place."""
+    wait: Wait | None = None
+    """Why no round is due."""
 
 
 class Candidate(NamedTuple):
@@ -122,9 +140,9 @@ def what_is_due(known: Situation) -> Decision:
     # 1. A quorum must be live. A commit made alone is a fork if others have a better head, so that takes longer.
     patience = waits.LOOKING if known.is_behind else waits.ALONE
     if len(known.live) == 1 and not clock.has_reached(known.alone_since + patience(silence)):
-        return Decision(None, clock.look_at, known.due_since)
+        return Decision(None, clock.look_at, known.due_since, wait=Wait.ALONE)
     if len(known.live) < known.manifest.round.quorum:
-        return Decision(None, clock.look_at)
+        return Decision(None, clock.look_at, wait=Wait.QUORUM)
     if _has_too_many_newcomers(known, clock):
         return Decision(Due.LEASES, clock.look_at, known.due_since)
 
@@ -135,10 +153,12 @@ def what_is_due(known: Situation) -> Decision:
     # 3. The members must have no reason to object to the roster, and nobody may be about to catch up.
     if known.objections_end is not None and not clock.has_reached(known.objections_end):
         clock.look_again_at(known.now + waits.QUICK_POLL(silence))
-        return Decision(None, clock.look_at)
+        return Decision(None, clock.look_at, wait=Wait.OBJECTIONS)
     if known.is_anyone_late:
         # The others train during that wait, so a peer without samples need not idle through it either.
-        return Decision(Due.LEASES if _needs_leases_first(known, clock) else None, clock.look_at)
+        if _needs_leases_first(known, clock):
+            return Decision(Due.LEASES, clock.look_at)
+        return Decision(None, clock.look_at, wait=Wait.LATE_PEER)
 
     # 4. Peers that are almost ready, or only just starting, get a little more time.
     due_since = known.now if known.due_since is None else known.due_since
@@ -147,7 +167,7 @@ def what_is_due(known: Situation) -> Decision:
     else:
         must_wait = known.is_round_in_flight or not clock.has_reached(due_since + waits.BRIEF(silence))
     if must_wait:
-        return Decision(None, clock.look_at, due_since)
+        return Decision(None, clock.look_at, due_since, wait=Wait.STRAGGLERS if known.trainers else Wait.NO_SAMPLES)
     return Decision(Due.LEASES if _needs_leases_first(known, clock) else Due.ROUND, clock.look_at, due_since)
 
 
@@ -218,7 +238,7 @@ def _while_training(known: Situation, clock: _Clock) -> Decision:
     if rules.by != "steps":  # With steps, a report announces readiness, so no timer is needed.
         clock.look_again_at(known.now + max(known.seconds_left, waits.SHORTEST_ETA(rules.silence)))
     if not _would_idle_until_round(known, clock):
-        return Decision(None, clock.look_at)
+        return Decision(None, clock.look_at, wait=Wait.WORK)
 
     # We take such a round over only if we have no samples ourselves, or too few peers train for a regular one.
     is_idle = known.me in known.live and not known.live[known.me].leased

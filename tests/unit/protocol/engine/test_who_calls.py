@@ -5,7 +5,8 @@ from math import inf
 import pytest
 from msgspec.structs import replace
 
-from atoll.protocol.engine.trigger.who_calls import Candidate, Due, Situation, our_turn, what_is_due
+from atoll.protocol.engine.trigger.wait_log import WaitLog
+from atoll.protocol.engine.trigger.who_calls import Candidate, Due, Situation, Wait, our_turn, what_is_due
 
 from ..rules.counted_runs import ROUNDS, run_of
 from .contexts import report
@@ -113,3 +114,27 @@ def test_since_when_this_peer_waits_for_a_call(changes, due_since, starved_since
 )
 def test_whose_turn_it_is(ahead, due_since, is_ours, look_at):
     assert our_turn(ahead, now=100.0, due_since=due_since, grace=2.0, silence=4.0) == (is_ours, pytest.approx(look_at))
+
+
+def test_each_wait_has_its_reason():
+    reasons = {name: decide(**changes).wait for name, (changes, due, _) in REGULAR.items() if due is None}
+    assert reasons == {
+        "it is not": Wait.WORK,
+        "no quorum": Wait.QUORUM,
+        "alone for under 3 timeouts": Wait.ALONE,
+        "alone and behind": Wait.ALONE,
+        "members would object": Wait.OBJECTIONS,
+        "a peer is still catching up": Wait.LATE_PEER,
+        "a peer is almost ready": Wait.STRAGGLERS,
+        "it may be gone before that": Wait.STRAGGLERS,
+        "nobody has samples yet": Wait.NO_SAMPLES,
+    }
+
+
+def test_a_reason_is_logged_when_it_changes_and_seldom_otherwise(caplog):
+    caplog.set_level("DEBUG", "atoll")
+    waits = {0.0: Wait.QUORUM, 1.0: Wait.QUORUM, 2.0: Wait.WORK, 31.0: Wait.WORK, 32.0: Wait.WORK}
+    wait_log = WaitLog(iter(waits).__next__)
+    for reason in waits.values():
+        wait_log.note_wait(reason)
+    assert caplog.messages == [f"no round yet: {reason.value}" for reason in (Wait.QUORUM, Wait.WORK, Wait.WORK)]
