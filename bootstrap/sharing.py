@@ -53,7 +53,7 @@ def unshared_data(manifest: Manifest, has_peers: bool) -> str | None:
     """Return the warning of a peer without ``--share-data``, if the run has data that only such a peer can serve."""
     if manifest.data.get("source") not in LOCAL_SOURCES:
         return None
-    unless = ", unless another bootstrap peer shares it" * has_peers
+    unless = ", unless another bootstrap peer shares it" if has_peers else ""
     return (
         f"volunteers cannot get this run's data{unless}: a node without its own copy (--data) exits with code 5; add "
         "--share-data, followed by the data's path if it is not where the manifest says"

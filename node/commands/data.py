@@ -23,6 +23,7 @@ from atoll.protocol.base.units import human_bytes
 
 from .options.arguments import data_option, print_json
 from .options.model_options import ContextOption, ModelOption, TokenizerOption
+from .options.setting_flags import SettingFlags
 
 if TYPE_CHECKING:
     from atoll.node.data.survey import Survey
@@ -105,18 +106,28 @@ def show(
 
       atoll data show reviews.csv --text-field review --json
     """
-    arguments = dict(locals()) | {"data": paths}
     from atoll.node.data.mixture import Epoch
     from atoll.node.data.pinning import sharded_table, survey_of
     from atoll.node.data.tokens.tokenizer import load_tokenizer
     from atoll.node.models.data_config import DataConfig
     from atoll.node.organiser.drafts import data_checks as checks
     from atoll.node.organiser.drafts.model_turns import with_markers
-    from atoll.node.organiser.drafts.run_settings import RunSettings
 
     from .data_view import print_view, view
 
-    given = RunSettings.read(arguments, settings)
+    flags = SettingFlags(
+        data=paths,
+        model=model,
+        tokenizer=tokenizer,
+        context=context,
+        val_data=val_data,
+        text_field=text_field,
+        columns=columns,
+        chat_template=chat_template,
+        loss_on=loss_on,
+        settings=settings,
+    )
+    given = flags.run_settings()
     if other := [key for key in given.assigned if not key.startswith("data.")]:
         raise UsageError(f"{other[0]} does not change how data is read; --set takes only fields of [data] here")
     paths = given.values["data.path"]

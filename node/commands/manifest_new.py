@@ -22,6 +22,7 @@ from .options.model_options import (
     TokenizerOption,
     TokensOption,
 )
+from .options.setting_flags import SettingFlags
 from .options.setting_options import (
     ROUNDS,
     TRAINING,
@@ -135,14 +136,53 @@ def new(
 
       atoll manifest new --model HuggingFaceTB/SmolLM2-135M --lora 8 --data corpus/ --tokens 50M
     """
-    name = name and repair_text(name)
-    arguments = dict(locals())
     from atoll.node.organiser.drafts.new_draft import DraftOptions, check_output, write_draft
-    from atoll.node.organiser.drafts.run_settings import RunSettings
     from atoll.node.organiser.drafts.tokenizer_choice import bytes_notes
 
     check_output(output, force)
-    given = RunSettings.read(arguments, settings)
+    flags = SettingFlags(
+        name=name and repair_text(name),
+        preset=preset,
+        model=model,
+        from_scratch=from_scratch,
+        init_from=init_from,
+        tokenizer=tokenizer,
+        context=context,
+        lora=lora,
+        base_dtype=base_dtype,
+        stages=stages,
+        activations=activations,
+        bottleneck=bottleneck,
+        data=data,
+        val_data=val_data,
+        text_field=text_field,
+        columns=columns,
+        chat_template=chat_template,
+        loss_on=loss_on,
+        inner_steps=inner_steps,
+        overlap=overlap,
+        fragments=fragments,
+        by=by,
+        every=every,
+        quorum=quorum,
+        max_group=max_group,
+        average=average,
+        weights=weights,
+        robust=robust,
+        seed=seed,
+        optimizer=optimizer,
+        batch=batch,
+        decay=decay,
+        group_scaling=group_scaling,
+        codec=codec,
+        rank=rank,
+        rounds=rounds,
+        admit=admit,
+        protocol=protocol,
+        lr=lr,
+        settings=settings,
+    )
+    given = flags.run_settings()
     with reporting():
         draft = write_draft(output, DraftOptions(given, tokens, peers, epochs))
     draft.notes.lines.extend(bytes_notes(given))

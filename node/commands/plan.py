@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -30,6 +31,7 @@ from .options.model_options import (
     PlannedPresetOption,
     TokenizerOption,
 )
+from .options.setting_flags import PlanFlags
 from .options.setting_options import AdmitOption, ForceOption, LrOption, SetOption, choice_enums, setting
 
 __getattr__ = choice_enums(__name__, without=["lowrank"], PlannedCodec="codec.name")
@@ -50,7 +52,17 @@ def _fixed(names: str, help: str = "") -> Any:
     return setting(names, help, "Settings to keep fixed", "planned")
 
 
-def _plan_live(arguments: dict[str, Any]) -> int:
+def _plan_live(
+    ctx: typer.Context,
+    address: str,
+    *,
+    days: float | None,
+    until: str | None,
+    keep: list[str] | None,
+    key: Path | None,
+    timeout: float,
+    as_json: bool,
+) -> int:
     from atoll.node.planning.live.commands import plan_live
     from atoll.node.planning.live.goal import Goal
     from atoll.node.runtime.joining import read_address
@@ -58,8 +70,6 @@ def _plan_live(arguments: dict[str, Any]) -> int:
     from atoll.protocol.base.shutdown import run_to_end
     from atoll.protocol.wire.address import RunAddress
 
-    ctx = arguments["ctx"]
-    as_json = arguments["as_json"]
     for parameter in ctx.command.params:
         is_given = getattr(ctx.get_parameter_source(parameter.name or ""), "name", "") == "COMMANDLINE"
         if is_given and parameter.name not in (*LIVE_OPTIONS, "as_json", "days", "until"):
@@ -68,9 +78,9 @@ def _plan_live(arguments: dict[str, Any]) -> int:
                 "one, which is measured; leave out one of them"
             )
     # A run that is late for its date has to be told how to end.
-    goal = Goal.read(arguments["days"], arguments["until"], arguments["keep"], may_have_passed=True)
+    goal = Goal.read(days, until, keep, may_have_passed=True)
     try:
-        text = read_address(arguments["address"])
+        text = read_address(address)
         RunAddress.parse(text)
     except AddressError as error:
         raise UsageError(
@@ -78,7 +88,7 @@ def _plan_live(arguments: dict[str, Any]) -> int:
         ) from None
 
     async def work(folder: Path) -> int:
-        verdict = await plan_live(text, folder, arguments["timeout"], quiet=as_json, goal=goal, key=arguments["key"])
+        verdict = await plan_live(text, folder, timeout, quiet=as_json, goal=goal, key=key)
         print_notes(Notes([] if as_json else verdict.lines, verdict.warnings))
         if as_json:
             print_json({"run_id": verdict.phase.first.run_id.hex()} | verdict.fields)
@@ -211,21 +221,75 @@ def plan(
 
       atoll plan @address --days 10 --keep codec.name
     """
-    arguments = dict(locals())
     if address is not None:
-        return _plan_live(arguments)
+        return _plan_live(ctx, address, days=days, until=until, keep=keep, key=key, timeout=timeout, as_json=as_json)
     if ctx is not None:  # A program that calls this function has no command line.
         warn_unused(ctx, "without a run address", "timeout", "keep", "key")
     from atoll.node.organiser.drafts.data_checks import source_uses
     from atoll.node.planning import report
-    from atoll.node.planning.planner import PlanOptions, check_options, make_plan, plan_for_host, write_plan
+    from atoll.node.planning.planner import check_options, make_plan, plan_for_host, write_plan
     from atoll.node.planning.recommendation import recommend
 
+    flags = PlanFlags(
+        preset=preset,
+        model=model,
+        from_scratch=from_scratch,
+        init_from=init_from,
+        tokenizer=tokenizer,
+        context=context,
+        lora=lora,
+        base_dtype=base_dtype,
+        stages=stages,
+        data=data,
+        val_data=val_data,
+        columns=columns,
+        chat_template=chat_template,
+        loss_on=loss_on,
+        inner_steps=inner_steps,
+        overlap=overlap,
+        fragments=fragments,
+        max_group=max_group,
+        optimizer=optimizer,
+        batch=batch,
+        codec=codec,
+        admit=admit,
+        lr=lr,
+        settings=settings,
+        parameters=parameters,
+        tokens=tokens,
+        nodes=nodes,
+        gpu=gpu,
+        gpus=gpus,
+        up=up,
+        down=down,
+        ram=ram,
+        gpu_memory=gpu_memory,
+        tflops=tflops,
+        machines=machines,
+        rtt=rtt,
+        mfu=mfu,
+        step_time=step_time,
+        mtbf=mtbf,
+        downtime=downtime,
+        output=output,
+        force=force,
+        plot=plot,
+        epochs=epochs,
+        relay_rate=relay_rate,
+        layers=layers,
+        width=width,
+        helper_rate=helper_rate,
+        relayed=relayed,
+        days=days,
+        until=until,
+        open_ports=open_ports,
+    )
     with reporting():
-        if recommendation := recommend(PlanOptions.read(arguments)):
-            arguments["preset"] = recommendation.preset
+        recommendation = recommend(flags.plan_options())
+        if recommendation:
+            flags = replace(flags, preset=recommendation.preset)
             print_notes(Notes([] if as_json else recommendation.lines()))
-        options = PlanOptions.read(arguments)
+        options = flags.plan_options()
         check_options(options)  # Choosing the tokenizer may need a download.
         options = options.with_tokenizer(expects_text=True)
         planned = plan_for_host(options) if parameters is None else make_plan(options)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -60,20 +61,34 @@ DryRunOption = Annotated[bool, option("--dry-run", "Show what would change, and 
 WaitOption = Annotated[float, option("--wait", "The longest wait for the nodes to follow.", "SECONDS", min=0)]
 
 
-def _steer(arguments: dict[str, Any], propose: Callable[[Steering], Awaitable[Outcome]]) -> int:
-    """Show a proposal, ask for confirmation, carry it out and report. ``arguments`` are those of the command."""
+@dataclass(frozen=True)
+class _SteerOptions:
+    """The options that all commands share that sign a change."""
+
+    address: str
+    key: Path
+    yes: bool
+    dry_run: bool
+    json: bool
+    timeout: float
+    wait: float = 0.0
+
+
+def _steer(options: _SteerOptions, propose: Callable[[Steering], Awaitable[Outcome]]) -> int:
+    """Show a proposal, ask for confirmation, carry it out and report."""
     from atoll.node.organiser.drafts.summaries import survey_notes
     from atoll.node.organiser.steering import open_steering
     from atoll.node.organiser.steering.proposal import Verdict
     from atoll.protocol.base.disk import temporary_folder
 
-    address, as_json = read_address(arguments["address"]), arguments["json"]
+    address = read_address(options.address)
+    as_json = options.json
 
     def say(line: str) -> None:
         typer.echo(harmless(line, keep=""), err=as_json)
 
     async def work(folder: Path) -> int:
-        async with open_steering(address, arguments["key"], folder, arguments["timeout"], quiet=as_json) as steering:
+        async with open_steering(address, options.key, folder, options.timeout, quiet=as_json) as steering:
             with reporting() as surveys:
                 proposal = await propose(steering)
             for survey in surveys[-1:]:
@@ -82,12 +97,12 @@ def _steer(arguments: dict[str, Any], propose: Callable[[Steering], Awaitable[Ou
                 say(line)
             for warning in proposal.warnings:
                 print_warning(warning)
-            fields = proposal.to_json() | {"dry_run": arguments["dry_run"], "signed": False}
+            fields = proposal.to_json() | {"dry_run": options.dry_run, "signed": False}
             is_declined = False
-            if arguments["dry_run"] or isinstance(proposal, Verdict):
+            if options.dry_run or isinstance(proposal, Verdict):
                 say("nothing was signed")
-            elif arguments["yes"] or await aside(_confirm):
-                fields |= {"signed": True} | await steering.carry_out(proposal, arguments.get("wait", 0.0), say)
+            elif options.yes or await aside(_confirm):
+                fields |= {"signed": True} | await steering.carry_out(proposal, options.wait, say)
             else:
                 is_declined = True
                 say("nothing was signed")
@@ -138,11 +153,16 @@ def _confirm() -> bool:
     return answer.strip().lower() in ("y", "yes")
 
 
-def _change(arguments: dict[str, Any]) -> Change:
+def _change(
+    settings: list[str] | None,
+    data: list[str] | None = None,
+    val_data: list[str] | None = None,
+    text_field: str | None = None,
+    peer: list[str] | None = None,
+) -> Change:
     from atoll.node.organiser.steering.changes import Change
 
-    given = (arguments.get(name) for name in ("settings", "data", "val_data", "text_field", "peer"))
-    return Change.read(*given)
+    return Change.read(settings, data, val_data, text_field, peer)
 
 
 @run_app.command(name="set")
@@ -172,9 +192,11 @@ def set_settings(
 
       atoll run set @address --key owner.key --data anneal/ --dry-run
     """
-    if not (change := _change(arguments := locals())):
+    change = _change(settings, data, val_data, text_field, peer)
+    if not change:
         raise UsageError("name what should change, such as inner.lr=0.01, --data DIR or --peer MULTIADDR")
-    return _steer(arguments, lambda steering: steering.set(change))
+    options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
+    return _steer(options, lambda steering: steering.set(change))
 
 
 @run_app.command()
@@ -209,12 +231,12 @@ def tune(
 
       atoll run tune @address --key owner.key --yes --keep-budget
     """
-    arguments = locals()
     from atoll.node.planning.live.commands import propose_tuning
     from atoll.node.planning.live.goal import Goal
 
     goal = Goal.read(days, until, keep)
-    return _steer(arguments, lambda steering: propose_tuning(steering, keeps_budget=keep_budget, goal=goal))
+    options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
+    return _steer(options, lambda steering: propose_tuning(steering, keeps_budget=keep_budget, goal=goal))
 
 
 @run_app.command(name="auto-tune")
@@ -246,16 +268,16 @@ def auto_tune(
 
       atoll run auto-tune @address --key owner.key
     """
-    arguments = locals()
     if off and (until or server):
         raise UsageError("--off withdraws the permission; leave out --until and --server")
     from atoll.node.organiser.steering.permission import propose_permission, propose_withdrawal
     from atoll.node.planning.dates import Deadline
 
+    options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
     if off:
-        return _steer(arguments, propose_withdrawal)
+        return _steer(options, propose_withdrawal)
     deadline = Deadline.read(None, until)
-    return _steer(arguments, partial(propose_permission, server=server, until=deadline.at if deadline else None))
+    return _steer(options, partial(propose_permission, server=server, until=deadline.at if deadline else None))
 
 
 @run_app.command()
@@ -290,14 +312,15 @@ def extend(
 
       atoll run extend @address --key owner.key --epochs 2 inner.schedule_done=0.5
     """
-    change = _change(arguments := locals())
+    change = _change(settings, data, val_data, text_field)
     if (rounds, tokens, epochs).count(None) != 2:
         raise UsageError("give either --rounds or --tokens or --epochs, such as --rounds 200")
     if epochs is not None and not 0 < epochs <= 1e6:
         raise UsageError(f"--epochs: expected a number above 0, such as 3 or 0.5, found {epochs:g}")
     from atoll.node.organiser.steering.extension import propose_extension
 
-    return _steer(arguments, partial(propose_extension, change=change, rounds=rounds, tokens=tokens, epochs=epochs))
+    options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
+    return _steer(options, partial(propose_extension, change=change, rounds=rounds, tokens=tokens, epochs=epochs))
 
 
 @run_app.command()
@@ -316,7 +339,8 @@ def pause(
 
       atoll run pause @address --key owner.key
     """
-    return _steer(locals(), lambda steering: steering.pause())
+    options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
+    return _steer(options, lambda steering: steering.pause())
 
 
 @run_app.command()
@@ -336,8 +360,9 @@ def resume(
 
       atoll run resume @address --key owner.key
     """
-    change = _change(arguments := locals())
-    return _steer(arguments, lambda steering: steering.resume(change))
+    change = _change(settings)
+    options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
+    return _steer(options, lambda steering: steering.resume(change))
 
 
 @run_app.command()
@@ -356,7 +381,8 @@ def stop(
 
       atoll run stop @address --key owner.key
     """
-    return _steer(locals(), lambda steering: steering.stop())
+    options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
+    return _steer(options, lambda steering: steering.stop())
 
 
 @run_app.command()
@@ -384,8 +410,9 @@ def rewind(
 
       atoll run rewind @address --key owner.key --to 1200 inner.lr=0.01
     """
-    change = _change(arguments := locals())
-    return _steer(arguments, lambda steering: steering.rewind(to, change))
+    change = _change(settings, data, val_data, text_field, peer)
+    options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
+    return _steer(options, lambda steering: steering.rewind(to, change))
 
 
 @run_app.command()
@@ -416,10 +443,10 @@ def ban(
 
       atoll run ban @address --key owner.key x7Kq2M --rewind 1200
     """
-    arguments = locals()
     from atoll.node.organiser.steering.bans import propose_ban
 
-    return _steer(arguments, lambda steering: propose_ban(steering, peers, reason=reason, to=rewind, closes=close))
+    options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
+    return _steer(options, lambda steering: propose_ban(steering, peers, reason=reason, to=rewind, closes=close))
 
 
 @run_app.command()
@@ -439,10 +466,10 @@ def unban(
 
       atoll run unban @address --key owner.key brave-otter
     """
-    arguments = locals()
     from atoll.node.organiser.steering.bans import propose_unban
 
-    return _steer(arguments, lambda steering: propose_unban(steering, peers))
+    options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
+    return _steer(options, lambda steering: propose_unban(steering, peers))
 
 
 @run_app.command()
@@ -477,7 +504,8 @@ def announce(
 
       atoll run announce @address --key owner.key "Upgrade by Friday" --min-version 0.3.0
     """
-    return _steer(locals(), lambda steering: steering.announce(text, min_version))
+    options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout)
+    return _steer(options, lambda steering: steering.announce(text, min_version))
 
 
 @run_app.command()

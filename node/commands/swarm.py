@@ -34,6 +34,7 @@ from .options.model_options import (
     TokenizerOption,
     TokensOption,
 )
+from .options.setting_flags import SettingFlags
 from .options.setting_options import TRAINING, LrOption, SetOption, setting
 from .options.stage_options import ActivationsOption, BottleneckOption, StagesOption
 from .options.watch_options import SwarmHttpOption, TensorboardOption, WandbOption
@@ -109,14 +110,37 @@ def swarm(
     """
     if data and "ENVIRONMENT" in str(ctx.get_parameter_source("data")):
         data = [os.environ["ATOLL_DATA"]]  # The variable holds one path, which may contain spaces.
-    arguments = locals() | {"seed": None}  # Here, --seed is not the model's.
     from atoll.node.organiser.drafts.data_checks import check_length
-    from atoll.node.organiser.drafts.run_settings import RunSettings
     from atoll.node.swarm.command import run_swarm
     from atoll.node.swarm.options import SwarmOptions
     from atoll.node.swarm.stages import LANES
 
-    given = RunSettings.read(arguments, settings)
+    # --seed is left out, because here it is not the model's.
+    flags = SettingFlags(
+        preset=preset,
+        model=model,
+        from_scratch=from_scratch,
+        init_from=init_from,
+        tokenizer=tokenizer,
+        context=context,
+        lora=lora,
+        base_dtype=base_dtype,
+        stages=stages,
+        activations=activations,
+        bottleneck=bottleneck,
+        data=data,
+        val_data=val_data,
+        text_field=text_field,
+        columns=columns,
+        chat_template=chat_template,
+        loss_on=loss_on,
+        inner_steps=inner_steps,
+        batch=batch,
+        rounds=rounds,
+        lr=lr,
+        settings=settings,
+    )
+    given = flags.run_settings()
     check_length(epochs=epochs, tokens=tokens, rounds=given.values.get("budget.rounds"), minutes=minutes)
     beside_manifest = {"budget.rounds", "data.path", "data.val_path", "data.text_field"}
     if manifest is not None and (lr is not None or given.values.keys() - beside_manifest):

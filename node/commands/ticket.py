@@ -197,7 +197,6 @@ def revoke(
         print_json(row)
     else:
         names = printable(", ".join(filter(None, row["names"])))
-        typer.echo(
-            f"revoked ticket {row['id']}; identities that had used it: {row['used']}" + f" ({names})" * bool(names)
-        )
+        line = f"revoked ticket {row['id']}; identities that had used it: {row['used']}"
+        typer.echo(f"{line} ({names})" if names else line)
     return 0

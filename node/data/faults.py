@@ -65,7 +65,10 @@ def find_faults(
             keys.append(column := find_column(source, config.text_field))
             faults += _of_file(config, source, column)
     is_chat = CUT in faults or any(key in NAMES["messages"] for key in keys)
-    faults = [CUT] * is_chat + [JOINED] * (not is_chat and any("," in key for key in keys)) + faults
+    if is_chat:
+        faults = [CUT, *faults]
+    elif any("," in key for key in keys):
+        faults = [JOINED, *faults]
     if tokenizer is not None and tokenizer.start and not is_chat and kinds != {"tokens"}:
         faults.append(NO_BOS)
     return list(dict.fromkeys(faults))

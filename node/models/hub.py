@@ -214,7 +214,9 @@ def download_files(
         folder = Path(constants.HF_HUB_CACHE, repo_folder_name(repo_id=repository, repo_type="model"))
         finished, total = 0, sum(sizes[name] for name in absent)
         check_space(folder.parent, total - _unfinished_bytes(folder), repository, "HF_HOME")
-        label = "".join(absent[:1]) + f" and {len(absent) - 1} more" * (len(absent) > 1)
+        label = "".join(absent[:1])
+        if len(absent) > 1:
+            label += f" and {len(absent) - 1} more"
 
         def report(_: str, done: int, size: int) -> None:
             if on_progress is not None:  # A mirror may list no sizes.

@@ -52,6 +52,9 @@ class OfflineDetector:
         self._since = now if self._since is None else self._since
         if not self._is_offline and now - self._since >= LASTS:
             self._is_offline = True
-            causes = ["no peer of the run answers"] * is_cut_off
-            causes += ["its relay does not answer, so others cannot reach it"] * has_lost_relay
+            causes = []
+            if is_cut_off:
+                causes.append("no peer of the run answers")
+            if has_lost_relay:
+                causes.append("its relay does not answer, so others cannot reach it")
             self._event("offline", reason=f"{', and '.join(causes)} ({'; '.join(list(faults.values())[:SHOWN])})")

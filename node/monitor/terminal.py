@@ -17,8 +17,10 @@ def wrap(line: str, width: int, indent: int = 0) -> str:
     for word in words:
         if cell_len(f"{lines[-1]} {word}") <= width:
             lines[-1] += f" {word}"
+        elif indent + cell_len(word) <= width:
+            lines.append(" " * indent + word)
         else:
-            lines.append(" " * indent * (indent + cell_len(word) <= width) + word)
+            lines.append(word)
     return "\n".join(lines)
 
 

@@ -55,17 +55,23 @@ def describe_download(event: Mapping[str, Any]) -> str:
     """Describe one of :data:`DOWNLOADS`, with the remaining time if the event has a total and a ``rate``."""
     done, total, rate = (event.get(name) or 0 for name in ("done", "total", "rate"))
     what = {"transfer": "downloading the run's state", "verifying": "checking the data"}.get(event["event"])
-    what = what or f"downloading {event.get('file')}" + " ahead of time" * bool(event.get("background"))
+    if what is None:
+        what = f"downloading {event.get('file')}"
+        if event.get("background"):
+            what += " ahead of time"
     parts = [f"{what}: {human_bytes(done)}" + (f" of {human_bytes(total)}" if total else "")]
     if rate and done != total:
         parts.append(f"{human_bytes(rate)}/s")
-        parts += [f"about {format_duration(max(round((total - done) / rate), 1))} left"] * (total > done)
+        if total > done:
+            parts.append(f"about {format_duration(max(round((total - done) / rate), 1))} left")
     return ", ".join(parts)
 
 
 def _rates(event: Mapping[str, Any], direction: str, way: str) -> list[str]:
     has, needs = event.get(direction) or 0, event.get(f"needed_{direction}") or 0
-    return [f"{format_rate(needs)} {way}" + (f" (it has {format_rate(has)})" if has else "")] * (needs > has)
+    if needs <= has:
+        return []
+    return [f"{format_rate(needs)} {way}" + (f" (it has {format_rate(has)})" if has else "")]
 
 
 def _loses_work(event: Mapping[str, Any]) -> bool:

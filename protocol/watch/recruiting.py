@@ -138,13 +138,16 @@ def describe_model(manifest: Manifest) -> str:
         parts = [f"{name}, in the organiser's training script"]
     elif "source" in model:
         parts = [name if model.get("revision") else name.rstrip("/").rpartition("/")[2]]
-        parts += ["from scratch"] * bool(model.get("from_scratch"))
+        if model.get("from_scratch"):
+            parts.append("from scratch")
         parts += [f"LoRA of rank {rank}" for rank in filter(None, [model.get("lora_rank")])]
     else:
         parts = ["atoll's transformer"]
         parts += [f"depth {model['layers']}, width {model['width']}"] if {"layers", "width"} <= set(model) else []
     parts += [f"context of {model['context']} tokens"] if "context" in model else []
-    return printable(", ".join(parts + [f"in {stages} stages"] * (stages > 1)), 300)
+    if stages > 1:
+        parts.append(f"in {stages} stages")
+    return printable(", ".join(parts), 300)
 
 
 def describe_data(manifest: Manifest, *, is_data_shared: bool) -> str:

@@ -38,7 +38,9 @@ def render(ctx: Any, *, is_short: bool) -> str:
     options = [parameter for parameter in command.params if parameter not in arguments and not parameter.hidden]
     children = getattr(command, "commands", {})
     usage = [usage_of(command, option).rpartition(", ")[2] for option in options if option.required]
-    usage += ["[OPTIONS]", *(usage_of(command, argument) for argument in arguments), *["COMMAND"] * bool(children)]
+    usage += ["[OPTIONS]", *(usage_of(command, argument) for argument in arguments)]
+    if children:
+        usage.append("COMMAND")
 
     words = " ".join(examples).split()
     ranked = sorted(options, key=lambda option: (not set(option.opts) & set(words), bool(option.rich_help_panel)))
@@ -75,7 +77,8 @@ def usage_of(command: Any, parameter: Any) -> str:
     describe(parameter)
     if parameter.param_type_name == "argument":
         name = (parameter.metavar or parameter.name).strip("[]").upper()
-        return (name if parameter.required else f"[{name}]") + "..." * (parameter.nargs == -1)
+        shown = name if parameter.required else f"[{name}]"
+        return f"{shown}..." if parameter.nargs == -1 else shown
     names = ", ".join([*sorted(parameter.opts, key=lambda name: name.startswith("--")), *parameter.secondary_opts])
     kind, _ = declaration(command, parameter)
     if parameter.is_flag:

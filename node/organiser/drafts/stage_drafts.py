@@ -278,8 +278,9 @@ def describe_stages(manifest: Manifest) -> list[str]:
         for index, (blocks, size) in enumerate(zip(spec.blocks, stages.parameters, strict=True))
     ]
     lanes = manifest.round.quorum
+    noun = "lanes" if lanes > 1 else "lane"
     return [
         *lines,
         f"lanes: {spec.width} {stages.activations} values per token cross each cut; training needs {lanes} "
-        f"lane{'s' * (lanes > 1)} of {spec.count} nodes, {lanes * spec.count} nodes in all",
+        f"{noun} of {spec.count} nodes, {lanes * spec.count} nodes in all",
     ]

@@ -51,7 +51,9 @@ def find_peer(text: str, names: Mapping[str, str], hint: str) -> str:
     if not found:
         raise UsageError(f"no peer has the name or id {text[:64]!r}; {hint}")
     if len(found) > 1:
-        listed = ", ".join(_label(peer, names) for peer in found[:LISTED]) + ", …" * (len(found) > LISTED)
+        listed = ", ".join(_label(peer, names) for peer in found[:LISTED])
+        if len(found) > LISTED:
+            listed += ", …"
         raise UsageError(f"{text[:64]!r} fits {len(found)} peers: {listed}; give the id of one")
     return found[0]
 

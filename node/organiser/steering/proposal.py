@@ -216,7 +216,8 @@ class Proposal:
         lines = [f"{verb} {first.name} (run {first.run_id.hex()[:12]}) {where}"]
         for key, pair in self.changes().items():
             is_derived = key not in self.given and key != "bootstrap" and not key.startswith("data.")
-            lines.append(f"  {describe_change(key, pair)}{' (derived)' * is_derived}")
+            mark = " (derived)" if is_derived else ""
+            lines.append(f"  {describe_change(key, pair)}{mark}")
         if (rates := self.learning_rate()) is not None:
             lines.append("  learning rate: {before:.3g} -> {after:.3g} now, and {end:.3g} at the end".format(**rates))
         if self.settings is not None and self.status != "running":

@@ -1,6 +1,9 @@
 """Values as people type them, warnings about settings without effect, and quick answers on large drafts."""
 
+import ast
+import inspect
 import json
+import pkgutil
 from enum import Enum
 from pathlib import Path
 from types import SimpleNamespace
@@ -281,3 +284,10 @@ def test_short_addresses_reach_every_command(words, target, monkeypatch):
     assert run([*words, "--state", "state"]) == 2
     assert found[0].listen == ("/ip4/127.0.0.1/tcp/7", "/ip6/::1/tcp/8")
     assert "--announce" not in words or found[0].announce == ("/dns/a.example/tcp/9",)
+
+
+@pytest.mark.parametrize("name", ["manifest_new.new", "plan.plan", "swarm.swarm", "data.show"])
+def test_a_command_that_lists_its_options_forgets_none(name):
+    [function] = ast.parse(inspect.getsource(pkgutil.resolve_name(f"atoll.node.commands.{name}"))).body
+    used = {node.id for statement in function.body for node in ast.walk(statement) if isinstance(node, ast.Name)}
+    assert {argument.arg for argument in function.args.args} <= used
