@@ -33,7 +33,7 @@ class Due(Enum):
 class Wait(Enum):
     """Why a peer calls no round, in the words of the debug log."""
 
-    ALONE = "this peer is alone, and waits for others"
+    ALONE = "no other peer reports its progress to this one"
     QUORUM = "fewer peers than the quorum report to this one"
     WORK = "the work that is reported to this peer does not fill a round"
     OBJECTIONS = "most recent contributors are missing, so the members would object"
