@@ -34,6 +34,7 @@ TINY = {
     "volunteers.guest pause": ("", ""),
     "volunteers.guest ranks": ("", ""),
     "quality.api_styles": ("accelerate --codec default", 'bench.STYLES["accelerate"].options["rounds"] = 1'),
+    "data.reading": ("--small 300 --large 3000 --hosted 300", "sys.argv += ['--model', MODEL]"),
     "quality.weight_average": ("--seeds 1 --rounds 5", "bench.COUNTS = (2,)"),
     "learning_sweep": ("--cpu-seconds 0.2", "del bench.VARIANTS[1:]"),
     "learning_sweep --new-run": ("--seeds 1", "bench.rules_study.STEPS = 20"),
@@ -120,7 +121,7 @@ def test_a_documented_benchmark_runs(command: str, tmp_path: Path, monkeypatch: 
         pytest.skip("needs root and iproute2")
     if (program := {"web": "chromium", "simulated_gpu": "c++"}.get(module)) and not shutil.which(program):
         pytest.skip(f"needs {program}")
-    if module == "finetune":
+    if module in ("finetune", "data.reading"):
         monkeypatch.setattr(tiny_models, "POSITIONS", 128)
         tiny_models.write_model(tmp_path / "model")
         (tmp_path / "model" / "chat_template.jinja").write_text(TEMPLATE)

@@ -1,0 +1,1 @@
+"""Benchmarks of what it costs to prepare the data of a run."""
