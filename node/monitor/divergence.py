@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
+from atoll.node.data.tokens.token_mix import is_different
 from atoll.protocol.base.errors import NonFinite
 from atoll.protocol.watch.curves import is_rising
 
@@ -21,6 +22,11 @@ REPORTS = 3
 """The number of consecutive progress reports with new steps and such a loss that count as a divergence."""
 WINDOW = 10
 """The number of consecutive such reports for which a loss must hold to count as the lowest, or as a rise above it."""
+ADAPTING_REPORTS = 100
+"""This replaces :data:`REPORTS` after the data has changed. A model does worse than guessing on a script that it has
+never seen, until it has adapted."""
+HOPELESS = 4.0
+"""New data excuses no loss above this multiple of the loss of guessing."""
 SKIPPED = 30
 """The number of consecutive inner steps without a finite gradient that count as a divergence. Loss scaling skips
 fewer while it finds its scale."""
@@ -42,17 +48,36 @@ NODE_REMEDY = (
 class DivergenceDetector:
     """Logs a ``diverged`` event when training diverges, and a ``recovered`` event if it returns to normal.
 
+    Losses are compared only on the same kind of text, because harder data raises the loss too.
+
     Args:
         vocabulary: The size of the model's vocabulary, or None for a model whose loss has no known scale.
         log: Called with the name and the fields of each event.
         before: The ``diverged`` event that held when the peer last ran. A restart does not repair the weights.
         lowest: The loss of the last ``lowest_loss`` event, unless the run was rewound or its data has changed since.
+        token_mix: The fingerprint of the data in that event (:mod:`atoll.node.data.tokens.token_mix`).
+        has_new_data: Whether the organiser has changed the data since that event.
+        sees_data: False for a stage, which has no fingerprint. Only a rise above ``lowest`` itself is then a
+            divergence, and one above a later low is a warning.
     """
 
     def __init__(
-        self, vocabulary: int | None, log: Callable[..., None], before: Event | None = None, lowest: float = math.inf
+        self,
+        vocabulary: int | None,
+        log: Callable[..., None],
+        before: Event | None = None,
+        lowest: float = math.inf,
+        *,
+        token_mix: Sequence[float] = (),
+        has_new_data: bool = False,
+        sees_data: bool = True,
     ) -> None:
-        self._lowest = lowest
+        self._lowest = self._given_lowest = lowest
+        self._token_mix = token_mix
+        """The fingerprint of the data whose losses are being compared."""
+        self._is_adapting = has_new_data
+        """Whether the data has changed, and the loss has not held below the limit since."""
+        self._sees_data = sees_data
         self._recent = deque[float](maxlen=WINDOW)
         self._guess = math.log(vocabulary) if vocabulary else math.inf
         self._limit = MARGIN * self._guess
@@ -73,7 +98,15 @@ class DivergenceDetector:
         return self._told is not None
 
     def on_progress(
-        self, now: float, *, outer_step: int, loss: float | None, work: int, skipped: int, is_last: bool = False
+        self,
+        now: float,
+        *,
+        outer_step: int,
+        loss: float | None,
+        work: int,
+        skipped: int,
+        is_last: bool = False,
+        token_mix: Sequence[float] = (),
     ) -> None:
         """Take note of a node's progress.
 
@@ -84,6 +117,7 @@ class DivergenceDetector:
             work: A number that grows with every inner step that updates the weights.
             skipped: The number of inner steps whose gradient was not finite.
             is_last: Whether the run has ended, so that no further report can confirm a high loss.
+            token_mix: The fingerprint of the data behind ``loss``, if there is one.
 
         Raises:
             NonFinite: No gradient has been finite for :data:`GIVE_UP` seconds since that was reported.
@@ -93,11 +127,8 @@ class DivergenceDetector:
             self._skipped, self._outer_step = skipped, outer_step
         self._work, series = work, skipped - self._skipped
         if has_stepped and outer_step and loss is not None and self._guess < math.inf:
-            self._recent.append(loss)
-            held = max(self._recent)  # Every report of the window was at least this low.
-            if len(self._recent) == WINDOW and held < 0.98 * self._lowest:
-                self._lowest = held
-                self._log("lowest_loss", loss=self._lowest)
+            self._note_data(token_mix)
+            self._note_loss(loss, token_mix)
         if series >= SKIPPED:
             remedy = NODE_REMEDY if outer_step - self._outer_step >= ADVANCED else RUN_REMEDY
             reason = f"the gradients of the last {series} inner steps were NaN or infinite"
@@ -105,18 +136,50 @@ class DivergenceDetector:
             if now - self._told_at >= GIVE_UP:
                 self.check()
         elif loss is not None and self._is_high(outer_step, loss):
-            self._high += has_stepped
-            if self._high >= REPORTS or is_last:
+            if has_stepped:
+                self._high += 1
+            is_excused = self._is_adapting and self._high < ADAPTING_REPORTS
+            if (self._high >= REPORTS or is_last) and not is_excused:
                 self._tell(now, "loss", outer_step, self._too_high("training", loss), RUN_REMEDY)
         elif len(self._recent) == WINDOW and is_rising(min(self._recent), self._lowest):
-            reason = f"the training loss has risen from {self._lowest:.3g} to {self._recent[-1]:.3g}"
-            self._tell(now, "loss", outer_step, reason, RUN_REMEDY)
+            self._on_rise(now, outer_step)
         else:
             self._high = 0
             # A loss that hovers at the limit must not end a divergence.
             is_low = loss is not None and loss < RECOVERED * self._guess and not is_rising(1.1 * loss, self._lowest)
             if is_low or (self._told or {}).get("kind") == "not_finite":
                 self._recover(outer_step)
+
+    def _note_data(self, token_mix: Sequence[float]) -> None:
+        """Start afresh if the data has changed. That does not end a divergence that began before."""
+        if not any(token_mix) or self.is_diverged:
+            return
+        if not any(self._token_mix):
+            self._token_mix = token_mix
+        elif is_different(token_mix, self._token_mix):
+            self._token_mix = token_mix
+            self._is_adapting = True
+            self._lowest = math.inf
+            self._recent.clear()
+
+    def _note_loss(self, loss: float, token_mix: Sequence[float]) -> None:
+        self._recent.append(loss)
+        # Every report of the window was at least this low.
+        held = max(self._recent) if len(self._recent) == WINDOW else math.inf
+        if held <= self._limit or loss > HOPELESS * self._guess:
+            self._is_adapting = False
+        if held < 0.98 * self._lowest:
+            self._lowest = held
+            self._token_mix = token_mix
+            self._log("lowest_loss", loss=held, token_mix=[round(count, 2) for count in token_mix])
+
+    def _on_rise(self, now: float, outer_step: int) -> None:
+        reason = f"the training loss has risen from {self._lowest:.3g} to {self._recent[-1]:.3g}"
+        if self._sees_data or self.is_diverged or is_rising(min(self._recent), self._given_lowest):
+            self._tell(now, "loss", outer_step, reason, RUN_REMEDY)
+            return
+        self._lowest = math.inf
+        self._log("warning", message=f"{reason}: the data has become harder, unless the validation loss has risen too")
 
     def on_evaluation(self, outer_step: int, loss: float) -> None:
         """Take note of an observer's validation loss. A high one is only a warning, since overfitting causes it too."""

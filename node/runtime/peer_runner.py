@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import atoll
+from atoll.node.data.tokens.token_mix import stored_mix
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.divergence import NODE_REMEDY, DivergenceDetector
 from atoll.node.monitor.events import last_event
@@ -27,6 +28,7 @@ from atoll.protocol.engine.peer import Peer
 from atoll.protocol.libp2p.nat.reachability import Finding, ReachabilityWatch
 from atoll.protocol.phases.follower import Superseded
 from atoll.protocol.rules.commits import Position
+from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.connection import has_relay
 from atoll.protocol.wire.transport import PeerId
 
@@ -250,24 +252,38 @@ async def divergence_detector(session: Session) -> DivergenceDetector:
     if before and int(before.get("phase") or 0) < session.phase.last_rewind:
         before = {}
         session.event("recovered", outer_step=session.phase.outer_step)
-    lowest = await _lowest_loss(session)
-    return DivergenceDetector(spec_of(session.model).vocabulary, session.event, before, lowest)
-
-
-async def _lowest_loss(session: Session) -> float:
-    """Return the lowest loss in the event log, or infinity if the run was rewound or its data has changed since."""
+    now = session.phase
     kinds = ["lowest_loss"]
-    if session.phase.manifest.data.get("source") == "private":  # A restart may bring other files.
+    if now.manifest.data.get("source") == "private":  # A restart may bring other files.
         kinds.append("start")
-    event = await aside(partial(last_event, session.folder / EVENT_FILE, kinds))
-    phases_since = session.phase.line[int(event.get("phase") or 0) :]
-    if not phases_since:
-        return math.inf
-    then = phases_since[0]
-    now = phases_since[-1]
-    if now.last_rewind > then.number or now.manifest.data != then.manifest.data:
-        return math.inf
-    return float(event.get("loss") or math.inf)
+    lowest = await aside(partial(last_event, session.folder / EVENT_FILE, kinds))
+    number = int(lowest.get("phase") or 0)
+    then = now.line[min(number, now.number)]
+    if number > now.number or not _are_comparable(then, now):
+        lowest = {}
+    return DivergenceDetector(
+        spec_of(session.model).vocabulary,
+        session.event,
+        before,
+        float(lowest.get("loss") or math.inf),
+        token_mix=stored_mix(lowest.get("token_mix")),
+        has_new_data=_has_new_data(then, now),
+        sees_data=now.manifest.stages.count == 1,
+    )
+
+
+def _has_new_data(then: Phase, now: Phase) -> bool:
+    ignored = {"positions": None}  # They only say how far the same sources have been read.
+    return {**then.manifest.data, **ignored} != {**now.manifest.data, **ignored}
+
+
+def _are_comparable(then: Phase, now: Phase) -> bool:
+    """Return whether a rise above a loss of the phase ``then`` would be a divergence."""
+    old, new = then.manifest, now.manifest
+    if now.last_rewind > then.number or _has_new_data(then, now):
+        return False
+    # A stage cannot rule out harder data, so it needs a changed optimizer to blame.
+    return new.stages.count == 1 or (new.inner, new.outer) != (old.inner, old.outer)
 
 
 async def _watch_divergence(peer: Peer, detector: DivergenceDetector) -> None:
@@ -286,6 +302,7 @@ def _note_divergence(peer: Peer, detector: DivergenceDetector) -> None:
     detector.on_progress(
         peer.transport.now(), outer_step=peer.head.outer_step, loss=progress.loss,
         work=peer.contributed + progress.tokens, skipped=int(progress.fields.get("skipped", 0)), is_last=peer.finished,
+        token_mix=progress.token_mix,
     )  # fmt: skip
 
 

@@ -144,7 +144,7 @@ def phase_row(phase: Phase) -> PhaseRow:
         tokens=phase.bases[0].tokens,
         time=transition.time,
         summary=printable("; ".join(parts), MAX_SUMMARY),
-        has_new_data="data.files" in changes,
+        has_new_data="data.files" in changes or "data.weights" in changes,
         is_delegated=bool(phase.delegate) and not phase.is_tuned,
         is_tuned=phase.is_tuned,
     )

@@ -39,6 +39,13 @@ def add_batch(mix: NDArray[np.float64], batch: Batch, vocabulary: int | None) ->
     mix += SMOOTHING * (counts - mix)
 
 
+def stored_mix(value: object) -> Sequence[float]:
+    """Return the mix in the field of an event, or an empty one if the field is missing or damaged."""
+    if not isinstance(value, list) or len(value) != BUCKETS:
+        return ()
+    return value if all(isinstance(count, float) and count >= 0 for count in value) else ()
+
+
 def is_different(first: Sequence[float], second: Sequence[float]) -> bool:
     """Return whether two mixes, neither of them all zeros, come from different kinds of text.
 

@@ -76,8 +76,14 @@ def pace_setter(view: RunView) -> str | None:
 
 
 def has_loss_risen(view: MonitorView) -> bool:
-    """Return whether a curve is far above its lowest value. That is only a suspicion, since one peer can fake it."""
-    losses = [view.validation_loss, view.train_loss]
+    """Return whether a curve is far above its lowest value. That is only a suspicion, since one peer can fake it.
+
+    The training loss rises with harder data too, so it is left to the nodes, which see their data. A user's own loop
+    does not judge its loss.
+    """
+    losses = [view.validation_loss]
+    if view.run.about.own_loop:
+        losses.append(view.train_loss)
     return any(loss is not None and is_rising(loss.value, loss.lowest) for loss in losses)
 
 

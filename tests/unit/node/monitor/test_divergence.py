@@ -23,7 +23,8 @@ def make(vocabulary=256):
     events = []
 
     def log(name, **fields):
-        events.extend([{"event": name, **fields}] * (name != "lowest_loss"))
+        if name != "lowest_loss":
+            events.append({"event": name, **fields})
 
     return DivergenceDetector(vocabulary, log), events
 
@@ -148,7 +149,7 @@ def test_health_means_that_useful_work_reaches_commits(tmp_path, capsys, recent,
 def test_real_curves(name):
     detector, events = make()
     feed(detector, CURVES[name])
-    assert [event["event"] for event in events] == ["diverged"] * name.startswith("diverged")
+    assert [event["event"] for event in events] == (["diverged"] if name.startswith("diverged") else [])
 
 
 def test_in_the_learning_study_only_the_run_that_got_worse_than_guessing_is_reported():
@@ -179,7 +180,7 @@ def test_the_lowest_loss_outlasts_a_change_but_not_a_rewind_or_new_data(tmp_path
 
     feed(DivergenceDetector(256, log), [2.16] * 10)
     log("start")
-    old, new = (SimpleNamespace(data={"source": source}) for source in data.split())
+    old, new = (SimpleNamespace(data={"source": source}, stages=SimpleNamespace(count=1)) for source in data.split())
     first, phase = SimpleNamespace(number=0, manifest=old), SimpleNamespace(number=1, manifest=new, last_rewind=rewind)
     phase.line = [first, phase]
     monkeypatch.setattr(peer_runner, "spec_of", lambda model: SimpleNamespace(vocabulary=256))

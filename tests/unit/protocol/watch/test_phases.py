@@ -16,13 +16,16 @@ from atoll.protocol.watch.links import Link
 from atoll.protocol.watch.messages import Status, encode_status
 from atoll.protocol.watch.metrics import RunCollector
 from atoll.protocol.watch.phase_rows import phase_row
-from atoll.protocol.watch.updates import AnnouncementRow, FailureRow, LossRow, MetricRow, PhaseRow, Update
+from atoll.protocol.watch.updates import About, AnnouncementRow, FailureRow, LossRow, MetricRow, PhaseRow, Update
 from atoll.protocol.wire.messages import GENESIS, decode
 
 from ....simulated.swarm import manifest
 from ....simulated.tickets import BOOTSTRAP, OWNER, SECOND
 from ....support.browser import CHROMIUM, MonitorProcess, chromium, fetch, open_page
 from .runs import RUN, commit, peer, peer_id
+
+OWN_LOOP = replace(RUN, about=About(own_loop=True))
+"""The page judges the training loss only of such a run."""
 
 
 def phase(number, action, outer_step, **fields):
@@ -45,7 +48,7 @@ def credit(board):
 
 
 def test_a_rewind_removes_what_it_abandons_and_the_rest_continues_after_a_restart(tmp_path):
-    board = Board(RUN, History(tmp_path / "history.sqlite", RUN.run_id))
+    board = Board(OWN_LOOP, History(tmp_path / "history.sqlite", RUN.run_id))
     phases = [phase(1, "set", 10), phase(2, "rewind", 8)]
     board.apply(trained([], 11, 3.0))
     board.apply(trained(phases[:1], 5, 50.0, members=(0, 2)))
@@ -53,7 +56,7 @@ def test_a_rewind_removes_what_it_abandons_and_the_rest_continues_after_a_restar
     assert board.view()["diverging"]
     board.apply(trained(phases, 3, 2.0))
     board.history.close()
-    board = Board(RUN, History(tmp_path / "history.sqlite", RUN.run_id))
+    board = Board(OWN_LOOP, History(tmp_path / "history.sqlite", RUN.run_id))
     board.apply(trained([], 30, 9.0))  # A peer that has not heard of the changes.
     view = board.view()
     assert board.curves()["train"] == [(step, 3.0 if step <= 8 else 2.0) for step in range(1, 12)]
@@ -80,8 +83,22 @@ def test_a_phase_that_loses_to_its_rival_is_forgotten():
     assert board.curves()["train"][-2:] == [(10, 3.0), (11, 2.5)]
 
 
-def test_a_higher_loss_on_new_data_is_no_divergence():
+def test_the_page_leaves_a_higher_training_loss_to_the_nodes():
     board = Board(RUN, History(None, "run"))
+    board.apply(Update(losses=[LossRow("a", 1, False, 0.18), LossRow("a", 2, False, 2.5)]))
+    assert not board.view()["diverging"]
+    board.history.close()
+
+
+def test_a_changed_mixture_is_new_data():
+    first = manifest(data={"weights": "9,1"}, access={"steerable": True}).sign(OWNER)
+    start, bases = Phase.first_of(first), [base_at(first, GENESIS, bytes(32), 0, 0)]
+    signed = start.next_transition("set", bases, now=1, settings=first.replace(data={"weights": "1,9"}))
+    assert phase_row(start.followed_by(signed, bytes(32))).has_new_data
+
+
+def test_a_higher_loss_on_new_data_is_no_divergence():
+    board = Board(OWN_LOOP, History(None, "run"))
     board.apply(trained([], 10, 1.0))
     board.apply(trained([phase(1, "set", 10, has_new_data=True)], 2, 4.0))
     assert (board.view()["diverging"], board.view()["best_train_loss"]) == (False, 4.0)
