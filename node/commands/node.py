@@ -98,7 +98,7 @@ def node(
     log: LogOption = LogStyle.auto,
     val_data: ValDataOption = None,
     data_cache: DataCacheOption = 4.0,
-    compile: CompileOption = False,
+    compile: CompileOption = None,
     device_memory: DeviceMemoryOption = None,
     http: HttpOption = None,
     tensorboard: TensorboardOption = None,

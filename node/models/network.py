@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+import contextlib
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -14,7 +15,11 @@ from atoll.protocol.diloco.initial_weights import TensorSpec, elements
 
 NextLogits = Callable[[list[int]], Tensor]
 """Returns the logits of the token that follows a text. Each call passes the previous text with tokens appended."""
+TokenLosses = Callable[[Tensor, Tensor], Tensor]
+"""Returns the cross-entropy of each row of logits, given the targets."""
 IGNORED = -100
+_compiled_losses: list[TokenLosses] = []
+"""All threads share this, because a backward pass repeats the chunks of the loss in a thread of its own."""
 
 
 class Network(Protocol):
@@ -85,10 +90,22 @@ def cross_entropy(logits: Tensor, targets: Tensor, reduction: str, mask: Tensor 
     """Return the float32 cross-entropy of ``logits`` [batch, time, vocabulary] at the positions that ``mask`` keeps."""
     if mask is not None:
         targets = targets.masked_fill(~mask, IGNORED)
-    losses = _TokenLosses.apply(logits.flatten(0, 1), targets.flatten())  # type: ignore[no-untyped-call]
+    is_compiled = _compiled_losses and targets.numel() > 1  # A last chunk of one token would need code of its own.
+    token_losses: TokenLosses = _compiled_losses[-1] if is_compiled else _TokenLosses.apply
+    losses = token_losses(logits.flatten(0, 1), targets.flatten())
     if reduction == "none":
         return losses
     return losses.sum() if reduction == "sum" else losses.sum() / (targets != IGNORED).sum()
+
+
+@contextlib.contextmanager
+def computing_losses_with(token_losses: TokenLosses) -> Iterator[None]:
+    """Make :func:`cross_entropy` use compiled code, in whichever kind of model calls it."""
+    _compiled_losses.append(token_losses)
+    try:
+        yield
+    finally:
+        _compiled_losses.remove(token_losses)
 
 
 class _TokenLosses(torch.autograd.Function):

@@ -137,7 +137,7 @@ def run_blocks(blocks: nn.ModuleList, x: Tensor, turn: Tensor, positions: Tensor
     """Pass ``x`` [batch, time, width] through the blocks. With ``positions``, a token sees only its own example."""
     time, visible = x.shape[1], None
     if positions is None:
-        turn = turn[:, :time]
+        turn = turn[:, :time].contiguous().detach()  # A compiled block then sees the same layout at any length.
     else:
         positions = positions.clamp(min=0)[:, None]  # Each token of padding becomes an example.
         index = torch.arange(time, device=x.device)

@@ -67,7 +67,8 @@ def _fitted(event: dict[str, Any]) -> str:
     if event.get("optimizer_bits") == 8:
         parts.append("8-bit optimizer state")
     if event.get("compiled"):
-        parts.append("compiled")
+        speedup = _number(event, "compile_speedup", ".2f")
+        parts.append(f"compiled ({speedup} times as fast)" if event.get("compile_speedup") else "compiled")
     if free := event.get("memory_free"):
         parts += [f"about {human_bytes(event.get('memory_needed') or 0)} of {human_bytes(free)}"]
     return ", ".join(parts)
@@ -120,6 +121,8 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         return f"{outer_step(event, of)}: {values}" if values else None
     if kind == "trainer" and (event.get("memory_free") or event.get("compiled")):
         return _fitted(event)
+    if kind == "compiling":
+        return "the trainer is compiling the model, which takes minutes the first time; --no-compile skips that"
     if kind == "reading":
         return f"the trainer is reading {_number(event, 'bytes', '.3g')} bytes of text before it starts"
     if kind == "island":

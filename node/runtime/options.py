@@ -86,8 +86,8 @@ class NodeOptions:
     """The size of the cache of shards in bytes, or None for the default."""
     watch: WatchOptions = field(default_factory=WatchOptions)
     """The web page, TensorBoard and Weights & Biases."""
-    compile: bool = False
-    """Whether to compile the model with ``torch.compile``."""
+    compile: bool | None = None
+    """Whether to compile the model with ``torch.compile``. None means on a card where that pays."""
     device_memory: int | None = None
     """The bytes of each device to fit the training into. None means all that is free on a GPU."""
     world: WorldOptions = field(default_factory=WorldOptions)

@@ -5,12 +5,16 @@ from __future__ import annotations
 import contextlib
 import functools
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
+
+from atoll.node.models.network import computing_losses_with
+
+from .compiled_code import CompiledCode
 
 Forward = Callable[..., Any]
 VARIANTS = 32
@@ -26,19 +30,23 @@ def blocks_of(model: nn.Module) -> list[nn.Module]:
 class Blocks:
     """Switches checkpointing and compilation on and off.
 
-    Only each block's ``forward`` is replaced, so parameter names stay, and hooks such as FSDP's run outside it. Blocks
-    of one class share their compiled code, which makes compiling a deep model about as quick as compiling one layer.
+    Only each block's ``forward`` is replaced, so parameter names stay, and hooks such as FSDP's run outside it.
     """
 
     def __init__(self, model: nn.Module) -> None:
         self._blocks = blocks_of(model)
         self._plain: list[Forward] = [block.forward for block in self._blocks]
-        self._compiled: list[Forward] = []
+        self._code: CompiledCode | None = None
         self.is_checkpointed = False
 
     @property
     def is_compiled(self) -> bool:
-        return bool(self._compiled)
+        return self._code is not None
+
+    @property
+    def misses(self) -> int:
+        """How often a block or the loss has run eagerly although the model is compiled."""
+        return 0 if self._code is None else self._code.misses
 
     def checkpoint(self) -> bool:
         """Recompute each block's activations in the backward pass from now on. Return False if nothing changes."""
@@ -49,7 +57,7 @@ class Blocks:
         return True
 
     def compile(self, warm_up: Callable[[], None]) -> str:
-        """Compile the blocks, and return why that failed or an empty string. After a failure they run as before.
+        """Compile the blocks and the loss, and return why that failed or an empty string. A failure changes nothing.
 
         Args:
             warm_up: Runs a forward and a backward pass for each shape that is to be compiled.
@@ -58,24 +66,48 @@ class Blocks:
             return "the model has no repeated blocks"
         try:
             with warnings.catch_warnings(action="ignore"):  # The compiler warns about its own internals.
-                self._compiled = [torch.compile(forward) for forward in self._plain]
+                self._code = CompiledCode()
                 self._install()
-                with torch.compiler.config.patch(recompile_limit=VARIANTS):  # type: ignore[attr-defined]
+                limit = torch.compiler.config.patch(recompile_limit=VARIANTS)  # type: ignore[attr-defined]
+                with limit, computing_losses_with(self._code.token_losses):
                     warm_up()
         except Exception as error:  # A missing compiler, an old card and an unusual model each fail in their own way.
-            self._compiled = []
-            self._install()
-            lines = [line for line in str(error).splitlines() if line.strip() and not line.endswith("raised:")]
-            return lines[0][:300] if lines else type(error).__name__
+            self.discard_compiled()
+            return reason_of(error)
         return ""
 
-    def without_compiling(self) -> contextlib.AbstractContextManager[object]:
-        """Return a context in which a shape that was not compiled runs uncompiled. Compiling would look like a hang."""
-        return torch.compiler.set_stance("eager_on_recompile") if self._compiled else contextlib.nullcontext()
+    def discard_compiled(self) -> None:
+        """Run eagerly from now on."""
+        self._code = None
+        self._install()
+
+    @contextlib.contextmanager
+    def varying(self, sizes: Collection[int]) -> Iterator[None]:
+        """Within a warm-up, compile for any value of the dimensions that have one of these sizes."""
+        assert self._code is not None
+        self._code.varying = sizes
+        yield
+        self._code.varying = ()
+
+    @contextlib.contextmanager
+    def without_compiling(self) -> Iterator[None]:
+        """Use the compiled code, and run any other shape eagerly. Compiling it would look like a hang."""
+        if self._code is None:
+            yield
+            return
+        with torch.compiler.set_stance("eager_on_recompile"), computing_losses_with(self._code.token_losses):
+            yield
 
     def _install(self) -> None:
-        for block, forward in zip(self._blocks, self._compiled or self._plain, strict=True):
+        for block, plain in zip(self._blocks, self._plain, strict=True):
+            forward = plain if self._code is None else functools.partial(self._code.block, plain)
             block.forward = functools.partial(_checkpointed, forward) if self.is_checkpointed else forward
+
+
+def reason_of(error: Exception) -> str:
+    """Return the line of a compiler's long message that says what has happened."""
+    lines = [line for line in str(error).splitlines() if line.strip() and not line.endswith("raised:")]
+    return lines[0][:300] if lines else type(error).__name__
 
 
 def _checkpointed(forward: Forward, *args: Any, **kwargs: Any) -> Any:

@@ -17,6 +17,7 @@ import torch
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.host_limits import available_memory
 
+from .agreement import difference_from_cpu
 from .builds import matching_build, nvidia_cards
 from .microbatch import out_of_memory
 from .options import LEAST_FREE as LEAST_FREE
@@ -24,6 +25,7 @@ from .options import Devices, Gpu, Timing, ranked_gpus
 from .speed import forget_timings, product_speed, time_precisions, timed_precision
 
 NAMES = "auto, cpu, mps, cuda or cuda:N"
+MISCALCULATES = "it computes wrong results"
 _CUDA_ERRORS = (RuntimeError, AssertionError, torch.cuda.DeferredCudaCallError)
 """What torch raises if it cannot initialise a GPU. The last one is not a ``RuntimeError``."""
 _AMD_WITH_BFLOAT16 = r"gfx(908|90a|9[45]|1[1-9]\d\d)"
@@ -208,6 +210,8 @@ def _lacks_kernels(name: str, capability: tuple[int, int]) -> str:
 
 
 def _fix(problem: str, driver: str, capability: tuple[int, int] | None) -> str:
+    if problem.startswith(MISCALCULATES):
+        return "undo any overclocking, update the driver and restart the machine"
     if torch.version.hip:
         return "check that rocminfo lists the card and that this user may open /dev/kfd, and use a ROCm build for it"
     if any(words in problem for words in ("too old", "kernel image", "has kernels only", "forward compatibility")):
@@ -223,12 +227,11 @@ def suitable_gpus(least_free: int = LEAST_FREE) -> list[int]:
 def _fails(device: torch.device) -> str:
     """Return why a GPU cannot compute, or an empty string if it can."""
     try:
-        if torch.ones(2, device=device).sum().item() == 2:
-            return ""
+        difference = difference_from_cpu(device)
     except _CUDA_ERRORS as error:
         # A full GPU still counts as usable. The shortage is reported where the memory is needed.
         return "" if out_of_memory(error) else _reason(error)
-    return "it returned a wrong result for a test sum"
+    return f"{MISCALCULATES}: in a test step against the CPU, {difference}" if difference else ""
 
 
 def _first_working(devices: Devices, names: list[str]) -> tuple[torch.device | None, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -13,8 +14,10 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
+from atoll import __version__
 from atoll.node.data.samples import Batch
-from atoll.node.models.config import InnerConfig
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.isolation import can_isolate
 from atoll.node.models.network import Network, chunk_rows
 from atoll.node.models.spec import ModelSpec
 from atoll.node.sizing.choice import UNLIMITED
@@ -22,16 +25,24 @@ from atoll.node.sizing.device import LOGITS_AT_ONCE, Fit, Settings, device_memor
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError
 
-from .blocks import Blocks
-from .device import release_cache
+from .agreement import Outcome
+from .blocks import Blocks, reason_of
+from .compiling import CompileTrial
+from .device import device_name, release_cache
 from .fitting import has_8bit_state
 from .loss_scale import LossScale
 from .optim import InnerOptimizer
 from .optimizer_state import fill, parts_of
-from .options import DeviceOptions
+from .options import NOT_COMPILED, DeviceOptions
+from .trial_passes import TRIAL_SCALE, TrialPass, random_weights
+from .verdicts import Verdict, key_of
 
 MOVED_AT_ONCE = 1 << 24
 """The most elements of a shift that are copied to the device at a time."""
+SELF_COMPILING = ("cuda",)
+"""The kinds of device that compile unasked. A CPU gains little, and torch's compiler for Apple GPUs is a prototype."""
+MISSES_GROWTH = 100
+"""The factor by which the calls that miss the compiled code must grow before the user is told again."""
 
 T = TypeVar("T")
 
@@ -41,6 +52,9 @@ class DeviceModel(ABC):
 
     A subclass runs the passes. :class:`.learner.Learner` describes the arguments.
     """
+
+    lengths: tuple[int, ...]
+    """The lengths to which passes are trimmed, in ascending order."""
 
     def __init__(
         self,
@@ -52,6 +66,7 @@ class DeviceModel(ABC):
         options: DeviceOptions,
         on_notice: Callable[[str], None],
         apart: bool = False,
+        on_compile: Callable[[str], None] = lambda _: None,
     ) -> None:
         self.inner, self.host, self.device = inner, torch.from_numpy(host), device
         self.fit = fit
@@ -64,9 +79,11 @@ class DeviceModel(ABC):
         self._forced_precision = options.precision
         self._start_optimizer()
         self._has_stepped = False
-        if options.compile and (why := self.blocks.compile(lambda: self._warm_up(spec.config.context))):
-            self._forget()
-            on_notice(f"training without --compile, because the model could not be compiled: {why}")
+        self.speedup: float | None = None
+        """The speed of a compiled pass relative to an eager one, if they were timed."""
+        self._told_misses = 0
+        if may_compile(options, spec, device):
+            self._compile(options, on_compile)
 
     def _build(self, spec: ModelSpec, apart: bool) -> Network:
         """Set ``flat``, and return the model whose trained parameters are views into it."""
@@ -95,14 +112,81 @@ class DeviceModel(ABC):
     def _new_optimizer(self, bits: int) -> InnerOptimizer:
         return InnerOptimizer(self.model, self.inner, bits)
 
-    @abstractmethod
-    def _warm_up(self, context: int) -> None:
-        """Compute and discard gradients, with every shape that is to be compiled."""
+    def _compile(self, options: DeviceOptions, on_compile: Callable[[str], None]) -> None:
+        """Compile the model if :class:`CompileTrial` approves, and tell the user of any objection."""
+        all_lengths = self.lengths
+        if not can_isolate(self._spec.config):  # A loop over the tokens is compiled again for each length.
+            self.lengths = all_lengths[::-4][::-1]
+        try:
+            verdict = self._try_compiling(options, on_compile)
+        except Exception as error:  # Memory has run out, for example. The first step deals with that.
+            self._abandon_trial(error)
+            verdict = Verdict(f"a trial pass has failed: {reason_of(error)}")
+        self.speedup = verdict.speedup
+        if verdict.objection:
+            self.blocks.discard_compiled()
+            self.lengths = all_lengths
+        release_cache(self.device)  # This raises if a kernel has spoilt the process, which is then started again.
+        if verdict.objection:
+            self._on_notice(NOT_COMPILED.format(verdict.objection))
 
-    def _trial_positions(self, sequences: int, context: int) -> list[torch.Tensor | None]:
-        """Return the positions that :meth:`_warm_up` tries. Even in a packed run, batches of plain text have none."""
-        packed = torch.zeros(sequences, context, dtype=torch.int64, device=self.device)
-        return [None, packed] if self.fit.settings.is_packed else [None]
+    def _try_compiling(self, options: DeviceOptions, on_compile: Callable[[str], None]) -> Verdict:
+        settings = self.settings
+        software = __version__, torch.__version__
+        way = settings.precision, settings.checkpointing, settings.is_packed, settings.shards
+        key = key_of(software, device_name(self.device), self._spec.config, way)
+        has_own_weights = getattr(self, "flat", None) is not self.host
+        trial = CompileTrial(self, key, has_own_weights, on_compile)
+        with random_weights(self.model.named.values() if has_own_weights else ()):
+            if options.compile:
+                return trial.on_demand()
+            return trial.where_it_pays((options.run_steps or math.inf) * self.inner.batch / settings.shards)
+
+    def _abandon_trial(self, error: Exception) -> None:
+        """Prepare for eager training after a trial pass has failed, or raise if the process cannot continue."""
+        self._forget()
+
+    @abstractmethod
+    def trial_passes(self) -> list[TrialPass]:
+        """Return passes whose compiled code serves all passes of training, the largest first."""
+
+    @property
+    def _trial_lengths(self) -> tuple[int, ...]:
+        """A preset on plain text has no padding, and code for a single length is simpler."""
+        is_plain = isinstance(self._spec.config, ModelConfig) and not self.fit.settings.is_packed
+        return self.lengths[-1:] if is_plain else self.lengths
+
+    @abstractmethod
+    def _trial_loss(self, trial: TrialPass) -> torch.Tensor:
+        """Return a loss from a forward pass as training makes it."""
+
+    def _trial_gradient(self, trial: TrialPass) -> torch.Tensor:
+        loss = self._trial_loss(trial)
+        (loss * TRIAL_SCALE).backward()  # type: ignore[no-untyped-call]
+        return loss.detach()
+
+    def try_pass(self, trial: TrialPass, *, is_sampled: bool = False) -> Outcome:
+        """Compute and discard a gradient, and wait for the device. Every call draws the same random numbers."""
+        gpus = [] if self.device.type == "cpu" else [self.device]
+        try:
+            with torch.random.fork_rng(gpus, device_type=self.device.type if gpus else "cuda"):
+                loss = self._trial_gradient(trial)
+            return Outcome.of(loss, self.model.named.values()) if is_sampled else Outcome(float(loss), torch.empty(0))
+        finally:
+            self._forget()
+
+    def holds_on_any_rank(self, condition: bool) -> bool:
+        """Return whether a condition holds on any of the devices that share the model. All of them must ask."""
+        return condition
+
+    def _report_misses(self) -> None:
+        misses = self.blocks.misses
+        if misses > MISSES_GROWTH * self._told_misses:
+            self._told_misses = misses
+            self._on_notice(
+                f"{misses:,} calls of the model's blocks and loss have run uncompiled, which is slower, because their "
+                f"shape or precision is new since the trainer started; it now uses {self.settings}"
+            )
 
     @abstractmethod
     def _hold_less(self) -> bool:
@@ -135,6 +219,7 @@ class DeviceModel(ABC):
             "checkpointing": settings.checkpointing,
             "optimizer_bits": 8 if settings.optimizer == "adamw8bit" else settings.optimizer_bits,
             "compiled": self.blocks.is_compiled,
+            "compile_speedup": self.speedup,
             "memory_needed": self.fit.memory.total,
             "memory_free": None if capacity == UNLIMITED else capacity,
         }
@@ -179,7 +264,9 @@ class DeviceModel(ABC):
         while True:
             try:
                 with self.blocks.without_compiling():
-                    return work()
+                    result = work()
+                self._report_misses()
+                return result
             except RuntimeError as error:
                 if not is_retryable(error):
                     raise
@@ -244,6 +331,13 @@ class DeviceModel(ABC):
             return contextlib.nullcontext()
         # The cache would keep a copy of every matrix until the forward pass ends, which defeats checkpointing.
         return torch.autocast(self.device.type, self.dtype, cache_enabled=False)
+
+
+def may_compile(options: DeviceOptions, spec: ModelSpec, device: torch.device) -> bool:
+    """Return whether to try compiling. Unasked, only attention models are, since torch unrolls the loops of others."""
+    if options.compile is not None:
+        return options.compile
+    return device.type in SELF_COMPILING and can_isolate(spec.config)
 
 
 def to_device(batch: Batch, device: torch.device) -> tuple[torch.Tensor, torch.Tensor | None, torch.Tensor | None]:

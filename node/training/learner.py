@@ -22,7 +22,14 @@ from atoll.node.models.config import AnyModelConfig, InnerConfig
 from atoll.node.models.spec import ModelSpec
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW, longest
 from atoll.node.sizing.device import Fit, device_memory
-from atoll.node.sizing.passes import CPU_PASS_TOKENS, GPU_PASS_TOKENS, fixed_passes, grouped_passes, pass_lengths
+from atoll.node.sizing.passes import (
+    CPU_PASS_TOKENS,
+    GPU_PASS_TOKENS,
+    fixed_passes,
+    grouped_passes,
+    most_sequences,
+    pass_lengths,
+)
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.host_limits import available_memory, pool_threads
@@ -30,14 +37,15 @@ from atoll.protocol.base.host_limits import available_memory, pool_threads
 from .device import choose_device as choose_device
 from .device import unusable_gpu as unusable_gpu
 from .device_model import MOVED_AT_ONCE as MOVED_AT_ONCE
-from .device_model import DeviceModel
+from .device_model import DeviceModel, may_compile
 from .device_model import is_retryable as is_retryable
 from .device_model import move_weights as move_weights
 from .fitting import fit_with_options
 from .microbatch import FIRST_TRY, MicroBatch, PassCost, out_of_memory
 from .optim import progress_of_run
 from .options import DeviceOptions
-from .trimming import Pass, split, trimmed_lengths
+from .trial_passes import TrialPass, trial_passes
+from .trimming import Pass, split, trim, trimmed_lengths
 
 LISTENS = 1.0
 """The target number of seconds between two points at which a step can be interrupted. A sequence is never split."""
@@ -47,8 +55,8 @@ LONGEST_PART = 6.0
 """The most seconds that a pass may take in order to be efficient."""
 LONGEST_TIMEOUTS = 1.5
 """The same limit in failure timeouts. A coordinator waits two of them for a member whose steps are this slow."""
-ANY_SIZE = 3
-"""After passes of 3, 2 and 1 sequences, torch has compiled code for any number of them."""
+ANY_SIZE = 2
+"""Code that was compiled for a pass of at least so many sequences serves larger ones too."""
 
 
 class Learner(DeviceModel):
@@ -73,6 +81,7 @@ class Learner(DeviceModel):
         options: Whether to compile, and how much memory to plan for.
         fit: The settings to start with, instead of those that ``micro_batch`` and the free memory lead to.
         on_notice: Receives a sentence for the user whenever the learner falls back to slower settings.
+        on_compile: Called before the compiler starts (see :class:`.compiling.CompileTrial`).
 
     Raises:
         ResourceError: The device is absent, or the model does not fit it.
@@ -98,6 +107,7 @@ class Learner(DeviceModel):
         options: DeviceOptions | None = None,
         fit: Fit | None = None,
         on_notice: Callable[[str], None] = lambda _: None,
+        on_compile: Callable[[str], None] = lambda _: None,
     ) -> None:
         options, spec = options or DeviceOptions(), spec_of(model)
         device = choose_device(device, had_gpu=options.had_gpu) if isinstance(device, str) else device
@@ -107,12 +117,13 @@ class Learner(DeviceModel):
         self._at_once = MicroBatch(fit.settings.micro_batch, inner.batch, patience)
         if options.memory is not None or device.type == "mps" or not self._may_grow:
             self._at_once.cap()
+        self._compiled_size = self.micro_batch
+        """The most full sequences in a trial pass."""
         # A given micro-batch follows a death for lack of memory, which a larger pass in the warm-up would repeat.
-        largest = micro_batch or (ANY_SIZE if options.is_batch_variable else inner.batch)
-        self._compiled_size = self._size_to_compile(spec, fit, device, largest) if options.compile else ANY_SIZE
+        if micro_batch is None and may_compile(options, spec, device) and self._may_reach_any_size(spec, fit, device):
+            self._compiled_size = max(self.micro_batch, ANY_SIZE)
         self.tokens_per_step = inner.batch * model.context
         self.lengths = pass_lengths(model.context)
-        """The lengths to which passes are trimmed, in ascending order."""
         self._has_balancing_loss = bool(getattr(model, "router_aux_loss_coef", None))
         """That loss depends on which sequences share a pass, so they are then not grouped by length."""
         self._pace = longest(device.type, spec.total_parameters, model.context)
@@ -121,29 +132,33 @@ class Learner(DeviceModel):
         self._longest = min(LONGEST_PART, LONGEST_TIMEOUTS * options.silence)
         self.in_vain = 0
         """The number of consecutive steps that were skipped because their gradients were not finite."""
-        super().__init__(spec, inner, host, device, fit, options, on_notice, apart)
+        super().__init__(spec, inner, host, device, fit, options, on_notice, apart, on_compile)
         if self.blocks.is_compiled and self._compiled_size < ANY_SIZE:
             self._at_once.cap(self._compiled_size)  # A larger pass would run uncompiled.
 
-    def _size_to_compile(self, spec: ModelSpec, fit: Fit, device: torch.device, largest: int) -> int:
-        """Return the largest pass to compile for. It exceeds the micro-batch if that may grow, and memory allows."""
+    def _may_reach_any_size(self, spec: ModelSpec, fit: Fit, device: torch.device) -> bool:
+        """Return whether the micro-batch may grow to ``ANY_SIZE``, and memory allows that now."""
         shape = replace(ModelShape.from_spec(spec), is_packed=fit.settings.is_packed)
         room = min(fit.capacity, available_memory()) if device.type == "cpu" else fit.capacity
-        first_size = int(min(ANY_SIZE, largest, self._at_once.limit))
-        for size in range(first_size, self.micro_batch, -1):
-            if device_memory(shape, replace(fit.settings, micro_batch=size)).total <= room:
-                return size
-        return min(self.micro_batch, ANY_SIZE)
+        need = device_memory(shape, replace(fit.settings, micro_batch=ANY_SIZE)).total
+        return self._at_once.limit >= ANY_SIZE and need <= room
 
-    def _warm_up(self, context: int) -> None:
-        """Compute and discard gradients. The second size makes torch compile for any batch, except a batch of one."""
-        for sequences in range(self._compiled_size, 0, -1):
-            tokens = torch.zeros(sequences, context + 1, dtype=torch.int64, device=self.device)
-            for positions in self._trial_positions(sequences, context):
-                with self._autocast():
-                    loss = self.model.loss(tokens, positions=positions)
-                loss.backward()  # type: ignore[no-untyped-call]
-                self._forget()
+    def trial_passes(self) -> list[TrialPass]:
+        def sizes_at(length: int) -> tuple[int, ...]:
+            """Compiled code holds for a range of sizes, so the ends of the range are tried."""
+            most = most_sequences(length, self._compiled_size, self._spec.config.context)
+            return most, min(most, ANY_SIZE), 1
+
+        is_packed = self.fit.settings.is_packed
+        return trial_passes(
+            self._trial_lengths, sizes_at, is_packed=is_packed, keeps_positions=self._has_balancing_loss
+        )
+
+    def _trial_loss(self, trial: TrialPass) -> torch.Tensor:
+        # The arrays must last until the device has copied them.
+        self._trial = trim(trial.batch(self._spec.vocabulary or 1), trial.length, keeps_positions=True)
+        with self._autocast():
+            return self.model.loss(*self._trial.arguments(self.device, "mean"))
 
     def _hold_less(self) -> bool:
         return self._at_once.shrink()

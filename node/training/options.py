@@ -13,6 +13,7 @@ from atoll.node.sizing.device import Precision
 
 COMPILE_TIMEOUT = 900.0
 """Seconds that compiling the model may add to the start of a trainer."""
+NOT_COMPILED = "training without compiling, because {}"
 LEAST_FREE = 1 << 30
 """The free bytes below which a card is not suitable for any model."""
 GPU_FILE = "trained-on-gpu"
@@ -22,8 +23,8 @@ GPU_FILE = "trained-on-gpu"
 class DeviceOptions(msgspec.Struct, frozen=True):
     """How a trainer uses its device. Nodes of one run may differ in all of these."""
 
-    compile: bool = False
-    """Whether to compile the model's blocks with ``torch.compile``."""
+    compile: bool | None = False
+    """Whether to compile the model with ``torch.compile``. None means on a card where that pays."""
     memory: int | None = None
     """The bytes of device memory to plan for. None means nearly all that is free on a GPU, and no limit on a CPU."""
     had_gpu: bool = False
@@ -34,6 +35,8 @@ class DeviceOptions(msgspec.Struct, frozen=True):
     """The precision of the passes and of Muon's iteration. None means the fastest."""
     is_batch_variable: bool = False
     """Whether the run may give this node more sequences in a step than ``inner.batch``."""
+    run_steps: int | None = None
+    """The inner steps that a node is planned to take in the whole run. None means that the run is long."""
 
 
 @dataclass(frozen=True)

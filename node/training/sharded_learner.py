@@ -34,6 +34,7 @@ from .fallbacks import OVERFLOWS, Fallbacks
 from .learner import Learner
 from .sharded_optim import ShardedOptimizer
 from .sharding import ShardedNetwork
+from .trial_passes import TrialPass
 
 PRECISIONS = "float32", "float16", "bfloat16"
 """A device that has one of these has all earlier ones."""
@@ -184,20 +185,20 @@ class ShardedLearner(Learner):
     def _new_optimizer(self, bits: int) -> ShardedOptimizer:
         return ShardedOptimizer(self._sharded, self.inner, self.ranks, bits)
 
-    def _warm_up(self, context: int) -> None:
-        # A rank that failed alone in the middle of a pass would leave the others waiting, so each one tries first.
-        failure = None
+    def holds_on_any_rank(self, condition: bool) -> bool:
+        return self.ranks.add_up(condition) > 0
+
+    def _trial_gradient(self, trial: TrialPass) -> torch.Tensor:
         try:
-            torch.compile(lambda x: x * x + 1)(torch.ones(2, device=self.device))
-        except Exception as error:
-            failure = error
-        if self.ranks.add_up(failure is not None):
-            raise failure or RuntimeError("another rank has no working compiler")
-        try:
-            super()._warm_up(context)
+            loss = super()._trial_gradient(trial)
         except Exception:
             self._sharded.abandon_pass()
             raise
+        self._sharded.take_gradients()
+        return loss
+
+    def _abandon_trial(self, error: Exception) -> None:
+        raise error  # The other ranks may be waiting inside that pass.
 
     def follow(self) -> None:
         """On a rank other than rank 0, carry out the orders of rank 0. This never returns."""

@@ -41,6 +41,7 @@ from .device_model import DeviceModel
 from .fitting import fit_with_options
 from .optim import progress_of_run
 from .options import DeviceOptions
+from .trial_passes import TrialPass, trial_passes
 from .trimming import covering_lengths, has_several_examples, scored_tokens
 
 Values = Sequence[Tensor]
@@ -80,7 +81,7 @@ class StageLearner(DeviceModel):
         self, spec: StagedSpec, inner: InnerConfig, shape: StepShape, wire: Wire, host: NDArray[np.float32], *,
         device: torch.device, progress: Callable[[int, int], float], samples: Samples | None = None,
         recompute: bool = False, options: DeviceOptions | None = None, fit: Fit | None = None,
-        on_notice: Callable[[str], None] = lambda _: None,
+        on_notice: Callable[[str], None] = lambda _: None, on_compile: Callable[[str], None] = lambda _: None,
     ) -> None:  # fmt: skip
         options = options or DeviceOptions()
         with_fixed_batch = msgspec.structs.replace(options, is_batch_variable=False)
@@ -93,7 +94,6 @@ class StageLearner(DeviceModel):
         self._positions: dict[int, Tensor | None] = {}
         """The positions of the tokens of each micro-batch of the step."""
         self.lengths = pass_lengths(shape.context)
-        """The lengths to which passes are trimmed, in ascending order."""
         self._trimmed: dict[int, int] = {}
         """The length of each micro-batch of the step."""
         self._random: dict[int, tuple[Tensor, list[int], list[Tensor]]] = {}
@@ -101,7 +101,7 @@ class StageLearner(DeviceModel):
         self._losses: list[Tensor] = []
         self._reached: set[int] = set()
         """The ids of the parameters whose gradients include the micro-batch of the current backward pass."""
-        super().__init__(spec, inner, host, device, fit, options, on_notice)
+        super().__init__(spec, inner, host, device, fit, options, on_notice, on_compile=on_compile)
         reach = self._reached.add  # A hook that refers to its parameter would keep it alive for ever.
         for parameter in self.optimizer.parameters:
             parameter.register_post_accumulate_grad_hook(lambda p: reach(id(p)))  # type: ignore[no-untyped-call]
@@ -114,17 +114,25 @@ class StageLearner(DeviceModel):
     def settings(self) -> Settings:
         return replace(super().settings, recompute=self.recompute)
 
-    def _warm_up(self, context: int) -> None:
-        for sequences in {self.micro_batch, self._shape.sequences(self._shape.count - 1)}:
-            if self._is_first:
-                given = torch.zeros(sequences, context, dtype=torch.int64, device=self.device)
-            else:
-                given = torch.zeros(sequences, context, self._shape.width, device=self.device, requires_grad=True)
-            for positions in self._trial_positions(sequences, context):
-                if self.recompute:
-                    self._output(self._with_sums(given), positions, is_kept=False)
-                self._output(self._with_sums(given), positions)[0].sum().backward()  # type: ignore[no-untyped-call]
-                self._forget()
+    def trial_passes(self) -> list[TrialPass]:
+        shape = self._shape
+        sizes = shape.micro_batch, shape.sequences(shape.count - 1)
+        is_packed = self.fit.settings.is_packed
+        return trial_passes(self._trial_lengths, lambda _: sizes, is_packed=is_packed, keeps_positions=shape.sums > 0)
+
+    def _trial_loss(self, trial: TrialPass) -> Tensor:
+        batch = trial.batch(self._spec.vocabulary or 1)
+        tokens = self._on_device(batch.tokens[:, :-1])
+        positions = None if batch.positions is None else self._on_device(batch.positions[:, :-1])
+        given = tokens
+        if not self._is_first:
+            given = torch.randn(*tokens.shape, self._shape.width, device=self.device, requires_grad=True)
+        if self.recompute:
+            self._output(self._with_sums(given), positions, is_kept=False)
+        output = self._output(self._with_sums(given), positions)[0]
+        if cast(JoinedStages, self.model).stages[0].is_last:
+            return cross_entropy(output, self._on_device(batch.tokens[:, 1:]), "mean", None)
+        return output.float().abs().mean()
 
     def _hold_less(self) -> bool:
         if self.recompute or self.fit.settings.in_flight <= 1:

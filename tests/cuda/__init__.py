@@ -68,7 +68,7 @@ def environment(precision: str) -> dict[str, str]:
         return {}
     guard()
     paths = [str(HERE / "startup"), *filter(None, [os.environ.get("PYTHONPATH")]), str(ROOT)]
-    return {"PYTHONPATH": os.pathsep.join(paths), "SIMULATED_CUDA": precision}
+    return {"PYTHONPATH": os.pathsep.join(paths), "SIMULATED_CUDA": precision, "ATOLL_COMPILE": "0"}
 
 
 def _torch_folder() -> Path:

@@ -49,7 +49,7 @@ def sized_model(folder, settings, context, cuts=None, **table):
     return read_model_table(pinned).model_copy(update={"cuts": cuts})
 
 
-def _on_card(config, dtype=torch.float32):
+def on_card(config, dtype=torch.float32):
     from transformers import AutoModelForCausalLM
 
     with CUDA:
@@ -58,7 +58,7 @@ def _on_card(config, dtype=torch.float32):
 
 def _without_weights():
     def load(folder, dtype=torch.float32, *_, **__):
-        return _on_card(hf_loading.read_configuration(folder), dtype)
+        return on_card(hf_loading.read_configuration(folder), dtype)
 
     is_sized = card.backing.type == "meta"
     return mock.patch.object(hf_loading, "load_pretrained", load) if is_sized else contextlib.nullcontext()
@@ -100,7 +100,7 @@ def plain_step(model, inner):
     from peft import LoraConfig, get_peft_model
 
     rank = getattr(model, "lora_rank", None)
-    network = _on_card(_transformers_config(model), torch.bfloat16 if rank else torch.float32)
+    network = on_card(_transformers_config(model), torch.bfloat16 if rank else torch.float32)
     if rank:
         network = get_peft_model(network, LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear"))
     trained = {name: p for name, p in network.train().named_parameters() if p.requires_grad}

@@ -16,7 +16,12 @@ def _gigabytes(value: float | None) -> float | None:
 
 
 CompileOption = Annotated[
-    bool, device_option("--compile", "Use torch.compile. If that fails, the node says why and trains without it.")
+    bool | None,
+    device_option(
+        "--compile/--no-compile",
+        "Use torch.compile. If that fails, the node says why and trains without it.",
+        default="on a GPU where it pays",
+    ),
 ]
 PrecisionOption = Annotated[
     Literal["auto", "bfloat16", "float16", "float32"],

@@ -63,8 +63,9 @@ def sharded_learner(
     samples: Samples | None = None,
     host: NDArray[np.float32] | None = None,
     on_notice: Callable[[str], None] = lambda _: None,
+    on_compile: Callable[[str], None] = lambda _: None,
 ) -> ShardedLearner:
-    """Join the world, and return this rank's part of the learner. Only rank 0 gives the last three arguments."""
+    """Join the world, and return this rank's part of the learner. Only rank 0 gives the last four arguments."""
     from atoll.node.models.catalog import spec_of
     from atoll.node.models.config import InnerConfig, read_model_table
     from atoll.node.training.sharded_learner import ShardedLearner
@@ -79,7 +80,7 @@ def sharded_learner(
     return ShardedLearner(
         ranks, model, inner, setup.inner_steps, setup.rounds, samples, host, fit=fit, fallbacks=rank.fallbacks,
         host_memory=available(), patience=setup.patience, fragments=setup.fragments, options=setup.options,
-        on_notice=on_notice,
+        on_notice=on_notice, on_compile=on_compile,
     )  # fmt: skip
 
 

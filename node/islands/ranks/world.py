@@ -136,7 +136,8 @@ class WorldSupervisor(Supervisor):
             first = Rank(0, size, 0, len(devices), address, port, interface_of(address), self._fallbacks, has_trained)
             self._change(device=devices[0], rank=msgspec.structs.replace(first, listener=store.fileno()))
             # The other ranks get their samples from rank 0, and need no paths of this machine.
-            setup = msgspec.structs.replace(self.setup, fd=-1, data={}, cache=None)
+            packing = {"packing": self.setup.data.get("packing")}  # It decides whether they plan for masks.
+            setup = msgspec.structs.replace(self.setup, fd=-1, data=packing, cache=None)
             try:
                 if rendezvous is not None:
                     rendezvous.start(setup, msgspec.structs.replace(first, number=len(devices)), self._on_lost)
@@ -149,7 +150,7 @@ class WorldSupervisor(Supervisor):
         has_stepped = self._memory.read().stepping > stepping
         if has_stepped:
             self._world.has_stepped = True
-        hung_at_first_step = bool(self._silence) and not has_stepped
+        hung_at_first_step = bool(self._silence) and not has_stepped and self._compiling is None
         has_nccl_failed = any(sign in str(failure) for sign in NCCL_FAILURES) and not memory
         if devices[0].startswith("cuda") and size > 1 and (hung_at_first_step or has_nccl_failed):
             self._remedy = self._avoid_link()

@@ -21,7 +21,8 @@ from msgspec.structs import replace
 from atoll.node.models.config import DataConfig, InnerConfig
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW
 from atoll.node.training.microbatch import NEVER
-from atoll.node.training.options import COMPILE_TIMEOUT
+from atoll.node.training.options import COMPILE_TIMEOUT, NOT_COMPILED
+from atoll.node.training.verdicts import Verdict, remember
 from atoll.protocol.base.child_process import ChildProcess, exit_text
 from atoll.protocol.base.errors import AtollError, ResourceError, error_named
 from atoll.protocol.base.host_limits import MemoryLimit, memory_limit, thread_shortage
@@ -29,7 +30,7 @@ from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
 
 from ..shared_memory import SharedMemory
-from .channel import Failed, Notice, Reading, Ready, Reply, Setup, ToChild, ToParent
+from .channel import Compiling, Failed, Notice, Reading, Ready, Reply, Setup, ToChild, ToParent
 from .restarts import Restarts
 from .watchdog import LOOK, Seen, Share, T, first_limit, share_of
 
@@ -73,8 +74,10 @@ class BaseSupervisor(ABC):
         self._memory, self._restarts, self._watchdog = memory, restarts, restarts.watchdog
         self._batch, self._total_parameters, self._log = batch, total_parameters, log
         self._load_time = 4 * total_parameters / SLOWEST_READ if is_pretrained else 0.0
-        """Seconds that a child may take to verify and load pretrained weights, and to compile the model."""
-        self._load_time += COMPILE_TIMEOUT if setup.options.compile else 0.0
+        """Seconds that a child may take to verify and load pretrained weights."""
+        self._compiling: Compiling | None = None
+        """The current child's announcement, from when it starts to compile until it is ready."""
+        self._is_compiled = False
         self._device = setup.device
         self.restarts = 0
         self.failure: AtollError | None = None
@@ -264,7 +267,15 @@ class BaseSupervisor(ABC):
                 patience = START_TIMEOUT + self._load_time + text_size / SLOWEST_READ
                 if text_size >= TOLD_FROM and not self._is_listening:
                     self._log("reading", {"bytes": text_size})
+            elif isinstance(message, Compiling):
+                kind = "compile"
+                text_size = 0
+                patience = COMPILE_TIMEOUT
+                self._compiling = message
+                self._log("compiling", {})
             elif isinstance(message, Ready):
+                self._compiling = None
+                self._is_compiled = bool(message.fitted.get("compiled"))
                 try:
                     await self._on_ready(message)
                 except ResourceError as error:
@@ -386,6 +397,10 @@ class BaseSupervisor(ABC):
         self._ended_here, self._silence, self._killed = None, {}, False
         self._remedy = ""
         self._limit = None
+        self._compiling = None
+        self._is_compiled = False
+        if not restarts.may_compile:
+            self._change(options=replace(self.setup.options, compile=False))
         try:
             failure, memory = await self._run_child()
         except OSError as error:
@@ -396,6 +411,12 @@ class BaseSupervisor(ABC):
         if not self._is_needed():
             self._write_off()
             return True
+        if self._compiling is not None:
+            self._blame_compiler(self._compiling.key, failure)
+            return True
+        if self._is_compiled and not (memory or self._remedy) and restarts.has_just_failed(time.monotonic() - began):
+            restarts.may_compile = False
+            self._remedy = NOT_COMPILED.format("the compiled trainer has failed twice in a row")
         if not restarts.was_ready and not (memory or self.needs_host_encoding or self._silence or self._remedy):
             self._give_up(failure)  # A restart would hit the same start-up error.
             return False
@@ -426,6 +447,15 @@ class BaseSupervisor(ABC):
             self._short_since = trained
             self._warn(self._describe_shortage())
         return True
+
+    def _blame_compiler(self, key: str, failure: AtollError) -> None:
+        """Have the next child start at once and train eagerly, because this one has ended while it compiled."""
+        reason = str(failure).partition("\n")[0][:300]
+        objection = f"the compiler did not finish: {reason}"
+        remember(key, Verdict(objection))
+        self._warn(NOT_COMPILED.format(objection))
+        self._restarts.may_compile = False
+        self._restarts.delay = 0.0
 
     def _describe_shortage(self) -> str:
         cause = f"on {self._device} any more; another program may be using it"

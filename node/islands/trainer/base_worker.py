@@ -16,7 +16,7 @@ from atoll.protocol.base.child_process import send
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.process_limits import keep_freed_memory
 
-from .channel import Notice, Reading, Ready, Setup
+from .channel import Compiling, Notice, Reading, Ready, Setup
 
 if TYPE_CHECKING:
     import torch
@@ -102,6 +102,10 @@ class BaseWorker:
     def notify(self, message: str) -> None:
         """Have the parent warn the user."""
         send(self.control, Notice(message))
+
+    def announce_compiling(self, key: str) -> None:
+        """Have the parent allow time for the compiler, and blame it if this child ends before it is ready."""
+        send(self.control, Compiling(key))
 
     def announce(self, learner: DeviceModel, encodes: bool = False, note: str = "") -> None:
         """Tell the parent that this child is ready, and what it has chosen. See :class:`Ready`."""

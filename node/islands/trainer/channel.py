@@ -244,6 +244,13 @@ class Reading(msgspec.Struct, tag="reading", frozen=True):
     bytes: int
 
 
+class Compiling(msgspec.Struct, tag="compiling", frozen=True):
+    """Child → parent: the model is being compiled until :class:`Ready`."""
+
+    key: str
+    """The name under which a crash is remembered (see :mod:`atoll.node.training.verdicts`)."""
+
+
 class Ready(msgspec.Struct, tag="ready", frozen=True):
     """Child → parent: the data is loaded and verified, and the device is open."""
 
@@ -358,7 +365,7 @@ class Reply(msgspec.Struct, array_like=True, frozen=True):
 Service = Encode | Read
 """The requests that the child serves in a second thread while it trains."""
 ToChild = Setup | Grant | Resize | Revoke | Freeze | Move | Resume | Commit | Hold | Place | Perform | Service
-ToParent = Reading | Ready | Notice | Frozen | Moved | Placed | Encoded | Piece | Failed
+ToParent = Reading | Compiling | Ready | Notice | Frozen | Moved | Placed | Encoded | Piece | Failed
 
 to_child = msgspec.json.Decoder(ToChild)
 to_parent = msgspec.json.Decoder(ToParent)

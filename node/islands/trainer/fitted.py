@@ -85,6 +85,7 @@ def stage_learner(
     has_trained: bool,
     on_notice: Callable[[str], None],
     recompute: bool = False,
+    on_compile: Callable[[str], None] = lambda _: None,
 ) -> StageLearner:
     """Return the learner of the stage that ``setup`` names. This raises the errors of :func:`fit_trainer`.
 
@@ -99,5 +100,5 @@ def stage_learner(
     progress = partial(progress_of_run, inner_steps=setup.inner_steps, rounds=setup.rounds, fragments=setup.fragments)
     return StageLearner(
         spec, InnerConfig.from_table(setup.inner), shape, ActivationCodec(activations), host, device=device,
-        progress=progress, samples=samples, options=setup.options, fit=fit, on_notice=on_notice,
+        progress=progress, samples=samples, options=setup.options, fit=fit, on_notice=on_notice, on_compile=on_compile,
     )  # fmt: skip

@@ -36,6 +36,8 @@ class Restarts:
         """Whether any child that has ended made a step."""
         self.recompute = False
         """Whether a stage ran out of memory while it kept its activations."""
+        self.may_compile = True
+        """False once the compiler or its code is blamed for the end of a child."""
         self.watchdog = Watchdog()
         self.forgive()
 
@@ -46,6 +48,10 @@ class Restarts:
         """The free bytes that a cgroup's limit left after it had killed the last child, if it did."""
         self.awaits_room = False
         """Whether the next child starts only when that limit leaves more."""
+
+    def has_just_failed(self, lived: float) -> bool:
+        """Return whether a child that has ended after ``lived`` seconds is the second in a row to fail."""
+        return self._counted > 0 and lived <= HEALTHY
 
     def note_limit(self, limit: MemoryLimit | None) -> None:
         """Note the limit under which the last child was killed although it could not shrink, or None if it was not.

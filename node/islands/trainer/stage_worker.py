@@ -33,6 +33,7 @@ class StageWorker(BaseWorker):
             recompute=setup.stage.recompute,
             has_trained=self.has_trained,
             on_notice=self.notify,
+            on_compile=self.announce_compiling,
         )
         self.announce(self.learner)
 

@@ -82,7 +82,7 @@ class Worker(BaseWorker):
 
         def learner(apart: bool) -> Learner:
             if setup.rank is not None:
-                return sharded_learner(setup, place, samples, self.memory.array, self.notify)
+                return sharded_learner(setup, place, samples, self.memory.array, self.notify, self.announce_compiling)
             return Learner(
                 spec.config,
                 InnerConfig.from_table(setup.inner),
@@ -98,6 +98,7 @@ class Worker(BaseWorker):
                 options=setup.options,
                 fit=fit,
                 on_notice=self.notify,
+                on_compile=self.announce_compiling,
             )
 
         coding, note = setup.coding, ""

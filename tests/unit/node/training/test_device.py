@@ -39,7 +39,6 @@ def machine(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
-    real_ones = torch.ones
 
     def install(*cards, cuda="13.0", hip=None, driver="580.65.06", warning=None, error=None):
         opened, left = set(), [warning] if warning else []
@@ -77,7 +76,7 @@ def machine(monkeypatch, tmp_path):
         }
         for name, query in queries.items():
             monkeypatch.setattr(torch.cuda, name, query)
-        monkeypatch.setattr(torch, "ones", lambda size, device: use(device) or real_ones(size))
+        monkeypatch.setattr(device, "difference_from_cpu", lambda place: use(place) or "")
         monkeypatch.setattr(torch, "__version__", "2.13.0+cu130" if cuda else "2.13.0")
         monkeypatch.setattr(torch.version, "cuda", cuda)
         monkeypatch.setattr(torch.version, "hip", hip)

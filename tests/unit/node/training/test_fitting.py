@@ -216,7 +216,7 @@ def test_a_failed_compilation_is_explained_and_training_goes_on(monkeypatch):
 
     compile_with(monkeypatch, backend)
     learner = make(options=DeviceOptions(compile=True))
-    assert ["without --compile" in words and "working triton" in words for words in learner.said] == [True]
+    assert ["without compiling" in words and "working triton" in words for words in learner.said] == [True]
     assert not learner.describe()["compiled"]
     assert train(learner) == train(make())
 
@@ -234,7 +234,7 @@ def test_a_share_beyond_the_planned_batch_runs_compiled(monkeypatch, is_tight, l
         learner.grow(step)
         runs.clear()
         learner.step(np.arange(4), 0, step)
-        assert len(runs) == MODEL.layers * 4 // learner.micro_batch
+        assert len(runs) == (MODEL.layers + 2) * 4 // learner.micro_batch  # The loss has two parts.
     assert learner.micro_batch == largest
 
 
@@ -242,7 +242,8 @@ def test_a_share_beyond_the_planned_batch_runs_compiled(monkeypatch, is_tight, l
 @pytest.mark.parametrize(("batch", "micro_batch", "ram"), [(8, 1, 1 << 40), (1, None, 1000)], ids=["killed", "full"])
 def test_a_cpu_that_is_short_of_memory_compiles_no_larger_pass(monkeypatch, batch, micro_batch, ram):
     sizes = set()
-    monkeypatch.setattr(torch, "compile", lambda block: lambda x, *rest: sizes.add(len(x)) or block(x, *rest))
+    monkeypatch.setattr(torch, "compile", lambda function, **_: function)
+    monkeypatch.setattr(Learner, "try_pass", lambda _, trial: sizes.add(trial.sequences))
     monkeypatch.setattr("atoll.node.training.learner.available_memory", lambda: ram)
     inner, weights = InnerConfig(optimizer="adamw", batch=batch), spec_of(MODEL).initial()
     options = DeviceOptions(compile=True, is_batch_variable=True)

@@ -194,7 +194,7 @@ def test_a_stage_is_compiled_before_its_first_step(monkeypatch):
     compiled = len(graphs)
     runs.clear()
     assert train(lane) == pytest.approx(train(lane_of()), rel=1e-4)
-    assert (said, len(graphs), len(runs)) == ([], compiled, 2 * 3 * 4)  # Steps, micro-batches and blocks.
+    assert (said, len(graphs), len(runs)) == ([], compiled, 2 * 3 * 6)  # Steps, micro-batches, blocks and loss.
 
 
 @pytest.mark.slow_after(1)

@@ -1,0 +1,113 @@
+"""The code that ``torch.compile`` gets, which is a block and the loss, and the count of calls that run without it."""
+
+from __future__ import annotations
+
+import importlib.util
+from collections.abc import Callable, Collection
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
+
+from atoll.node.models.network import IGNORED
+
+INDUCTOR_OPTIONS: dict[str, Any] = {
+    # This fusion applies only above a size, so a block would be compiled again for each side of it.
+    "triton.mix_order_reduction": False,
+    # Dropout draws the same numbers as in an eager pass, so that the two can be compared.
+    "fallback_random": True,
+    # A pool of compilers would take all of a volunteer's cores, and keep its memory afterwards.
+    "compile_threads": 1,
+}
+
+
+def check_compiler(device: torch.device) -> None:
+    """Compile and run one kernel. This raises whatever torch does if a tool is missing or the card is too old."""
+    if device.type == "cuda" and importlib.util.find_spec("triton") is None:
+        raise RuntimeError("this build of torch comes without Triton")
+    _compiled(lambda x: x * x + 1)(torch.ones(1, device=device))
+
+
+def _compiled(function: Callable[..., Any]) -> Callable[..., Any]:
+    known = torch._inductor.list_options()  # Other releases of torch have other options.
+    return torch.compile(function, options={name: value for name, value in INDUCTOR_OPTIONS.items() if name in known})
+
+
+class CompiledCode:
+    """Runs blocks and the loss. Blocks of one class share their code, so depth adds nothing to the time to compile."""
+
+    def __init__(self) -> None:
+        self.misses = 0
+        """The calls that have run eagerly, because nothing was compiled for their arguments."""
+        self.varying: Collection[int] = ()
+        """The sizes of the present pass that will differ in others. Otherwise torch first compiles for just those."""
+        self._block = _compiled(self._traced_block)
+        self.log_sums = _compiled(self._traced_log_sums)
+        self.into_gradient = _compiled(self._traced_into_gradient)
+
+    def block(self, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Return the result of a block's ``forward``."""
+        hidden = args[0] if args else None
+        is_frozen = isinstance(hidden, Tensor) and hidden.is_floating_point() and not hidden.requires_grad
+        if is_frozen and torch.is_grad_enabled():  # The block after a frozen embedding would need code of its own.
+            args = args[0].detach().requires_grad_(), *args[1:]
+        if self.varying:
+            self._mark_varying(tree_leaves((args, kwargs)))
+        return self._block(forward, *args, **kwargs)
+
+    def token_losses(self, logits: Tensor, targets: Tensor) -> Tensor:
+        """Return the cross-entropy of each row. The backward pass overwrites ``logits``."""
+        return _FusedLosses.apply(logits, targets, self)  # type: ignore[no-untyped-call]
+
+    def _mark_varying(self, values: list[Any]) -> None:
+        for tensor in values:
+            if isinstance(tensor, Tensor):
+                varying = [dim for dim, size in enumerate(tensor.shape) if size > 1 and size in self.varying]
+                torch._dynamo.maybe_mark_dynamic(tensor, varying)
+
+    def _count_miss(self) -> None:
+        if not torch.compiler.is_compiling():  # The compiler leaves this branch out of its code.
+            self.misses += 1
+
+    def _traced_block(self, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        self._count_miss()
+        return forward(*args, **kwargs)
+
+    def _traced_log_sums(self, logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the logarithm of each row's sum of exponentials, and its loss."""
+        self._count_miss()
+        log_sums = logits.float().logsumexp(dim=1)
+        wanted = logits.gather(1, targets.clamp(min=0)[:, None])[:, 0]
+        return log_sums, torch.where(targets == IGNORED, 0.0, log_sums - wanted)
+
+    def _traced_into_gradient(self, logits: Tensor, targets: Tensor, log_sums: Tensor, weights: Tensor) -> None:
+        self._count_miss()
+        probabilities = (logits - log_sums[:, None]).exp()
+        is_wanted = torch.arange(logits.shape[1], device=logits.device) == targets[:, None]
+        logits.copy_((probabilities - is_wanted.float()) * weights[:, None])
+
+
+class _FusedLosses(torch.autograd.Function):
+    """Needs no memory beyond the logits, as if the head had been compiled in one graph with the loss."""
+
+    @staticmethod
+    def forward(ctx: Any, logits: Tensor, targets: Tensor, code: CompiledCode) -> Tensor:
+        log_sums, losses = code.log_sums(*_with_any_rows(logits, targets))
+        ctx.save_for_backward(logits, targets, log_sums)
+        ctx.code = code
+        return losses
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
+        logits, targets, log_sums = ctx.saved_tensors
+        ctx.code.into_gradient(*_with_any_rows(logits, targets, log_sums, gradient * (targets != IGNORED)))
+        return logits.detach(), None, None
+
+
+def _with_any_rows(*tensors: Tensor) -> list[Tensor]:
+    """Return aliases whose code depends neither on the number of rows, nor on the tensors that they are views of."""
+    aliases = [tensor.detach() for tensor in tensors]
+    for alias in aliases:
+        torch._dynamo.maybe_mark_dynamic(alias, 0)
+    return aliases
