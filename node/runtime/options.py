@@ -140,3 +140,5 @@ class ObserverOptions:
     name: str = "observer"
     prompts: list[Prompt] | None = None
     """New prompts to answer. With None, those in the state folder stay."""
+    prompt_file: str | None = None
+    """A file of new prompts, which is read with the run's columns. It replaces ``prompts``."""

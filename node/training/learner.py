@@ -16,6 +16,7 @@ import torch
 from numpy.typing import NDArray
 
 from atoll.node.data.samples import ArraySamples, Batch, Samples
+from atoll.node.data.tokens.token_mix import add_batch
 from atoll.node.data.units import Units
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig
@@ -87,6 +88,8 @@ class Learner(DeviceModel):
         ResourceError: The device is absent, or the model does not fit it.
     """
 
+    token_mix: NDArray[np.float64] | None = None
+    """Where to keep a fingerprint of the recent batches, if anywhere."""
     _may_grow = True
     """Whether a larger micro-batch may be tried."""
 
@@ -228,6 +231,8 @@ class Learner(DeviceModel):
             ResourceError: Not even one sequence fits into the device's memory.
         """
         batch = self.samples.batch(units)
+        if self.token_mix is not None:
+            add_batch(self.token_mix, batch, self._spec.vocabulary)
         self.tokens_per_step = len(batch.tokens) * self._spec.config.context
         self._at_once.allow(len(batch.tokens))
         while True:

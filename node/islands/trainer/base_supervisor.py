@@ -32,7 +32,7 @@ from atoll.protocol.rules.manifest import Manifest
 from ..shared_memory import SharedMemory
 from .channel import Compiling, Failed, Notice, Reading, Ready, Reply, Setup, ToChild, ToParent
 from .restarts import Restarts
-from .watchdog import LOOK, Seen, Share, T, first_limit, share_of
+from .watchdog import LOOK, Seen, Share, T, first_limit, share_of, step_spread
 
 Log = Callable[[str, dict[str, Any]], None]
 Method = Literal["change", "save_optimizer", "load_optimizer"]
@@ -318,6 +318,7 @@ class BaseSupervisor(ABC):
     def _watch(self) -> None:
         """Start to watch a child whose step time is not known yet."""
         limit = first_limit(self._device, self._total_parameters, self._batch * self.setup.model["context"])
+        self._watchdog.spread = step_spread(self.setup.model, self.setup.data)
         self._watchdog.begin(asyncio.get_running_loop().time(), self._observe(), limit)
 
     def _describe(self, ready: Ready) -> dict[str, Any]:

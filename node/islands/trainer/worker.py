@@ -117,6 +117,7 @@ class Worker(BaseWorker):
             torch.cuda.empty_cache()
         if self.replica is None:
             self.learner = learner(False)
+        self.learner.token_mix = self.memory.token_mix
         self.spans: deque[tuple[int, int]] = deque()
         self.leased = 0
         self.share = 0.0
