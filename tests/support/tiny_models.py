@@ -81,3 +81,12 @@ def any_config(family, **more):
         kinds = ["sliding_attention", "full_attention"]
         sizes["layer_types"] = [kinds[number % 2] for number in range(more.get("num_hidden_layers", 2))]
     return kind(**{key: value for key, value in sizes.items() if key in fields} | more)
+
+
+def write_any_model(folder, family, **more):
+    """Like :func:`write_model`, with :func:`any_config`."""
+    import transformers
+
+    torch.manual_seed(1)
+    transformers.AutoModelForCausalLM.from_config(any_config(family, **more)).save_pretrained(folder)
+    return write_tokenizer(folder)

@@ -163,6 +163,8 @@ class PretrainedExport:
     ) -> None:
         self._spec, self._params, self._dtype, self._given_base = spec, params, dtype, base
         self._check_base = check_base
+        self.base_folder: Path | None = None
+        """The base's files, once :meth:`write` has needed them."""
         self._settings = files.folder_of(spec.config.pins()["pretrained"])
         try:
             self._origin = msgspec.convert(files.read_settings(self._settings / ORIGIN_FILE, ORIGIN_FILE), Origin)
@@ -322,6 +324,7 @@ class PretrainedExport:
         else:
             revision, sizes = list_files(name, None if self._given_base else origin.revision)
             folder = files.folder_of(files.Pin("weights", files.add_from_hub("weights", name, revision, sizes)))
+        self.base_folder = folder
         model, report = self._class().from_pretrained(
             folder,
             config=read_configuration(self._settings),

@@ -20,6 +20,7 @@ from atoll.node.models.config import AnyModelConfig, HFModelConfig, ModelConfig
 from atoll.node.models.export import Checkpoint
 from atoll.node.models.files import folder_of, read_settings
 from atoll.node.models.hub import check_space
+from atoll.node.models.huggingface.hf import HFSpec
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, LoraSpec
 from atoll.node.models.huggingface.pretrained import BASE_FOLDER, BaseCheck, PretrainedExport, Written
 from atoll.node.models.module import ModuleSpec
@@ -43,6 +44,7 @@ from .earlier_export import clear_for_export, file_hashes
 from .licenses import Terms, inherited_terms, stated_terms, write_terms
 from .model_card import model_card
 from .modelfile import GGUF_FILE, MODELFILE, modelfile
+from .skipped_tensors import match_configuration
 
 RECORD_FILE = "atoll.json"
 """The facts of the model card as JSON. It also marks a folder as an export that ``--force`` may replace."""
@@ -128,6 +130,9 @@ def export_model(
             elif "pretrained" in spec.config.pins():
                 export = PretrainedExport(spec, checkpoint.params, dtype, base, check_base)
                 written = export.write(Path(temporary), folder.absolute(), lambda text: warn([text]), merge=merge)
+                whole = Path(temporary, BASE_FOLDER) if written.format == "peft" else Path(temporary)
+                if written.loader is not None and whole.exists():
+                    warn(match_configuration(whole, export.base_folder, dtype))
             else:
                 spec.export(checkpoint.params, Path(temporary), dtype=dtype)
                 written = Written()
@@ -193,6 +198,9 @@ def _write_settings(checkpoint: Checkpoint, temporary: Path, final: Path, is_ada
     folders = [temporary]
     if isinstance(config, HFModelConfig) and not is_adapter:
         keep_configuration(folder_of(config.pins()["config"]), temporary, dtype)
+        spec = spec_of(config)
+        base = spec.weights_folder() if isinstance(spec, HFSpec) else None  # Stages pin only their own layers.
+        warn(match_configuration(temporary, base, dtype))
     if is_adapter and lora is not None and lora.config.revision is None:
         # The base is not on the Hub, and the organiser's folder may not exist on this machine.
         folders.append(shutil.copytree(lora.weights_folder(), temporary / BASE_FOLDER))
