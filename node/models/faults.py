@@ -10,7 +10,7 @@ from atoll.protocol.rules.manifest import Manifest
 from .config import HFModelConfig, read_model_table
 from .files import folder_of, read_settings
 
-_FIELDS_PROTOCOL = 4
+FIELDS_PROTOCOL = 4
 """The protocol version from which new manifests have the fields that avoid these faults."""
 _EXPERT_COUNTS = ("num_local_experts", "num_experts", "n_routed_experts", "moe_num_experts")
 _BALANCING_WEIGHTS = ("router_aux_loss_coef", "aux_loss_coef", "moe_loss_weight")
@@ -30,7 +30,7 @@ def balancing_weight(settings: Mapping[str, Any]) -> float:
 def model_faults(manifest: Manifest) -> list[str]:
     """Return a warning for each known fault in how a run trains its model. Only the pinned ``config.json`` is read."""
     config = read_model_table(manifest.model)
-    if manifest.protocol >= _FIELDS_PROTOCOL or not isinstance(config, HFModelConfig):
+    if manifest.protocol >= FIELDS_PROTOCOL or not isinstance(config, HFModelConfig):
         return []
     settings = read_settings(folder_of(config.pins()["config"]) / "config.json", "the model's config.json")
     if not balancing_weight(settings):

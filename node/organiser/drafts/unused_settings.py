@@ -13,11 +13,12 @@ from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest
 
+from .expert_warnings import expert_warnings
 from .model_pins import inner_defaults, muon_rate
 
 
 def unused_settings(manifest: Manifest) -> list[str]:
-    """Return one message for each setting of ``manifest`` that has no effect."""
+    """Return one message for each setting of ``manifest`` that has no effect, or none on a mixture's experts."""
     inner, default = InnerConfig.from_table(manifest.inner), InnerConfig()
     found = []
     if inner.optimizer != "muon":
@@ -60,7 +61,7 @@ def unused_settings(manifest: Manifest) -> list[str]:
             for key in ("loss_on", "overlong")
             if key in manifest.data
         ]
-    return found
+    return found + expert_warnings(manifest)
 
 
 def warn(messages: Iterable[str], where: object = None) -> None:
