@@ -1,15 +1,17 @@
-"""``atoll generate``: continues a prompt with a run's model, or shows its answers to held-out questions."""
+"""``atoll generate``: continues a prompt with a run's model, chats with it, or answers held-out questions."""
 
 from __future__ import annotations
 
 import os
 import sys
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.monitor.console import several
+from atoll.node.monitor.conversation import Messages, converse
 from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import printable, readable, repair_text
@@ -21,6 +23,7 @@ from .options.arguments import DeviceOption, ReaderStateOption, TimeoutOption, d
 if TYPE_CHECKING:
     from atoll.node.models.config import DataConfig
     from atoll.node.models.export import Checkpoint
+    from atoll.node.training.generate import Answerer
 
 SHOWN_PROMPT = 1500
 """The characters at the end of a question that are printed without --json."""
@@ -44,7 +47,9 @@ def generate(
     seed: Annotated[int, option("--seed", "The sampling seed. The same seed gives the same text.", min=0)] = 0,
     device: DeviceOption = "auto",
     json: JsonOption = False,
-    chat: Annotated[bool, option("--chat", "Apply the run's chat template, and print only the answer.")] = False,
+    chat: Annotated[
+        bool, option("--chat", "Answer --prompt in the run's chat template, or without it hold a conversation.")
+    ] = False,
     system: Annotated[str | None, option("--system", "The system message of --chat.", "TEXT")] = None,
     held_out: Annotated[
         int | None,
@@ -72,6 +77,8 @@ def generate(
 
       atoll generate runs/demo-20260131-120000/checkpoint --prompt 'import os' --length 200
 
+      atoll generate runs/tuned --chat
+
       atoll generate runs/tuned --chat --prompt 'When is high water?'
 
       atoll generate ADDRESS --held-out 5
@@ -88,8 +95,11 @@ def generate(
         warn_unused(ctx, "with --held-out, whose answers are greedy", "temperature", "seed")
     if seed and not temperature:
         print_warning("--seed has no effect with --temperature 0")
-    if chat and prompt is None and held_out is None:
-        raise UsageError("--chat needs the user's message; give it with --prompt")
+    is_conversation = chat and prompt is None and held_out is None
+    if is_conversation and (json or sys.stdin is None or not sys.stdin.isatty()):
+        raise UsageError(
+            "--chat holds a conversation only in a terminal and without --json; give a message with --prompt"
+        )
     if system is not None and not chat:
         raise UsageError("--system is a message of a conversation, so it needs --chat")
     prompt = repair_text("def " if prompt is None else prompt)
@@ -102,8 +112,12 @@ def generate(
         else:
             _print_answers(rows, found.metadata.outer_step)
         return 0
+    messages = [] if system is None else [{"role": "system", "content": repair_text(system)}]
+    if is_conversation:
+        answerer = _chat_model(found, messages, device)
+        converse(partial(answerer.stream, tokens=length, temperature=temperature, seed=seed), messages)
+        return 0
     if chat:
-        messages = [] if system is None else [{"role": "system", "content": repair_text(system)}]
         text = answer(found, [*messages, {"role": "user", "content": prompt}], length, temperature, seed, device)
     else:
         text = sample(found.params, found.model, prompt, length, temperature, seed, device, found.data)
@@ -113,6 +127,18 @@ def generate(
         # A model can produce any byte, so keep escape sequences away from the terminal.
         typer.echo(readable(text) if sys.stdout.isatty() else text)
     return 0
+
+
+def _chat_model(found: Checkpoint, opening: Messages, device: str) -> Answerer:
+    """Load the model. A missing template, or one that takes no system message, is reported before the user types."""
+    from atoll.node.data.formats.examples import Example
+    from atoll.node.training.generate import Answerer
+
+    typer.echo(f"loading the model of outer step {found.metadata.outer_step:,} ...", err=True)
+    answerer = Answerer(found.model, found.data, device)
+    answerer.prompt_tokens(Example([*opening, {"role": "user", "content": "Hello"}]))
+    answerer.load(found.params)
+    return answerer
 
 
 def _local_data(found: Checkpoint, paths: list[str] | None, val_paths: list[str] | None) -> DataConfig:

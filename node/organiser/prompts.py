@@ -6,19 +6,21 @@ import json
 import os
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import NetworkError, TransportError, UsageError
-from atoll.protocol.base.printable import printable, repair_text
+from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.watch.options import OFF
-from atoll.protocol.watch.results.answers import MAX_BYTES, MAX_PROMPTS, MAX_TEXT, MAX_TURNS, Prompt
+from atoll.protocol.watch.results.answers import MAX_BYTES, MAX_EXAMPLE, MAX_PROMPTS, MAX_TEXT, MAX_TURNS, Prompt
 
-_QUESTIONS = ("messages", "conversations", "prompt", "question", "instruction", "text")
-_REFERENCES = ("reference", "expected", "completion", "answer", "response", "output")
-_ROLES = {"human": "user", "gpt": "assistant"}
+if TYPE_CHECKING:
+    from atoll.node.data.formats.report import Report
+    from atoll.protocol.rules.manifest import Manifest
+
 _TABLES = (".csv", ".tsv", ".parquet", ".xlsx", ".yaml", ".yml")
 _FORM = 'write one prompt on a line, as plain text or like {"prompt": "When is high water?", "reference": "At six."}'
 
@@ -28,16 +30,38 @@ def data_paths(data: dict[str, Any]) -> list[str]:
     return [path for key in ("path", "val_path") for path in split_paths(data.get(key))]
 
 
-def read_prompt_file(name: str, data: Iterable[str | Path] = ()) -> list[Prompt]:
-    """Return the prompts in a file of text, JSON Lines or JSON, or none for ``off``.
+def read_prompt_file(name: str, data: Iterable[str | Path] = (), manifest: Manifest | None = None) -> list[Prompt]:
+    """Return the prompts in a file of text, JSON Lines or JSON, or none for ``off``. Warn of unused columns.
 
     Args:
         name: The file.
         data: The paths of the run's data, of which the file must not be a part.
+        manifest: The run, whose ``data.columns`` apply to the rows.
 
     Raises:
         UsageError: The file cannot be used.
     """
+    from atoll.node.data.formats.report import Report
+
+    report = Report()
+    columns = "" if manifest is None else str(manifest.data.get("columns", ""))
+    prompts = _read(name, data, columns, report)
+    if report.unused:
+        print_warning(f"{name}: the model does not see {', '.join(report.unused)}")
+    return prompts
+
+
+def check_prompt_file(name: str, data: Iterable[str | Path] = ()) -> None:
+    """Raise those errors of :func:`read_prompt_file` that do not depend on the run."""
+    from atoll.node.data.formats.report import Report
+
+    _read(name, data, None, Report())
+
+
+def _read(name: str, data: Iterable[str | Path], columns: str | None, report: Report) -> list[Prompt]:
+    """With None for the run's ``columns``, rows whose columns have unusual names are skipped."""
+    from .prompt_rows import UnknownColumns, prompt_of
+
     if name == OFF:
         return []
     real = Path(os.path.realpath(name))
@@ -52,9 +76,15 @@ def read_prompt_file(name: str, data: Iterable[str | Path] = ()) -> list[Prompt]
     prompts = []
     for number, row in enumerate(rows, 1):
         try:
-            prompts.append(msgspec.convert(_fields(row), Prompt))
+            prompts.append(prompt_of(row, columns or "", report))
+        except RecursionError:
+            raise UsageError(f"prompt {number} of {name} is nested too deeply; {_FORM}") from None
         except ValueError as error:
-            limits = f"text of up to {MAX_TEXT:,} characters, in up to {MAX_TURNS} turns"
+            if columns is None and isinstance(error, UnknownColumns):
+                continue
+            limits = (
+                f"text of up to {MAX_TEXT:,} characters, in up to {MAX_TURNS} turns, and {MAX_EXAMPLE:,} with tools"
+            )
             problem = f"must be {limits}" if isinstance(error, msgspec.ValidationError) else error
             raise UsageError(f"prompt {number} of {name} {problem}; {_FORM}") from None
     return prompts
@@ -100,41 +130,6 @@ def _is_conversation(value: Any) -> bool:
     return all(isinstance(turn, dict) and ("role" in turn or "from" in turn) for turn in value)
 
 
-def _fields(row: Any) -> dict[str, Any]:
-    """Return the fields of a :class:`Prompt`. A conversation's last answer is its reference. Raises ValueError."""
-    content, reference = row, None
-    if isinstance(row, dict):
-        cells = {key.strip().lower(): cell for key, cell in row.items() if cell not in (None, "")}
-        content = next((cells[key] for key in _QUESTIONS if key in cells), None)
-        reference = next((cells[key] for key in _REFERENCES if key in cells), None)
-        if isinstance(content, str) and isinstance(cells.get("input"), str):
-            content = f"{content}\n\n{cells['input']}"
-        if isinstance(content, str) and "system" in cells:
-            content = [{"role": "system", "content": cells["system"]}, {"role": "user", "content": content}]
-    if _is_conversation(reference):
-        reference = _turn(reference[-1])["content"]  # type: ignore[index]
-    if _is_conversation(content):
-        content = [_turn(turn) for turn in content]
-        if content[-1]["role"] == "assistant":
-            answer = content.pop()["content"]
-            reference = reference or answer
-    if not content:
-        raise ValueError("has neither a prompt nor messages")
-    return {"content": _text(content), "reference": _text(reference)}
-
-
-def _turn(turn: dict[str, Any]) -> dict[str, Any]:
-    role = str(turn.get("role") or turn.get("from")).lower()
-    role = _ROLES.get(role, role)
-    if role not in ("system", "developer", "user", "assistant", "tool"):
-        raise ValueError(f"has the unknown role {printable(role, 40)!r}")
-    return {"role": role, "content": _text(turn.get("content", turn.get("value")))}
-
-
-def _text(cell: Any) -> Any:
-    return repair_text(str(cell)) if isinstance(cell, str | int | float) else cell
-
-
 async def replace_prompts(
     address: str, folder: Path, timeout: float, *, quiet: bool, key: Path, file: str
 ) -> dict[str, Any]:
@@ -149,14 +144,14 @@ async def replace_prompts(
     from atoll.protocol.wire.address import RunAddress, peer_of
     from atoll.protocol.wire.identity import load_identity
 
-    read_prompt_file(file)  # A mistake in it is reported before anything is dialled.
+    check_prompt_file(file)  # A mistake in it is reported before anything is dialled.
     run, owner = RunAddress.parse(address), load_identity(key)
     client = await RunClient.open(run, folder, timeout, quiet=quiet, owner=owner)
     try:
         phase = (await client.phases(timeout)).newest
         if owner.peer_id != phase.first.owner:
             raise UsageError(f"{key} is the key of {owner.peer_id}, and the run belongs to {phase.first.owner}")
-        prompts = read_prompt_file(file, data_paths(phase.manifest.data))
+        prompts = read_prompt_file(file, data_paths(phase.manifest.data), phase.manifest)
         results: dict[str, str] = {}
         for text in phase.address(run).peers:
             client.transport.learn(peer_of(text), [text.rpartition("/p2p/")[0]])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Generator, Sequence
 from contextlib import closing
+from functools import cached_property
 from itertools import islice, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,12 +13,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from atoll.node.data.tokens.templates import chat_prompt, stop_tokens
+from atoll.node.data.formats.examples import Example
+from atoll.node.data.formats.report import LeftOut
+from atoll.node.data.tokens.templates import Chat, chat_prompt, stop_tokens, template_of
 from atoll.node.data.tokens.tokenizer import ByteTokenizer, Tokenizer, load_tokenizer
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, DataConfig
 from atoll.node.models.export import Checkpoint, load
 from atoll.node.models.files import folder_of, read_settings
+from atoll.protocol.base.errors import DataError
+from atoll.protocol.base.printable import printable
 
 if TYPE_CHECKING:
     import torch
@@ -99,7 +104,7 @@ def answer(
 
 
 class Answerer:
-    """Gives the greedy, short answers of one model, whose weights can be replaced. The network is built only once.
+    """Gives the answers of one model, whose weights can be replaced. The network is built only once.
 
     ::
 
@@ -149,14 +154,56 @@ class Answerer:
             self._flat.copy_(torch.from_numpy(params))
 
     def answer(self, prompt: str | list[dict[str, Any]], tokens: int = SHORT_ANSWER) -> str:
-        """Return what follows a text, or the assistant's next turn in a conversation.
+        """Return greedily what follows a text, or the assistant's next turn in a conversation.
 
         Raises:
             DataError: It is a conversation, and the run has no chat template or its template rejects it.
         """
         if isinstance(prompt, str):
             return self.follow(_as_document(self.tokenizer.encode(prompt), self.tokenizer, self._data), tokens)
-        return self.follow(chat_prompt(self.tokenizer, prompt, self._data), tokens)
+        return self.follow(self.prompt_tokens(Example(prompt)), tokens)
+
+    @cached_property
+    def _chat(self) -> Chat:
+        return Chat(self.tokenizer, self._data, is_corrected=True)
+
+    def prompt_tokens(self, example: Example, *, is_chat: bool = True) -> list[int]:
+        """Return the tokens that precede, in training, an answer to the messages of ``example``.
+
+        Without ``is_chat``, an instruction does without the chat template. Raises :class:`DataError`.
+        """
+        has_several_turns = len(example.messages) > 1
+        uses_template = is_chat or (has_several_turns and template_of(self.tokenizer, self._data) is not None)
+        if example.is_instruction and not example.variables and not uses_template:
+            tokens = []
+            for turn in example.messages:
+                if turn["role"] == "assistant":
+                    tokens += [*self.tokenizer.encode(turn["content"]), self.tokenizer.end_of_text]
+                else:
+                    tokens += self.tokenizer.encode(turn["content"] + "\n")
+            return _as_document(tokens, self.tokenizer, self._data)
+        try:
+            return self.tokenizer.encode(self._chat.render(example.messages, example.variables, is_prompt=True).text)
+        except LeftOut as reason:
+            raise DataError(printable(str(reason))) from None
+
+    def stream(
+        self, messages: list[dict[str, Any]], tokens: int, temperature: float, seed: int
+    ) -> Generator[str, None, None]:
+        """Yield the text of :func:`answer` in pieces, as it is generated."""
+        prompt = self.prompt_tokens(Example(messages))
+        following = _tokens_after(self._network, self._device, prompt, self.tokenizer.size, temperature, seed)
+        written: list[int] = []
+        shown = 0
+        with closing(following):
+            for token in takewhile(lambda token: token not in self._stops, islice(following, tokens)):
+                written.append(token)
+                # The next token may complete a character, or remove the space before a punctuation mark.
+                settled = self.tokenizer.decode(written).rstrip("\ufffd ")
+                if len(settled) > shown:
+                    yield settled[shown:]
+                    shown = len(settled)
+        yield self.tokenizer.decode(written)[shown:]
 
     def follow(self, prompt: Sequence[int], tokens: int = SHORT_ANSWER) -> str:
         """Like :meth:`answer`, for a prompt of token ids."""

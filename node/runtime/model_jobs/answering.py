@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from atoll.node.data.formats.examples import Example
 from atoll.protocol.base.errors import AtollError, DataError
 from atoll.protocol.base.vectors import Floats
 from atoll.protocol.rules.manifest import Manifest
@@ -26,6 +27,18 @@ OPENINGS = [Prompt("The best way to learn is"), Prompt("In the morning, the"), P
 def has_unanswered_prompts(folder: Path) -> bool:
     """Return whether the organiser has given an observer prompts of which the page shows no answers."""
     return bool(read_prompts(folder)) and read_answers(folder) is None
+
+
+def _answer(evaluator: Evaluator, prompt: Prompt) -> str:
+    answerer = evaluator.answerer
+    if isinstance(prompt.example, str):
+        example = msgspec.json.decode(prompt.example, type=Example)
+        return answerer.follow(answerer.prompt_tokens(example, is_chat=evaluator.has_conversations))
+    if not isinstance(prompt.content, str):
+        return answerer.answer([msgspec.structs.asdict(turn) for turn in prompt.content])
+    if evaluator.has_conversations:
+        return answerer.answer([{"role": "user", "content": prompt.content}])
+    return answerer.answer(prompt.content)
 
 
 class Answering:
@@ -80,11 +93,8 @@ class Answering:
         answerer = evaluator.answerer
 
         def answer(prompt: Prompt) -> str:
-            if isinstance(prompt.content, str):
-                is_message = evaluator.has_conversations
-                return answerer.answer([{"role": "user", "content": prompt.content}] if is_message else prompt.content)
             try:
-                return answerer.answer([msgspec.structs.asdict(turn) for turn in prompt.content])
+                return _answer(evaluator, prompt)
             except DataError as error:
                 return f"(No answer: {str(error).partition('; ')[0]}.)"
 

@@ -21,6 +21,7 @@ MAX_PROMPTS = 8
 MAX_TURNS = 16
 MAX_TEXT = 2000
 """The most characters in a prompt's text, in each of its turns, and in its reference."""
+MAX_EXAMPLE = 40_000
 MAX_BYTES = 1 << 21
 
 _Text = Annotated[str, msgspec.Meta(max_length=MAX_TEXT)]
@@ -36,6 +37,8 @@ class Prompt(msgspec.Struct, frozen=True):
 
     content: _Text | Annotated[tuple[Turn, ...], msgspec.Meta(min_length=1, max_length=MAX_TURNS)]
     reference: _Text | None = None
+    example: Annotated[str, msgspec.Meta(max_length=MAX_EXAMPLE)] | msgspec.UnsetType = msgspec.UNSET
+    """The prompt as training has it, in JSON, if ``content`` does not tell all: it has no tools, for example."""
 
 
 Prompts = Annotated[list[Prompt], msgspec.Meta(max_length=MAX_PROMPTS)]
@@ -53,8 +56,8 @@ class Answers(msgspec.Struct, frozen=True):
     rows: list[Answer]
 
 
-def _keep_users_file(path: Path, kind: Any) -> None:
-    """Set a file aside, unless it is a value of the type ``kind`` exactly as this module encodes it."""
+def keep_users_file(path: Path, kind: Any) -> None:
+    """Set a file aside, unless it is a value of the type ``kind`` exactly as atoll encodes it."""
     if not path.exists():
         return
     with path.open("rb") as file:
@@ -70,8 +73,8 @@ def write_prompts(folder: Path, prompts: list[Prompt] | None) -> None:
     if (folder / PROMPTS_FILE).exists() and read_prompts(folder) == prompts:
         return
     folder.mkdir(parents=True, exist_ok=True)
-    _keep_users_file(folder / PROMPTS_FILE, Prompts | None)
-    _keep_users_file(folder / ANSWERS_FILE, Answers)
+    keep_users_file(folder / PROMPTS_FILE, Prompts | None)
+    keep_users_file(folder / ANSWERS_FILE, Answers)
     replace_file(folder / PROMPTS_FILE, msgspec.json.encode(prompts))
     (folder / ANSWERS_FILE).unlink(missing_ok=True)
 
@@ -86,7 +89,7 @@ def read_prompts(folder: Path) -> list[Prompt] | None:
 
 def write_answers(folder: Path, answers: Answers) -> None:
     """Store the answers. Raises :class:`OSError`."""
-    _keep_users_file(folder / ANSWERS_FILE, Answers)
+    keep_users_file(folder / ANSWERS_FILE, Answers)
     replace_file(folder / ANSWERS_FILE, msgspec.json.encode(answers))
 
 

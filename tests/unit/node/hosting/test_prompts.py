@@ -12,6 +12,7 @@ from tests.support.mock_hub_uploads import logged_in
 
 QUESTION, ANSWER = {"role": "user", "content": "Wie spät?"}, {"role": "assistant", "content": "6"}
 PLAIN, CHAT = Prompt("Wie spät?", "6"), Prompt((Turn("user", "Wie spät?"),), "6")
+INSTRUCTION = Prompt("Wie spät?", "6", '{"messages":[{"role":"user","content":"Wie spät?"}],"is_instruction":true}')
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -20,8 +21,11 @@ PLAIN, CHAT = Prompt("Wie spät?", "6"), Prompt((Turn("user", "Wie spät?"),), "
     [
         ("Wie spät?", Prompt("Wie spät?")),
         ({"prompt": "Wie spät?", "reference": "6"}, PLAIN),
-        ({"Question": "Wie spät?", "answer": 6}, PLAIN),
-        ({"instruction": "Wie spät?", "input": "", "output": "6"}, PLAIN),
+        ({"Question": "Wie spät?", "answer": 6}, INSTRUCTION),
+        ({"instruction": "Wie spät?", "input": "", "output": "6"}, INSTRUCTION),
+        ({"text": "Wie spät?", "answer": "6"}, PLAIN),
+        ({"question": "Wie spät?", "answer": "6", "explanation": "So.", "label": 0}, INSTRUCTION),
+        ({"messages": [QUESTION, ANSWER | {"content": ""}], "expected": [ANSWER]}, CHAT),
         ({"messages": [QUESTION, ANSWER]}, CHAT),
         ([QUESTION, ANSWER], CHAT),
         ({"prompt": [QUESTION], "completion": [ANSWER]}, CHAT),
