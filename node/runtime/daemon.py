@@ -16,6 +16,9 @@ from typing import Any
 
 from atoll.node.data.cache import FOLDER as DATA_FOLDER
 from atoll.node.data.loader import open_samples
+from atoll.node.data.mixture import Mixture
+from atoll.node.data.samples import ArraySamples, Samples
+from atoll.node.data.shards import ShardSamples
 from atoll.node.islands.device_survey import survey_devices
 from atoll.node.islands.ranks.local_ranks import offered_devices, sharding_devices
 from atoll.node.islands.ranks.world import World, open_world
@@ -34,6 +37,7 @@ from atoll.protocol.rules.phases import Phase
 from atoll.protocol.storage.store import Store
 from atoll.protocol.watch.curves import METRIC
 from atoll.protocol.watch.results.answers import write_prompts
+from atoll.protocol.watch.results.epochs import write_epoch
 from atoll.protocol.wire.address import RunAddress
 
 from .cadence import Cadence
@@ -465,6 +469,15 @@ async def _ends(task: asyncio.Task[None]) -> None:
     await asyncio.shield(task)
 
 
+def _epoch_tokens(samples: Samples) -> int:
+    if isinstance(samples, ArraySamples):
+        return len(samples.train)
+    if not isinstance(samples, ShardSamples):
+        return 0
+    schedule = samples.schedule
+    return schedule.epoch().tokens if isinstance(schedule, Mixture) else schedule.units * schedule.context
+
+
 def _evaluator(session: Session, options: ObserverOptions) -> Any:
     import torch
 
@@ -472,4 +485,5 @@ def _evaluator(session: Session, options: ObserverOptions) -> Any:
 
     torch.set_num_threads(max(options.threads, 1))
     samples = open_samples(session.data, spec_of(session.model), session.folder / DATA_FOLDER, is_fed=True)
+    write_epoch(session.folder, session.manifest, _epoch_tokens(samples) if session.data.source != "private" else 0)
     return Evaluator(session.model, session.data, options.device, samples=samples, max_tokens=options.max_tokens)

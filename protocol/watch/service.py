@@ -48,7 +48,9 @@ from .recruiting import (
     unit_of,
 )
 from .results.commands import export_command, extend_command
+from .results.epochs import read_epoch
 from .results.prompt_requests import serve_prompts
+from .results.trend import decay_of, restart_of
 from .suspects import removal_of
 from .updates import About, Expiry, Notice, RelayRow, RunInfo, Settings, Update
 
@@ -162,7 +164,12 @@ class Watch:
             info = describe_run(
                 poller.manifest, join_address.with_secret(), is_data_shared, recruiting, invitation_state
             )
-            return msgspec.structs.replace(info, is_shut_out=admission.is_shut_out, has_changed_data=has_changed_data())
+            return msgspec.structs.replace(
+                info,
+                is_shut_out=admission.is_shut_out,
+                has_changed_data=has_changed_data(),
+                epoch_tokens=read_epoch(folder, poller.manifest),
+            )
 
         async def ask_servers() -> None:
             """Keep up to date what the page shows of the archive, the servers' texts and disks, and proven lies."""
@@ -380,6 +387,10 @@ def describe_run(
         tune=f"atoll run tune {shown_address} --key owner.key" if manifest.access.steerable else None,
         lower_rate=_lower_rate(manifest),
         extend=extend_command(manifest, shown_address),
+        decay=decay_of(manifest),
+        restart=restart_of(manifest),
+        rounds=manifest.budget.rounds,
+        round_tokens=manifest.round_tokens,
     )
 
 

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 import msgspec
 
 from .compute.volunteers import Volunteer
 from .compute.work import Work
 from .lies import LieRow
 from .links import Link
+
+Decay = Literal["none", "gradual", "late"]
+"""When the learning rate falls: not as far as is known, all along the run, or in its last fifth."""
 
 
 class About(msgspec.Struct, frozen=True):
@@ -74,6 +79,14 @@ class RunInfo(msgspec.Struct, frozen=True):
     """The setting that halves the learning rate, such as ``inner.lr=0.01``."""
     extend: str | None = None
     """The command that continues the run after its end, if it can be steered."""
+    decay: Decay = "none"
+    restart: int = 0
+    """The outer step at which an extension has raised the learning rate again, or 0."""
+    rounds: int = 0
+    round_tokens: float = 0
+    """The tokens of a round, or 0 if they depend on the nodes."""
+    epoch_tokens: int = 0
+    """The tokens of one pass over the data, or 0 if this peer does not know them."""
 
 
 class Settings(msgspec.Struct, frozen=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from atoll.protocol.rules.manifest import Manifest
 
+from .trend import RESTART
 from .verdict import OWNER
 
 STATE_FOLDER = "STATE_FOLDER"
@@ -37,4 +38,4 @@ def extend_command(manifest: Manifest, shown_address: str) -> str | None:
     if not manifest.access.steerable:
         return None
     rounds = max(manifest.budget.rounds // 2, LEAST_EXTENSION)
-    return f"atoll run extend {shown_address} --key owner.key --rounds {rounds} inner.schedule_done=0.5"
+    return f"atoll run extend {shown_address} --key owner.key --rounds {rounds} inner.schedule_done={RESTART}"

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Sequence
 from typing import Literal
 
 import msgspec
 
 from ..curves import LOSSES, Curves, Point
-from ..updates import PhaseRow, RunInfo
+from ..updates import Decay, PhaseRow, RunInfo
+from .trend import expected_gain, loss_at
 
 NOTICEABLE = 0.01
 """The share by which the validation loss must change to count as falling or as risen."""
 NOTICEABLE_IN_TRAINING = 0.03
 """The same for the training loss, which differs from batch to batch."""
+NEGLIGIBLE = 0.002
+"""The share of the run's whole fall that a gain must exceed. After a start at 4, a step from 0.002 to 0.001 is none."""
 PARTS = 5
-"""The trend is that of the last of so many equal parts of the run."""
+"""The trend compares so many equal parts of the run."""
+MAX_EPOCHS = 4
+"""Further passes over the same data gain little (arXiv:2305.16264)."""
 OWNER = "ADDRESS --key owner.key"
 
 Trend = Literal["falling", "level", "risen", "unknown"]
@@ -39,7 +46,12 @@ def comparable_after(phases: Sequence[PhaseRow]) -> int:
 
 
 def verdict_of(
-    run: RunInfo, curves: Curves, phases: Sequence[PhaseRow], restorable: Sequence[tuple[int, int]], outer_step: int = 0
+    run: RunInfo,
+    curves: Curves,
+    phases: Sequence[PhaseRow],
+    restorable: Sequence[tuple[int, int]],
+    outer_step: int = 0,
+    tokens: int = 0,
 ) -> Verdict:
     """Return the verdict on the validation loss, or on the training loss if there is no other.
 
@@ -49,6 +61,7 @@ def verdict_of(
         phases: Its phases after the first.
         restorable: The ranges of outer steps that the archive holds. A peer without an archive knows none.
         outer_step: The run's last step.
+        tokens: The tokens that it has counted.
     """
     after = comparable_after(phases)
     training, validation = (_points(curves, series, after) for series in LOSSES)
@@ -61,11 +74,17 @@ def verdict_of(
             "diverged since, or the observer has stopped. Check its answers before you use it."
         )
         return Verdict("unknown", text)
+    decay = "none" if is_stopped else run.decay  # A stop comes before the end of the schedule.
     if len(validation) > 1:
-        return _judge_validation(run, validation, restorable, is_stopped)
-    if len(training) > 1:
-        return _judge_training(run, training, is_stopped)
-    return Verdict("unknown", "Too few losses were reported to tell whether the model was still improving.")
+        verdict = _judge_validation(run, validation, restorable, decay)
+    elif len(training) > 1:
+        verdict = _judge_training(training, decay)
+    else:
+        return Verdict("unknown", "Too few losses were reported to tell whether the model was still improving.")
+    if verdict.trend != "falling":
+        return verdict
+    advice, command = _advice(run, phases, outer_step, tokens, is_stopped)
+    return Verdict("falling", f"{verdict.text} {advice}", command)
 
 
 def _points(curves: Curves, series: str, after: int) -> list[Point]:
@@ -78,7 +97,7 @@ def _points(curves: Curves, series: str, after: int) -> list[Point]:
 
 
 def _judge_validation(
-    run: RunInfo, points: list[Point], restorable: Sequence[tuple[int, int]], is_stopped: bool
+    run: RunInfo, points: list[Point], restorable: Sequence[tuple[int, int]], decay: Decay
 ) -> Verdict:
     last_step, last = points[-1]
     change = _before_and_after("validation", points)
@@ -98,33 +117,85 @@ def _judge_validation(
             which += ", which needs a server with an archive"
         return Verdict("risen", f"{text} Export {which}.", run.export and f"{run.export} --step {step}")
 
-    part_begins = last_step - (last_step - points[0][0]) / PARTS
-    step, loss = max(point for point in points if point[0] <= part_begins)
-    if _has_fallen(loss, last, NOTICEABLE):
-        return _falling(run, f"{change} It was still falling, from {loss:.3g} at outer step {step:,}", is_stopped)
-    return Verdict("level", f"{change} It had levelled off by outer step {step:,}.")
-
-
-def _judge_training(run: RunInfo, points: list[Point], is_stopped: bool) -> Verdict:
-    """Compare the means of the last two parts. The loss of one step is too noisy to name a best one."""
-    size = max(len(points) // PARTS, 1)
-    earlier = sum(loss for _, loss in points[-2 * size : -size]) / size
-    recent = sum(loss for _, loss in points[-size:]) / size
-    change = f"There is no curve of the validation loss. {_before_and_after('training', points)}"
-    if _has_fallen(earlier, recent, NOTICEABLE_IN_TRAINING):
-        return _falling(run, f"{change} It was still falling", is_stopped)
-    if _has_fallen(recent, earlier, NOTICEABLE_IN_TRAINING):
-        return Verdict("risen", f"{change} It has risen since about outer step {points[-size - 1][0]:,}.")
+    first_step, first = points[0]
+    fifths = [first_step + (last_step - first_step) * part / PARTS for part in range(1, PARTS + 1)]
+    if decay != "none" and run.restart and first_step <= run.restart < last_step:
+        # The rate had decayed at both ends of the extension, so their difference is what it has learnt.
+        since: float = run.restart
+        gain = loss_at(points, since) - last
+    else:
+        since = fifths[-2] if decay == "none" else fifths[1]
+        gain = expected_gain([loss_at(points, step) for step in fifths], decay)
+    if _is_worthwhile(gain, first, last, NOTICEABLE):
+        step, loss = max(point for point in points if point[0] <= since)
+        return Verdict("falling", f"{change} It was still falling, from {loss:.3g} at outer step {step:,}.")
+    if decay != "none" and _is_worthwhile(loss_at(points, fifths[-2]) - last, first, last, NOTICEABLE):
+        return Verdict(
+            "level", f"{change} It had levelled off, apart from the fall that a decaying learning rate brings."
+        )
     return Verdict("level", f"{change} It had levelled off.")
 
 
-def _falling(run: RunInfo, finding: str, is_stopped: bool) -> Verdict:
-    text = f"{finding}, so more training would probably help."
+def _judge_training(points: list[Point], decay: Decay) -> Verdict:
+    """Compare the means of the last parts. The loss of one step is too noisy to name a best one."""
+    size = max(len(points) // PARTS, 1)
+    starts = [max(len(points) - part * size, 0) for part in range(PARTS, 0, -1)]
+    means = [sum(loss for _, loss in points[start : start + size]) / size for start in starts]
+    change = f"There is no curve of the validation loss. {_before_and_after('training', points)}"
+    if _has_fallen(means[-1], means[-2], NOTICEABLE_IN_TRAINING):
+        return Verdict("risen", f"{change} It has risen since about outer step {points[-size - 1][0]:,}.")
+    gain = expected_gain(means, decay if len(points) >= len(means) else "none")
+    if _is_worthwhile(gain, points[0][1], means[-1], NOTICEABLE_IN_TRAINING):
+        return Verdict("falling", f"{change} It was still falling.")
+    return Verdict("level", f"{change} It had levelled off.")
+
+
+def _is_worthwhile(gain: float, first: float, last: float, share: float) -> bool:
+    if last >= 0:
+        gain = min(gain, last)
+    return gain > max(share * abs(last), NEGLIGIBLE * (first - last))
+
+
+def _advice(
+    run: RunInfo, phases: Sequence[PhaseRow], outer_step: int, tokens: int, is_stopped: bool
+) -> tuple[str, str | None]:
+    """Return the text and the command that continue a run, within :data:`MAX_EPOCHS` of its present data."""
+    text = f"More training would probably help, up to {MAX_EPOCHS} epochs in all."
+    extend = run.extend
+    if run.epoch_tokens and tokens and outer_step:
+        trained = tokens - _tokens_before_data(phases)
+        passes = f"The run has made {trained / run.epoch_tokens:,.1f} passes over its data"
+        steps_in_round = run.outer_steps / run.rounds
+        round_tokens = run.round_tokens or steps_in_round * _tokens_per_step(phases, outer_step, tokens)
+        rounds_left = math.floor((MAX_EPOCHS * run.epoch_tokens - trained) / round_tokens)
+        rounds_needed = (run.outer_steps - outer_step) / steps_in_round if is_stopped else 1
+        if rounds_left < rounds_needed:
+            return f"{passes}. Continuing would exceed {MAX_EPOCHS}, where a model mostly memorises, so add data.", None
+        text = "More training would probably help."
+        extend = extend and re.sub(r"(?<= --rounds )\d+", lambda usual: str(min(int(usual[0]), rounds_left)), extend)
+        if not run.is_steerable:
+            text = f"{passes}, and up to {MAX_EPOCHS} would probably help."
     if not run.is_steerable:
-        return Verdict("falling", f"{text} This run cannot be extended, but a new one can start from its export.")
+        return f"{text} This run cannot be extended, but a new one can start from its export.", None
     if is_stopped:
-        return Verdict("falling", f"{text} Resume the run.", f"atoll run resume {OWNER}")
-    return Verdict("falling", f"{text} Extend the run, with a learning rate that decays again.", run.extend)
+        return f"{text} Resume the run.", f"atoll run resume {OWNER}"
+    return f"{text} Extend the run, with a learning rate that decays again.", extend
+
+
+def _tokens_before_data(phases: Sequence[PhaseRow]) -> int:
+    """Return the tokens that were counted before the present data. A rewind may have taken some back."""
+    tokens = 0
+    for phase in phases:
+        tokens = phase.tokens if phase.has_new_data else min(tokens, phase.tokens)
+    return tokens
+
+
+def _tokens_per_step(phases: Sequence[PhaseRow], outer_step: int, tokens: int) -> float:
+    """Return the mean tokens of an outer step in the last phase that has trained."""
+    for phase in reversed(phases):
+        if phase.outer_step < outer_step and phase.tokens < tokens:
+            return (tokens - phase.tokens) / (outer_step - phase.outer_step)
+    return tokens / outer_step
 
 
 def _before_and_after(kind: str, points: list[Point]) -> str:

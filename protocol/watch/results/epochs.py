@@ -1,0 +1,51 @@
+"""The size of a run's data, which limits the verdict's advice.
+
+Only ``atoll.node`` can read data. So ``atoll host`` and an observer leave the size in the observer's state folder.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+import msgspec
+
+from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.state_folder import OBSERVER_FOLDER
+from atoll.protocol.rules.allotments import epoch_units
+from atoll.protocol.rules.manifest import Manifest
+
+from .answers import keep_users_file
+
+EPOCH_FILE = "epoch.json"
+MAX_BYTES = 4096
+
+
+class _Epoch(msgspec.Struct, frozen=True):
+    data: list[str]
+    """What the size depends on. A later phase may have other data."""
+    tokens: int
+
+
+def _data_of(manifest: Manifest) -> list[str]:
+    return [str(manifest.data.get(key, "")) for key in ("files", "weights")]
+
+
+def write_epoch(folder: Path, manifest: Manifest, tokens: int) -> None:
+    """Store the tokens of an epoch in an observer's folder. The run does not depend on it, so errors are ignored."""
+    with contextlib.suppress(OSError):
+        folder.mkdir(parents=True, exist_ok=True)
+        keep_users_file(folder / EPOCH_FILE, _Epoch)
+        replace_file(folder / EPOCH_FILE, msgspec.json.encode(_Epoch(_data_of(manifest), tokens)))
+
+
+def read_epoch(folder: Path, manifest: Manifest) -> int:
+    """Return the tokens of an epoch as an observer or its server knows them, or 0."""
+    for path in (folder / EPOCH_FILE, folder / OBSERVER_FOLDER / EPOCH_FILE):
+        with contextlib.suppress(OSError, ValueError), path.open("rb") as file:
+            epoch = msgspec.json.decode(file.read(MAX_BYTES), type=_Epoch)
+            if epoch.data == _data_of(manifest):
+                return epoch.tokens
+    if manifest.data.get("weights"):  # A mixture's epoch_units are only a window.
+        return 0
+    return epoch_units(manifest) * manifest.tokens_per_unit

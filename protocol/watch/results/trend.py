@@ -1,0 +1,70 @@
+"""Estimates from a loss curve how much a longer run would gain.
+
+The end of the curve misleads in both directions. A decaying learning rate removes noise from the weights, so the loss
+falls even if nothing is left to learn. And at a rate near zero, the loss is flat even if much is left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+
+import numpy as np
+
+from atoll.protocol.rules.manifest import Manifest
+
+from ..curves import Point
+from ..updates import Decay
+
+RESTART = 0.5
+"""The share of the schedule at which the advised extension enters it again."""
+MAX_NOISE = 0.1
+"""The largest share of the loss that a fifth of a gradual decay is taken to remove as noise."""
+EXTENSION_OVER_FOURTH = 3
+EXTENSION_OVER_LAST = 6
+"""Under a linear decay, the rates of that extension add up to 25 % of the run's, and those of the run's last two fifths
+to 12 % and 4 %. Learning slows down, so the extension gains at most 25 / 4 times as much as the last fifth, and
+25 / (12 - 4) times the difference between the two."""
+
+
+def decay_of(manifest: Manifest) -> Decay:
+    """Return how a run's learning rate falls. A user's own loop has a schedule that the manifest does not know."""
+    if manifest.model.get("source") == "module" or manifest.inner.get("final_lr") == 1:
+        return "none"
+    return "late" if manifest.inner.get("decay") == "wsd" else "gradual"
+
+
+def restart_of(manifest: Manifest) -> int:
+    """Return the outer step at which an extension has taken the schedule back to its middle, or 0."""
+    start = manifest.inner.get("schedule_start")
+    if manifest.inner.get("schedule_done") != RESTART or not isinstance(start, float) or start < RESTART:
+        return 0
+    return round(start * manifest.regular_steps)
+
+
+def loss_at(points: Sequence[Point], step: float) -> float:
+    """Return the loss at an outer step, interpolated between the nearest points."""
+    steps, losses = zip(*points, strict=True)
+    return float(np.interp(step, steps, losses))
+
+
+def expected_gain(losses: Sequence[float], decay: Decay) -> float:
+    """Return about how far more training would lower the loss.
+
+    Args:
+        losses: The loss after each fifth of the run.
+        decay: How the learning rate has fallen.
+    """
+    second, third, fourth, last = (before - after for before, after in pairwise(losses))
+    if decay == "none":
+        return last
+    if decay == "late":
+        return min((third + fourth) / 2, EXTENSION_OVER_FOURTH * fourth)
+    # The noise is proportional to the rate, so each fifth removes at least as much as the last, which learns little.
+    most_noise = MAX_NOISE * abs(losses[-1])
+    noise = min(last, most_noise)
+    estimates = [(third + fourth) / 2 - noise, EXTENSION_OVER_FOURTH * (fourth - noise), EXTENSION_OVER_LAST * last]
+    if fourth < most_noise:
+        # A cosine falls little at its end, but equally far in these two fifths, so their noise cancels.
+        estimates.append((second - fourth) / 2)
+    return min(estimates)
