@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import replace
 
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.command_warnings import print_warning
+from atoll.node.organiser.drafts.data_checks import epoch_of
 from atoll.node.organiser.prompts import data_paths, read_prompt_file
-from atoll.protocol.base.errors import NetworkError, UsageError
+from atoll.protocol.base.errors import AtollError, NetworkError, UsageError
 from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.options import WatchOptions
+from atoll.protocol.watch.results.epochs import write_epoch
 
 from .. import publishing
 from ..options import ObserverOptions, local_paths
@@ -50,6 +53,16 @@ def claim_repository(host: Host, manifest: Manifest, no_observer: str) -> None:
         print_warning(str(error))  # It has worked before.
 
 
+def record_epoch(host: Host, manifest: Manifest) -> None:
+    """Store the size of indexed data for the verdict, as an observer would."""
+    if manifest.data.get("source") not in ("files", "hub"):
+        return
+    with contextlib.suppress(AtollError):
+        epoch = epoch_of(manifest, host.folder.files)
+        if epoch is not None:
+            write_epoch(host.folder.path, manifest, epoch.tokens)
+
+
 def set_prompts(host: Host, manifest: Manifest, no_observer: str) -> None:
     """Hand ``--prompts`` to the observer, or warn that nobody would see the answers."""
     obstacle = no_observer
@@ -60,7 +73,7 @@ def set_prompts(host: Host, manifest: Manifest, no_observer: str) -> None:
     prompts = None
     if host.given.call.prompts is not None:
         data = [*data_paths(manifest.data), *local_paths(host.options.data)]
-        prompts = read_prompt_file(host.given.call.prompts, data)
+        prompts = read_prompt_file(host.given.call.prompts, data, manifest)
     if prompts and obstacle:
         print_warning(f"--prompts has no effect, because it needs the page and an evaluating observer: {obstacle}")
     keep_prompts(host.folder, prompts, can_show=not obstacle)

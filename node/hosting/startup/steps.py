@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from atoll.node.data.apart import check_apart
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.node.organiser.prompts import read_prompt_file
+from atoll.node.organiser.prompts import check_prompt_file
 from atoll.protocol.archive.disk_needs import RunSize
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.rules.signed_manifest import load_signed
@@ -61,7 +61,7 @@ def _check_inputs(folder: HostFolder, given: HostOptions) -> None:
     for path in data:
         check_apart(path, folder.path, "--state", folder=True)
     if given.call.prompts is not None:
-        read_prompt_file(given.call.prompts, data)
+        check_prompt_file(given.call.prompts, data)
 
 
 def _open(folder: HostFolder, given: HostOptions, command_line: CommandLine) -> Host:
@@ -89,4 +89,6 @@ def _set_up(host: Host, public: Multiaddr) -> Summary:
     tuning = permissions.set_up_tuning(host, newest, key)
     server = host.room.server_plan(RunSize.from_manifest(newest.manifest))
     observer_setup.set_prompts(host, newest.manifest, no_observer)
+    if no_observer:
+        observer_setup.record_epoch(host, newest.manifest)
     return Summary(host.folder, manifest, public, key, host.options, no_observer, server, tuning)

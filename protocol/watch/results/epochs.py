@@ -1,6 +1,6 @@
 """The size of a run's data, which limits the verdict's advice.
 
-Only ``atoll.node`` can read data. So ``atoll host`` and an observer leave the size in the observer's state folder.
+Only ``atoll.node`` can read data. So an observer, or else ``atoll host``, leaves the size in its state folder.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def _data_of(manifest: Manifest) -> list[str]:
 
 
 def write_epoch(folder: Path, manifest: Manifest, tokens: int) -> None:
-    """Store the tokens of an epoch in an observer's folder. The run does not depend on it, so errors are ignored."""
+    """Store the tokens of an epoch in a state folder. The run does not depend on it, so errors are ignored."""
     with contextlib.suppress(OSError):
         folder.mkdir(parents=True, exist_ok=True)
         keep_users_file(folder / EPOCH_FILE, _Epoch)

@@ -14,6 +14,7 @@ import numpy as np
 from atoll.protocol.rules.manifest import Manifest
 
 from ..curves import Point
+from ..recruiting import has_own_loop
 from ..updates import Decay
 
 RESTART = 0.5
@@ -29,7 +30,7 @@ to 12 % and 4 %. Learning slows down, so the extension gains at most 25 / 4 time
 
 def decay_of(manifest: Manifest) -> Decay:
     """Return how a run's learning rate falls. A user's own loop has a schedule that the manifest does not know."""
-    if manifest.model.get("source") == "module" or manifest.inner.get("final_lr") == 1:
+    if has_own_loop(manifest) or manifest.inner.get("final_lr") == 1:
         return "none"
     return "late" if manifest.inner.get("decay") == "wsd" else "gradual"
 
