@@ -86,7 +86,7 @@ unknown events and fields, because newer nodes may write more.
 ``unreachable`` A node that this one needs for a round cannot be reached: from, name, addresses (each with address,
                 cause, detail and remedy).
 ``diverged``    Training has diverged: kind (loss or not_finite), outer_step, reason, remedy.
-``lowest_loss`` The node has held a new lowest training loss, against which a later rise is judged: loss.
+``lowest_loss`` The node has held a new lowest training loss, against which a later rise is judged: loss, token_mix.
 ``recovered``   Training is back to normal after a ``diverged`` event: outer_step.
 ``refused``     A peer was ignored: from, reason, fault (hostile, slow or gone).
 ``lie``         This node has proved that a reducer sent a false average: from, round, outer_step, reason.

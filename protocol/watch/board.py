@@ -343,7 +343,9 @@ class Board:
             if is_training(view):
                 view = replace(view, compute=self._compute_use(), advice=self._current_advice())
             elif is_over(view):
-                verdict = verdict_of(self.run, self.history.curves, view.phases, view.restorable, view.outer_step)
+                verdict = verdict_of(
+                    self.run, self.history.curves, view.phases, view.restorable, view.outer_step, view.tokens
+                )
                 view = replace(view, verdict=verdict)
             self._current = view
         return self._current

@@ -67,6 +67,7 @@ def test_it_trains_on_its_lease_and_stands_still_when_frozen() -> None:
         assert (progress.steps, progress.units, progress.tokens) == (30, 120, 120 * 32)
         assert progress.loss is not None
         assert progress.loss < 5.5
+        assert sum(progress.token_mix) == pytest.approx(4 * 32, rel=0.1), "the tokens of a step"
         assert progress.step_time > 0
         island.lease([Span(200, 100_000)])
         await until(lambda: island.progress().steps > 40)
