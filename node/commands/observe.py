@@ -156,7 +156,7 @@ def observe(
 
       atoll observe ADDRESS --on-checkpoint 'python evaluate.py {}'
     """
-    from atoll.node.organiser.prompts import read_prompt_file
+    from atoll.node.organiser.prompts import check_prompt_file, read_prompt_file
     from atoll.node.runtime.checkpoint_command import CommandOptions, split_command
     from atoll.node.runtime.model_jobs.publisher import PublishOptions
 
@@ -183,6 +183,8 @@ def observe(
     address = read_address(address)
     folder = run_state(address, state, "observer-", data)
     ctx.obj["state"] = folder
+    if prompts is not None:
+        check_prompt_file(prompts, [*(data or ()), *(val_data or ())])
     options = ObserverOptions(
         address=address,
         state=folder,
@@ -199,7 +201,7 @@ def observe(
         max_tokens=max_tokens,
         watch=WatchOptions(http, tensorboard, wandb),
         caps=read_caps(max_upload, max_download),
-        prompts=None if prompts is None else read_prompt_file(prompts, [*(data or ()), *(val_data or ())]),
+        read_prompts=None if prompts is None else lambda manifest: read_prompt_file(prompts, manifest=manifest),
     )
     from atoll.node.runtime.daemon import run_observer
 

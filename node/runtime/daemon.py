@@ -203,9 +203,10 @@ async def run_observer(
             ) as session,
         ):
             bootstrap = RunAddress.parse(options.address).peer_ids
-            if options.prompts is not None:
+            prompts = options.prompts if options.read_prompts is None else options.read_prompts(session.manifest)
+            if prompts is not None:
                 try:
-                    write_prompts(session.folder, options.prompts)
+                    write_prompts(session.folder, prompts)
                 except OSError as error:
                     raise folder_error(session.folder, error) from None
             jobs: list[ModelJob] = []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -12,6 +12,7 @@ from atoll.node.monitor.console import LogStyle
 from atoll.node.sizing.precision import Precision
 from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.libp2p.daemon.ports import ALL_INTERFACES
+from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.options import WatchOptions
 from atoll.protocol.watch.results.answers import Prompt
 
@@ -140,5 +141,5 @@ class ObserverOptions:
     name: str = "observer"
     prompts: list[Prompt] | None = None
     """New prompts to answer. With None, those in the state folder stay."""
-    prompt_file: str | None = None
-    """A file of new prompts, which is read with the run's columns. It replaces ``prompts``."""
+    read_prompts: Callable[[Manifest], list[Prompt]] | None = None
+    """Reads new prompts with the run's columns. They replace ``prompts``."""
