@@ -55,7 +55,9 @@ def check_prompt_file(name: str, data: Iterable[str | Path] = ()) -> None:
     """Raise those errors of :func:`read_prompt_file` that do not depend on the run."""
     from atoll.node.data.formats.report import Report
 
-    _read(name, data, None, Report())
+    is_stream = os.path.exists(name) and Path(name).is_fifo()
+    if not is_stream:  # A pipe can be read only once.
+        _read(name, data, None, Report())
 
 
 def _read(name: str, data: Iterable[str | Path], columns: str | None, report: Report) -> list[Prompt]:

@@ -6,15 +6,18 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from atoll.node.islands.ranks.world_options import WorldOptions
 from atoll.node.monitor.console import LogStyle
 from atoll.node.sizing.precision import Precision
 from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.libp2p.daemon.ports import ALL_INTERFACES
-from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.options import WatchOptions
 from atoll.protocol.watch.results.answers import Prompt
+
+if TYPE_CHECKING:
+    from atoll.protocol.rules.manifest import Manifest
 
 
 class Finish(StrEnum):
