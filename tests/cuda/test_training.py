@@ -20,6 +20,7 @@ from atoll.node.training.learner import Learner
 from atoll.node.training.optim import orthogonalise
 from atoll.node.training.options import DeviceOptions
 from tests.support import tiny_models
+from tests.support.chats import ChatSamples
 from tests.support.packed import PackedSamples
 
 from ..unit.node.training.learners import MODEL, TOKENS, pinned, train
@@ -77,6 +78,18 @@ def test_packed_sequences_train_and_score_as_on_the_cpu(kind, precision, llama):
     assert (there.settings.precision, set(card.work.attention)) == (precision, {"efficient"})
     scores = [Evaluator(model, DataConfig(), on, samples=samples).loss(here.host.numpy()) for on in ("cuda", "cpu")]
     np.testing.assert_allclose(*scores, rtol=0.01)
+
+
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize("kind", ["built-in", "lora"])
+def test_short_chats_cost_little_and_never_make_the_host_wait(kind, tmp_path):
+    model = shallow(kind, tmp_path)
+    learner = new_learner(model, InnerConfig(optimizer="adamw"))
+    full = counted(learner_step(learner))
+    learner.samples = ChatSamples([[model.context // 10], [20]], model.context)
+    short = counted(learner_step(learner))
+    assert short.flops.total() < full.flops.total() / 7
+    assert short.waits <= full.waits
 
 
 @pytest.mark.long
