@@ -16,6 +16,7 @@ from .flaws import shortfall
 from .prediction import Job, Prediction, predict
 from .search import choose
 from .units import count, duration
+from .waiting import with_waiting
 
 SETTLED = 1.1
 """Settings that were chosen for a budget within this factor of the final one are kept."""
@@ -23,6 +24,11 @@ TRIES = 6
 """The most budgets for which settings are searched, on the way to a date or to a plan without flaws."""
 LEAST_GROWTH = 1.25
 """The least factor from a budget with a flaw to the next that is tried."""
+SPARE_TIME = 0.8
+"""The share of the time until its date that a run may fill by waiting for rounds. Volunteers do not come at once."""
+CORPUS = "hf://HuggingFaceFW/fineweb-edu"
+CORPUS_FOLDERS = {"sample/10BT": 10e9, "sample/100BT": 100e9, "sample/350BT": 350e9, "data": 1.3e12}
+"""The folders of a public corpus of English text, with their subword tokens."""
 
 
 @dataclass(frozen=True)
@@ -52,6 +58,11 @@ class Budgets:
         return max(MANY_EPOCHS * self.epoch, self.one_step)
 
     def plan(self, tokens: float) -> Prediction:
+        """Return the plan for a budget. Fine-tuning that uses all its data waits for its rounds where that pays."""
+        fastest = self._fastest(tokens)
+        return with_waiting(fastest, self.fixed) if self.job.is_tuned and tokens >= self.epoch else fastest
+
+    def _fastest(self, tokens: float) -> Prediction:
         return choose(replace(self.job, tokens=int(tokens)), self.fixed, may_cut=self.may_cut)
 
     def usual(self) -> Prediction:
@@ -64,10 +75,20 @@ class Budgets:
 
     def by_date(self, deadline: Deadline) -> Prediction:
         """Return the plan that ends by a date, or earlier if the data is used up. Raises :class:`UsageError`."""
+        fastest = self._fastest_by(deadline)
+        if is_short_of_data(fastest, deadline):
+            return with_waiting(fastest, self.fixed, SPARE_TIME * deadline.seconds)
+        return fastest
+
+    def possible_by(self, deadline: Deadline) -> int:
+        """Return the tokens that the machines would train by a date if the data sufficed."""
+        return replace(self, epoch=math.inf)._fastest_by(deadline).job.tokens
+
+    def _fastest_by(self, deadline: Deadline) -> Prediction:
         tokens = max(min(scaling.TOKENS_PER_PARAMETER * self.job.shape.trained, self.most), self.one_step)
         # The settings depend on the budget, and the budget on their speed.
         for _ in range(TRIES):
-            found = self.plan(tokens)
+            found = self._fastest(tokens)
             if not found.fits:
                 return found
             tried = tokens
@@ -83,7 +104,7 @@ class Budgets:
         exact = predict(replace(found.job, tokens=int(tokens)), found.settings)
         # The last few percent can cost the fortieth round, which settings for the exact budget keep.
         if shortfall(exact) > 1 >= shortfall(found):
-            chosen = self.plan(tokens)
+            chosen = self._fastest(tokens)
             if abs(chosen.finish / exact.finish - 1) < 0.02:
                 return chosen
         return exact
@@ -120,19 +141,30 @@ class Budgets:
         return f"raise --tokens to {count(tokens)}"
 
 
-def date_lines(found: Prediction, deadline: Deadline, decay: str | None) -> list[str]:
+def date_lines(found: Prediction, deadline: Deadline, decay: str | None, budgets: Budgets) -> list[str]:
     """Say what a date has made of the budget, and whether more data would help."""
     date = format_date(deadline.at)
     tokens = count(found.job.tokens)
-    possible = found.tokens_per_second * deadline.seconds
     if not is_short_of_data(found, deadline):
         schedule = ", at a constant learning rate that decays in the last fifth" if decay == "wsd" else ""
         return [f"budget: {tokens} tokens by {date}{schedule}"]
+    line = f"budget: {tokens} tokens, which are all that the data allows, so the run ends before {date}"
+    if found.job.is_tuned:  # Its data is what the organiser wants to teach, and no other would replace it.
+        return [line]
+    possible = budgets.possible_by(deadline)
     return [
-        f"budget: {tokens} tokens, which are all that the data allows, so the run ends before {date}",
-        f"more data would help: the machines could train {count(possible)} tokens by then, which takes --data with "
-        f"{count(possible / MANY_EPOCHS)} tokens",
+        line,
+        f"more data would help: the machines could train {count(possible)} tokens by then, which takes "
+        + data_for(possible),
     ]
+
+
+def data_for(tokens: float) -> str:
+    """Say how much data a pre-training run of so many tokens needs, and name a public corpus that is large enough."""
+    needed = tokens / MANY_EPOCHS
+    amount = f"--data with {count(needed)} tokens"
+    folder = next((folder for folder, size in CORPUS_FOLDERS.items() if size >= needed), None)
+    return amount if folder is None else f"{amount}, such as --data {CORPUS}/{folder}"
 
 
 def is_short_of_data(found: Prediction, deadline: Deadline) -> bool:

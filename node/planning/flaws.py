@@ -6,27 +6,27 @@ import math
 
 from atoll.node.monitor.console import several
 from atoll.node.organiser.drafts import scaling
+from atoll.node.organiser.drafts.scaling import FEW_ROUNDS, LARGE_BATCH
 
 from .prediction import Job, Prediction
 from .units import count
-
-FEW_ROUNDS = 40
-"""With fewer outer steps, the outer momentum and the averaging have too little time to pay off."""
-LARGE_BATCH = 4
-"""A batch of all nodes is too large if it exceeds the one for the token budget by more than this factor."""
 
 
 def largest_step(job: Job) -> float:
     """Return the most tokens that a step of all nodes should have."""
     # The rule was fitted to pre-training, and a few short sequences exceed it in any small run.
-    if job.is_pretrained or job.shape.trained <= scaling.SMALL:
+    if job.is_pretrained or job.examples_per_sequence or job.shape.trained <= scaling.SMALL:
         return math.inf
     return LARGE_BATCH * scaling.suited_batch(job.tokens)
 
 
+def needed_rounds(found: Prediction) -> int:
+    return scaling.FEW_TUNING_ROUNDS if found.job.is_tuned and not found.settings.overlap else FEW_ROUNDS
+
+
 def shortfall(found: Prediction) -> float:
     """Return by what factor the batch is too large or the rounds are too few. It is at most 1 without a flaw."""
-    return max(found.step_tokens / largest_step(found.job), FEW_ROUNDS / found.actual_rounds)
+    return max(found.step_tokens / largest_step(found.job), needed_rounds(found) / found.actual_rounds)
 
 
 def describe(found: Prediction) -> str:
@@ -37,9 +37,9 @@ def describe(found: Prediction) -> str:
         flaws.append(
             f"a step of all nodes has {count(found.step_tokens)} tokens, {times:.0f} times as many as suit this budget"
         )
-    if found.actual_rounds < FEW_ROUNDS:
+    if found.actual_rounds < needed_rounds(found):
         rounds = f"the run has only {several(found.actual_rounds, 'round')}"
         if found.actual_rounds < found.rounds:
             rounds = f"the links have time for only {found.actual_rounds} of the {found.rounds} planned rounds"
-        flaws.append(f"{rounds}, where DiLoCo needs {FEW_ROUNDS}")
+        flaws.append(f"{rounds}, where DiLoCo needs {needed_rounds(found)}")
     return ", and ".join(flaws)

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import fields, replace
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from atoll.node.data.mixture import Epoch
 from atoll.node.models.presets import DEFAULT_PRESET, INNER, PRESETS
 from atoll.node.organiser.drafts import scaling
 from atoll.node.organiser.drafts.data_checks import broken_rows, measure_epoch, survey_for, survey_warnings
+from atoll.node.organiser.drafts.fine_tuning import Examples
 from atoll.node.organiser.drafts.flags import FLAG_OF, FLAGS
-from atoll.node.organiser.drafts.model_pins import inner_defaults
 from atoll.node.organiser.drafts.model_turns import with_markers
 from atoll.node.organiser.drafts.run_settings import RunSettings
-from atoll.node.organiser.drafts.settings import read_value
+from atoll.node.organiser.drafts.settings import as_tables, read_value
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.codecs import DENSITIES
@@ -73,19 +74,46 @@ def shape(
     return ModelShape.from_preset(given.model.preset, **sizes) if given.model.preset and sizes else found
 
 
-def with_data(given: RunSettings, model: ModelShape) -> tuple[ModelShape, Epoch | None, list[str]]:
-    """Return the shape for the given data, the size of an epoch, and warnings about what is lost of the data."""
+@dataclass(frozen=True)
+class PlannedData:
+    """What a plan knows of its data. ``shape`` is the model's with that data, and ``warnings`` say what is lost."""
+
+    shape: ModelShape
+    epoch: Epoch | None = None
+    examples: Examples | None = None
+    lines: Sequence[str] = ()
+    warnings: Sequence[str] = ()
+
+    @property
+    def epoch_tokens(self) -> float:
+        return math.inf if self.epoch is None else self.epoch.tokens
+
+
+def with_data(given: RunSettings, model: ModelShape, *, may_estimate: bool = False) -> PlannedData:
+    """Read the given data, or with ``may_estimate`` only a sample of it if it has many examples."""
     choice = given.model
     table = given.data_table(is_bytes=not (choice.model or choice.tokenizer))
     tokenizer = choice.tokenizer
     if (choice.model or tokenizer) and "chat_template" in table:  # The run would have tokens for its markers.
         tokenizer = with_markers(given, given.model_table()).get("tokenizer")
-    survey, data, folder, context = survey_for(table, choice.model, tokenizer, model.context)
+    survey, data, folder, context = survey_for(table, choice.model, tokenizer, model.context, may_estimate=may_estimate)
     lost = [] if survey is None else [*broken_rows(survey), *survey_warnings(survey)]
     has_examples = survey is None or survey.tally is None or survey.tally.has_examples
     model = replace(model, is_packed=has_examples and data.packing == "best-fit")
     epoch = measure_epoch(data, folder, context, survey.index if survey else None)
-    return model, epoch, lost
+    examples = Examples.of(survey)
+    if survey is None or survey.tally is None or examples is None:
+        return PlannedData(model, epoch, warnings=lost)
+    lines = []
+    if survey.sampled:
+        lines.append(f"data: about {examples.count:,} examples, estimated from a sample of {survey.sampled:,}")
+    tally = survey.tally
+    # Shards of plain text beside the examples are full sequences, of which every token is trained.
+    padded = tally.sequences * context
+    text = 0 if epoch is None else max(epoch.tokens - padded, 0)
+    fill = min((tally.tokens + text) / (padded + text), 1.0)
+    model = replace(model, fill=fill, scored=(tally.trained + text) / (tally.tokens + text))
+    return PlannedData(model, epoch, examples, lines, lost)
 
 
 def guards(given: RunSettings) -> dict[str, Any]:
@@ -134,15 +162,17 @@ def learning_rates(given: RunSettings, prediction: Prediction) -> dict[str, floa
     model = replace(choice, lora=None, base_dtype=None, context=None).table()
     if choice.lora is not None:
         model["lora_rank"] = choice.lora
-    rates = INNER | inner_defaults(model)
-    if scaling.is_pretraining(model) and "lora_rank" not in model:
-        steps = max(job.tokens / (prediction.settings.batch * job.shape.context * prediction.replicas), 1)
-        rates |= scaling.learning_rates(job.shape, job.tokens, steps, job.optimizer)
-        if job.optimizer == "muon":
-            momentum = given.values.get("inner.momentum", scaling.MUON_MOMENTUM)
-            rates |= scaling.muon_settings(rates["lr"], steps, prediction.replicas, momentum)
+    own = as_tables(given.with_continued().values)
+    if "lora_alpha" in own.get("model", {}):
+        model["lora_alpha"] = own["model"]["lora_alpha"]
     keys = ("lr", "adamw_lr") if job.optimizer == "muon" else ("adamw_lr",)
-    return {key: given.values.get(f"inner.{key}", rates[key]) for key in keys}
+    inner = own.get("inner", {}) | {"optimizer": job.optimizer}
+    if given.lr is not None:
+        inner[keys[0]] = read_value(f"inner.{keys[0]}", str(given.lr), {}, "--lr")
+    steps = max(job.tokens / prediction.step_tokens, 1)
+    scaled = scaling.inner_settings(job.shape, model, inner, tokens=job.tokens, steps=steps, peers=prediction.replicas)
+    rates = INNER | scaling.inner_defaults(model) | scaled | inner
+    return {key: rates[key] for key in keys}
 
 
 def planned(given: RunSettings, found: Prediction, *, is_counted: bool = True) -> tuple[RunSettings, int | None]:

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import math
 
-from atoll.node.organiser.drafts.scaling import suited_batch
+from atoll.node.organiser.drafts.scaling import LARGE_BATCH, suited_batch
 
-from .flaws import LARGE_BATCH
 from .prediction import Prediction
 
 AVERAGING = 0.25

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
 from atoll.node.data.mixture import Epoch
+from atoll.node.data.schedule import MANY_EPOCHS
+from atoll.node.data.shortcuts.memory import remembering
+from atoll.node.organiser.drafts import fine_tuning
 from atoll.node.organiser.drafts.data_checks import check_length, describe_epochs, tokens_for
 from atoll.node.organiser.drafts.flags import EXAMPLE_FLAGS
 from atoll.node.organiser.drafts.new_draft import Draft, DraftOptions, check_output, write_draft
 from atoll.node.organiser.drafts.run_settings import RunSettings
-from atoll.node.organiser.drafts.scaling import TOKENS_PER_PARAMETER
+from atoll.node.organiser.drafts.scaling import DECAY_BY_DATE, TOKENS_PER_PARAMETER, TUNING_EPOCHS
 from atoll.node.organiser.drafts.summaries import Notes
 from atoll.node.organiser.drafts.tokenizer_choice import before_data, with_tokenizer
 from atoll.node.sizing.shape import ModelShape
@@ -23,19 +27,21 @@ from atoll.protocol.base.rates import Caps
 from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
 
 from . import DEFAULT_NODES, DOWNTIME, MAX_TICKET_GROUP, RTT, flaws, given_settings, report, units
-from .budget import Budgets, date_lines, is_short_of_data
+from .budget import Budgets, data_for, date_lines, is_short_of_data
 from .dates import Deadline
+from .given_settings import PlannedData
 from .machines import FIELDS, Machine, make_machine, read_machines
 from .models import can_be_cut, planned_shape, resolved
 from .prediction import MFU, Job, Prediction, predict
+from .search import fits_in
 from .server import ServerPlan, model_files, planned_size
 
 HOME_UP = 6.25e6
 """The fastest uplink that counts as a home's, in bytes per second: 50 Mbit/s."""
 HOME_SILENCE = 15
 """The longest failure timeout in seconds that a plan chooses for such uplinks."""
-HOSTED_EPOCHS = 3.0
-"""The length of a fine-tuning run without ``--tokens``, as in transformers' Trainer."""
+JOINING_SECONDS = 600
+"""A run that is shorter ends before most invited volunteers have installed atoll and fetched the model."""
 
 
 @dataclass(frozen=True)
@@ -104,6 +110,11 @@ class PlanOptions:
         return bool(self.given.values.keys() & {"data.path", "data.source"})
 
     @property
+    def is_data_known(self) -> bool:
+        """Whether the plan reads data. A run by date that is drafted without any is limited by Python's sources."""
+        return self.has_data or (self.deadline is not None and self.output is not None)
+
+    @property
     def is_tuned(self) -> bool:
         """Whether the run fine-tunes trained weights."""
         choice = self.given.model
@@ -155,8 +166,25 @@ class Plan:
         if self.epoch is not None and not self.is_written:
             epochs, _ = describe_epochs(self.found.job.tokens, self.epoch)
         tokenizer = self.options.tokenizer_notes or Notes()
-        text = report.to_text(self.found, self.learning_rates, server or self.server, self.remedy)
-        return [*tokenizer.lines, *self.budget_lines, *text, *epochs]
+        text = report.to_text(self.found, self.learning_rates, server or self.server, self.remedy, waits=self.waits)
+        return [*tokenizer.lines, *self.budget_lines, *text, *epochs, *self._short_run_lines()]
+
+    @property
+    def waits(self) -> bool:
+        """Whether the nodes pause for the rounds because the data is the limit (:mod:`.waiting`)."""
+        job = self.found.job
+        uses_all_data = job.is_tuned and self.epoch is not None and job.tokens >= self.epoch.tokens
+        return (uses_all_data or self.needs_more_data) and not self.found.settings.overlap
+
+    def _short_run_lines(self) -> list[str]:
+        if self.epoch is None or not self.found.fits or self.found.finish >= JOINING_SECONDS:
+            return []
+        epochs = min(self.found.job.tokens / self.epoch.tokens, MANY_EPOCHS)
+        return [
+            f"On these machines the run ends {units.duration(self.found.finish)} after it starts, before further "
+            f"friends can join. To train it on one machine, give the same model and data to `atoll swarm --nodes 2 "
+            f"--epochs {epochs:.2g} --out run`, with `--device cuda` for a GPU."
+        ]
 
     def draft_options(self) -> DraftOptions:
         """Return the settings of the planned run, for ``make_draft``."""
@@ -183,27 +211,37 @@ def as_hosted(options: PlanOptions) -> PlanOptions:
     return replace(options, server=options.server or Caps(is_helper=True))
 
 
+@remembering()
 def make_plan(options: PlanOptions) -> Plan:
     """Choose the settings of a run, and predict its speed. This writes nothing. Raises :class:`AtollError`."""
     deadline = options.deadline
     has_length = options.tokens is not None or options.epochs is not None or deadline is not None
     if options.is_tuned and not has_length and "data.path" in options.given.values:
-        options = replace(options, epochs=HOSTED_EPOCHS)
+        options = replace(options, epochs=TUNING_EPOCHS)
     check_options(options)
     options = options.with_tokenizer()
     if deadline is not None and options.given.allows("inner.decay"):
-        # The budget of such a run changes with its crowd, which a constant rate survives until its final decay.
-        options = replace(options, given=options.given.with_defaults({"inner.decay": "wsd"}))
+        options = replace(options, given=options.given.with_defaults({"inner.decay": DECAY_BY_DATE}))
     given = resolved(options.given)
 
     sizes = {"parameters": options.parameters, "layers": options.layers, "width": options.width}
     shape = planned_shape(given, **sizes) if given.model.model else given_settings.shape(given, **sizes)
-    epoch: Epoch | None = None
-    data_warnings: list[str] = []
-    if options.has_data:
-        shape, epoch, data_warnings = given_settings.with_data(given, shape)
-    budgets = budgets_for(options, given, shape, math.inf if epoch is None else epoch.tokens)
-    prediction, budget_lines = _with_length(options, budgets, epoch)
+    data = PlannedData(shape)
+    if options.is_data_known:
+        data = given_settings.with_data(given, shape, may_estimate=options.output is None)
+    budgets = budgets_for(options, given, data.shape, data.epoch_tokens)
+    expected_nodes = budgets.job.nodes
+    if options.is_tuned and data.examples is not None:
+        options, data, budgets = _sized_by_examples(options, given, data, budgets)
+    epoch = data.epoch
+    prediction, length_lines = _with_length(options, budgets, epoch)
+    budget_lines = [*data.lines, *fine_tuning.standby_lines(budgets.job.nodes, expected_nodes), *length_lines]
+    data_warnings = list(data.warnings)
+    if options.is_tuned and data.examples is not None and options.output is None:
+        step = prediction.settings.batch * prediction.replicas
+        notes = fine_tuning.step_notes(data.examples, step, prediction.job.tokens / prediction.step_tokens)
+        budget_lines += notes.lines
+        data_warnings += notes.warnings
     job = prediction.job
     # While a round saturates a home's uplink, single TCP connections lose packets and stall for several seconds.
     is_saturated = prediction.slowest_up <= HOME_UP and prediction.round.transfer > job.silence
@@ -225,12 +263,44 @@ def make_plan(options: PlanOptions) -> Plan:
     return plan
 
 
+def _sized_by_examples(
+    options: PlanOptions, given: RunSettings, data: PlannedData, budgets: Budgets
+) -> tuple[PlanOptions, PlannedData, Budgets]:
+    """Return the arguments with the packing and the nodes that leave a fine-tuning run enough steps."""
+    assert data.examples is not None
+    job = budgets.job
+    trained = data.examples.trained(options.tokens, MANY_EPOCHS if options.deadline else options.epochs)
+    if fits_in(job, 1):  # A model in stages needs its machines.
+        job = replace(job, machines=_first_machines(job, fine_tuning.trainers(given, trained, job.nodes)))
+    per_sequence = data.examples.per_sequence
+    # A budget in tokens counts padding, so it would buy fewer examples without packing.
+    if options.tokens is None and fine_tuning.should_unpack(given, data.examples, trained, job.nodes):
+        options = replace(options, given=options.given.with_defaults(fine_tuning.UNPACKED))
+        unpacked = given.with_defaults(fine_tuning.UNPACKED)
+        data = given_settings.with_data(unpacked, data.shape, may_estimate=options.output is None)
+        per_sequence = 1.0
+    job = replace(job, shape=data.shape, examples_per_sequence=per_sequence)
+    return options, data, replace(budgets, job=job, epoch=data.epoch_tokens)
+
+
+def _first_machines(job: Job, nodes: int) -> tuple[Machine, ...]:
+    """Return so many of the job's machines, taking its kinds in turn."""
+    if nodes >= job.nodes:
+        return job.machines
+    turns = sorted((turn, kind) for kind, machine in enumerate(job.machines) for turn in range(machine.count))
+    counts = Counter(kind for _, kind in turns[:nodes])
+    return tuple(replace(job.machines[kind], count=count) for kind, count in counts.items())
+
+
 def _with_length(options: PlanOptions, budgets: Budgets, epoch: Epoch | None) -> tuple[Prediction, list[str]]:
     """Return the prediction for the length that the options give the run, and :attr:`Plan.budget_lines`."""
     if options.deadline is not None:
         found = budgets.by_date(options.deadline)
         decay = options.given.values.get("inner.decay")
-        return found, date_lines(found, options.deadline, decay) if found.fits else []
+        lines = date_lines(found, options.deadline, decay, budgets) if found.fits else []
+        if lines and not options.is_data_known and not options.is_tuned:
+            lines.append(f"data: this budget needs {data_for(found.job.tokens)}")
+        return found, lines
     tokens = options.tokens if options.epochs is None else tokens_for(options.epochs, epoch)
     if tokens:
         return budgets.plan(tokens), []
@@ -277,6 +347,7 @@ def _job(options: PlanOptions, given: RunSettings, shape: ModelShape, kinds: Seq
         helper=helper,
         relayed=1.0 if options.relayed is None else options.relayed,
         is_pretrained=choice.model is not None or choice.lora is not None,
+        is_tuned=options.is_tuned,
         mfu=options.mfu or MFU,
         is_mfu_fixed=bool(options.mfu),
         rtt=units.read_seconds(options.rtt, "--rtt", may_be_zero=True),

@@ -83,10 +83,10 @@ def recommend(options: PlanOptions) -> Recommendation | None:
     smallest = _with_preset(options, DEFAULT_PRESET)
     check_options(smallest)
     epoch_tokens = math.inf
-    if options.has_data:
+    if options.is_data_known:
         given = resolved(smallest.given)
-        _, epoch, _ = given_settings.with_data(given, given_settings.shape(given, None))
-        epoch_tokens = math.inf if epoch is None else epoch.tokens
+        shape = given_settings.shape(given, None)
+        epoch_tokens = given_settings.with_data(given, shape, may_estimate=True).epoch_tokens
 
     candidates: list[Candidate] = []
     for preset in PRESETS:

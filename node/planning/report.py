@@ -145,6 +145,8 @@ def _describe_speed(job: Job) -> str:
     shares = {machine.gpu.name: reachable_mfu(job, machine.gpu) for machine in job.machines}
     bounded = ", ".join(f"{share:.0%} on {name}" for name, share in shares.items() if share < job.mfu)
     limits = f", or what the memory bandwidth allows: {bounded}" if bounded else ""
+    if not job.is_mfu_fixed:
+        limits += ", and the host's time to launch each pass"
     return f"{job.mfu:.0%} of the peak speed{limits} (see --mfu and --step-time)"
 
 
@@ -213,9 +215,17 @@ def warnings(found: Prediction, remedy: str = REMEDY) -> list[str]:
 
 
 def to_text(
-    found: Prediction, rates: Mapping[str, float] | None = None, server: ServerPlan | None = None, remedy: str = REMEDY
+    found: Prediction,
+    rates: Mapping[str, float] | None = None,
+    server: ServerPlan | None = None,
+    remedy: str = REMEDY,
+    *,
+    waits: bool = False,
 ) -> list[str]:
-    """Return the lines of the report. ``rates`` are the run's peak learning rates, by their keys in ``[inner]``."""
+    """Return the lines of the report. ``rates`` are the run's peak learning rates, by their keys in ``[inner]``.
+
+    A plan that ``waits`` for its rounds has chosen its low utilisation, so it gets no advice against that.
+    """
     job = found.job
     settings = found.settings
     limit = bottleneck(found)
@@ -236,8 +246,11 @@ def to_text(
         return [*lines, "", f"The model does not fit{cut}: {limit[1]}.", *hints]
 
     lines += ["", *(f"{name:<16}{text}" for name, text in _rows(found, rates, server).items()), ""]
-    lines += [*_chart(found), ""]
-    if limit is not None:
+    if waits:
+        lines.append("The data is the limit, so the nodes wait for each average instead of training through it.")
+    else:
+        lines += [*_chart(found), ""]
+    if limit is not None and not waits:
         shortfall = f"The run stays below {TARGET:.0%} utilisation. " if found.utilisation < TARGET else ""
         lines.append(f"{shortfall}The bottleneck is {limit[0]}: {limit[1]}.")
     if found.stretch * TARGET > 1:
@@ -304,7 +317,9 @@ def _rows(prediction: Prediction, rates: Mapping[str, float] | None, server: Ser
         rounds = several(prediction.rounds, "round")
         if prediction.actual_rounds < prediction.rounds:
             rounds += f", which the links merge into about {prediction.actual_rounds}"
-        speed = f"{prediction.tokens_per_second:,.0f} tokens/s"
+        speed = f"{prediction.tokens_per_second * job.shape.fill:,.0f} tokens/s"
+        if job.shape.fill < 1:
+            speed += " without padding"
         rows["time to finish"] = f"{duration(prediction.finish)} ({speed}; {rounds})"
     return rows
 
@@ -342,11 +357,12 @@ def _rewind(prediction: Prediction, server: ServerPlan) -> str:
 def _machine(kind: Needs) -> list[str]:
     machine, device = kind.machine, kind.device
     gpus = f"{machine.gpus} × {machine.gpu.name}" if machine.gpus > 1 else machine.gpu.name
+    offload = " with --offload disk" if kind.offloads else ""
     return [
         f"{several(machine.count, 'node')} with {gpus}, {format_rate(machine.up)} up, {format_rate(machine.down)} "
         f"down: {'fits' if kind.fits else 'does not fit'}",
         f"  device memory {human_bytes(device.memory.total)} of {human_bytes(device.capacity)} ({device.settings})",
-        f"  RAM {human_bytes(kind.ram)}{' with --offload disk' * kind.offloads}, disk {human_bytes(kind.disk)}, "
+        f"  RAM {human_bytes(kind.ram)}{offload}, disk {human_bytes(kind.disk)}, "
         f"inner step {duration(kind.step_seconds)}",
     ]
 
@@ -369,10 +385,9 @@ def _link(prediction: Prediction, kind: int) -> list[str]:
 
 def _bars(points: Sequence[tuple[float, float]]) -> list[str]:
     """Draw a bar for each point. The middle one is the planned link."""
-    return [
-        f"{format_rate(up):>14} {'#' * round(BAR * value):<{BAR}} {value:4.0%}" + "  <- yours" * (i == len(points) // 2)
-        for i, (up, value) in enumerate(points)
-    ]
+    bars = [f"{format_rate(up):>14} {'#' * round(BAR * value):<{BAR}} {value:4.0%}" for up, value in points]
+    bars[len(bars) // 2] += "  <- yours"
+    return bars
 
 
 def plot(found: Prediction, path: Path) -> None:

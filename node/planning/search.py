@@ -17,9 +17,10 @@ from atoll.protocol.rules.stages import MAX_STAGES
 from atoll.protocol.wire.messages import MAX_MEMBERS
 
 from . import relay_streams
-from .flaws import FEW_ROUNDS, largest_step
+from .flaws import largest_step
 from .lanes import as_nodes
 from .learning import learning_speed
+from .needs import busy_batch
 from .prediction import Job, Needs, Prediction, Settings, may_train_through, needs_of, predict
 from .units import duration
 
@@ -173,17 +174,26 @@ def _best_stages(job: Job, fixed: Mapping[str, Any]) -> int:
     return best
 
 
+def _suited_batch(job: Job, replicas: int) -> int:
+    if job.examples_per_sequence is None:
+        return scaling.batch_size(job.shape, job.tokens, replicas, job.optimizer)
+    trained = job.tokens / job.shape.context * job.examples_per_sequence
+    return scaling.example_batch(trained, job.examples_per_sequence, replicas)
+
+
 def _candidates(job: Job, fixed: Mapping[str, Any], stages: int, densities: Sequence[int]) -> Iterator[Settings]:
     """Yield settings in the order of their cost in learning, as measured in docs/reference/results.md."""
     replicas = sum(as_nodes(machine, stages).count for machine in job.machines) // stages
-    batch = fixed.get("batch") or scaling.batch_size(job.shape, job.tokens, replicas, job.optimizer)
+    batch = fixed.get("batch") or _suited_batch(job, replicas)
     if "batch" not in fixed:
+        room = job.tokens // (scaling.MIN_STEPS * replicas * job.shape.context)
+        if stages == 1 and job.shape.trained > scaling.SMALL and not job.is_tuned:
+            batch = busy_batch(job, batch, min(2 * batch, room))
         batch = max(int(min(batch, largest_step(job) / (replicas * job.shape.context))), 1)
         least = MICRO_BATCHES_PER_STAGE * (stages - 1) or max(machine.gpus for machine in job.machines)
-        room = job.tokens // (scaling.MIN_STEPS * replicas * job.shape.context)
         batch = min(max(batch, min(least, room)), scaling.MAX_BATCH)
     steps = job.tokens / (batch * job.shape.context * replicas)
-    longest = max(int(min(MAX_INNER_STEPS, steps / FEW_ROUNDS)), 1)
+    longest = max(int(min(MAX_INNER_STEPS, steps / scaling.FEW_ROUNDS)), 1)
     shortest = max(min(scaling.inner_steps(steps), longest), fixed.get("overlap", 0) * fixed.get("fragments", 1))
     shortest = max(shortest, fixed.get("fragments", 0))
     lengths = [fixed.get("inner_steps", shortest)]

@@ -6,16 +6,21 @@ from dataclasses import replace
 from pathlib import Path
 
 from atoll.node.data.pinning import collecting
+from atoll.node.data.shortcuts.memory import remembering
 from atoll.node.data.survey import Survey
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
+from atoll.node.organiser.drafts import fine_tuning
 from atoll.node.organiser.drafts.data_checks import broken_rows, data_warnings, epoch_of, survey_warnings, tokens_for
-from atoll.node.organiser.drafts.manifest_draft import read_template, with_inner_steps, with_token_budget
+from atoll.node.organiser.drafts.manifest_draft import rate_key, read_template, with_inner_steps, with_token_budget
 from atoll.node.organiser.drafts.model_turns import new_run
 from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.organiser.drafts.scaling import is_pretraining, scaled_settings
+from atoll.node.organiser.drafts.settings import as_tables
 from atoll.node.organiser.drafts.stage_drafts import untying_notice
 from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
+from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ManifestError, UsageError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.files import files_beside
@@ -36,6 +41,7 @@ _MERGE_RULE = ("merge", "mix", "eager")
 """The fields of ``[round]`` that are valid only with an overlap."""
 
 
+@remembering()
 def template(options: SwarmOptions) -> Manifest:
     """Return the unsigned manifest to start from, with a quorum that this many nodes can reach."""
     if options.manifest is not None:
@@ -65,6 +71,9 @@ def template(options: SwarmOptions) -> Manifest:
     table = given.model_table()
     if not table.keys() & {"preset", "source"} and stages > PRESETS[DEFAULT_PRESET]["layers"]:
         table.setdefault("layers", stages)  # The demo model has too few layers to cut.
+    examples = fine_tuning.count_examples(given, table)
+    if examples is not None:
+        given = fine_tuning.with_small_steps(given, examples, lanes, tokens=options.tokens, epochs=options.epochs)
     given = _with_new_features(given, lanes)
     draft = given if options.tokens is None and options.epochs is None else _before_budget(given)
     with collecting() as surveys:
@@ -79,11 +88,27 @@ def template(options: SwarmOptions) -> Manifest:
         with collecting() as surveys:
             manifest = draft.with_defaults({"inner.batch": CPU_BATCH}).manifest({**manifest.model, "context": context})
     tokens = token_budget(manifest, options)
+    if examples is not None and tokens is not None:
+        manifest = _with_recipe(manifest, given, tokens, lanes)
     budgeted = manifest if tokens is None else _with_budget(manifest, given, tokens, lanes)
     given.check(budgeted, trial=options.rounds is None)
     warn(unused_settings(manifest))
     _warn_of_data(manifest, surveys)
+    for survey in surveys[-1:]:
+        warn(fine_tuning.manifest_notes(budgeted, survey).warnings)
     return manifest
+
+
+def _with_recipe(manifest: Manifest, given: RunSettings, tokens: int, lanes: int) -> Manifest:
+    """Return ``manifest`` with the rates, the rounds and the outer step that a hosted run of this budget has."""
+    own = {"inner": {}, "round": {}, "outer": {}} | as_tables(given.values)
+    if given.lr is not None:
+        own["inner"][rate_key(manifest.model, manifest.inner)] = given.lr
+    recipe = scaled_settings(ModelShape.from_manifest(manifest), manifest.model_dump(), own, tokens, lanes)
+    manifest = manifest.replace(inner=recipe["inner"] | own["inner"], outer=recipe["outer"] | own["outer"])
+    if own["round"].keys() & {"inner_steps", *_TIED_TO_LENGTH} - {"overlap"}:
+        return manifest
+    return with_inner_steps(manifest, recipe["round"]["inner_steps"])
 
 
 def _with_new_features(given: RunSettings, lanes: int) -> RunSettings:
@@ -137,4 +162,7 @@ def fitted(manifest: Manifest, options: SwarmOptions, costs: Costs, cores: int) 
         return manifest
     if options.manifest is not None:
         return with_token_budget(manifest, options.tokens, lanes)
-    return _with_budget(manifest, options.run_settings(), options.tokens, lanes)
+    given = options.run_settings()
+    if "packing" in manifest.data and not is_pretraining(manifest.model):  # Only a run with examples has a packing.
+        given = fine_tuning.waiting_for_rounds(given)
+    return _with_budget(manifest, given, options.tokens, lanes)

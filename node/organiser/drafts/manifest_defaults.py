@@ -46,8 +46,9 @@ from atoll.protocol.rules.manifest import (
 from atoll.protocol.rules.versions import FILES_PROTOCOL, lowest_version
 from atoll.protocol.wire.messages import NO_DIGEST
 
-from .model_pins import inner_defaults, pin_model
-from .scaling import seats
+from .model_pins import pin_model
+from .scaling import SPARSE_OUTER as SPARSE_OUTER
+from .scaling import inner_defaults, seats
 from .spellings import normalised
 from .stage_drafts import complete_stages, cut_model, stage_count
 
@@ -94,8 +95,6 @@ LOW_RANK = 8
 LOW_RANK_FEEDBACK = 0.9
 """The default error feedback of "lowrank". Its residual is many rounds old, so it should decay."""
 SPARSE_FEEDBACK = 0.95
-SPARSE_OUTER = {"lr": 1.0, "momentum": 0.0}
-"""The outer optimizer of SparseLoCo (arXiv 2508.15706), in which error feedback replaces outer momentum."""
 LEASE_GROWTH = 4
 """The largest lease as a multiple of the first. It allows for a peer four times as fast, or a failed round."""
 SLOW_PARAMETERS = 50_000_000

@@ -44,8 +44,8 @@ from .manifest_defaults import (
     without,
 )
 from .manifest_verify import anew, data_here, verify
-from .model_pins import MODEL_PINS, inner_defaults
-from .scaling import scaled_settings, seats
+from .model_pins import MODEL_PINS
+from .scaling import inner_defaults, scaled_settings, seats
 from .settings import as_tables
 from .stage_drafts import STAGE_FIELDS
 from .unused_settings import unused_settings, warn

@@ -24,38 +24,19 @@ from atoll.node.models.hub import REPOSITORY, Snapshot, cache_home, check_space,
 from atoll.node.models.huggingface.hf import HFSpec, derived_file
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, default_targets
 from atoll.node.models.layer_files import EMBEDDING, HEAD, NORM, Span, WeightFiles, file_of
-from atoll.node.models.module_config import ModuleConfig, is_module
+from atoll.node.models.module_config import ModuleConfig
 from atoll.node.models.staged import StagedSpec
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import ConfigError, ManifestError
+
+from .scaling import inner_defaults as inner_defaults
+from .scaling import muon_rate as muon_rate
 
 MODEL_PINS = tuple(("model", f"{part}_hash") for part in ("config", "tokenizer", "processor", "weights", "initial"))
 """The fields that signing computes from the files."""
 DEFAULT_CONTEXT = 1024
 """The context of a Hugging Face model, unless the model allows less."""
 LFS_POINTER = b"version https://git-lfs"
-
-
-def inner_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the ``[inner]`` values that suit a ``[model]`` table better than those of the demo."""
-    if is_module(model):
-        return {}
-    if "lora_rank" in model:
-        rate = 2e-4
-    elif model.get("from_scratch") is True:
-        rate = 2e-4 if "init_from" in model else 6e-4
-    elif "source" in model:
-        rate = 5e-5
-    elif "init_from" in model:
-        rate = 3e-4
-    else:
-        return {}
-    return {"optimizer": "adamw", "adamw_lr": rate, "lr": muon_rate(rate)}
-
-
-def muon_rate(adamw_rate: float) -> float:
-    """Return the Muon rate to use if the organiser switches to Muon. The factor is that of the demo's two rates."""
-    return round(7 * adamw_rate, 6)
 
 
 def new_model_settings(table: Mapping[str, Any]) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from atoll.node.data.apart import check_apart, outside
 from atoll.node.data.pinning import collecting, sharded_table, survey_of
+from atoll.node.data.shortcuts.memory import remembering
 from atoll.node.models.cuts import parse_cuts
 from atoll.node.models.data_config import DataConfig
 from atoll.node.monitor.console import several
@@ -16,13 +17,14 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import repair_text
 from atoll.protocol.rules.manifest import Manifest
 
+from . import fine_tuning
 from .data_checks import check_length
 from .manifest_defaults import Tables, protocol_needed
 from .manifest_draft import draft
 from .manifest_edit import write_manifest
 from .model_turns import new_run
 from .run_settings import NAMED_DATA, RunSettings
-from .scaling import crowding, is_scaled
+from .scaling import TUNING_EPOCHS, crowding, is_scaled
 from .stage_drafts import untying_notice
 from .summaries import Notes, data_use, model_lines, survey_notes
 from .unused_settings import unused_settings
@@ -80,10 +82,20 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
         raise UsageError("--tokens and --rounds (budget.rounds) both set the length of the run; give only one of them")
     check_length(epochs=epochs, tokens=tokens, rounds=values.get("budget.rounds"))
     given = options.given.with_continued().with_defaults({"name": name})
-    with collecting() as surveys:
+    with remembering(), collecting() as surveys:
         model = given.model_table()
         stages = max(values.get("stages.count", len(parse_cuts(model.get("cuts"))) + 1), 1)
         lanes = options.peers and max(options.peers // stages, 1)
+        expected = lanes or values.get("round.quorum", Manifest.SUGGESTED["round"]["quorum"])
+        training = expected
+        has_rounds = tokens is None and epochs is None and bool(values.keys() & {"budget.rounds", "round.by"})
+        examples = None if has_rounds else fine_tuning.count_examples(given, model)
+        if examples is not None:
+            if tokens is None and epochs is None:
+                epochs = TUNING_EPOCHS
+            training = fine_tuning.trainers(given, examples.trained(tokens, epochs), expected)
+            given = fine_tuning.with_small_steps(given, examples, training, tokens=tokens, epochs=epochs)
+            lanes = lanes and training
         given = given.with_new_features(lanes)
         manifest = new_run(given, model, tokens=tokens, epochs=epochs, peers=lanes, scaled=True, digest=False)
     given.check(manifest)
@@ -91,6 +103,7 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
         surveys = [survey_of(DataConfig.from_table(sharded_table(given.data)), None)]
 
     notes = Notes(warnings=[*unused_settings(manifest), *untying_notice(model, manifest), *crowding(manifest)])
+    notes.lines += fine_tuning.standby_lines(training, expected)
     quorum = manifest.round.quorum
     if lanes is not None:
         sets_quorum = ("round.quorum" not in values and quorum > 2) or manifest.batch > 0
@@ -106,6 +119,7 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
         )
     if surveys:
         notes.add(survey_notes(surveys[-1]))
+        notes.add(fine_tuning.manifest_notes(manifest, surveys[-1]))
     tables = Tables.of(manifest.model_dump())
     if protocol_needed(tables) > 1:
         notes.lines += model_lines(manifest, tables)

@@ -1,6 +1,13 @@
-"""Derives the training settings of a new run from its model size, token budget and number of peers.
+"""The training recipe of a new run, as pure functions of its model, its data and its number of peers.
 
-docs/reference/planner.md lists the rules with their sources, and says at which sizes they have been checked.
+- The step: :func:`batch_size` by tokens, and :func:`example_batch` for fine-tuning on examples.
+- The round: :func:`inner_steps` and :func:`longest_round`.
+- The rates, the schedule and the weight decay: :func:`inner_settings`.
+- The outer step: :func:`outer_settings`.
+- The group: :func:`swarm_settings`, :func:`seats` and :func:`most_trainers`.
+
+:func:`scaled_settings` combines them for a draft. The planner calls the same functions, and adds only what depends on
+the machines and their links. docs/reference/planner.md says at which sizes the rules have been checked.
 """
 
 from __future__ import annotations
@@ -9,6 +16,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from atoll.node.models.module_config import is_module
 from atoll.node.models.presets import INNER
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs.sparse import KEPT
@@ -50,6 +58,39 @@ WHOLE_BATCH_BETA2, MAX_BETA2 = 0.95, 0.99
 """AdamW's β₂ for one process with the whole batch, and the highest that has been tried."""
 MUON_WARMUP_STEPS = 200
 """Twice the 100 steps over which :data:`MAX_BETA2` averages, so that the rate peaks after that average has settled."""
+FEW_ROUNDS = 40
+"""With fewer outer steps, the outer momentum and the averaging have too little time to pay off."""
+LARGE_BATCH = 4
+"""A batch of all nodes is too large if it exceeds the one for the token budget by more than this factor."""
+SPARSE_OUTER = {"lr": 1.0, "momentum": 0.0}
+"""The outer optimizer of SparseLoCo (arXiv 2508.15706), in which error feedback replaces outer momentum."""
+DECAY_BY_DATE = "wsd"
+"""The budget of a run by date changes with its crowd, which a constant rate survives until its final decay."""
+LONG_STEPS = 10_000
+"""Pre-training gets weight decay from this many steps on. A toy lost 1 % by it in 3,600, and nothing in 12,000."""
+MAX_WEIGHT_DECAY = 0.1
+"""The usual value with AdamW, as in OpenDiLoCo and SmolLM3."""
+
+TUNING_EPOCHS = 3.0
+"""The length of a fine-tuning run that is given none, as in transformers' Trainer."""
+USUAL_EXAMPLES, MAX_EXAMPLES = 8, 128
+"""The examples in a step of TRL and Unsloth, and in the sweep of :func:`lora_rate`."""
+FEW_STEPS = 64
+"""A step gets fewer than the usual examples to leave this many. Ten facts were learnt in 72 steps, but not in 7."""
+CROWD_STEPS = 400
+"""A step grows to give further nodes an example each only while this many steps are left."""
+FEW_TUNING_ROUNDS = 10
+"""The rounds that fine-tuning needs if its nodes wait for them (``python -m bench.finetune averages``)."""
+USUAL_LORA_RATE = 2e-4
+"""The rate of Unsloth's examples, which suits one process at any size."""
+SWEPT_LORA_RATES = (1.5e9, 1e-3), (8e9, 3e-4)
+"""The best rates for models up to the first and from the second size (tinker-cookbook, hyperparam_utils.py)."""
+SWEPT_ALPHA = 32
+SHORT_LORA_STEPS = 2000
+"""LoRA with fewer steps takes the plain mean of the peers, because outer momentum made it overfit small data."""
+
+
+# --- The step and the round
 
 
 def suited_batch(tokens: int) -> float:
@@ -70,9 +111,118 @@ def batch_size(shape: ModelShape, tokens: int, peers: int, optimizer: str) -> in
     return min(max(sequences, 1), MAX_BATCH)
 
 
+def step_examples(trained: float) -> float:
+    """Return the examples in one step of all peers, for a run that trains so many over all its epochs.
+
+    Three epochs of 50, 1,500, 50,000 and a million examples get steps of 2.3, 8, 37.5 and 128.
+    """
+    usual = min(USUAL_EXAMPLES, trained / FEW_STEPS)
+    return min(max(usual, trained / USEFUL_STEPS), MAX_EXAMPLES)
+
+
+def example_batch(trained: float, per_sequence: float, peers: int) -> int:
+    """Return the sequences in one step of one peer, if each holds ``per_sequence`` of the ``trained`` examples."""
+    return max(round(step_examples(trained) / (per_sequence * peers)), 1)
+
+
+def is_packing_too_coarse(trained: float, per_sequence: float, peers: int) -> bool:
+    """Return whether one packed sequence for each peer already makes too large a step, and so too few steps."""
+    suitable = max(step_examples(trained), trained / USEFUL_STEPS, peers)
+    return per_sequence * peers > 1.25 * suitable
+
+
+def most_trainers(trained: float) -> int:
+    """Return the most nodes that a run of ``trained`` examples can use. The smallest runs give each two in a step."""
+    return max(int(step_examples(trained) / 2), int(trained / CROWD_STEPS), 2)
+
+
+def longest_round(steps: float, *, is_tuned: bool) -> int:
+    """Return the most inner steps that leave enough rounds to a run whose nodes wait for them."""
+    return max(int(steps / (FEW_TUNING_ROUNDS if is_tuned else FEW_ROUNDS)), 1)
+
+
 def inner_steps(steps: float) -> int:
     """Return the inner steps of a round, for a run in which each peer takes ``steps`` steps."""
     return min(max(round(steps / ROUNDS), MIN_INNER_STEPS), MAX_INNER_STEPS)
+
+
+# --- The inner optimizer
+
+
+def inner_settings(
+    shape: ModelShape, model: Mapping[str, Any], given: Mapping[str, Any], *, tokens: float, steps: float, peers: int
+) -> dict[str, Any]:
+    """Return the rates, the schedule and the weight decay of ``[inner]``, where they replace :func:`inner_defaults`.
+
+    Args:
+        shape: The model.
+        model: Its ``[model]`` table.
+        given: The fields of ``[inner]`` that the author has set, and the optimizer.
+        tokens: The tokens of the run.
+        steps: The steps that each peer takes.
+        peers: The number of peers.
+    """
+    optimizer = given["optimizer"]
+    inner: dict[str, Any] = {"warmup": _warmup(WARMUP_STEPS, steps)}
+    inner |= {"decay": "linear", "final_lr": 0.0}  # arXiv:2502.15938
+    if "lora_rank" in model:
+        alpha = model.get("lora_alpha") or 2 * model["lora_rank"]
+        inner["adamw_lr"] = lora_rate(shape.frozen, alpha, steps)
+    elif is_pretraining(model):
+        inner |= learning_rates(shape, tokens, steps, optimizer)
+        if optimizer == "muon":
+            inner |= muon_settings(inner["lr"], steps, peers, given.get("momentum", MUON_MOMENTUM))
+        key = "lr" if optimizer == "muon" else "adamw_lr"
+        inner["weight_decay"] = weight_decay(given.get(key, inner[key]), steps)
+    return inner
+
+
+def inner_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the ``[inner]`` values that suit a ``[model]`` table better than those of the demo."""
+    if is_module(model):
+        return {}
+    if "lora_rank" in model:
+        rate = USUAL_LORA_RATE
+    elif model.get("from_scratch") is True:
+        rate = 2e-4 if "init_from" in model else 6e-4
+    elif "source" in model:
+        rate = 5e-5
+    elif "init_from" in model:
+        rate = 3e-4
+    else:
+        return {}
+    return {"optimizer": "adamw", "adamw_lr": rate, "lr": muon_rate(rate)}
+
+
+def muon_rate(adamw_rate: float) -> float:
+    """Return the Muon rate to use if the organiser switches to Muon. The factor is that of the demo's two rates."""
+    return round(7 * adamw_rate, 6)
+
+
+def lora_rate(parameters: int, alpha: float, steps: float) -> float:
+    """Return AdamW's peak rate for adapters on a model of this size."""
+    (small, highest), (large, lowest) = SWEPT_LORA_RATES
+    position = math.log(min(max(parameters, small), large) / small) / math.log(large / small)
+    swept = highest * math.pow(lowest / highest, position)
+    # Both factors of an adapter learn, so its effect grows with α times the square of the rate.
+    swept *= math.sqrt(min(SWEPT_ALPHA / alpha, 1))
+    if steps >= SHORT_LORA_STEPS:
+        # The sweep had one process. Outer momentum carries a steady direction 1 / (1 − momentum) times as far.
+        momentum = Manifest.SUGGESTED["outer"]["momentum"]
+        return _rounded(max(swept * (1 - momentum), USUAL_LORA_RATE))
+    # The sweep had large steps. The noise of small ones adds up with the square root of their number.
+    return _rounded(max(swept * math.sqrt(min(FEW_STEPS / steps, 1)), lowest))
+
+
+def weight_decay(rate: float, steps: float) -> float:
+    """Return the weight decay with which pre-training at this peak rate forgets its weights about once.
+
+    The outer momentum makes that twice. The configurations of MuLoCo (arXiv:2505.23725) give 0.6 and 2, and that of
+    modded-nanogpt 4.
+    """
+    if steps < LONG_STEPS:
+        return 0.0
+    return _rounded(min(1 / (rate * steps), MAX_WEIGHT_DECAY))
 
 
 def learning_rates(shape: ModelShape, tokens: float, steps: float, optimizer: str) -> dict[str, float]:
@@ -110,6 +260,9 @@ def muon_settings(rate: float, steps: float, peers: int, momentum: float = MUON_
 
 def _warmup(warmup_steps: int, steps: float) -> float:
     return _rounded(min(max(warmup_steps / steps, MIN_WARMUP), MAX_WARMUP))
+
+
+# --- The group
 
 
 def default_quorum(peers: int, max_group: int, *, is_divided: bool = False) -> int:
@@ -153,6 +306,27 @@ def swarm_settings(peers: int | None, rules: Mapping[str, Any], *, may_divide: b
     return found
 
 
+# --- The outer step
+
+
+def outer_settings(manifest: Mapping[str, Any], given: Mapping[str, Any], steps: float, peers: int) -> dict[str, float]:
+    """Return the fields of ``[outer]`` for the tables of a manifest. ``given`` are those that its author has set."""
+    if manifest["codec"]["name"] == "sparse":
+        is_scalable = manifest["codec"]["density"] > KEPT and not given.keys() & {"optimizer", "momentum"}
+        return {"lr": sparse_outer_rate(peers)} if is_scalable else {}
+    is_short_lora = "lora_rank" in manifest["model"] and steps < SHORT_LORA_STEPS
+    if is_short_lora and not given.keys() & {"optimizer", "momentum", "lr"}:
+        return {"lr": LORA_OUTER_RATE, "momentum": 0.0}
+    if not _has_lora_step(manifest, given):
+        return {"lr": outer_rate(peers)}
+    return {"lr": LORA_OUTER_RATE}
+
+
+def _has_lora_step(manifest: Mapping[str, Any], given: Mapping[str, Any]) -> bool:
+    is_plain = manifest["codec"]["name"] not in ("sparse", "lowrank") and not manifest["round"].get("overlap")
+    return "lora_rank" in manifest["model"] and is_plain and not given.keys() & {"optimizer", "momentum"}
+
+
 def outer_rate(peers: int) -> float:
     """Return the outer learning rate, which grows with the peers but not with the model (arXiv:2503.09799)."""
     return round(0.7 + 0.1 * min(max(math.log2(peers / 4), 0), 2), 2)
@@ -161,6 +335,9 @@ def outer_rate(peers: int) -> float:
 def sparse_outer_rate(peers: int) -> float:
     """Return the outer learning rate for ``sparse``. Few peers send each position, so the mean shrinks with more."""
     return round(min(max(math.sqrt(peers / 4), 1.0), 2.0), 1)
+
+
+# --- All of it, for a draft
 
 
 def is_pretraining(model: Mapping[str, Any]) -> bool:
@@ -188,14 +365,15 @@ def scaled_settings(
         tokens: The token budget, or None if the number of rounds sets the length of the run.
         peers: The number of nodes that are expected.
     """
-    model, optimizer = manifest["model"], manifest["inner"]["optimizer"]
-    is_plain = manifest["codec"]["name"] not in ("sparse", "lowrank") and not manifest["round"].get("overlap")
-    is_tuned = given.get("outer", {}).keys() & {"optimizer", "momentum"}
-    for_lora = {"lr": LORA_OUTER_RATE} if "lora_rank" in model and is_plain and not is_tuned else {}
+    model = manifest["model"]
+    optimizer = manifest["inner"]["optimizer"]
+    given_outer = given.get("outer", {})
     if tokens is None and not is_scaled(model, shape.trained):
-        return {"outer": for_lora} if for_lora else {}
-    batch, steps_per_round = manifest["inner"]["batch"], manifest["round"]["inner_steps"]
-    budget, chosen = tokens or TOKENS_PER_PARAMETER * shape.trained, given["round"].keys()
+        return {"outer": {"lr": LORA_OUTER_RATE}} if _has_lora_step(manifest, given_outer) else {}
+    batch = manifest["inner"]["batch"]
+    steps_per_round = manifest["round"]["inner_steps"]
+    budget = tokens or TOKENS_PER_PARAMETER * shape.trained
+    chosen = {key for key, value in given["round"].items() if value}
     # These settings are only valid for some lengths of a round, so that length must stay what their author assumed.
     if "batch" not in given["inner"] and "every" not in chosen:
         batch = batch_size(shape, budget, peers, optimizer)
@@ -204,18 +382,16 @@ def scaled_settings(
     step_tokens = batch * shape.context * peers
     if not chosen & {"inner_steps", "every", "overlap", "fragments"}:
         steps_per_round = inner_steps(budget / step_tokens)
+        if not is_pretraining(model):
+            steps_per_round = min(steps_per_round, longest_round(budget / step_tokens, is_tuned=True))
     steps = max(tokens / step_tokens, 1) if tokens else manifest["budget"]["rounds"] * steps_per_round
-    inner = {"batch": batch, "warmup": _warmup(WARMUP_STEPS, steps)}
-    inner |= {"decay": "linear", "final_lr": 0.0}  # arXiv:2502.15938
-    if is_pretraining(model):
-        inner |= learning_rates(shape, steps * step_tokens, steps, optimizer)
-        if optimizer == "muon":
-            momentum = manifest["inner"]["momentum"] if "momentum" in given["inner"] else MUON_MOMENTUM
-            inner |= muon_settings(inner["lr"], steps, peers, momentum)
-    outer = {"lr": outer_rate(peers)} | for_lora
-    if manifest["codec"]["name"] == "sparse":
-        outer = {"lr": sparse_outer_rate(peers)} if manifest["codec"]["density"] > KEPT and not is_tuned else {}
-    return {"inner": inner, "round": {"inner_steps": steps_per_round}, "outer": outer}
+    given_inner = {**given["inner"], "optimizer": optimizer}
+    inner = inner_settings(shape, model, given_inner, tokens=steps * step_tokens, steps=steps, peers=peers)
+    return {
+        "inner": {"batch": batch, **inner},
+        "round": {"inner_steps": steps_per_round},
+        "outer": outer_settings(manifest, given_outer, steps, peers),
+    }
 
 
 def _rounded(value: float) -> float:

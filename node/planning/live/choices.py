@@ -130,6 +130,8 @@ def _overlaps(manifest: Manifest, steps: int) -> list[int]:
     max_overlap = steps // rules.fragments
     if rules.overlap == rules.inner_steps // rules.fragments:
         return [max_overlap]
+    if not rules.overlap and manifest.is_elastic and not scaling.is_pretraining(manifest.model):
+        return [0]  # Such a fine-tuning run waits on purpose: its data is the limit.
     same_share = rules.overlap * steps // rules.inner_steps
     candidates = (steps // FRAGMENTS, steps // 2, max_overlap)
     larger = [overlap for overlap in candidates if same_share < overlap <= max_overlap]

@@ -1,0 +1,144 @@
+"""Applies the rules of :mod:`.scaling` for a run that fine-tunes on examples, such as conversations.
+
+These rules need the counted data, and may change how it is packed, so they come before the other defaults.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from atoll.node.data.mixture import Epoch
+from atoll.node.data.pinning import collecting
+from atoll.node.data.survey import Survey
+from atoll.node.monitor.console import several
+from atoll.protocol.rules.manifest import Manifest
+
+from . import scaling
+from .data_checks import tokens_for
+from .model_turns import new_run
+from .run_settings import RunSettings
+from .summaries import Notes
+
+UNPACKED = {"data.packing": "single"}
+_READING = ("model.", "data.", "stages.", "protocol")
+_OWN_STEP = {"inner.batch", "round.every"}
+_OWN_ROUNDS = {f"round.{name}" for name in ("overlap", "fragments", "merge", "mix", "eager", "by", "every")}
+
+
+@dataclass(frozen=True)
+class Examples:
+    """The training examples of one epoch, the sequences that they fill, and the tokens of the longest."""
+
+    count: int
+    sequences: int
+    longest: int
+    context: int
+
+    @classmethod
+    def of(cls, survey: Survey | None) -> Examples | None:
+        """Return those of a data set, or None if it is plain text or has not been counted."""
+        if survey is None or survey.index.context is None:
+            return None
+        tally = survey.tally
+        if tally is None or not tally.examples or not tally.sequences:
+            return None
+        count = round(tally.examples * tally.tokens / (tally.tokens + tally.held_out))
+        context = survey.index.context
+        # Each sequence of any plain text beside them counts as one example.
+        text = sum(shard.tokens for shard in survey.index.shards if not (shard.sequences or shard.is_validation))
+        windows = text // context
+        return cls(max(count, tally.sequences) + windows, tally.sequences + windows, tally.longest, context)
+
+    @property
+    def per_sequence(self) -> float:
+        return self.count / self.sequences
+
+    def trained(self, tokens: float | None, epochs: float | None) -> float:
+        """Return the examples that a run of this length trains. Without a length, it has the usual epochs."""
+        if tokens is None:
+            epoch = Epoch(self.sequences * self.context)
+            tokens = tokens_for(scaling.TUNING_EPOCHS if epochs is None else epochs, epoch)
+        return tokens * self.count / (self.sequences * self.context)
+
+
+def count_examples(given: RunSettings, model: Mapping[str, Any]) -> Examples | None:
+    """Read the data of a fine-tuning run whose step is yet to be sized. Any other run gets None."""
+    if scaling.is_pretraining(model) or "data.path" not in given.values or given.values.keys() & _OWN_STEP:
+        return None
+    values = {key: value for key, value in given.values.items() if key.startswith(_READING)}
+    with collecting() as surveys:
+        new_run(replace(given, values=values), model, digest=False)
+    return Examples.of(surveys[-1] if surveys else None)
+
+
+def trainers(given: RunSettings, trained: float, nodes: int) -> int:
+    """Return how many of the expected nodes should train, in a run of ``trained`` examples over all its epochs."""
+    has_own_group = given.values.keys() & {"round.nodes", "round.max_group", *_OWN_STEP}
+    has_seats = given.allows("round.nodes") and given.values.get("stages.count", 1) == 1
+    if has_own_group or not has_seats:
+        return nodes
+    return min(max(scaling.most_trainers(trained), given.values.get("round.quorum", 1)), nodes)
+
+
+def should_unpack(given: RunSettings, examples: Examples, trained: float, peers: int) -> bool:
+    """Return whether each example gets its own sequence. That would change what a given batch or weights mean."""
+    if given.values.keys() & {"data.packing", "data.weights", *_OWN_STEP}:
+        return False
+    return scaling.is_packing_too_coarse(trained, examples.per_sequence, peers)
+
+
+def with_small_steps(
+    given: RunSettings, examples: Examples, peers: int, *, tokens: int | None, epochs: float | None
+) -> RunSettings:
+    """Return the settings with the packing, the batch and the overlap of a run that has no plan."""
+    peers = given.values.get("round.nodes") or peers
+    trained = examples.trained(tokens, epochs)
+    if trained >= examples.count:
+        given = waiting_for_rounds(given)  # The data is the limit, so no average should be lost.
+    per_sequence = examples.per_sequence
+    # A budget in tokens counts padding, so it would buy fewer examples without packing.
+    if tokens is None and should_unpack(given, examples, trained, peers):
+        given = given.with_defaults(UNPACKED)
+        per_sequence = 1.0
+    batch = scaling.example_batch(trained, per_sequence, peers)
+    stages = given.values.get("stages.count", 1)
+    if stages > 1:
+        room = int(trained / per_sequence / (scaling.MIN_STEPS * peers))
+        batch = max(batch, min(scaling.SEQUENCES_PER_STAGE * stages, room))
+    return given.with_defaults({"inner.batch": batch})
+
+
+def waiting_for_rounds(given: RunSettings) -> RunSettings:
+    """Return the settings with nodes that pause for each round, unless the user has said how rounds work."""
+    return given if given.values.keys() & _OWN_ROUNDS else given.with_defaults({"round.overlap": 0})
+
+
+def standby_lines(training: int, nodes: int) -> list[str]:
+    if training >= nodes:
+        return []
+    return [f"nodes: planned for {training} of the {nodes}, because more would leave this data too few steps"]
+
+
+def step_notes(examples: Examples, step: int, steps: float) -> Notes:
+    """Describe a run of so many steps of ``step`` sequences, and warn if its packing leaves it too few."""
+    context = examples.context
+    size = f"{several(round(steps), 'step')} of {several(round(step * examples.per_sequence), 'example')}"
+    line = f"fine-tuning: about {size}; the numbers of tokens include the padding to a context of {context}"
+    if steps >= scaling.FEW_STEPS / 2 or examples.per_sequence < 2:
+        return Notes([line])
+    fix = "give --epochs with --set data.packing=single"
+    shortest_context = 1 << max(examples.longest - 1, 7).bit_length()
+    if shortest_context < context:
+        fix = f"lower --context to {shortest_context}, or {fix}"
+    return Notes([line], [f"the run takes only {size}, in which a model learns little; {fix}"])
+
+
+def manifest_notes(manifest: Manifest, survey: Survey) -> Notes:
+    """Return :func:`step_notes` for a manifest, if it fine-tunes on examples with a divided batch."""
+    examples = Examples.of(survey)
+    if examples is None or scaling.is_pretraining(manifest.model) or not (manifest.batch and manifest.round_tokens):
+        return Notes()
+    steps = manifest.round_tokens * manifest.budget.rounds / (manifest.batch * examples.context)
+    return step_notes(examples, manifest.batch, steps)

@@ -1,0 +1,130 @@
+"""Fine-tuning gets enough steps and averages, and a rate for its model, from every command that makes a run."""
+
+import itertools
+import math
+import tomllib
+from dataclasses import replace
+
+import pytest
+
+from atoll.__main__ import run
+from atoll.node.data.mixture import Epoch
+from atoll.node.organiser.drafts import scaling
+from atoll.node.organiser.drafts.fine_tuning import Examples
+from atoll.node.organiser.drafts.model_choice import ModelChoice
+from atoll.node.planning import given_settings, report
+from atoll.node.planning.planner import PlanOptions, plan_for_host
+from atoll.node.sizing.shape import ModelShape
+from atoll.node.swarm.options import SwarmOptions
+from atoll.node.swarm.template import template
+from tests.unit.node.data.inputs import jsonl, put
+
+RATES = {135_000_000: (3e-4, 1e-3), 3_000_000_000: (2.4e-4, 6.1e-4), 8_000_000_000: (2e-4, 3e-4)}
+
+
+@pytest.fixture
+def plan_chats(monkeypatch):
+    """Plans LoRA on so many chats of one length, whose counts are calculated instead of read."""
+
+    def plan(count, length, **arguments):
+        def counted(given, shape, **_):
+            is_packed = given.values.get("data.packing") != "single"
+            sequences = math.ceil(count / (1024 // length)) if is_packed else count
+            shape = replace(shape, is_packed=is_packed, fill=count * length / (sequences * 1024))
+            return given_settings.PlannedData(shape, Epoch(sequences * 1024), Examples(count, sequences, length, 1024))
+
+        monkeypatch.setattr(given_settings, "with_data", counted)
+        usual = {"parameters": 135_000_000, "lora": 8, "context": 1024, "data": ["chats.jsonl"]}
+        return plan_for_host(PlanOptions.read(usual | arguments))
+
+    return plan
+
+
+@pytest.mark.parametrize("parameters", RATES)
+@pytest.mark.parametrize(
+    ("count", "least_steps"), [(50, 50), (200, 60), (1500, 350), (50_000, 2500), (1_000_000, 3000)]
+)
+def test_a_grid_of_plans_has_enough_steps_and_averages_and_no_warning(plan_chats, count, least_steps, parameters):
+    for nodes, length in itertools.product((2, 8, 32), (44, 500)):
+        plan = plan_chats(count, length, parameters=parameters, nodes=nodes)
+        found = plan.found
+        case = nodes, length, found.settings
+        assert found.fits, case
+        assert found.job.tokens == 3 * plan.epoch.tokens, case
+        assert found.job.tokens / found.step_tokens >= least_steps, case
+        assert found.actual_rounds >= max(0.9 * found.rounds, 10), case
+        lowest, highest = RATES[parameters]
+        assert lowest <= plan.learning_rates["adamw_lr"] <= highest, case
+        assert plan.warnings + report.warnings(found) == [], case
+
+
+@pytest.mark.parametrize("length", [{}, {"days": 14}])
+def test_a_short_run_waits_for_all_its_averages_and_names_one_machine(plan_chats, length):
+    plan = plan_chats(1500, 44, **length)
+    settings = plan.found.settings
+    assert (settings.codec, settings.overlap, settings.batch, settings.inner_steps) == ("int8", 0, 2, 10)
+    assert "data would help" not in "".join(plan.lines())
+    assert "atoll swarm" in plan_chats(200, 44, **length).lines()[-1]
+    assert "atoll swarm" not in plan_chats(1_000_000, 500, **length).lines()[-1]
+
+
+def test_waiting_keeps_the_date_and_given_settings(plan_chats):
+    slow = {"lora": 256, "up": "1Mbit"}
+    assert plan_chats(1500, 44, **slow).found.finish > 3600 >= plan_chats(1500, 44, **slow, days=1 / 24).found.finish
+    plan = plan_chats(1500, 44, overlap=2, lr=0.005)
+    assert (plan.found.settings.overlap, plan.learning_rates) == (2, {"adamw_lr": 0.005})
+
+
+@pytest.mark.parametrize("given", [{"tokens": 30_000}, {"batch": 1}])
+def test_given_tokens_and_batches_keep_their_meaning_with_a_warning(plan_chats, given):
+    plan = plan_chats(200, 44, **given)
+    assert plan.found.job.shape.is_packed
+    assert "lower --context to 64" in plan.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("steps", "given", "decay"), [(3600, {}, 0), (95_000, {}, 0.00312), (95_000, {"lr": 0.01}, 0.00105)]
+)
+def test_long_pre_training_gets_weight_decay(steps, given, decay):
+    shape = ModelShape.from_preset("150m")
+    inner = scaling.inner_settings(shape, {}, {"optimizer": "muon", **given}, tokens=1e11, steps=steps, peers=12)
+    assert inner["weight_decay"] == pytest.approx(decay, rel=0.01)
+
+
+def test_a_plan_by_date_without_data_names_a_corpus_that_is_large_enough(capsys):
+    assert run(["plan", "--preset", "150m", "--nodes", "12", "--gpu", "rtx3060", "--days", "14"]) == 0
+    assert "such as --data hf://HuggingFaceFW/fineweb-edu/sample/100BT\n" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_a_draft_by_date_without_data_keeps_to_four_epochs(capsys, tmp_path):
+    assert run(["plan", "--preset", "10m", "--days", "14", "-o", str(tmp_path / "run.toml")]) == 0
+    said = "".join(capsys.readouterr())
+    assert "epochs: about 4," in said
+    assert "such as --data hf://" in said
+
+
+@pytest.mark.slow
+def test_a_plan_a_draft_and_a_swarm_make_the_same_small_run(capsys, tmp_path, monkeypatch):
+    import transformers
+
+    from tests.support.tiny_models import VOCAB, write_tokenizer
+
+    monkeypatch.chdir(tmp_path)
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=VOCAB, **sizes))
+    model.save_pretrained(write_tokenizer(tmp_path / "model"))
+    put(tmp_path, {"rows/a.jsonl": jsonl([{"prompt": f"Pier {n}?", "completion": " Open."} for n in range(200)])})
+    swarm = SwarmOptions(model=ModelChoice(model="model", lora=8), data=("rows",), epochs=3)
+    runs = [template(swarm).model_dump()]
+    for command in (["plan"], ["manifest", "new"]):
+        options = ["--model", "model", "--lora", "8", "--data", "rows", "--nodes", "32", "-o", "run.toml", "--force"]
+        assert run([*command, *options]) == 0
+        assert "planned for 4 of the 32" in capsys.readouterr().out
+        runs.append(tomllib.loads((tmp_path / "run.toml").read_text()))
+    for tables in runs:
+        rules = tables["round"]
+        assert (tables["data"]["packing"], tables["model"]["context"], tables["inner"]["batch"]) == ("single", 1024, 2)
+        assert (rules["nodes"], rules["quorum"], rules["inner_steps"], rules.get("overlap", 0)) == (4, 2, 7, 0)
+        assert (tables["outer"]["lr"], tables["outer"]["momentum"]) == (1, 0)
+        assert tables["inner"]["adamw_lr"] == pytest.approx(1e-3, rel=0.1)
