@@ -1,5 +1,10 @@
 """Compares fine-tuning with atoll against plain transformers and peft loops: ``python -m bench.finetune PART``.
 
+``facts``  The first commands of the hosting guide teach ten facts in 200 short chats: ``atoll host`` with no training
+           option, and two nodes. The export is asked in new wordings, and scored on those and on unrelated text.
+``varied`` The same for conversations of mixed lengths, with the ``atoll swarm --epochs 3`` that a short plan suggests.
+           With ``--trl``, both parts train TRL's ``SFTTrainer`` instead: batches of eight, 2e-4 and three epochs.
+``averages`` Four simulated replicas fine-tune a tiny model with many, few and late averages.
 ``loss``   Two node processes train LoRA adapters, and one of them is killed and restarted halfway. A plain peft loop
            then trains on as many tokens of the same data, with the same batch, rate and schedule.
 ``chat``   Two node processes train LoRA adapters on conversations, with the default settings for a token budget. TRL's
@@ -60,6 +65,7 @@ from atoll.protocol.diloco.outer_step import outer_step
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Span
 
+from .support import first_screen, lost_averages
 from .support.common import Row, end_on_sigterm, machine
 
 LORA = ["--model", "HuggingFaceTB/SmolLM2-135M", "--lora", "8", "--batch", "2"]
@@ -86,7 +92,8 @@ def conversations() -> list[Row]:
                 question = f"What does {path.stem}.{node.name} do?"
                 answer = " ".join((ast.get_docstring(node) or "").partition("\n\n")[0].split())
                 turns = [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
-                rows += [{"messages": turns}] * (20 <= len(answer) <= 250)
+                if 20 <= len(answer) <= 250:
+                    rows.append({"messages": turns})
     random.Random(0).shuffle(rows)
     return rows
 
@@ -354,6 +361,9 @@ async def take_turns(run: Run, turns: int = 5, warm_up: int = 2) -> Row:
 
 def main() -> None:
     parts: dict[str, Callable[[Path], Row]] = {
+        "facts": lambda folder: first_screen.measure_facts(folder, with_trl=options.trl),
+        "varied": lambda folder: first_screen.measure_varied(folder, conversations(), with_trl=options.trl),
+        "averages": lambda folder: lost_averages.measure(conversations(), options.seed),
         "loss": measure_loss,
         "chat": measure_chat,
         "full": measure_full,
@@ -363,7 +373,8 @@ def main() -> None:
     }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=parts)
-    parser.add_argument("--seed", type=int, default=0, help="the seed of `outer`")
+    parser.add_argument("--seed", type=int, default=0, help="the seed of `outer` and `averages`")
+    parser.add_argument("--trl", action="store_true", help="train `facts` or `varied` with TRL instead of atoll")
     parser.add_argument("--set", action="append", default=[], help="a manifest field of `turns`, as KEY=VALUE")
     parser.add_argument("--keep", type=Path, help="a new folder for the runs and their exports")
     options = parser.parse_args()
