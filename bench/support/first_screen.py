@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import json
 import random
+import socket
 import statistics
 import sys
 from collections.abc import Sequence
@@ -16,7 +17,7 @@ import torch
 
 from atoll.__main__ import run as atoll
 from atoll.node.monitor.events import EVENT_FILE, read_events
-from atoll.node.swarm.launch import LISTEN, relayed, start_node
+from atoll.node.swarm.launch import relayed, start_node
 from atoll.node.swarm.processes import Family, Interrupts, child_environment
 from atoll.protocol.rules.manifest import Manifest
 
@@ -124,7 +125,19 @@ def _train_hosted(folder: Path, chats: Sequence[list[Row]]) -> tuple[Any, Row]:
     environment = child_environment(1)
     state = folder / "host"
     address_file = folder / "address"
-    local = ["--state", str(state), *LISTEN, "--web", "127.0.0.1:0", "--address-file", str(address_file)]
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    local = [
+        "--state",
+        str(state),
+        "--listen",
+        f"127.0.0.1:{port}",
+        "--http",
+        "off",
+        "--address-file",
+        str(address_file),
+    ]
+    local += ["--public-name", "127.0.0.1"]
     with Interrupts() as interrupts, Family() as family:
         family.start("host", folder / "host-log", ["atoll", "host", *_options(folder, chats), *local], environment)
 

@@ -57,6 +57,10 @@ class Job:
     """Whether a run with a divided batch gets ``budget.by = "tokens"``, so that its rounds may grow longer."""
     is_mfu_fixed: bool = False
     """Whether ``mfu`` holds as given. Otherwise a card's memory bandwidth or its host can lower it."""
+    is_tuned: bool = False
+    """Whether the run fine-tunes trained weights."""
+    examples_per_sequence: float | None = None
+    """The mean for data of counted examples, by which a fine-tuning run sizes its steps."""
 
     @property
     def nodes(self) -> int:

@@ -6,6 +6,7 @@ pause for each round instead.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
@@ -41,7 +42,7 @@ def with_waiting(fastest: Prediction, fixed: Mapping[str, Any], seconds: float |
         is_in_time = candidate.finish <= allowed
         if candidate.fits and (is_in_time or seconds is None):
             chosen = candidate
-            if is_in_time:
+            if is_in_time and math.isfinite(candidate.join):
                 break
     if chosen is None:
         return fastest

@@ -70,7 +70,7 @@ def test_a_short_run_waits_for_all_its_averages_and_names_one_machine(plan_chats
 
 def test_waiting_keeps_the_date_and_given_settings(plan_chats):
     slow = {"lora": 256, "up": "1Mbit"}
-    assert plan_chats(1500, 44, **slow).found.finish > 3600 >= plan_chats(1500, 44, **slow, days=1 / 24).found.finish
+    assert plan_chats(1500, 44, **slow).found.finish > 1800 >= plan_chats(1500, 44, **slow, days=1 / 48).found.finish
     plan = plan_chats(1500, 44, overlap=2, lr=0.005)
     assert (plan.found.settings.overlap, plan.learning_rates) == (2, {"adamw_lr": 0.005})
 
