@@ -99,3 +99,24 @@ class Replicas:
             previous = weights
             weights = weights + moves.mean(0) + trial.momentum * velocity
         return weights
+
+
+def measure(rows: Sequence[Row], seed: int) -> Row:
+    """Return the held-out loss of each trial on 190 examples, and of two on all of them."""
+    one_process = Trial(2e-4, 1, replicas=1, momentum=0, warmup=1e-6)
+    small = {
+        "one process": one_process,
+        "71 averages": Trial(1e-3, 71),
+        "18 averages": Trial(1e-3, 18),
+        "9 averages": Trial(1e-3, 9),
+        "3 late averages": Trial(1e-3, 3, is_late=True),
+        "18 averages without momentum": Trial(1e-3, 18, momentum=0),
+    }
+    large = {"one process": one_process, "20 averages without momentum": Trial(6e-4, 20, momentum=0)}
+    result = {}
+    for data, trials in ((rows[: HELD_OUT + 190], small), (rows, large)):
+        replicas = Replicas(data, seed)
+        losses = {"untrained": replicas.score(replicas.initial)}
+        losses |= {name: replicas.score(replicas.train(trial)) for name, trial in trials.items()}
+        result[f"{len(data) - HELD_OUT} examples"] = losses
+    return result
