@@ -89,7 +89,7 @@ class Schedule:
             chosen = self._validation_from_few_files(pool, counts, tokens)
         else:
             sizes = np.maximum(index.sizes()[self._offset : self._offset + len(shards)], 1)
-            chosen = pool[choose_parts(self._shard[pool], sizes, mix_bytes)]
+            chosen = pool[choose_parts(self._shard[pool], sizes)]
             self.interleaving = Interleaving(np.where(is_validation[self._first], 0, sizes), counts, mix_bytes)
         self.validation = [self.part(int(position)) for position in chosen]
         self.quota = max(val_tokens // max(len(chosen), 1), 2)

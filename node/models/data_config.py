@@ -108,8 +108,8 @@ class DataConfig(Table):
     """2 mixes many files in every round, holds out text from the whole corpus, and starts every sequence of plain text
     with the tokenizer's BOS."""
     mix_mb: int | None = Field(default=None, ge=1, le=1_000_000)
-    """The most megabytes of a source's files that a node mixes at once, and that its validation set comes from. The
-    default is 1000, which a new run divides among its weighted sources."""
+    """The most megabytes of a source's files that a node mixes at once. The default is 1000. A new run lowers it
+    if its sources or epochs would otherwise cost too much disk space or traffic."""
     scripts: bool | None = None
     """Whether source code is trained on also where there are tables beside it, or on the Hub."""
     weights: str | None = None

@@ -11,6 +11,7 @@ from atoll.protocol.base.units import human_bytes
 from ..index import Index
 from ..mixture import Mixture
 from ..schedule import GROUP, Schedule
+from .interleaving import FEWEST_OPEN
 
 NOTABLE_DOWNLOAD = 100_000_000
 """The bytes from which the download for the validation set is mentioned."""
@@ -35,6 +36,22 @@ def mixing_remedy(data: DataConfig) -> str:
     )
 
 
+def validation_warnings(index: Index, schedule: Schedule | Mixture) -> list[str]:
+    """Return a warning for each source of whose files the validation loss can cover only a few."""
+    warnings = []
+    for number, (name, source) in enumerate(zip(schedule.names, schedule.sources, strict=True)):
+        is_in_total = not name or "" not in schedule.names  # With --val-data, only that counts.
+        kinds = [shard.is_validation for shard in index.shards if shard.source == number and shard.parts > 1]
+        files = kinds.count(source.has_validation_files)
+        used = len({part.shard for part in source.validation})
+        if source.interleaving is not None and is_in_total and used < min(files, FEWEST_OPEN):
+            warnings.append(
+                f"the validation set of {printable(name) or 'the data'} comes from only {used} of {files:,} large "
+                "files; if they differ, give a small sample of all with --val-data"
+            )
+    return warnings
+
+
 def mixing_warnings(
     data: DataConfig, index: Index, schedule: Schedule | Mixture, tokens: float | None, nodes: int
 ) -> list[str]:
@@ -53,12 +70,10 @@ def mixing_warnings(
             epochs = tokens * weight / sum(weights) / (source.units * source.context)
             starts = nodes if data.epoch_units else 1
             facts.append(f"the whole run about {min(epochs * files + starts * at_once, files):,.0f}")
-        if not source.has_validation_files and not data.val_path:
-            facts.append(f"the validation set comes from {len({part.shard for part in source.validation})}")
         name = printable(schedule.names[number]) or "the data"
         warnings.append(
-            f"the files of {name} are too large to mix ({human_bytes(size)} each): {', '.join(facts)}. "
+            f"the files of {name} are too large to mix ({human_bytes(size)} each): {', and '.join(facts)}. "
             f"{mixing_remedy(data)}. Or mix more with --set data.mix_mb={math.ceil(GROUP * size / 1e6)}, which costs "
-            "each node that download and three times the disk space"
+            "the nodes more downloads and disk space"
         )
     return warnings

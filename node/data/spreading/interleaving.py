@@ -47,25 +47,31 @@ class Interleaving:
         limit: The most bytes in a window.
 
     Attributes:
+        total: The bytes of all shards.
         usual_size: The size of the shard that holds the median byte.
+        has_large_shards: Whether that shard has several parts. Otherwise the window hardly matters.
         window: About how many bytes of shards are open at once, unless a single one is larger.
     """
 
     def __init__(self, sizes: Numbers, counts: Numbers, limit: int) -> None:
         self._sizes = sizes
         self._counts = counts
-        self._total = int(sizes.sum())
+        self.total = int(sizes.sum())
         by_size = sizes.argsort(kind="stable")
-        self._usual = by_size[sizes[by_size].cumsum().searchsorted(self._total / 2)]
-        self.usual_size = int(sizes[self._usual])
-        self.window = self._total if self._total <= limit else min(limit, MOST_OPEN * self.usual_size)
+        usual = by_size[sizes[by_size].cumsum().searchsorted(self.total / 2)]
+        self.usual_size = int(sizes[usual])
+        self.has_large_shards = bool(counts[usual] > 1)
+        self.window = self.window_within(limit)
         self._widths = np.maximum(sizes, self.window)
+
+    def window_within(self, limit: int) -> int:
+        return self.total if self.total <= limit else min(limit, MOST_OPEN * self.usual_size)
 
     @property
     def is_coarse(self) -> bool:
         """Whether the shards are too large to be mixed with each other."""
-        is_all_open = self.window == self._total or np.count_nonzero(self._sizes) == 1
-        if is_all_open or self._counts[self._usual] == 1:
+        is_all_open = self.window == self.total or np.count_nonzero(self._sizes) == 1
+        if is_all_open or not self.has_large_shards:
             return False
         return self.window < FEWEST_OPEN * self.usual_size
 
@@ -80,10 +86,10 @@ class Interleaving:
         first_part = self._counts.cumsum() - self._counts
         turns = np.lexsort((golden_fractions(len(shard), part_key), shard)) - first_part[shard]
         offsets = ((turns + 0.5) / self._counts[shard] - 0.5) * self._widths[shard]
-        return Circle(middles, (middles[shard] + offsets) % self._total)
+        return Circle(middles, (middles[shard] + offsets) % self.total)
 
     def open_shards(self, circle: Circle, position: int) -> Numbers:
         """Return the shards with several parts whose window holds the part at ``position``."""
         distances = np.abs(circle.shards - circle.parts[position])
-        is_near = np.minimum(distances, self._total - distances) <= self._widths / 2
+        is_near = np.minimum(distances, self.total - distances) <= self._widths / 2
         return np.flatnonzero(is_near & (self._counts > 1) & (self._sizes > 0))

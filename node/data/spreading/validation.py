@@ -10,17 +10,18 @@ from .interleaving import Numbers, golden_fractions
 
 PLACES = 16
 """The number of places in a source from which its validation set is taken."""
+MAX_DOWNLOAD = 1_000_000_000
+"""The most bytes in the shards of those places, unless a single shard is larger."""
 SHORTEST_EXCERPT = 128
 """Fewer tokens would give a model too little context."""
 
 
-def choose_parts(shards: Numbers, sizes: Numbers, limit: int) -> Numbers:
+def choose_parts(shards: Numbers, sizes: Numbers) -> Numbers:
     """Return the positions of up to :data:`PLACES` evenly spaced parts among some candidates.
 
     Args:
         shards: The shard of each candidate, in ascending order.
         sizes: The bytes of each shard.
-        limit: The most bytes in the shards of the chosen parts. A single shard may be larger.
     """
     if not len(shards):
         return shards
@@ -28,7 +29,7 @@ def choose_parts(shards: Numbers, sizes: Numbers, limit: int) -> Numbers:
     has_many = len(np.unique(shards)) > 2 * PLACES
     for count in range(PLACES, 0, -1):
         picked = shards[_spaced(count, len(shards), golden_fractions(count) if has_many else 0.5)]
-        if sizes[np.unique(picked)].sum() <= limit:
+        if sizes[np.unique(picked)].sum() <= MAX_DOWNLOAD:
             break
     chosen = []
     numbers, picks = np.unique(picked, return_counts=True)

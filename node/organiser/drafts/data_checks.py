@@ -18,13 +18,15 @@ from atoll.node.data.schedule import MANY_EPOCHS as MANY_EPOCHS
 from atoll.node.data.selection import local_candidates
 from atoll.node.data.shards import schedule_for, schedule_of
 from atoll.node.data.shortcuts.estimate import estimate_of
-from atoll.node.data.spreading.advice import mixing_warnings, validation_lines
+from atoll.node.data.spreading.advice import mixing_warnings, validation_lines, validation_warnings
+from atoll.node.data.spreading.traffic import affordable_mix_mb
 from atoll.node.data.survey import Survey
 from atoll.node.data.tokens.templates import pin_template
 from atoll.node.data.tokens.tokenizer import load_tokenizer
 from atoll.node.data.units import Units
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig, read_model_table
+from atoll.node.models.data_config import MIX_MB
 from atoll.node.models.faults import model_faults
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.event_lines import several
@@ -33,7 +35,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import split_paths
 
-from .manifest_defaults import Tables, with_packing
+from .manifest_defaults import Tables, budget_units, with_packing
 from .model_pins import DEFAULT_CONTEXT, pin_model, pin_model_config
 
 SAMPLE_BYTES, SAMPLES = 4096, 64
@@ -123,7 +125,20 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
         schedule = schedule_of(data, index, read_model_table(manifest.model))
         lines += validation_lines(index, schedule)
         warnings += mixing_warnings(data, index, schedule, tokens, rules.nodes or peers)
+        warnings += validation_warnings(index, schedule)
     return lines, warnings
+
+
+def with_affordable_mixing(manifest: Manifest, peers: int | None) -> Manifest:
+    """Return a new run with a lower ``data.mix_mb`` if the default costs its nodes too much. A given value stays."""
+    data = DataConfig.from_table(manifest.data)
+    index = _index(data, None) if data.is_spread and data.mix_mb is None else None
+    if index is None:
+        return manifest
+    schedule = schedule_of(data, index, read_model_table(manifest.model))
+    nodes = manifest.round.nodes or peers or manifest.round.quorum
+    megabytes = affordable_mix_mb(schedule, budget_units(manifest.model_dump()), data.epoch_units, nodes)
+    return manifest if megabytes == MIX_MB else manifest.replace(data={"mix_mb": megabytes})
 
 
 def source_uses(tokens: float, epoch: Epoch | None) -> list[dict[str, Any]]:

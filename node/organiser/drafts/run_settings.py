@@ -13,7 +13,7 @@ from typing import Any
 
 from atoll.node.data.pinning import absolute, as_list, data_table
 from atoll.node.data.sources import split_weights
-from atoll.node.models.data_config import MIX_MB, NEWEST_READER
+from atoll.node.models.data_config import NEWEST_READER
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.toml_writer import toml_value
 from atoll.protocol.codecs.sparse import NEW_DENSITY
@@ -22,6 +22,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.versions import FEATURES, NEWEST_PROTOCOL, lowest_version
 from atoll.protocol.sync.file_list import split_paths
 
+from .data_checks import with_affordable_mixing
 from .flags import DATA_FLAGS, EXAMPLE_FLAGS, FLAG_OF, FLAGS, MODEL_FLAGS
 from .manifest_draft import build_manifest, rate_key, reads_bytes, verify
 from .model_choice import ModelChoice
@@ -187,6 +188,7 @@ class RunSettings:
         if (options.get("tokens") or options.get("epochs")) and "round.by" not in self.values:
             raw.get("budget", {}).pop("by", None)  # It needs rounds by tokens. `counting_tokens` sets both.
         manifest = self.counting_tokens(build_manifest(raw, **options))
+        manifest = with_affordable_mixing(manifest, options.get("peers"))
         if merge:
             manifest = manifest.replace(round=merge)
         if manifest.protocol > limit:
@@ -274,6 +276,4 @@ class RunSettings:
             del fields["sampling"]
         elif "sampling" not in fields and is_whole and limit >= SAMPLING_PROTOCOL:
             fields["sampling"] = 2
-            if "weights" in fields:  # The sources share a node's cache.
-                fields.setdefault("mix_mb", max(MIX_MB // len(fields["weights"].split(",")), 1))
         return fields | ({"examples": True} if is_whole else {}) | ({"reader": reader} if reader else {})

@@ -131,6 +131,7 @@ class DataFeed:
         """The parts whose shards are to be fetched."""
         self._open: set[int] = set()
         """The shards that take turns at the trainer's place in the data."""
+        self._validation_tokens: set[Path] = set()
         self._busy: set[Part] = set()
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._changed = asyncio.Event()
@@ -237,8 +238,10 @@ class DataFeed:
 
     async def prepare_validation(self) -> None:
         """Prepare the parts that hold the validation set."""
-        self._wanted = dict.fromkeys(self._schedule.validation, True)
-        await self._prepare_wanted()
+        self._validation_tokens = set(map(self._cache.tokens, self._schedule.validation))
+        for part in self._schedule.validation:  # One at a time, so that the cache need not hold all of their shards.
+            self._wanted = {part: True}
+            await self._prepare_wanted()
         await self._worker.close()
 
     async def _tokenise(self) -> None:
@@ -358,7 +361,7 @@ class DataFeed:
             try:
                 needed = {*self._wanted, *self._ahead, *self._busy}
                 keep = {cache.tokens(one) for one in needed} | {cache.unpacked(one.shard) for one in needed}
-                keep |= set(map(cache.unpacked, self._open))
+                keep |= set(map(cache.unpacked, self._open)) | self._validation_tokens
                 keep |= {path for one in {one.shard: one for one in needed}.values() for path in self._downloads(one)}
                 size = 4 * shard.tokens // shard.parts if is_fetched else self._space_for(part.shard)
                 await aside(partial(cache.make_room, size, keep))

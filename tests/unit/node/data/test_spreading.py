@@ -8,20 +8,24 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
+from atoll.__main__ import run
 from atoll.node.data import load
 from atoll.node.data.cache import ShardCache
 from atoll.node.data.index import Index, IndexedFile, Shard
 from atoll.node.data.pinning import open_index, recipe_of, sharded_table
 from atoll.node.data.samples import ArraySamples
+from atoll.node.data.selection import Candidate, Selection
 from atoll.node.data.shards import ShardSamples, ShardTokenizer, schedule_for
-from atoll.node.data.spreading.advice import mixing_warnings, validation_lines
+from atoll.node.data.spreading.advice import mixing_warnings, validation_lines, validation_warnings
 from atoll.node.data.spreading.validation import Split
+from atoll.node.data.survey import Survey
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.models.data_config import DataConfig
 from atoll.node.organiser.drafts.manifest_draft import build_manifest
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.steering.changes import revise
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import Piece
 
 from .inputs import jsonl, put
@@ -159,15 +163,41 @@ def test_the_validation_set_spans_the_corpus_within_its_download():
     assert max(after - before for before, after in pairwise([0, *shards, 800])) < 160
     assert len({shard % 8 for shard in shards}) >= 5  # Each folder may have the same eight languages.
     assert "from 10 of the files" in validation_lines(index, schedule)[0]
+    assert not validation_warnings(index, schedule)
+    assert "only 2 of 800" in validation_warnings(*listed(800, 400)[1:])[0]
+
+
+@pytest.mark.parametrize(
+    ("options", "mix_mb"),
+    [
+        ("--data hf://a/b --epochs 0.1", None),
+        ("--data hf://a/b --epochs 4", 240),
+        ("--data hf://a/b --epochs 4 --set data.mix_mb=900", 900),
+        ("--data hf://a/b:1 --data hf://a/c:1 --epochs 0.1", 500),
+    ],
+)
+def test_a_new_run_mixes_as_much_as_its_nodes_can_afford(monkeypatch, capsys, options, mix_mb):
+    def survey_hub(config, *_):
+        _, index, _ = listed(100, 100)
+        files = [Candidate(file.name, file.size, digest=config.path + file.name, split="train") for file in index.files]
+        return Survey(Selection(files), index, revision="0" * 40)
+
+    for module in ("data.hub", "data.sources", "organiser.drafts.manifest_defaults"):
+        monkeypatch.setattr(f"atoll.node.{module}.survey_hub", survey_hub)
+    assert run(["manifest", "new", "--nodes", "12", *options.split()]) == 0
+    capsys.readouterr()
+    assert run(["manifest", "sign", "run.toml", "--key", "key"]) == 0
+    assert Manifest.load("run.toml").data.get("mix_mb") == mix_mb
+    assert ("too large to mix" in capsys.readouterr().err) == (mix_mb == 240)
 
 
 def test_files_that_are_too_large_to_mix_are_warned_of():
     (warning,) = mixing_warnings(*listed(800, 400), tokens=3e9, nodes=4)
-    assert "about 2 of 800 at a time, the whole run about 33, the validation set comes from 2" in warning
+    assert "about 2 of 800 at a time, and the whole run about 33" in warning
     assert "125 MB" in warning
     assert "data.mix_mb=3200" in warning
-    for run in (listed(800, 400, mix_mb=3200), listed(800, 125), listed(1, 9000), listed(2, 400)):
-        assert not mixing_warnings(*run, tokens=3e9, nodes=4)
+    for corpus in (listed(800, 400, mix_mb=3200), listed(800, 125), listed(1, 9000), listed(2, 400)):
+        assert not mixing_warnings(*corpus, tokens=3e9, nodes=4)
 
 
 @pytest.mark.parametrize("has_examples", [False, True])
@@ -199,6 +229,5 @@ def test_a_run_keeps_the_sampling_with_which_it_began(tmp_path, given, sampling)
     mixture = {"data.path": ["a.jsonl", "b.jsonl"], "data.weights": "1,1"}
     mixed = revise(manifest, mixture).data
     assert (mixed.get("sampling"), mixed.get("mix_mb")) == (sampling, None)
-    assert RunSettings(mixture).data_fields()["mix_mb"] == 500
     with pytest.raises(UsageError, match="would repeat samples"):
         revise(manifest, {"data.sampling": 1 if sampling else 2})

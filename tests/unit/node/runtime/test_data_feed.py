@@ -1,7 +1,9 @@
 """A node fetches data before it is needed, and serves only what the organiser shares."""
 
 import asyncio
+import gzip
 import hashlib
+import random
 import time
 from types import SimpleNamespace
 
@@ -89,6 +91,33 @@ def test_nodes_prepare_their_own_shards_beyond_their_leases(tmp_path):
     slots = manifest.data["epoch_units"] // 30
     assert all(len(parts(node)) > 8 and node.drawn + node.leased < 4 * slots for node in nodes)
     assert len(parts(nodes[0]) & parts(nodes[1])) <= 4
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("small_shards")
+def test_a_full_cache_keeps_the_files_that_take_turns(tmp_path, monkeypatch):
+    rng = random.Random(0)
+    rows = [b'{"text": "%x"}\n' % rng.getrandbits(2000) for _ in range(2000)]
+    corpus = put(tmp_path / "large", {f"{n}.jsonl.gz": gzip.compress(b"".join(rows[n::24])) for n in range(24)})
+    node = FedNode("a", tmp_path / "a", signed(tmp_path, "--data", str(corpus)), speed=1)
+    monkeypatch.setattr(data_feed, "PLAN_EVERY", 0.01)
+    monkeypatch.setattr(data_feed.DataFeed, "_plan", lambda *_: [])
+
+    async def main():
+        async with asyncio.timeout(120), open_feed(node.session, [], 1) as feed:
+            task = asyncio.create_task(feed.run())
+            for unit in range(0, feed._schedule.units, feed._schedule.units // 20):
+                while not feed.ready([(unit, 1)], 1):  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+            task.cancel()
+            await asyncio.wait([task])
+            assert len(list(feed._cache.shards.glob("*.jsonl"))) == 24
+            assert len(list(feed._cache.shards.glob("*.tokens"))) <= 8
+            await feed.prepare_validation()
+            assert all(feed._cache.tokens(part).exists() for part in feed._schedule.validation)
+
+    asyncio.run(main())
+    assert any("exceeds --data-cache" in event.get("message", "") for event in node.events)
 
 
 @pytest.mark.usefixtures("small_shards")
