@@ -91,8 +91,25 @@ test-long: $(STAMP) ## run the long variants, which CI runs only at night
 	$(call EACH_PART,'long and not quick')
 
 .PHONY: test-gpu
-test-gpu: $(STAMP) ## check this machine's GPU within ten minutes, and print a table for a bug report
+test-gpu: $(STAMP) ## check this machine's GPU within 25 minutes, and print a table for a bug report
 	$(BIN)/python -m tests.gpu $(ARGS)
+
+# This environment has only torch's CUDA build, and finds all other packages in the usual one, inside which it lies.
+NULL_GPU := $(VENV)/null-gpu
+SITE_PACKAGES := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
+
+.PHONY: test-null-gpu
+test-null-gpu: $(NULL_GPU)/.installed ## run torch's CUDA build (2.7 GB) on a driver that computes nothing
+	$(NULL_GPU)/bin/python -m tests.null_gpu $(ARGS)
+
+# Three equals signs exclude a build with a suffix, such as +cpu.
+$(NULL_GPU)/.installed: $(STAMP)
+	$(BIN)/python -m venv --without-pip $(NULL_GPU)
+	$(BIN)/python -m pip --python $(NULL_GPU)/bin/python install --disable-pip-version-check --quiet --no-compile \
+	    -c constraints.txt "torch===$$(sed -n 's/^torch==//p' constraints.txt)"
+	echo "import site; site.addsitedir('$$($(BIN)/python $(SITE_PACKAGES))')" \
+	    >"$$($(NULL_GPU)/bin/python $(SITE_PACKAGES))/atoll.pth"
+	touch $@
 
 .PHONY: test-install
 test-install: wheel ## install from the wheel, a git URL and a zip archive, and check each installation

@@ -200,7 +200,9 @@ def _pass_temporaries(shape: ModelShape, settings: Settings) -> int:
     rounded = 2 * (element == 2)
     # A weight's gradient exists in the precision of the pass and in float32 before it is accumulated.
     head = 0 if shape.frozen else shape.vocab * shape.width * shape.has_head
-    logits, each = tokens * shape.vocab, 8 + rounded + element * shape.has_capped_logits
+    logits = tokens * shape.vocab
+    widened = 0 if settings.precision == "float16" else 4  # CUDA's softmax reads float16 without a copy in float32.
+    each = 4 + widened + rounded + element * shape.has_capped_logits
     loss = max(each * logits, element * logits + (4 + rounded) * head)
     if settings.chunked_loss and logits > LOGITS_AT_ONCE:
         loss = 4 * head + max(each * LOGITS_AT_ONCE, (4 + rounded) * head)

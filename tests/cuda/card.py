@@ -39,8 +39,6 @@ class Work:
     """The bytes that were read and written, by operation. Each one is assumed to pass over its tensors once."""
     waits: int = 0
     """How often the host has waited for the device."""
-    attention: Counter[str] = field(default_factory=Counter)
-    """The calls of each attention kernel: ``flash``, ``efficient``, or ``math``, which stores all scores."""
     peak: int = 0
     """The most bytes that tensors have taken."""
 

@@ -1,4 +1,4 @@
-"""The functions of ``torch.cuda`` for the simulated card, and CUDA's choice of an attention kernel."""
+"""The functions of ``torch.cuda`` for the simulated card."""
 
 from __future__ import annotations
 
@@ -53,16 +53,11 @@ def reset_peak(device=None):
 
 
 def attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False, *, scale=None, enable_gqa=False):
-    """Choose a kernel as torch does on CUDA. The CPU's flash kernel stands in for both fused ones, without dropout."""
+    """The CPU's flash kernel stands in for CUDA's, without dropout. The null GPU shows which one torch chooses."""
     if not query.is_cuda:
         return _plain_attention(query, key, value, attn_mask, dropout_p, is_causal, scale=scale, enable_gqa=enable_gqa)
     if torch.is_autocast_enabled("cuda"):
         query, key, value = (part.to(torch.get_autocast_dtype("cuda")) for part in (query, key, value))
-    has_flash = card.capability >= (8, 0) and query.dtype is not torch.float32 and attn_mask is None
-    kernel = "flash" if has_flash else "efficient" if query.shape[1] == key.shape[1] else "math"
-    card.work.attention[kernel] += 1
-    if kernel == "math":
-        return _plain_attention(query, key, value, attn_mask, dropout_p, is_causal, scale=scale, enable_gqa=enable_gqa)
     if attn_mask is not None and attn_mask.dtype is torch.bool:
         attn_mask = torch.zeros_like(attn_mask, dtype=query.dtype).masked_fill_(~attn_mask, -torch.inf)
     fused = aten._scaled_dot_product_flash_attention_for_cpu

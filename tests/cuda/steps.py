@@ -139,7 +139,7 @@ def _transformers_config(model):
     )
 
 
-def new_stage(model, index, in_flight, **changes):
+def new_stage(model, index, in_flight, options=None, **changes):
     """Return the learner of a stage that has ``in_flight`` micro-batches of one sequence in its lane."""
     spec, inner = spec_of(model).stage(index), InnerConfig(batch=in_flight + 1)
     shape = StepShape(inner.batch, 1, model.context, spec.width, spec.vocabulary, sums=spec.sums)
@@ -148,8 +148,9 @@ def new_stage(model, index, in_flight, **changes):
     wire = ActivationCodec("bfloat16")
     with _without_weights():
         return StageLearner(
-            spec, inner, shape, wire, _weights(spec), device=CUDA, progress=lambda *_: 0.5, samples=samples, fit=fit
-        )
+            spec, inner, shape, wire, _weights(spec), device=CUDA, progress=lambda *_: 0.5, samples=samples, fit=fit,
+            options=options,
+        )  # fmt: skip
 
 
 def stage_step(stage):

@@ -23,8 +23,8 @@ from atoll.node.runtime.checks.doctor import describe_system
 from atoll.protocol.base.errors import ResourceError
 from tests import cuda
 
-SECONDS = 570.0
-"""The time for all checks, which leaves room to end the last one within ten minutes."""
+SECONDS = 1470.0
+"""The time for all checks, which leaves room to end the last one within 25 minutes."""
 LONGEST = 240.0
 """The time for one check, so that a hang leaves some for the others."""
 
@@ -35,11 +35,13 @@ class Check(NamedTuple):
     cards: int = 1
     can_simulate: bool = True
     """Whether the simulated card can run it. Otherwise ``--simulated`` runs it on the CPU."""
+    seconds: float = LONGEST
 
 
 OWN = "tests/gpu/checks.py::test_"
 CHECKS = (
-    Check("Loss against the CPU", f"{OWN}loss {OWN}frugal_settings"),
+    Check("Loss against the CPU", f"{OWN}first_step {OWN}loss {OWN}frugal_settings"),
+    Check("Trimmed passes", f"{OWN}trimmed_passes"),
     Check("Fastest precision", f"{OWN}precision"),
     Check("Encoders", f"{OWN}encoders"),
     Check("Calculated memory", f"{OWN}memory"),
@@ -48,6 +50,8 @@ CHECKS = (
     Check("Two nodes", "tests/real/trainers/test_simulated_cuda.py::test_a_float16_card_and_a_cpu_train_adapters"),
     Check("Pause", "tests/real/test_pause.py::test_a_paused_node_hands_in_its_work_and_comes_back[card]"),
     Check("Two ranks", f"{OWN}two_ranks", cards=2, can_simulate=False),
+    Check("Compiled preset", f"{OWN}compiled[preset]", can_simulate=False, seconds=450.0),
+    Check("Compiled LoRA", f"{OWN}compiled[lora]", can_simulate=False, seconds=450.0),
 )
 
 
@@ -110,7 +114,7 @@ def _environment(check: Check, simulated: str | None, indices: list[int]) -> dic
         return os.environ | (cuda.environment(simulated) if check.can_simulate else {})
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     names = [visible.split(",")[index] if visible else str(index) for index in indices[: check.cards]]
-    return os.environ | {cuda.REAL: "1", "CUDA_VISIBLE_DEVICES": ",".join(names)}
+    return os.environ | {cuda.REAL: "1", "ATOLL_COMPILE": "0", "CUDA_VISIBLE_DEVICES": ",".join(names)}
 
 
 def _survey(simulated: str | None) -> Survey:
@@ -143,7 +147,7 @@ def main(arguments: list[str] | None = None) -> int:
         if check.cards > len(cards) and not simulated:
             rows.append(Row(check.name, "skipped", "this machine has one GPU"))
         else:
-            seconds = min(LONGEST, deadline - time.monotonic())
+            seconds = min(check.seconds, deadline - time.monotonic())
             rows.append(run(check, _environment(check, simulated, indices), seconds))
     names = ", ".join(f"{card.name} ({card.free / 1e9:.1f} of {card.total / 1e9:.1f} GB free)" for card in cards)
     print(f"\n{describe_system()}\n{names}, {survey.build}, driver {survey.driver or 'unknown'}\n")

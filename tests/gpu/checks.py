@@ -13,21 +13,24 @@ import torch
 
 from atoll.node.islands.encoding import codecs_torch, selftest
 from atoll.node.islands.ranks.link import measure_link
+from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig
 from atoll.node.runtime.checks import benchmark
 from atoll.node.runtime.checks.arrangement import link_finding
-from atoll.node.training import device, speed
-from atoll.node.training.fitting import has_8bit_state
+from atoll.node.training import agreement, device, device_model, speed
+from atoll.node.training.fitting import fit_device, has_8bit_state
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
 from atoll.protocol.codecs import DENSER
 from tests import cuda
 from tests.support import tiny_models
+from tests.support.chats import ChatSamples
 
 from ..real.harness import START, Swarm, disagreements, place, small_manifest, text_folder
-from ..unit.node.training.learners import make, pinned, train
+from ..unit.node.training.learners import CPU, TEXT, compile_with, make, pinned, train
 
 CUDA = torch.device("cuda:0")
+CHATS = [[20], [9], [30], [12], [25, 15], [40], [8, 8], [33], [65], [30, 30], [50], [5]]
 
 
 @pytest.fixture
@@ -37,6 +40,15 @@ def note(record_property):
 
 def against_the_cpu(optimizer, **changes):
     return selftest._like_the_cpu(CUDA, optimizer, **changes).partition("CPU, ")[2]
+
+
+def test_first_step(note):
+    """Every trainer makes this comparison, whose limits a sound card must stay far below."""
+    found, expected = agreement._tiny_step(CUDA), agreement._tiny_step(CPU)
+    error = float((found.gradient - expected.gradient).norm() / expected.gradient.norm())
+    note(f"test step: gradient off by {error:.1e}")
+    assert not found.difference_from(expected)
+    assert error < agreement.MAX_GRADIENT_ERROR / 10
 
 
 @pytest.mark.parametrize("precision", ["float32", "float16", "bfloat16"])
@@ -50,6 +62,51 @@ def test_frugal_settings(note):
     note(f"checkpointing and 8-bit Muon: {against_the_cpu('muon', checkpointing=True, optimizer_bits=8)}")
     if has_8bit_state(InnerConfig(optimizer="adamw"), CUDA):
         note(f"8-bit AdamW: {against_the_cpu('adamw', optimizer_bits=8)}")
+
+
+def test_trimmed_passes(note):
+    here, there = make(selftest.SMALL), make(selftest.SMALL, device=CUDA)
+    here.samples = there.samples = ChatSamples(CHATS, 64)
+    here.lengths = (64,)
+    there.load()
+    error = np.abs(np.divide(train(there), train(here)) - 1).max()
+    note(f"loss off by {error:.1e} from whole sequences on the CPU")
+    assert error < 0.03
+
+
+@pytest.mark.parametrize("kind", ["preset", "lora"])
+def test_compiled(kind, tmp_path, monkeypatch, note):
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr("atoll.node.training.compiling.LEAST_SPEEDUP", 0.0)  # A slow result is reported too.
+    place, model, samples = CUDA, ModelConfig.from_table({"preset": "150m"}), np.tile(TEXT, 30)
+    if not cuda.is_real():
+        place, model = CPU, selftest.SMALL
+        monkeypatch.setattr(device_model, "SELF_COMPILING", ("cpu",))
+        compile_with(monkeypatch, "eager")
+    if kind == "lora":
+        model = pinned(tiny_models.write_model(tmp_path / "model"), lora_rank=8, context=64)
+        samples = ChatSamples(CHATS, 64)
+    spec, inner, said = spec_of(model), InnerConfig(batch=16), []
+    fit = fit_device(spec, inner, place, is_packed=kind == "lora")
+    learner = Learner(
+        model, inner, 100, 1, samples, spec.initial(), device=place, apart=True, fit=fit,
+        options=DeviceOptions(compile=None), on_notice=said.append,
+    )  # fmt: skip
+    assert learner.blocks.is_compiled, said
+
+    def losses():
+        learner.load()
+        learner.optimizer.reset()
+        return [learner.step(np.arange(size), 0, step) for step, size in enumerate((16, 7, 4, 2, 1))]
+
+    compiled = losses()
+    misses = learner.blocks.misses
+    learner.blocks.discard_compiled()
+    error = np.abs(np.divide(compiled, losses()) - 1).max()
+    note(f"{learner.settings}: {learner.speedup} times as fast, loss off by {error:.1e}, {misses} uncompiled calls")
+    assert misses == 0
+    assert error < 0.03
 
 
 def test_precision(note):

@@ -19,7 +19,7 @@ from atoll.node.islands.device_survey import Survey
 from atoll.node.models.presets import PRESETS
 from atoll.node.sizing.host import CPU_TRAINER
 from atoll.node.training.microbatch import out_of_memory
-from atoll.node.training.options import COMPILE_TIMEOUT, DeviceOptions
+from atoll.node.training.options import COMPILE_TIMEOUT, NOT_COMPILED, DeviceOptions
 from atoll.protocol.base.child_process import ChildFailed, answer, call
 from atoll.protocol.base.errors import AtollError, ResourceError, UsageError
 from atoll.protocol.base.host_limits import available_memory
@@ -70,6 +70,10 @@ class Measurement:
     notices: tuple[str, ...] = ()
     error: str = ""
     """Why the variant has no figures."""
+    compile_speedup: float | None = None
+    """The speed of a compiled pass relative to an eager one, if the trainer has timed them."""
+    uncompiled_calls: int = 0
+    """How often a block or the loss of a compiled model has run eagerly."""
 
     def cells(self) -> list[str]:
         """Return a row of :meth:`Benchmark.table`."""
@@ -129,7 +133,7 @@ def benchmark(
     threads: int | None = None,
     on_wait: Callable[[str], None] = lambda what: None,
 ) -> Benchmark:
-    """Train a preset with each of the :data:`VARIANTS`. This blocks for about a minute. A failing one does not raise.
+    """Train a preset with each of the :data:`VARIANTS`. This blocks for minutes. A failing one does not raise.
 
     Args:
         survey: The machine's GPUs.
@@ -157,10 +161,13 @@ def benchmark(
 
 
 def _in_child(order: _Order) -> Measurement:
-    timeout = TIMEOUT + COMPILE_TIMEOUT * order.options.compile
+    timeout = TIMEOUT if order.options.compile is False else TIMEOUT + COMPILE_TIMEOUT
     try:
         return call(__name__, msgspec.json.encode(order).decode(), kind=Measurement, timeout=timeout)
     except ChildFailed as error:
+        if order.options.compile is None and order.device.startswith("cuda"):  # A node would continue eagerly too.
+            eager = _in_child(replace(order, options=msgspec.structs.replace(order.options, compile=False)))
+            return replace(eager, notices=(NOT_COMPILED.format(f"the first attempt {error}"), *eager.notices))
         return Measurement(order.optimizer, error=f"the benchmark's process {error}; try a smaller --preset")
     except AtollError as error:
         return Measurement(order.optimizer, error=str(error))
@@ -214,6 +221,8 @@ def _measure(order: _Order) -> Measurement:
         on_notice=notices.append,
     )
     learner.load()
+    if device.type == "cuda":  # The eager passes of the trial for compiling must not count.
+        torch.cuda.reset_peak_memory_stats(device)
 
     def seconds_for(step: int) -> float:
         began = time.perf_counter()
@@ -236,9 +245,12 @@ def _measure(order: _Order) -> Measurement:
     release_cache(device)
     # A token takes 6 operations for each parameter, and causal attention 6 for each layer, dimension and position.
     operations = 6 * (shape.total + shape.layers * shape.width * shape.context)
+    description = str(settings)
+    if learner.blocks.is_compiled:
+        description += f", compiled ({learner.speedup} times as fast)" if learner.speedup else ", compiled"
     return Measurement(
         optimizer=order.optimizer,
-        settings=f"{settings}{', compiled' * learner.blocks.is_compiled}",
+        settings=description,
         tokens_per_s=speed,
         tflops=speed * operations / 1e12,
         peak_tflops=_peak_tflops(device, dtype),
@@ -247,6 +259,8 @@ def _measure(order: _Order) -> Measurement:
         predicted_memory=predicted.total + CPU_TRAINER * (device.type == "cpu"),
         memory=memory,
         notices=tuple(notices),
+        compile_speedup=learner.speedup,
+        uncompiled_calls=learner.blocks.misses,
     )
 
 

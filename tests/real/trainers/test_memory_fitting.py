@@ -8,12 +8,13 @@ import signal
 
 import pytest
 
-from atoll.node.islands.trainer import restarts
+from atoll.node.islands.trainer import base_supervisor, restarts
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import ModelConfig
 from atoll.node.monitor.console import describe
 from atoll.node.sizing.device import Settings, device_memory
 from atoll.node.sizing.shape import ModelShape
+from atoll.node.training import verdicts
 from atoll.node.training.options import DeviceOptions
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.wire.messages import Span
@@ -39,6 +40,25 @@ def test_a_trainer_says_what_it_chose_and_why_it_did_not_compile(tmp_path, monke
         await until(lambda: island.progress().steps >= 2)
 
     run(body, model=model, device="cpu", options=DeviceOptions(compile=True, memory=limit))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("fault", "words"), [("os.kill(os.getpid(), 9)", "SIGKILL"), ("time.sleep(999)", "not ready")])
+def test_a_compiler_that_crashes_or_hangs_costs_one_line(fault, words, tmp_path, monkeypatch):
+    code = f"import time\nfrom atoll.node.training import compiling\ncompiling._keep_compiled_code = lambda: {fault}"
+    child_with(code, tmp_path, monkeypatch)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(base_supervisor, "COMPILE_TIMEOUT", 3.0)
+
+    async def body(island, events):
+        assert [name for name, _ in events] == ["compiling", "warning", "trainer"]
+        assert words in events.named("warning")[0]["message"]
+        assert [words in verdicts.recall(path.name).objection for path in verdicts.folder().iterdir()] == [True]
+        island.lease([Span(0, 100)])
+        await island.resume(reload=True, spent=1, outer_step=0)
+        await until(lambda: island.progress().steps >= 2)
+
+    run(body, device="cpu", options=DeviceOptions(compile=True))
 
 
 def test_a_model_that_cannot_fit_is_refused_at_once():

@@ -1,0 +1,146 @@
+"""Builds learners of real sizes on the null GPU and counts their steps, for its checks and for ``bench.null_gpu``."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import time
+from collections import Counter
+from typing import NamedTuple
+from unittest import mock
+
+import numpy as np
+import torch
+
+from atoll.node.models import stage_network
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.huggingface import hf_loading, hf_network
+from atoll.node.training.fitting import fit_device
+from atoll.node.training.learner import Learner
+from atoll.node.training.options import DeviceOptions
+from atoll.node.training.trial_passes import TrialPass
+from tests.cuda.steps import CUDA, on_card, sized_model
+
+from . import answer_with, launches
+
+SIZES = "hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads", "num_key_value_heads"
+LLAMAS = {
+    "smollm2-135m": dict(zip(SIZES, (576, 1536, 30, 9, 3), strict=True), vocab_size=49_152),
+    "llama-1b": dict(zip(SIZES, (2048, 8192, 16, 32, 8), strict=True), vocab_size=128_256),
+}
+
+
+class Work(NamedTuple):
+    """What one step takes."""
+
+    kernels: Counter[str]
+    tensors: int
+    """The peak of all tensors in bytes."""
+    reserved: int
+    """The allocator's peak in bytes."""
+    cpu_seconds: float
+
+    def launches(self, word=""):
+        return sum(count for name, count in self.kernels.items() if word in name)
+
+
+class Examples(NamedTuple):
+    """Sequences with ``count`` examples in their first ``length`` tokens, or plain text if ``count`` is 0."""
+
+    context: int
+    count: int = 0
+    length: int | None = None
+
+    def batch(self, units):
+        batch = TrialPass(len(units), self.context, self.count).batch(256)
+        if self.length:
+            batch.positions[:] = np.arange(self.context + 1) % -(-self.length // self.count)
+            batch.positions[:, self.length :] = -1
+            batch.mask[:, self.length - 1 :] = False
+            batch.mask[:, : self.length // 3] = False
+        return batch
+
+
+def model_named(name, folder, layers=None, **table):
+    """Return the ``[model]`` table of a preset with a tokenizer's vocabulary, or of one of ``LLAMAS``."""
+    if name not in LLAMAS:
+        preset = ModelConfig.from_table({"preset": name})
+        return preset.model_copy(update={"vocab": 49_152, "layers": layers or preset.layers} | table)
+    settings = LLAMAS[name] | {"model_type": "llama", "tie_word_embeddings": "cuts" not in table}
+    if layers:
+        settings["num_hidden_layers"] = layers
+    return sized_model(folder / f"{name}-{layers}", settings, 1024, **table)
+
+
+@contextlib.contextmanager
+def without_values():
+    """Load no weights, except to quantize them, and answer what Hugging Face models ask the card about values."""
+    load_pretrained = hf_loading.load_pretrained
+    position_inputs = hf_network.position_inputs
+    hidden = hf_network.HFNetwork._hidden
+
+    def load(folder, dtype=torch.float32, four_bit_on=None, **options):
+        if four_bit_on is not None:
+            return load_pretrained(folder, dtype, four_bit_on, **options)
+        return on_card(hf_loading.read_configuration(folder), dtype)
+
+    def answering(settings, positions):
+        answer_with(positions is None)  # transformers asks whether every sequence is one example.
+        return position_inputs(settings, positions)
+
+    def separable(network, *arguments):
+        network._is_head_separable = True
+        return hidden(network, *arguments)
+
+    with (
+        mock.patch.object(hf_loading, "load_pretrained", load),
+        mock.patch.object(hf_network, "position_inputs", answering),
+        mock.patch.object(stage_network, "position_inputs", answering),
+        mock.patch.object(hf_network.HFNetwork, "_hidden", separable),
+    ):
+        yield
+    answer_with(True)
+
+
+def new_learner(model, batch, *, compile=False, is_packed=False, optimizer="adamw", on_notice=print):
+    gc.collect()
+    spec = spec_of(model)
+    inner = InnerConfig(optimizer=optimizer, batch=batch)
+    fit = fit_device(spec, inner, CUDA, is_packed=is_packed)
+    samples = Examples(model.context, 4 if is_packed else 0)
+    weights = np.zeros(spec.parameters, np.float32)
+    options = DeviceOptions(compile=compile)
+    return Learner(model, inner, 100, 1, samples, weights, device=CUDA, fit=fit, options=options, on_notice=on_notice)
+
+
+def step_of(learner):
+    return lambda: learner.step(np.arange(learner.inner.batch), 0, 50)
+
+
+def step_through_shapes(learner):
+    """Take steps with every number of sequences, and in a packed run with examples of many lengths."""
+    usual = learner.samples
+    kinds = [Examples(usual.context)]
+    if usual.count:
+        kinds += [Examples(usual.context, count, length - 3) for count in (1, 3) for length in learner.lengths]
+    for samples in kinds:
+        learner.samples = samples
+        for sequences in range(1, learner.inner.batch + 3):
+            learner.step(np.arange(sequences), 0, 50)
+    learner.samples = usual
+
+
+def counted(step):
+    """Return the work of a step after the first, which allocates state."""
+    step()
+    gc.collect()
+    torch.cuda.empty_cache()
+    torch.cuda.reset_peak_memory_stats()
+    seconds = []
+    for _ in range(3):
+        launches()
+        began = time.process_time()
+        step()
+        seconds.append(time.process_time() - began)
+    return Work(launches(), torch.cuda.max_memory_allocated(), torch.cuda.max_memory_reserved(), min(seconds))
