@@ -19,6 +19,8 @@ from typing import Any, NamedTuple
 
 MAX_OVER_PLAIN = 1.1
 MAX_LORA_CPU_SHARE = 1 / 3
+UNTUNED = {"triton.autotune_pointwise": False, "compile_threads": 1}
+"""Tuning compiles each kernel several times, and changes no count."""
 
 
 class Case(NamedTuple):
@@ -48,7 +50,7 @@ def plain_step(learner: Any) -> Callable[[], float]:
     batch = learner.samples.batch(range(learner.inner.batch))
     optimizer = torch.optim.AdamW(model.named.values(), fused=True)
 
-    @torch.compile(dynamic=False, options={"compile_threads": 1})
+    @torch.compile(dynamic=False, options=UNTUNED)
     def loss_of(tokens: torch.Tensor, positions: torch.Tensor | None) -> torch.Tensor:
         if hasattr(model, "model"):
             logits = model.model(input_ids=tokens[:, :-1], position_ids=positions, use_cache=False).logits
@@ -123,8 +125,10 @@ def main() -> int:
     names = parser.parse_args().case or CASES
     if "NULL_GPU_SM" not in os.environ:
         parser.error("this needs the null GPU; run make test-null-gpu ARGS='-- -m bench.null_gpu'")
+    from atoll.node.training.compiled_code import INDUCTOR_OPTIONS
     from tests.null_gpu import steps
 
+    INDUCTOR_OPTIONS.update(UNTUNED)
     with tempfile.TemporaryDirectory() as folder, steps.without_values():
         results = [measure(name, Path(folder)) for name in names]
     return 0 if all(results) else 1

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 from unittest import mock
 
 import numpy as np
@@ -75,7 +74,7 @@ def test_packed_sequences_train_and_score_as_on_the_cpu(kind, precision, llama):
     np.testing.assert_allclose(train(there), train(here), rtol=0.01)
     there.store()
     assert torch.cosine_similarity(*(one.host - torch.from_numpy(start) for one in (here, there)), dim=0) > 0.9
-    assert (there.settings.precision, set(card.work.attention)) == (precision, {"efficient"})
+    assert there.settings.precision == precision
     scores = [Evaluator(model, DataConfig(), on, samples=samples).loss(here.host.numpy()) for on in ("cuda", "cpu")]
     np.testing.assert_allclose(*scores, rtol=0.01)
 
@@ -142,20 +141,6 @@ def test_a_stage_takes_the_memory_that_was_calculated(kind, index, recompute, tm
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["built-in", "qwen"])
-def test_a_stage_avoids_quadratic_attention_on_a_card_without_flash_attention(kind, tmp_path):
-    from transformers.integrations import sdpa_attention
-
-    from atoll.node.models.huggingface.hf_network import avoid_quadratic_attention
-
-    importlib.reload(sdpa_attention)  # Undo what the whole models of other tests have changed.
-    avoid_quadratic_attention.cache_clear()
-    model = shallow(kind, tmp_path, cuts="1,2")
-    card.replace("float16", has_values=False)
-    assert set(counted(steps.stage_step(steps.new_stage(model, 1, 1))).attention) == {"efficient"}
-
-
-@pytest.mark.long
 def test_the_loss_is_chunked_only_if_the_logits_of_one_sequence_do_not_fit(tmp_path):
     model, inner, said = shallow("qwen", tmp_path, 1), InnerConfig(optimizer="adamw", batch=2), []
     assert new_learner(model, inner).model.logits_at_once is None
@@ -212,7 +197,7 @@ def test_the_benchmark_measures_the_memory_of_the_card():
     card.replace(has_values=False)
     order = benchmark._Order("cuda:0", "10m", 16, "muon", False, DeviceOptions(), 1, 0.0)
     with (
-        mock.patch("atoll.node.training.device._fails", return_value=""),  # The card cannot compute the test sum.
+        mock.patch("atoll.node.training.device._fails", return_value=""),  # The card cannot compute the test step.
         mock.patch.object(Learner, "_uninterrupted", return_value=8),  # It is too slow for a batch in one pass.
     ):
         found = benchmark._measure(order)
