@@ -178,7 +178,8 @@ def describe_epochs(tokens: float, epoch: Epoch, condition: str = "") -> tuple[l
 def broken_rows(survey: Survey) -> list[str]:
     """Return a warning if rows of a data set could not be read."""
     count, where = sum(survey.broken.values()), printable(", ".join(list(survey.broken)[:3]))
-    return [f"skipped {count} broken row{'s' * (count > 1)}, in {where}"] if count else []
+    noun = "rows" if count > 1 else "row"
+    return [f"skipped {count} broken {noun}, in {where}"] if count else []
 
 
 def survey_warnings(survey: Survey) -> list[str]:
