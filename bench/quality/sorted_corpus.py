@@ -1,6 +1,6 @@
 """Measures what a sorted corpus costs in loss, and what mixing it costs in downloads.
 
-    python -m bench.quality.sorted_corpus loss [--seeds 3]
+    python -m bench.quality.sorted_corpus loss [--seeds 3] [--orders shuffled sorted narrow unmixed]
     python -m bench.quality.sorted_corpus download
 
 ``loss`` trains a byte-level toy for one epoch on four replicas, with the defaults of a new run, the real schedule and
@@ -51,12 +51,12 @@ LANGUAGE_BYTES, TEST_BYTES, FILES = 131_072, 8192, 16
 NODES, BATCH, INNER_STEPS = 4, 8, 10
 SIZES = {"width": 32, "layers": 2, "heads": 2, "kv_heads": 2, "ffn": 96, "context": 32}
 ORDERS = {
-    "shuffled rows": ("shuffled", 1_000_000),
+    "shuffled": ("shuffled", 1_000_000),
     "sorted": ("sorted", 1_000_000),
-    "sorted, four files at a time": ("sorted", 150_000),
-    "sorted, data.sampling = 1": ("sorted", None),
+    "narrow": ("sorted", 150_000),
+    "unmixed": ("sorted", None),
 }
-"""The folder and the window in bytes of each trial."""
+"""Each trial's folder and window in bytes. "narrow" mixes about four files, and "unmixed" is ``sampling = 1``."""
 CORPORA = [
     (800, 400, 12, 0.03), (800, 100, 12, 0.25), (800, 100, 12, 1), (100, 100, 12, 1), (100, 100, 12, 4),
     (100, 100, 4, 4), (30, 100, 12, 4), (16, 60, 4, 4), (5000, 2, 12, 4), (400, 50, 32, 2),
@@ -155,20 +155,24 @@ def train(folder: Path, sampling: int, seed: int, test: np.ndarray) -> tuple[flo
     return tested.loss(weights), Evaluator(model, data, samples=samples).loss(weights)
 
 
-def compare_losses(seeds: int) -> int:
+def compare_losses(names: Sequence[str], seeds: int) -> int:
     means = {}
     with tempfile.TemporaryDirectory() as scratch, mock.patch("atoll.node.data.index.SHARD_BYTES", 2048):
         os.environ["ATOLL_CACHE"] = str(Path(scratch, "cache"))
         test = write_corpus(Path(scratch))
-        for name, (folder, window) in ORDERS.items():
+        for name in names:
+            folder, window = ORDERS[name]
             with mock.patch.object(DataConfig, "mix_bytes", window):
                 results = [train(Path(scratch, folder), 2 if window else 1, seed, test) for seed in range(seeds)]
             losses, validations = zip(*results, strict=True)
             means[name] = fmean(losses)
             by_seed = ", ".join(f"{loss:.3f}" for loss in losses)
-            excess = means[name] / means["shuffled rows"] - 1
-            print(f"{name}: {by_seed} ({excess:+.1%}); its own validation loss: {fmean(validations):.3f}", flush=True)
-    return int(means["sorted"] > 1.02 * means["shuffled rows"])
+            print(f"{name}: {by_seed}; its own validation loss: {fmean(validations):.3f}", flush=True)
+    if not {"sorted", "shuffled"} <= means.keys():
+        return 0
+    excess = means["sorted"] / means["shuffled"] - 1
+    print(f"sorted against shuffled: {excess:+.1%}")
+    return int(excess > 0.02)
 
 
 def downloaded(schedule: Schedule, shard: Shard, size: int, spans: Spans) -> int:
@@ -229,8 +233,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("what", choices=["loss", "download"])
     parser.add_argument("--seeds", type=at_least(1), default=3)
+    parser.add_argument("--orders", nargs="+", choices=ORDERS, default=["shuffled", "sorted"])
     options = parser.parse_args()
-    return compare_losses(options.seeds) if options.what == "loss" else compare_downloads()
+    return compare_losses(options.orders, options.seeds) if options.what == "loss" else compare_downloads()
 
 
 if __name__ == "__main__":

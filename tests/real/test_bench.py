@@ -35,6 +35,11 @@ TINY = {
     "volunteers.guest ranks": ("", ""),
     "quality.api_styles": ("accelerate --codec default", 'bench.STYLES["accelerate"].options["rounds"] = 1'),
     "data.reading": ("--small 300 --large 3000 --hosted 300", "sys.argv += ['--model', MODEL]"),
+    "quality.sorted_corpus download": ("", "del bench.CORPORA[1:]"),
+    "quality.sorted_corpus loss": (
+        "--seeds 1",
+        "bench.LANGUAGE_BYTES = 4096; bench.messages = lambda name: (f'{name} says {n} ' * 5 for n in range(9999))",
+    ),
     "quality.weight_average": ("--seeds 1 --rounds 5", "bench.COUNTS = (2,)"),
     "learning_sweep": ("--cpu-seconds 0.2", "del bench.VARIANTS[1:]"),
     "learning_sweep --new-run": ("--seeds 1", "bench.rules_study.STEPS = 20"),

@@ -29,12 +29,12 @@ def new(text, options):
 @pytest.mark.parametrize(
     ("options", "wanted"),
     [
-        ("", (5, True, True)),
-        ("--no-robust", (5, False, True)),
+        ("", (8, True, True)),
+        ("--no-robust", (8, False, True)),
         ("--no-group-scaling --codec lowrank --protocol 3", (3, True, False)),
         (
             "--no-robust --no-group-scaling --set access.steerable=false --set round.pace=slowest "
-            "--set round.helpers=false --set round.nodes=0",
+            "--set round.helpers=false --set round.nodes=0 --set data.sampling=1",
             (1, False, False),
         ),
         ("--protocol 1", (1, False, False)),

@@ -231,3 +231,16 @@ def test_a_run_keeps_the_sampling_with_which_it_began(tmp_path, given, sampling)
     assert (mixed.get("sampling"), mixed.get("mix_mb")) == (sampling, None)
     with pytest.raises(UsageError, match="would repeat samples"):
         revise(manifest, {"data.sampling": 1 if sampling else 2})
+
+
+@pytest.mark.parametrize(
+    ("sampling", "slots", "validation"),
+    [
+        (None, [(139, 875), (132, 667), (119, 1149)], [(0, 0), (0, 3), (0, 6)]),
+        (2, [(195, 853), (328, 340), (268, 627)], [(1, 6), (4, 1), (7, 8)]),
+    ],
+)
+def test_the_samples_of_signed_runs_do_not_change(sampling, slots, validation):
+    *_, schedule = listed(30, 100, sampling=sampling)
+    assert [found[2:] for found in schedule.locate(np.array([0, 9999, 600_000]))] == slots
+    assert schedule.validation[:3] == validation
