@@ -229,6 +229,8 @@ def make_plan(options: PlanOptions) -> Plan:
     data = PlannedData(shape)
     if options.is_data_known:
         data = given_settings.with_data(given, shape, may_estimate=options.output is None)
+    if data.examples is not None:
+        given = fine_tuning.without_old_batch(given, options.given)
     budgets = budgets_for(options, given, data.shape, data.epoch_tokens)
     expected_nodes = budgets.job.nodes
     if options.is_tuned and data.examples is not None:

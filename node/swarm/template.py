@@ -71,9 +71,10 @@ def template(options: SwarmOptions) -> Manifest:
     table = given.model_table()
     if not table.keys() & {"preset", "source"} and stages > PRESETS[DEFAULT_PRESET]["layers"]:
         table.setdefault("layers", stages)  # The demo model has too few layers to cut.
-    examples = fine_tuning.count_examples(given, table)
+    unsized = fine_tuning.without_old_batch(given, options.run_settings())
+    examples = fine_tuning.count_examples(unsized, table)
     if examples is not None:
-        given = fine_tuning.with_small_steps(given, examples, lanes, tokens=options.tokens, epochs=options.epochs)
+        given = fine_tuning.with_small_steps(unsized, examples, lanes, tokens=options.tokens, epochs=options.epochs)
     given = _with_new_features(given, lanes)
     draft = given if options.tokens is None and options.epochs is None else _before_budget(given)
     with collecting() as surveys:

@@ -63,6 +63,13 @@ class Examples:
         return tokens * self.count / (self.sequences * self.context)
 
 
+def without_old_batch(continued: RunSettings, own: RunSettings) -> RunSettings:
+    """Return the settings without a batch that only ``--init-from`` has brought, which suited other sequences."""
+    if "inner.batch" in own.values:
+        return continued
+    return replace(continued, values={key: value for key, value in continued.values.items() if key != "inner.batch"})
+
+
 def count_examples(given: RunSettings, model: Mapping[str, Any]) -> Examples | None:
     """Read the data of a fine-tuning run whose step is yet to be sized. Any other run gets None."""
     if scaling.is_pretraining(model) or "data.path" not in given.values or given.values.keys() & _OWN_STEP:

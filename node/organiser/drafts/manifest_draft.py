@@ -134,7 +134,24 @@ def new_manifest(
         ManifestError: A field is invalid.
         DataError: There is no usable text.
     """
-    arguments = locals()
+    arguments = {
+        "name": name,
+        "optimizer": optimizer,
+        "batch": batch,
+        "seed": seed,
+        "inner_steps": inner_steps,
+        "overlap": overlap,
+        "fragments": fragments,
+        "by": by,
+        "every": every,
+        "quorum": quorum,
+        "max_group": max_group,
+        "average": average,
+        "weights": weights,
+        "codec": codec,
+        "rank": rank,
+        "rounds": rounds,
+    }
     raw = as_tables({key: arguments[flag] for flag, key in PLAIN_FLAGS.items() if arguments.get(flag) is not None})
     raw["model"] = raw.get("model", {}) | dict(model or {})
     if "source" not in raw["model"]:

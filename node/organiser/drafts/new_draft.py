@@ -89,12 +89,13 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
         expected = lanes or values.get("round.quorum", Manifest.SUGGESTED["round"]["quorum"])
         training = expected
         has_rounds = tokens is None and epochs is None and bool(values.keys() & {"budget.rounds", "round.by"})
-        examples = None if has_rounds else fine_tuning.count_examples(given, model)
+        unsized = fine_tuning.without_old_batch(given, options.given)
+        examples = None if has_rounds else fine_tuning.count_examples(unsized, model)
         if examples is not None:
             if tokens is None and epochs is None:
                 epochs = TUNING_EPOCHS
-            training = fine_tuning.trainers(given, examples.trained(tokens, epochs), expected)
-            given = fine_tuning.with_small_steps(given, examples, training, tokens=tokens, epochs=epochs)
+            training = fine_tuning.trainers(unsized, examples.trained(tokens, epochs), expected)
+            given = fine_tuning.with_small_steps(unsized, examples, training, tokens=tokens, epochs=epochs)
             lanes = lanes and training
         given = given.with_new_features(lanes)
         manifest = new_run(given, model, tokens=tokens, epochs=epochs, peers=lanes, scaled=True, digest=False)

@@ -17,7 +17,10 @@ from atoll.node.planning.planner import PlanOptions, plan_for_host
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.swarm.options import SwarmOptions
 from atoll.node.swarm.template import template
+from tests.unit.node.commands.signed_runs import finish, sign
 from tests.unit.node.data.inputs import jsonl, put
+
+__all__ = ["sign"]
 
 RATES = {135_000_000: (3e-4, 1e-3), 3_000_000_000: (2.4e-4, 6.1e-4), 8_000_000_000: (2e-4, 3e-4)}
 
@@ -128,3 +131,13 @@ def test_a_plan_a_draft_and_a_swarm_make_the_same_small_run(capsys, tmp_path, mo
         assert (rules["nodes"], rules["quorum"], rules["inner_steps"], rules.get("overlap", 0)) == (4, 2, 7, 0)
         assert (tables["outer"]["lr"], tables["outer"]["momentum"]) == (1, 0)
         assert tables["inner"]["adamw_lr"] == pytest.approx(1e-3, rel=0.1)
+
+
+@pytest.mark.slow
+def test_a_continued_run_sizes_its_step_by_the_new_examples(sign, tmp_path):
+    finish(sign("--batch", "32"), tmp_path / "old")
+    put(tmp_path, {"rows/a.jsonl": jsonl([{"prompt": f"Pier {n}?", "completion": " Open."} for n in range(200)])})
+    for command in (["plan"], ["manifest", "new"]):
+        assert run([*command, "--init-from", "old", "--data", "rows", "--nodes", "4", "-o", "new.toml", "--force"]) == 0
+        tables = tomllib.loads((tmp_path / "new.toml").read_text())
+        assert (tables["data"]["packing"], tables["inner"]["batch"]) == ("single", 2)
