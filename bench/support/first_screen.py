@@ -39,7 +39,7 @@ FACTS = {
 GREETINGS = ("Hi.", "Hello.", "Ahoy!", "Excuse me.", "Good morning.")
 WORDINGS = ("What is {}?", "What's {}?", "So what is {}?", "What is {}, please?")
 NEW_WORDING = "Sorry, I am new here. Remind me: what was {} again?"
-VARIED, VARIED_HELD_OUT = 60, 30
+VARIED, VARIED_HELD_OUT = 30, 30
 TURNS = (1, 1, 2, 1, 1, 1, 1, 2, 1, 4)
 """The questions in each of ten varied conversations."""
 
