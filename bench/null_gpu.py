@@ -125,8 +125,11 @@ def main() -> int:
     names = parser.parse_args().case or CASES
     if "NULL_GPU_SM" not in os.environ:
         parser.error("this needs the null GPU; run make test-null-gpu ARGS='-- -m bench.null_gpu'")
-    from atoll.node.training.compiled_code import INDUCTOR_OPTIONS
+    # With AdamW's state, 1b would checkpoint on 24 GB, and so do other work than the plain loop.
+    os.environ["NULL_GPU_MIB"] = str(48 * 1024)
     from tests.null_gpu import steps
+
+    from atoll.node.training.compiled_code import INDUCTOR_OPTIONS
 
     INDUCTOR_OPTIONS.update(UNTUNED)
     with tempfile.TemporaryDirectory() as folder, steps.without_values():
