@@ -290,7 +290,7 @@ def measure_turns(folder: Path, *more: str) -> Row:
 def measure_outer(folder: Path, seed: int) -> Row:
     row: Row = {}
     for rounds in OUTER_ROUNDS:
-        options = [*OUTER, "--seed", str(seed)]
+        options = [*OUTER, "--lr", "2e-4", "--seed", str(seed)]
         options += ["--peers", "2", "--batch", "1", "--inner-steps", "10", "--tokens", str(rounds * 2 * 10 * 32)]
         run = Run(folder / str(rounds), [*options, "--set", "data.val_tokens=4096"])
         evaluator = Evaluator(run.tables.model, run.tables.data, samples=run.samples)
