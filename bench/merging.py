@@ -190,7 +190,8 @@ def train(run: Run, seed: int) -> Outcome:
     options = {"quorum": default_quorum(run.peers, run.max_group)} | run.options
     manifest = new_manifest(
         model=MODEL, inner_steps=INNER_STEPS, batch=BATCH, max_group=run.max_group, state={"chunk": CHUNK},
-        round={"robust": run.robust, "allowance": run.allowance}, outer={"group_scaling": run.scaling}, **options,
+        round={"robust": run.robust, "allowance": run.allowance, "minority": run.robust},
+        outer={"group_scaling": run.scaling}, **options,
     )  # fmt: skip
     scenario = Scenario(peers=run.peers, speeds=run.speeds)
     tokens = run.peers * run.rounds * INNER_STEPS * BATCH * MODEL["context"]

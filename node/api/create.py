@@ -217,10 +217,10 @@ def _add_rules(raw: dict[str, Any], peers: int | None, quorum: int | None) -> No
             raw["round"] = swarm_settings(peers, rules, may_divide=is_steerable) | rules
     if not is_steerable:
         return
-    raw["protocol"] = COUNTING_PROTOCOL
     for key, value in new_features(raw).items():
         table, _, field = key.partition(".")
         raw.setdefault(table, {}).setdefault(field, value)
+    raw["protocol"] = max(COUNTING_PROTOCOL, lowest_version(raw))
 
 
 def _planned(raw: dict[str, Any], *, is_batch_known: bool) -> Manifest:

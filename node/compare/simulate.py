@@ -34,7 +34,7 @@ from atoll.protocol.diloco.staleness import shorten
 from atoll.protocol.rules.averaged_chunk import check_all, pack
 from atoll.protocol.rules.commits import bitmap
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.messages import NO_DIGEST, Body, Member
+from atoll.protocol.wire.messages import NO_DIGEST, Body, Member, with_scales
 
 from .division import seated, steps_per_tick
 from .link import pack_transfers
@@ -71,6 +71,8 @@ class _Peer(Counters):
     replica: Replica
     frozen: Floats
     """For each fragment, the local weights with which the peer entered the running round."""
+    scales: dict[int, tuple[float, ...]]
+    """For each fragment, the scales that it stated then."""
 
     @property
     def theta(self) -> Floats:
@@ -207,6 +209,7 @@ class Simulation(Scheduler[_Peer]):
             learner=self._learner(self.params.copy(), self.manifest.batch or None),
             replica=self._replica(self.params.copy(), self.momentum.copy(), residual),
             frozen=np.empty_like(self.params),
+            scales={},
         )
 
     def _inner_step(self, peer: _Peer, outer: int, steps: int) -> int:
@@ -234,6 +237,7 @@ class Simulation(Scheduler[_Peer]):
         peer.replica.start(self.overlap, peer.frozen, peer.theta, fragment)
         if self.lowrank is not None:
             return []
+        peer.scales[fragment] = peer.replica.scales(peer.frozen, fragment)
         send = peer.replica.sender(peer.frozen, fragment)
         return [bytes(send(index, None)) for index in range(len(chunks))]
 
@@ -264,6 +268,8 @@ class Simulation(Scheduler[_Peer]):
         members = roster(self.replica, [flight.entered[number] for number in arrived], arrived)
         residuals: dict[int, Floats] = {}
         if self.lowrank is None:
+            scales = [self.peers[number].scales[fragment] for number in arrived]
+            members = list(map(with_scales, members, scales))
             chunks = average(self.replica, fragment, members, [flight.entered[number].payloads for number in arrived])
         else:
             chunks, residuals = self._power_sgd(flight, arrived, members)

@@ -174,6 +174,15 @@ class ModuleSpec(ModelSpec):
         return {*self.inventory.embeddings, *self.inventory.buffers, GAP.name}
 
     @property
+    def token_tables(self) -> Collection[str]:
+        """The embedding tables, and the output layer, which is the last tensor with the shape of the longest."""
+        shapes = self.inventory.parameters
+        tables = {name for name in self.inventory.embeddings if name in shapes}
+        longest = max((shapes[name] for name in tables), default=None)
+        alike = [name for name, shape in shapes.items() if shape == longest]
+        return tables.union(alike[-1:])
+
+    @property
     def embedding_numbers(self) -> tuple[int, ...]:
         names = self.embeddings
         return tuple(number for number, tensor in enumerate(self.tensors) if tensor.name in names)

@@ -5,6 +5,7 @@ To add a family of models, implement :class:`ModelSpec` and select it in :func:`
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
     from .network import Network
 
 Floats = NDArray[np.float32]
+ROUTED = r"\.experts\.|\.block_sparse_moe\.(in|out)put_linear\.|\.mlp\.(in|out)put_linear\."
+"""Finds the routed experts of a mixture in the names of modules and parameters."""
 
 
 class ModelSpec(ABC):
@@ -109,6 +112,32 @@ class ModelSpec(ABC):
     def embedding_numbers(self) -> tuple[int, ...]:
         """The value of the manifest's ``state.embeddings``."""
         return tuple(i for i, tensor in enumerate(self.tensors) if tensor.name in self.embeddings)
+
+    @property
+    def token_tables(self) -> Collection[str]:
+        """The names of the trained tensors whose rows train only if the data has their tokens."""
+        return self.embeddings
+
+    @property
+    def selective(self) -> tuple[tuple[int, ...], ...]:
+        """The value of the manifest's ``state.selective``."""
+        experts = {tensor.name for tensor in self.tensors if re.search(ROUTED, f".{tensor.name}")}
+        kinds = (self._bounds_of(names) for names in (self.token_tables, experts))
+        return tuple(bounds for bounds in kinds if bounds)
+
+    def _bounds_of(self, names: Collection[str]) -> tuple[int, ...]:
+        """Return the starts and stops of the fewest ranges of the flat vector that hold these tensors."""
+        bounds: list[int] = []
+        start = 0
+        for tensor in self.tensors:
+            stop = start + tensor.size
+            if tensor.name in names:
+                if bounds and bounds[-1] == start:
+                    bounds[-1] = stop
+                else:
+                    bounds += [start, stop]
+            start = stop
+        return tuple(bounds)
 
     @property
     def columns(self) -> tuple[int, ...]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 import numpy as np
@@ -176,7 +176,8 @@ class ClippedNorms:
         held = self._held.pop(index, {})
         if not inside:
             return self._EMPTY
-        return self._merge(index, [held[member] for member in inside], self._merging.sizes(self._members, inside))
+        sizes = self._merging.chunk_sizes(self._members, inside, index, self._layout.size(index))
+        return self._merge(index, [held[member] for member in inside], sizes)
 
     def recycle(self, values: Floats) -> None:
         pass  # Merging a chunk takes much longer than allocating its buffer.
@@ -276,7 +277,7 @@ class ClippedRadial(ClippedNorms):
         kept = plain_factors * is_plain.mean()
         for piece, row in zip(pieces, norms, strict=True):
             row *= sizes.trim(row)
-            factors = sizes.norm_factors(row)
+            factors = replace(sizes, floor=0.0).norm_factors(row)  # All chunks of a tensor must clip its norms alike.
             row *= factors
             kept += factors * (piece.place.stop - piece.place.start) / size
         norms[norms < LEAST] = 0

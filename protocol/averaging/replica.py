@@ -7,9 +7,11 @@ step counts twice, and a chunk that was not averaged keeps its global weights.
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,6 +26,7 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.lowrank import Factors, LowRankLayout, estimate
 from atoll.protocol.diloco.outer_step import check_outer
 from atoll.protocol.diloco.overlap import Overlap, move
+from atoll.protocol.diloco.products import dot
 from atoll.protocol.diloco.radial import Norms, radius, scales, squares
 from atoll.protocol.rules.averaged_chunk import Averaged, check_all
 from atoll.protocol.rules.commits import START, Position, members_in, position_of
@@ -174,12 +177,7 @@ class Replica:
         is prefixed with the norms of its tensors.
         """
         part = self.manifest.merging.of(fragment).part
-
-        def payload(index: int, out: bytearray | None = None) -> BytesLike:
-            if isinstance(theta, Encoded):
-                return theta.payload(index, out)
-            return self.encode(index, theta, fragment, out)
-
+        payload = partial(self._payload, theta, fragment)
         if part is None:
             return payload
 
@@ -190,6 +188,25 @@ class Replica:
 
         norms = Norms(part, decoded, self.layout.chunk)
         return lambda index, out=None: norms.of(index) + payload(index, out)
+
+    def scales(self, theta: Floats | Encoded, fragment: int = 0) -> tuple[float, ...]:
+        """Return the scales that a member states for this contribution (:mod:`atoll.protocol.diloco.selective`)."""
+        selective = self.manifest.merging.selective
+        if selective is None:
+            return ()
+        wire = self.layout.wire(fragment, self.rank)
+
+        def rms_of(index: int) -> float:
+            payload = self._payload(theta, fragment, index)
+            size = wire.size(index)
+            return math.sqrt(dot(wire.codec_of(index, self.codec), payload, size) / size)
+
+        return selective.scales(fragment, rms_of)
+
+    def _payload(self, theta: Floats | Encoded, fragment: int, index: int, out: bytearray | None = None) -> BytesLike:
+        if isinstance(theta, Encoded):
+            return theta.payload(index, out)
+        return self.encode(index, theta, fragment, out)
 
     def _scratch(self, size: int) -> Floats:
         """Return this thread's buffer for one chunk. Allocating one per chunk would take as long as encoding it."""

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.rules.commits import check_body, new_votes, within_allowances
+from atoll.protocol.rules.commits import check_body, has_valid_scales, new_votes, within_allowances
 from atoll.protocol.rules.cost import Link, Load, Relay, Routes, cut, divide
 from atoll.protocol.rules.deadline import ASSUMED, deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
@@ -126,9 +126,11 @@ class Calling:
     def members(self, own: Member, manifest: Manifest, *, leases: bool = False) -> list[Member]:
         """Return the members sorted by id: the coordinator's entry ``own``, and those with the most tokens that fit."""
         weight_cap = 0 if leases else manifest.round.weight_cap
-        # Leave out entries above the cap and peers that are not admitted. Either would make the roster invalid.
+        # Leave out the entries that would make the roster invalid.
         others = [
-            member for member in self.entered.values() if member.weight <= weight_cap and manifest.admits_member(member)
+            member
+            for member in self.entered.values()
+            if member.weight <= weight_cap and manifest.admits_member(member) and has_valid_scales(member, manifest)
         ]
         others.sort(key=lambda member: (-member.weight, member.peer))
         allowed = within_allowances([own, *others], manifest)

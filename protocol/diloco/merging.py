@@ -7,12 +7,14 @@ averaging weights, and no message carries them.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal, Protocol
 
 from .radial import Part, Radial
 from .robust import WEIGHT_LIMIT, Sizes, cap_weights, counted_within, leeway_of
+from .selective import Selective
 
 Weights = Literal["tokens", "tokens2/steps", "equal"]
 
@@ -46,6 +48,7 @@ class Merging:
         is_divided: Whether the nodes divide one batch. In a run with allowances, a weight is at most the allowance
             times the median, and without a divided batch also at most twice the median.
         has_leeway: Whether clipping spares honest contributions that are light, have unusual steps or face a copy.
+        selective: The tensors in which clipping spares what only a minority trains, or None.
     """
 
     weights: Weights
@@ -58,6 +61,7 @@ class Merging:
     checked: bool = False
     is_divided: bool = False
     has_leeway: bool = False
+    selective: Selective | None = None
 
     def of(self, fragment: int) -> Merging:
         """Return the same rules for the chunks of ``fragment``."""
@@ -119,6 +123,14 @@ class Merging:
     def total(self, members: Sequence[Stated], inside: Sequence[int]) -> int:
         """Return the total weight of the members whose indices are in ``inside``."""
         return sum(self.chunk_weights(members, inside))
+
+    def chunk_sizes(self, members: Sequence[Any], inside: Sequence[int], index: int, values: int) -> Sizes:
+        """Return :meth:`sizes` with the floor of chunk ``index``, which is sent as so many ``values``."""
+        sizes = self.sizes(members, inside)
+        if self.selective is None:
+            return sizes
+        usual_rms = self.selective.usual_rms(self.fragment, index, [members[i].scales for i in inside])
+        return sizes.with_floor(usual_rms * math.sqrt(values))
 
     def sizes(self, members: Sequence[Stated], inside: Sequence[int]) -> Sizes:
         """Return what robust merging needs to know of a chunk's contributors, of which there must be at least one."""

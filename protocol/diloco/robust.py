@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from statistics import median, median_high
+from statistics import median, median_high, median_low
 from typing import Protocol
 
 import numpy as np
@@ -40,6 +40,10 @@ LEAST_RADIUS = 0.01
 LEAST_RADIUS_OF_THREE = 0.75
 """The same among three contributions. One that copies another sets their median distance to nearly 0, which would make
 the third an outlier. Honest updates of a real model are about this far from their mean."""
+FLOOR = 1.5
+"""The smallest limit in a selective tensor, as a multiple of the median member's scale (:mod:`.selective`)."""
+OPPOSED_COSINES = (-0.3, -0.1)
+"""The cosines with the centre at which a contribution gets nothing and all of that limit."""
 MAX_LEEWAY = 4.0
 """The largest factor by which a small weight widens a contribution's limit. A sixteenth of the median reaches it."""
 SPREAD = 4.0
@@ -102,6 +106,8 @@ class Sizes:
     """The factor, at least 1, by which each contribution may exceed the common limit (:func:`leeway_of`)."""
     is_lenient: bool = False
     """Whether :meth:`lengths_for` and :data:`LEAST_RADIUS_OF_THREE` apply, as they do from protocol 6."""
+    floor: float = 0.0
+    """The smallest limit of a norm or a distance, per unit of length. It is 0 outside the selective tensors."""
 
     @classmethod
     def of(cls, weights: Sequence[int], uncapped: Sequence[int], steps: Sequence[int], inner_steps: int) -> Sizes:
@@ -130,6 +136,10 @@ class Sizes:
         shortfall = max(float(length_without_cap - shares @ lengths), 0.0)
         return cls(shares, lengths, shortfall)
 
+    def with_floor(self, usual_norms: Doubles) -> Sizes:
+        """Return these sizes for a chunk in which each member would have this norm, if its data trained the chunk."""
+        return replace(self, floor=FLOOR * median_low((usual_norms / self.lengths).tolist()))
+
     def trim(self, norms: Doubles) -> Doubles:
         """Return the factors that scale down the updates of members with more steps than their allowance covers.
 
@@ -157,7 +167,7 @@ class Sizes:
 
     def norm_factors(self, norms: Doubles) -> Doubles:
         """Return :func:`norm_factors` for contributions with these trimmed norms."""
-        return norm_factors(norms, self.lengths_for(norms), self.leeway)
+        return norm_factors(norms, self.lengths_for(norms), self.leeway, self.floor)
 
 
 def cap_weights(weights: Sequence[int]) -> list[int]:
@@ -194,11 +204,12 @@ def kept_with(kept: float, leeway: float) -> float:
     return float(_shortened(np.array([excess]), leeway)[0])
 
 
-def norm_factors(norms: Doubles, lengths: Doubles, leeway: Doubles | float = 1.0) -> Doubles:
+def norm_factors(norms: Doubles, lengths: Doubles, leeway: Doubles | float = 1.0, floor: float = 0.0) -> Doubles:
     """Return factors that shorten each norm, per unit of length and leeway, to :data:`NORM_LIMIT` times the median."""
     if len(norms) < FEWEST:
         return np.ones(len(norms))
-    return _shortened(norms / lengths / leeway, NORM_LIMIT * float(np.median(norms / lengths)))
+    limit = max(NORM_LIMIT * float(np.median(norms / lengths)), floor)
+    return _shortened(norms / lengths / leeway, limit)
 
 
 def clip_norms(norms: Doubles, sizes: Sizes) -> Clipping:
@@ -221,7 +232,7 @@ def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
     """
     shares = sizes.shares
     norms = np.sqrt(gram.diagonal())
-    start = clip_norms(norms, sizes)
+    start = clip_norms(norms, replace(sizes, floor=0.0))
     trim = sizes.trim(norms)
     lengths = sizes.lengths_for(trim * norms)
     if len(shares) < FEWEST:
@@ -267,6 +278,9 @@ def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
         centre = centre * (shares @ (1 - kept)) + shares * kept
         if not (centre == previous).all():
             kept = factors(centre)
+    if sizes.floor:  # The centre was found without the floor, so that a minority cannot drag it along.
+        products = scale * (gram @ (scale * centre))
+        kept = np.maximum(kept, _spared(squares, products, float(centre @ products), sizes))
     along = (shares * lengths) @ (1 - kept) + sizes.shortfall
     return Clipping(trim * (centre / lengths * along + shares * kept), kept, is_delicate)
 
@@ -327,6 +341,17 @@ def _normalise(values: Floats) -> float:
         return 1.0
     values /= np.float32(largest)
     return largest
+
+
+def _spared(squares: Doubles, products: Doubles, centre_square: float, sizes: Sizes) -> Doubles:
+    """Return what the floor keeps of contributions with these squared norms and products with the centre.
+
+    A member that trains other rows than the majority is about orthogonal to the centre, and a reversed one is not.
+    """
+    distances = np.sqrt(np.maximum(squares - 2 * products + centre_square, 0))
+    norms = np.sqrt(squares * max(centre_square, 0.0))
+    cosines = np.divide(products, norms, out=np.zeros(len(norms)), where=norms > 0)
+    return _shortened(distances / sizes.leeway, sizes.floor) * np.interp(cosines, OPPOSED_COSINES, (0, 1))
 
 
 def _unopposed(products: Doubles, leeway: Doubles | float) -> Doubles:

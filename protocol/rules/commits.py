@@ -208,6 +208,11 @@ def _check_turn(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
         raise PeerMisbehaved(f"round {seal.round} on a base of round {base.round}", seal.coordinator)
 
 
+def has_valid_scales(member: Member, manifest: Manifest) -> bool:
+    """Return whether a member states no scales, or one for each kind of selective tensor."""
+    return len(member.scales) in (0, len(manifest.state.selective))
+
+
 def _check_members(seal: Seal, manifest: Manifest) -> None:
     """Check who is in the roster, and the tokens that each member states (``weight``)."""
     count = len(seal.members)
@@ -222,6 +227,8 @@ def _check_members(seal: Seal, manifest: Manifest) -> None:
             raise PeerMisbehaved(f"a roster with {member.peer}, whom the manifest does not admit", seal.coordinator)
         if member.weight > manifest.round.weight_cap:
             raise PeerMisbehaved(f"weight {member.weight} above the cap {manifest.round.weight_cap}", member.peer)
+        if not has_valid_scales(member, manifest):
+            raise PeerMisbehaved("scales that do not match the manifest's state.selective", seal.coordinator)
     if len(within_allowances(seal.members, manifest)) < count:
         raise PeerMisbehaved("a roster with more nodes of one box than its allowance", seal.coordinator)
     if lacks_contributors(seal.members, manifest, seal.slow):

@@ -142,6 +142,11 @@ def stage_tables(whole: Mapping[str, Any], stage: int) -> dict[str, Any]:
     embeddings = [number for number in state["embeddings"] if first_tensor <= number < end_tensor]
     state["embeddings"] = tuple(number - first_tensor for number in embeddings)
 
+    # Ranges in other stages become empty.
+    state["selective"] = tuple(
+        tuple(min(max(bound, start), stop) - start for bound in bounds) for bounds in state["selective"]
+    )
+
     state |= {"parameters": stop - start, "theta0": stages["theta0"][stage]}
     tables = {name: table for name, table in whole.items() if name not in ("stages", "signature")}
     return tables | {"state": state, "model": {**whole["model"], "stage": stage}}

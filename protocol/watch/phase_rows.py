@@ -16,7 +16,16 @@ from .updates import AnnouncementRow, PhaseRow
 MAX_SUMMARY = 300
 LONGEST_VALUE = 60
 _VERBS = {"set": "changed", "extend": "extended", "pause": "paused", "resume": "resumed", "stop": "stopped"}
-_HIDDEN = ("owner", "signature", "state.theta0", "stages.theta0", "state.layers", "state.columns", "state.embeddings")
+_HIDDEN = (
+    "owner",
+    "signature",
+    "state.theta0",
+    "stages.theta0",
+    "state.layers",
+    "state.columns",
+    "state.embeddings",
+    "state.selective",
+)
 """The fields that are no settings."""
 _DERIVED = ("round.weight_cap", "round.first_lease", "round.max_lease", "data.count", "data.python", "codec.version")
 _OF_NEW_DATA = ("data.path", "data.source", "data.revision")

@@ -9,11 +9,11 @@ import msgspec
 from .messages import (
     MAX_MEMBERS,
     AnyBody,
+    AnyMember,
     AnySeal,
     Commit,
     Digest,
     Head,
-    Member,
     Natural,
     Part,
     Peer,
@@ -22,6 +22,7 @@ from .messages import (
     Vote,
     shorten_body,
     shorten_seal,
+    with_scales,
 )
 
 Nonce = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
@@ -82,9 +83,12 @@ class Enter(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     """Accepts a :class:`Call`: the sender has taken its snapshot and joins the round."""
 
     call: Nonce
-    member: Member
+    member: AnyMember
     seen: Annotated[list[Ballot], msgspec.Meta(max_length=8)]
     """The bodies on this base for which the sender has seen votes in aborted rounds."""
+
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "member", with_scales(self.member, self.member.scales))
 
 
 class Relayed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="relayed"):

@@ -29,6 +29,8 @@ MAX_ROUND_GAP = 4096
 """The most rounds that may be aborted on one base. Peers learn round numbers from each other, so a bound is needed."""
 MAX_MEMBERS = 256
 MAX_HELPERS = 4
+MAX_KINDS = 4
+"""The most kinds of selective tensors."""
 MAX_CHUNKS = 1 << 20
 MAX_GROUPS = 1024
 """The most groups that a chain remembers."""
@@ -92,6 +94,31 @@ class Member(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
     seat = badge  # The released name.
 
+    @property
+    def scales(self) -> tuple[float, ...]:
+        """How far it has moved each kind of selective tensor (:mod:`atoll.protocol.diloco.selective`), if it says."""
+        return self.stated_scales if isinstance(self, ScaledMember) else ()
+
+
+class ScaledMember(Member, frozen=True):
+    """A member with one more element, which only a run with ``state.selective`` has."""
+
+    stated_scales: Annotated[tuple[Ratio, ...], msgspec.Meta(max_length=MAX_KINDS)] = ()
+
+
+if TYPE_CHECKING:
+    AnyMember = Member
+else:
+    AnyMember = ScaledMember
+
+
+def with_scales(member: Member, scales: tuple[float, ...]) -> Member:
+    """Return a member with these scales. Without any, it is a plain one, which is encoded as in older protocols."""
+    fields = msgspec.structs.astuple(member)[: len(Member.__struct_fields__)]
+    if scales:
+        return ScaledMember(*(*fields, scales))
+    return Member(*fields) if isinstance(member, ScaledMember) else member
+
 
 class Helper(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """A peer that reduces in a round without being a member. It has neither a weight nor a vote."""
@@ -145,11 +172,16 @@ class Seal(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     base: Head
     coordinator: Peer
     nonce: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
-    members: Annotated[list[Member], msgspec.Meta(min_length=1, max_length=MAX_MEMBERS)]
+    members: Annotated[list[AnyMember], msgspec.Meta(min_length=1, max_length=MAX_MEMBERS)]
     parts: Annotated[list[Part], msgspec.Meta(max_length=MAX_MEMBERS)]
     leases: bool
     """The round only hands out leases. No member took a snapshot, so every weight must be 0."""
     limit: Ratio | Limit
+
+    def __post_init__(self) -> None:
+        for number, member in enumerate(self.members):
+            if isinstance(member, ScaledMember) and not member.stated_scales:
+                self.members[number] = with_scales(member, ())
 
     @property
     def helpers(self) -> tuple[Helper, ...]:
@@ -193,7 +225,8 @@ class HelpedSeal(Seal, frozen=True):
 
 
 # A struct always encodes all its fields. A message therefore decodes either form of a seal as a HelpedSeal, and calls
-# shorten_seal so that a seal without the last element is encoded without it again. The same holds for bodies.
+# shorten_seal so that a seal without the last element is encoded without it again. The same holds for bodies
+# and members.
 if TYPE_CHECKING:
     AnySeal = Seal
 else:

@@ -40,6 +40,10 @@ TINY = {
         "--seeds 1",
         "bench.LANGUAGE_BYTES = 4096; bench.messages = lambda name: (f'{name} says {n} ' * 5 for n in range(9999))",
     ),
+    "quality.private_data": (
+        "--seeds 1 --rounds 1",
+        "bench.read_language = lambda folder: ' '.join(f'{folder.name}{number}' for number in range(5000))",
+    ),
     "quality.weight_average": ("--seeds 1 --rounds 5", "bench.COUNTS = (2,)"),
     "learning_sweep": ("--cpu-seconds 0.2", "del bench.VARIANTS[1:]"),
     "learning_sweep --new-run": ("--seeds 1", "bench.rules_study.STEPS = 20"),

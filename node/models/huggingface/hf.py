@@ -27,15 +27,12 @@ from ..config import HFModelConfig
 from ..files import Pin, cache_errors, folder_of, new_file
 from ..hub import cache_home, check_space
 from ..layer_files import Span
-from ..spec import Floats, ModelSpec
+from ..spec import ROUTED, Floats, ModelSpec
 
 if TYPE_CHECKING:
     import torch
 
     from ..network import Network
-
-ROUTED = r"\.experts\.|\.block_sparse_moe\.(in|out)put_linear\.|\.mlp\.(in|out)put_linear\."
-"""Finds the routed experts of a mixture in the names of modules and parameters."""
 
 
 class Description(msgspec.Struct, frozen=True):

@@ -62,6 +62,7 @@ DERIVED = (
     ("state", "chunk"),
     ("state", "layers"),
     ("state", "embeddings"),
+    ("state", "selective"),
     ("state", "columns"),
     ("state", "theta0"),
 )
@@ -332,6 +333,7 @@ def _complete_state(
         section["layers"] = model.layer_sizes
         section.pop("theta0", None)  # The digest depends on the layout, which has changed.
     section.setdefault("embeddings", model.embedding_numbers if radial else ())
+    section["selective"] = model.selective if several.get("minority") else ()
     if not factors:
         section.setdefault("columns", ())
     else:

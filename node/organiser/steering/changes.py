@@ -120,6 +120,8 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     # Only these need the model's files, which the organiser's machine may lack.
     has_shapes = raw["codec"]["name"] == "lowrank" or raw["round"]["average"] == "radial"
     is_reshaped = has_shapes and bool(changed & {"codec.name", "round.average"})
+    if "round.minority" in changed and raw["round"]["minority"]:
+        is_reshaped = True
     if not has_shapes and current.round.fragments == 1:
         raw["state"]["layers"] = ()
     if raw["codec"]["name"] != "lowrank":

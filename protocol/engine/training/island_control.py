@@ -30,7 +30,7 @@ from atoll.protocol.engine.shared.context import Context
 from atoll.protocol.rules.counting.lease_accounts import LEASES_HELD
 from atoll.protocol.rules.round_slots import place
 from atoll.protocol.wire.control_messages import Call
-from atoll.protocol.wire.messages import GENESIS, Body, Member
+from atoll.protocol.wire.messages import GENESIS, Body, Member, with_scales
 
 Floats = NDArray[np.float32]
 LEASED_AHEAD = 4
@@ -142,11 +142,15 @@ class IslandControl:
             ResourceError: The island is dead or hung.
         """
         self.encoded = None
+        scales: tuple[float, ...] = ()
         if call.leases:
             snapshot = self.counted()
             weight = 0
         else:
             snapshot, weight = await self._prepare_contribution(call)
+            theta = self.theta() if weight and self._manifest.merging.selective else None
+            if theta is not None:
+                scales = await self._transport.offload(self._context.replica.scales, theta, call.fragment)
             if self.frozen and self._overlaps(call):
                 await self._resume_ahead(call.fragment)
         want = self._samples_wanted(call, snapshot)
@@ -163,7 +167,7 @@ class IslandControl:
             download=self._context.rates.download,
             reachable=self._context.reachable,
         )
-        return entry, snapshot
+        return with_scales(entry, scales), snapshot
 
     async def _prepare_contribution(self, call: Call) -> tuple[Snapshot, int]:
         """Take the snapshot that the round will average. Return its counters, and our weight in tokens."""

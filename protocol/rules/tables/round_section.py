@@ -115,6 +115,10 @@ class RoundSection(Section):
         default=False,
         description="with robust: members check the reducers before they vote, and commits name free riders",
     )
+    minority: Annotated[bool, Since(8), NewRuns(True, needs_robust=True)] = Field(
+        default=False,
+        description="with robust: keep, within a limit, the token rows and experts that only a minority trains",
+    )
     allowance: Annotated[int, Since(4), NewRuns(1, needs_robust=True)] = Field(
         default=0,
         ge=0,

@@ -14,6 +14,7 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.diloco.radial import Radial
 from atoll.protocol.diloco.round_schedule import Schedule
+from atoll.protocol.diloco.selective import Selective
 from atoll.protocol.diloco.staleness import Stale
 from atoll.protocol.rules.field_marks import Fixed
 from atoll.protocol.rules.stages import StagesSection
@@ -109,6 +110,7 @@ class Settings(Section):
         state = self.state
         radial = Radial(self.layout, state.layers, state.embeddings) if rules.average == "radial" else None
         speed_of = partial(member_speed, rules.allowance) if rules.is_guarded else None
+        has_floor = rules.robust and rules.minority and bool(state.selective)
         return Merging(
             rules.weights,
             rules.weight_cap,
@@ -119,6 +121,7 @@ class Settings(Section):
             checked=rules.is_checked,
             is_divided=rules.nodes > 0,
             has_leeway=self.protocol >= 6,
+            selective=Selective(self.layout, state.selective) if has_floor else None,
         )
 
     @property

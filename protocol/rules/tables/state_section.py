@@ -7,9 +7,9 @@ from typing import Annotated, Self
 from pydantic import Field, field_validator, model_validator
 
 from atoll.protocol.rules.field_marks import BelongsTo, Fixed, Since, Written
-from atoll.protocol.wire.messages import MAX_CHUNKS
+from atoll.protocol.wire.messages import MAX_CHUNKS, MAX_KINDS
 
-from .values import Columns, Layers, Numbers, Section
+from .values import Bounds, Columns, Layers, Numbers, Section
 
 MAX_LAYERS = 4096
 MAX_TENSORS = 65536
@@ -38,6 +38,12 @@ class StateSection(Section):
         default=(),
         max_length=MAX_LAYERS,
         description='indices (from 0, in flattened order) of tensors that use the mean even with average = "radial"',
+    )
+    selective: Annotated[Bounds, Since(8), BelongsTo("round.minority")] = Field(
+        default=(),
+        max_length=MAX_KINDS,
+        description="with round.minority: the starts and stops, in the flattened model, of the tables of tokens and of "
+        "the routed experts",
     )
     columns: Columns = Field(
         default=(), max_length=MAX_TENSORS, description='columns of each tensor; empty unless the codec is "lowrank"'
@@ -76,6 +82,11 @@ class StateSection(Section):
                 f"exact = {self.exact}: expected 0, or between buffers = {self.buffers} and parameters = "
                 f"{self.parameters}"
             )
+        for bounds in self.selective:
+            if len(bounds) % 2 or list(bounds) != sorted(bounds) or max(bounds, default=0) > self.parameters:
+                raise ValueError(
+                    f"selective: expected pairs of a start and a stop, rising to at most {self.parameters}"
+                )
         size = sum(sum(layer) for layer in self.layers)
         if self.layers and size != self.parameters:
             raise ValueError(f"layers add up to {size} elements, but parameters = {self.parameters}")

@@ -106,6 +106,7 @@ Layers = Annotated[
 Numbers = Annotated[
     tuple[Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)], ...], BeforeValidator(lambda value: _tuples(value))
 ]
+Bounds = Annotated[tuple[Numbers, ...], BeforeValidator(lambda value: _tuples(value))]
 Columns = Annotated[tuple[Count, ...], BeforeValidator(lambda value: _tuples(value))]
 Strings = Annotated[tuple[str, ...], BeforeValidator(lambda value: tuple(value) if isinstance(value, list) else value)]
 

@@ -32,6 +32,8 @@ def test_the_omitted_values():
         ("round", "helpers"): False,
         ("round", "nodes"): 0,
         ("round", "reclaim"): False,
+        ("round", "minority"): False,
+        ("state", "selective"): (),
         ("outer", "group_scaling"): False,
         ("codec", "version"): 1,
         ("codec", "density"): 64,
@@ -89,6 +91,8 @@ def test_the_first_versions():
         Feature(7, "model", "license_hash", is_any_value=True),
         Feature(8, "data", "sampling", is_any_value=True),
         Feature(8, "data", "mix_mb", is_any_value=True),
+        Feature(8, "round", "minority"),
+        Feature(8, "state", "selective"),
         Feature(7, "round", "reclaim"),
         Feature(7, "state", "exact"),
         *(Feature(7, "tuning", key) for key in ("server", "expires", "changes", "max_tokens", "keep")),
@@ -100,12 +104,13 @@ def test_the_values_of_new_runs():
     assert NEW_RUN == {
         "round.robust": True,
         "round.check": True,
+        "round.minority": True,
         "round.allowance": 1,
         "round.pace": "majority",
         "round.helpers": True,
         "outer.group_scaling": True,
     }
-    assert sorted(WITH_ROBUST) == ["round.allowance", "round.check"]
+    assert sorted(WITH_ROBUST) == ["round.allowance", "round.check", "round.minority"]
 
 
 def test_the_fields_that_belong_to_a_choice():
@@ -115,6 +120,7 @@ def test_the_fields_that_belong_to_a_choice():
         "round.merge": "round.eager round.mix",
         "round.stale": "round.max_age",
         "round.average": "state.embeddings",
+        "round.minority": "state.selective",
         "outer.optimizer": "outer.period",
         "access.admit": "access.peers",
     }
