@@ -7,7 +7,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from atoll.node.data.tokens.token_mix import is_different
 from atoll.protocol.base.errors import NonFinite
 from atoll.protocol.watch.curves import is_rising
 
@@ -154,6 +153,8 @@ class DivergenceDetector:
         """Start afresh if the data has changed. That does not end a divergence that began before."""
         if not any(token_mix) or self.is_diverged:
             return
+        from atoll.node.data.tokens.token_mix import is_different  # Its package is too heavy for `atoll --help`.
+
         if not any(self._token_mix):
             self._token_mix = token_mix
         elif is_different(token_mix, self._token_mix):

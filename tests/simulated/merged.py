@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from fractions import Fraction
 from itertools import accumulate, chain
-from statistics import median, median_high
+from statistics import median, median_high, median_low
 
 import numpy as np
 
@@ -71,9 +71,9 @@ def leeways(weight: list[int], manifest: Manifest) -> np.ndarray:
     return np.array([min(max(median_high(weight) / each, 1) ** 0.5, widest) for each in weight])
 
 
-def norm_factors(norms: np.ndarray, lengths: np.ndarray, leeway: np.ndarray | float = 1.0) -> np.ndarray:
+def norm_factors(norms: np.ndarray, lengths: np.ndarray, leeway: np.ndarray | float = 1.0, spared=0.0) -> np.ndarray:
     """The factors by which norm clipping shortens contributions with these norms."""
-    limit = 1.5 * np.median(norms / lengths) if len(norms) > 2 else np.inf
+    limit = max(1.5 * np.median(norms / lengths), spared) if len(norms) > 2 else np.inf
     return np.array([kept_of(norm, limit) for norm in norms / lengths / leeway])
 
 
@@ -82,7 +82,7 @@ def centered(x, weight, uncapped, lengths, guarded=False, divided=False, leeway=
     return clipped(x, weight, uncapped, lengths, guarded, divided, leeway)[0]
 
 
-def clipped(x, weight, uncapped, lengths, guarded, divided, leeway=1.0, stated=None, least=0.01):
+def clipped(x, weight, uncapped, lengths, guarded, divided, leeway=1.0, stated=None, least=0.01, spared=0.0):
     """Return the result of :func:`centered`, and the factor by which it magnifies rounding errors in float32.
 
     A reducer takes each squared distance from inner products, so its error is a share of the squared norm. What
@@ -127,8 +127,23 @@ def clipped(x, weight, uncapped, lengths, guarded, divided, leeway=1.0, stated=N
     fair = [min(u, w * max(length / 2, 1)) for u, w, length in zip(uncapped, weight, stated, strict=True)]
     shortfall = max(np.average(stated, weights=fair) - np.average(stated, weights=weight), 0)
     closeness = np.median(norms) / radius(parts) if radius(parts) else 1.0
-    rows = (centre + kept(parts) * (y - centre)) * lengths[:, None] + shortfall * centre
+    factors = kept(parts)
+    for row, factor, wider in zip(y, factors, np.broadcast_to(leeway, len(y)), strict=True) if spared else ():
+        cosine = row @ centre / (np.linalg.norm(row) * np.linalg.norm(centre) or 1)
+        within = kept_of(np.linalg.norm(row - centre) / wider, spared)
+        factor[0] = max(factor[0], within * min(max((cosine + 0.3) / 0.2, 0), 1))
+    rows = (centre + factors * (y - centre)) * lengths[:, None] + shortfall * centre
     return rows, max(CANCELLATION, 16 * growth) * max(closeness / 5, 1.0)
+
+
+def floor_of(body, manifest, index, inside, lengths):
+    """The least limit of clipping in a chunk with selective tensors."""
+    span = manifest.layout.fragment(body.fragment).span(index)
+    elements = np.arange(span.start, span.stop)
+    shares = [np.mean(np.searchsorted(bounds, elements, "right") % 2) for bounds in manifest.state.selective]
+    sent = manifest.layout.wire(body.fragment, body.seal.rank).size(index)
+    squares = [sum(q * s**2 for q, s in zip(shares, body.seal.members[i].scales, strict=False)) for i in inside]
+    return 1.5 * median_low(np.sqrt(sent * np.array(squares)) / lengths)
 
 
 def share(chain_so_far: Sequence[Body], manifest: Manifest) -> Fraction:
@@ -200,13 +215,16 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
             steps = np.array([max(body.seal.members[i].steps, 1) for i in inside])
             lengths = np.clip(steps / median_high(steps), 1 / 4, [speed[i] for i in inside])
             surplus = np.maximum(steps / median_high(steps) / lengths, 1)
+        spared = floor_of(body, manifest, index, inside, lengths) if robust and manifest.round.minority else 0.0
         if robust and not radial and (manifest.codec.name != "sparse" or part.is_exact(index)):
             rows = np.array(list(values.values()))
             rows *= trim_of(np.linalg.norm(rows, axis=1), lengths, surplus)[:, None]
             both = np.array([weight, weights(body, manifest, cap=False)])[:, inside]
             used = fitted(np.linalg.norm(rows, axis=1), lengths, manifest)
             least = 0.75 if manifest.protocol >= 6 and len(inside) == 3 else 0.01
-            pulled, magnified = clipped(rows, *both, used, guarded, manifest.round.nodes > 0, leeway, lengths, least)
+            pulled, magnified = clipped(
+                rows, *both, used, guarded, manifest.round.nodes > 0, leeway, lengths, least, spared
+            )
             values = dict(zip(inside, pulled, strict=True))
         elif robust:
             rest = np.ones(len(sums), bool)
@@ -214,7 +232,7 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
                 rest[max(starts[tensor] - span.start, 0) : max(starts[tensor + 1] - span.start, 0)] = False
             measured = np.array([np.linalg.norm(values[i][rest]) for i in inside])
             trim = trim_of(measured, lengths, surplus)
-            factors = trim * norm_factors(trim * measured, fitted(trim * measured, lengths, manifest), leeway)
+            factors = trim * norm_factors(trim * measured, fitted(trim * measured, lengths, manifest), leeway, spared)
             for i, factor in zip(inside, factors, strict=True):
                 values[i][rest] *= factor
         for tensor, size in enumerate(sizes):

@@ -14,8 +14,8 @@ from atoll.protocol.diloco.initial_weights import TensorSpec, theta0
 
 from ..files import folder_of
 from ..layer_files import Span, WeightFiles
-from ..spec import Floats
-from .hf import ROUTED, HFSpec
+from ..spec import ROUTED, Floats
+from .hf import HFSpec
 
 if TYPE_CHECKING:
     import torch

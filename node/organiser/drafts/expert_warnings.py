@@ -8,7 +8,8 @@ import re
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import HFModelConfig, InnerConfig, read_model_table
 from atoll.node.models.faults import FIELDS_PROTOCOL
-from atoll.node.models.huggingface.hf import ROUTED, HFSpec
+from atoll.node.models.huggingface.hf import HFSpec
+from atoll.node.models.spec import ROUTED
 from atoll.node.models.staged import StagedSpec
 from atoll.protocol.rules.manifest import Manifest
 

@@ -150,6 +150,7 @@ def tables_using(feature):
         return {"stages": {"count": count, "parameters": [64 * 33 * 2 // count] * count, "theta0": ["0" * 64] * count}}
     special = {
         "density": {"name": "sparse", "density": 256},
+        "selective": {"selective": [[0, 64]]},
         "keep": {"keep": ["codec.name"]},
         "banned": {"banned": [Ed25519Signer.from_seed(bytes(32)).peer_id]},
     }
