@@ -50,7 +50,7 @@ def plain_step(learner: Any) -> Callable[[], float]:
     batch = learner.samples.batch(range(learner.inner.batch))
     optimizer = torch.optim.AdamW(model.named.values(), fused=True)
 
-    @torch.compile(dynamic=False, options=UNTUNED)
+    @torch.compile(dynamic=False, options={**UNTUNED})
     def loss_of(tokens: torch.Tensor, positions: torch.Tensor | None) -> torch.Tensor:
         if hasattr(model, "model"):
             logits = model.model(input_ids=tokens[:, :-1], position_ids=positions, use_cache=False).logits

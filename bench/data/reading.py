@@ -75,8 +75,8 @@ def cost_of(*words: object) -> Cost:
     gc.collect()
     started = cpu_seconds()
     with (
-        mock.patch.object(pinning, "survey_once", timed(pinning.survey_once)),
-        mock.patch.object(data_checks, "estimate_of", timed(data_checks.estimate_of)),
+        mock.patch.object(pinning, "survey_once", timed(vars(pinning)["survey_once"])),
+        mock.patch.object(data_checks, "estimate_of", timed(vars(data_checks)["estimate_of"])),
         contextlib.redirect_stdout(io.StringIO()),
     ):
         code = run_atoll(list(map(str, words)))

@@ -43,7 +43,8 @@ from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.runtime.fetching.data_feed import UNPACKED
 from atoll.node.training.evaluate import Evaluator
 from atoll.protocol.diloco.outer_step import outer_step
-from atoll.protocol.rules.allotments import allot, tag_of
+from atoll.protocol.rules.allotments import allot
+from atoll.protocol.rules.group_share import tag_of
 from atoll.protocol.sync.file_list import Piece
 
 LANGUAGES = ("bg", "de", "es", "fr", "ja", "ko", "pl", "tr")

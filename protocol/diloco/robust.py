@@ -351,7 +351,8 @@ def _spared(squares: Doubles, products: Doubles, centre_square: float, sizes: Si
     distances = np.sqrt(np.maximum(squares - 2 * products + centre_square, 0))
     norms = np.sqrt(squares * max(centre_square, 0.0))
     cosines = np.divide(products, norms, out=np.zeros(len(norms)), where=norms > 0)
-    return _shortened(distances / sizes.leeway, sizes.floor) * np.interp(cosines, OPPOSED_COSINES, (0, 1))
+    kept: Doubles = _shortened(distances / sizes.leeway, sizes.floor) * np.interp(cosines, OPPOSED_COSINES, (0, 1))
+    return kept
 
 
 def _unopposed(products: Doubles, leeway: Doubles | float) -> Doubles:

@@ -38,7 +38,8 @@ class Selective:
         """Return the share of a chunk's elements that belongs to each kind."""
         span = self._layout.fragment(fragment).span(index)
         elements = [np.diff(np.clip(ranges, span.start, span.stop)).sum() for ranges in self._kinds]
-        return np.array(elements, np.float64) / (span.stop - span.start)
+        shares: NDArray[np.float64] = np.array(elements, np.float64) / (span.stop - span.start)
+        return shares
 
     def scales(self, fragment: int, rms_of: Callable[[int], float]) -> tuple[float, ...]:
         """Return a member's scale for each kind. ``rms_of`` gives the root mean square of one of its chunks."""
