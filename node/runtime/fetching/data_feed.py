@@ -166,7 +166,9 @@ class DataFeed:
             return
         largest = max(map(self._space_for, range(len(self._members))))
         mixed = UNPACKED * sum(self._sizes[shard] for shard in self._schedule.open_shards(0))
-        if self._cache.limit < min(mixed, DEFAULT_LIMIT):
+        windows = UNPACKED * sum(interleaving.window for interleaving in self._interleavings)
+        # One huge file exceeds the default cache without any mixing, so beyond that only the windows count.
+        if self._cache.limit < min(mixed, max(windows, DEFAULT_LIMIT)):
             self._warn(f"the files that this run mixes take up to {human_bytes(mixed)}, which exceeds --data-cache")
         check_space(self._cache.folder, max(largest, mixed) + RESERVE, "the training data", "--state")
         # A node that joins while the bootstrap peer is down may find only some pieces, and then waits for its own.

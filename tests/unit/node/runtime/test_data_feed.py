@@ -102,6 +102,7 @@ def test_a_full_cache_keeps_the_files_that_take_turns(tmp_path, monkeypatch):
     node = FedNode("a", tmp_path / "a", signed(tmp_path, "--data", str(corpus)), speed=1)
     monkeypatch.setattr(data_feed, "PLAN_EVERY", 0.01)
     monkeypatch.setattr(data_feed.DataFeed, "_plan", lambda *_: [])
+    monkeypatch.setattr(data_feed, "DEFAULT_LIMIT", 1)  # A node with the default cache is warned too.
 
     async def main():
         async with asyncio.timeout(120), open_feed(node.session, [], 1) as feed:
