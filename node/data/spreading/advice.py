@@ -73,7 +73,7 @@ def mixing_warnings(
         name = printable(schedule.names[number]) or "the data"
         warnings.append(
             f"the files of {name} are too large to mix ({human_bytes(size)} each): {', and '.join(facts)}. "
-            f"{mixing_remedy(data)}. Or mix more with --set data.mix_mb={math.ceil(GROUP * size / 1e6)}, which costs "
-            "the nodes more downloads and disk space"
+            f"{mixing_remedy(data)}. Or mix more with data.mix_mb={math.ceil(GROUP * size / 1e6)} "
+            "(after --set in a new run), which costs the nodes more downloads and disk space"
         )
     return warnings

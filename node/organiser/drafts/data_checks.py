@@ -129,6 +129,16 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
     return lines, warnings
 
 
+def large_file_warnings(manifest: Manifest) -> list[str]:
+    """Return warnings if the new data of a live run has files that are too large to mix, or to validate on many."""
+    data = DataConfig.from_table(manifest.data)
+    index = _index(data, None) if data.is_spread else None
+    if index is None:
+        return []
+    schedule = schedule_of(data, index, read_model_table(manifest.model))
+    return mixing_warnings(data, index, schedule, None, manifest.round.nodes) + validation_warnings(index, schedule)
+
+
 def with_affordable_mixing(manifest: Manifest, peers: int | None) -> Manifest:
     """Return a new run with a lower ``data.mix_mb`` if the default costs its nodes too much. A given value stays."""
     data = DataConfig.from_table(manifest.data)

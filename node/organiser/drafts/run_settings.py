@@ -251,6 +251,7 @@ class RunSettings:
             further.pop("reader", None)
         if is_bytes and table["source"] == "stdlib":  # It has no BOS, and many of its files are held out anyway.
             further.pop("sampling", None)
+            further.pop("mix_mb", None)
         if further.get("source", table["source"]) != table["source"]:
             raise UsageError(
                 f"data.source = {further['source']} does not suit {', '.join(self.data)}, whose source is "

@@ -263,7 +263,7 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[
             if f"data.{key}" in changed:
                 raise UsageError(
                     f"data.{key} decides the order of the data and what is held out, so a change would repeat samples; "
-                    "change it together with --data, or start a new run from these weights with --init-from"
+                    "change it while --data replaces all sources, or start a new run with --init-from"
                 )
     if table.get("weights"):
         has_other_keys = any(key.startswith("data.") and key not in ("data.path", "data.weights") for key in values)

@@ -22,7 +22,7 @@ from atoll.protocol.watch.phase_rows import Changes, describe_change, difference
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.transition import Base, Kind, Transition
 
-from ..drafts.data_checks import data_warnings
+from ..drafts.data_checks import data_warnings, large_file_warnings
 from ..drafts.manifest_defaults import budget_units
 
 RESTART = "add inner.schedule_done=0.5 to enter the schedule again at its middle, or raise inner.final_lr"
@@ -179,6 +179,7 @@ class Proposal:
             self.warnings.append(f"the run has used this data before, and continues {how}")
         if self._moves_data and self.settings is not None and self.settings.data.get("reader"):
             self.warnings += data_warnings(self.settings)  # The run's protocol may rule out the newest reader.
+            self.warnings += large_file_warnings(self.settings)
         if (rates := self.learning_rate()) is None:
             return
         if rates["after"] == rates["end"] == 0:

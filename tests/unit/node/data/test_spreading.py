@@ -24,9 +24,13 @@ from atoll.node.models.data_config import DataConfig
 from atoll.node.organiser.drafts.manifest_draft import build_manifest
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.steering.changes import revise
+from atoll.node.organiser.steering.proposal import Proposal
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import Phase
 from atoll.protocol.sync.file_list import Piece
+from atoll.protocol.wire.messages import Head
+from atoll.protocol.wire.transition import Base
 
 from .inputs import jsonl, put
 
@@ -189,6 +193,29 @@ def test_a_new_run_mixes_as_much_as_its_nodes_can_afford(monkeypatch, capsys, op
     assert run(["manifest", "sign", "run.toml", "--key", "key"]) == 0
     assert Manifest.load("run.toml").data.get("mix_mb") == mix_mb
     assert ("too large to mix" in capsys.readouterr().err) == (mix_mb == 240)
+
+
+def test_a_live_run_is_warned_of_new_files_that_are_too_large(monkeypatch):
+    def survey_hub(config, *_):
+        _, index, _ = listed(20, 400 if "large" in config.path else 10)
+        files = [Candidate(file.name, file.size, split="train") for file in index.files]
+        return Survey(Selection(files), index, revision="0" * 40)
+
+    for module in ("data.hub", "data.sources", "organiser.drafts.manifest_defaults"):
+        monkeypatch.setattr(f"atoll.node.{module}.survey_hub", survey_hub)
+    assert run(["manifest", "new", "--data", "hf://a/small"]) == 0
+    assert run(["manifest", "sign", "run.toml", "--key", "key"]) == 0
+    phase = Phase.first_of(Manifest.load("run.toml"))
+    base = Base(phase.chain_ids[0], Head(b"h" * 32, 1, 1, 1, 1), b"d" * 32, 1, 0)
+    proposal = Proposal(phase, "set", "running", [base], 1, revise(phase.manifest, {"data.path": ["hf://a/large"]}))
+    proposal.check(1.0)
+    assert any("too large to mix" in warning for warning in proposal.warnings)
+    assert any("only 2 of 20" in warning for warning in proposal.warnings)
+
+
+def test_a_window_does_not_keep_a_run_from_moving_to_the_standard_library():
+    kept = RunSettings({"data.path": ["stdlib"], "data.sampling": 2, "data.mix_mb": 240})
+    assert DataConfig.from_table(kept.data_table(is_bytes=True)).mix_bytes is None
 
 
 def test_files_that_are_too_large_to_mix_are_warned_of():
