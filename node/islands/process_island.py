@@ -147,6 +147,8 @@ class TrainerProcess(Island):
             return "the end of its pause" if self.is_retired else ""
         if self._leases.is_starved:
             return "data"
+        if self._supervisor.is_compiling:
+            return "the compiler"
         return "memory" if self._supervisor.lacks_memory else ""
 
     async def watch(self) -> None:

@@ -273,6 +273,13 @@ class ChildProcess:
     def kill(self) -> None:
         kill(self.process)
 
+    def kill_group(self) -> None:
+        """Also kill what the child has started. A hanging compiler would hold its output open, and block ``wait``."""
+        self.kill()
+        if not self._ended.done():  # Afterwards, the id may belong to another group.
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(self.process.pid, signal.SIGKILL)
+
     async def wait(self) -> tuple[int, str]:
         """Wait for the child's end, and return its exit code and the end of its standard error or log."""
         code, words = await asyncio.shield(self._ended)

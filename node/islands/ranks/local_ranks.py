@@ -201,7 +201,7 @@ class LocalRanks:
         """Kill all ranks without reporting their deaths."""
         self._on_failure = None
         for child in self._children:
-            child.kill()
+            child.kill_group()
 
     async def stop(self) -> None:
         """Kill all ranks, and wait briefly until they have freed their devices."""

@@ -121,6 +121,11 @@ class BaseSupervisor(ABC):
         """Whether a child is accepting messages."""
         return self._is_listening and self.failure is None
 
+    @property
+    def is_compiling(self) -> bool:
+        """Whether a child is compiling, which may take minutes."""
+        return self._compiling is not None and self._child is not None
+
     async def given_up(self) -> AtollError:
         """Wait until no further child will be started, and return the reason."""
         return await asyncio.shield(self._end)
@@ -371,7 +376,7 @@ class BaseSupervisor(ABC):
 
     def _kill(self) -> None:
         if self._child is not None:
-            self._child.kill()
+            self._child.kill_group()
 
     def _warn_not_gone(self) -> None:
         self._warn(
