@@ -331,15 +331,23 @@ class DataFeed:
             parts += [part for part in later if self._index.shards[part.shard].parts > MIXED]
         spaces: dict[int, int] = {}
         room = self._cache.limit
-        # Even a full cache takes the shards in use and the next one of each source.
-        beyond_open = sources if self._open else 2 * sources
         for at, part in enumerate(parts):
             if part.shard not in spaces:
                 spaces[part.shard] = self._space_for(part.shard)
                 room -= spaces[part.shard]
-                if room < 0 and len(spaces.keys() - self._open) > beyond_open:
+                if room < 0 and not self._may_exceed_cache(spaces.keys() - self._open):
                     return parts[:at]
         return parts
+
+    def _may_exceed_cache(self, shards: set[int]) -> bool:
+        """Return whether even a full cache takes these besides the open shards: those in use, and the next ones."""
+        sources = len(self._schedule.sources)
+        if not self._open:
+            return len(shards) <= 2 * sources
+        # Shards with one part are never open. A whole group of them is in use, and the next group follows at once.
+        large = sum(self._index.shards[shard].parts > 1 for shard in shards)
+        small = len(shards) - large
+        return large <= sources and small <= 2 * self._group_size * sources
 
     def _is_fetched(self, part: Part) -> bool:
         """Return whether a part needs no download and no unpacking."""
