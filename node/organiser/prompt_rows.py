@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from atoll.node.data.formats.answers import as_instruction, choose_with_answers
-from atoll.node.data.formats.choices import choice_columns
+from atoll.node.data.formats.choices import choice_columns, choices_of, columns_of, right_choice
 from atoll.node.data.formats.columns import ANSWERS, NAMES, QUESTIONS, NoTextColumn, is_examples
 from atoll.node.data.formats.conversations import CHAT_ROLES, is_empty, is_turns
 from atoll.node.data.formats.examples import Example, example_of
@@ -27,6 +27,7 @@ Roles = dict[str, str]
 _NO_ANSWER = "\0 this prompt has no answer"
 """The reader leaves out a row without an answer, so this stands in for one, as the column's name and as its text."""
 _QUESTIONS = (*NAMES["messages"], "prompt", "question", *NAMES["instruction"], "text", "input")
+_BASIC = {*_QUESTIONS, *NAMES["output"], "system", "reference", "expected", "completion", "answer"}
 _CONTEXT = {*NAMES["input"], *NAMES["system"], *NAMES["history"], *NAMES["tools"], "passage", "chat_template_kwargs"}
 
 
@@ -51,19 +52,47 @@ def prompt_of(row: Any, columns: str, report: Report) -> Prompt:
     elif not isinstance(row, dict):
         row = {"prompt": row}
     try:
-        cells, named = _cells(row, columns, report)
-        key = _first((key for key in ("reference", "expected") if key not in named.values()), cells)
-        reference = cells.pop(key) if key else None
-        roles = _roles(cells, named)
-        if _NO_ANSWER in roles.values():
-            cells[_NO_ANSWER] = _NO_ANSWER
-        if reference is None and not roles.keys() & ANSWERS:  # Beside a whole conversation, training ignores it.
-            reference = cells.pop(_first(NAMES["output"], cells), None)
-        first_row = next(iter(unnested(cells, list(roles.values()))))
-        example = example_of(*as_instruction(first_row, roles, report), report)
+        return _read_row(row, columns, report)
     except LeftOut as reason:
-        raise ValueError(f"must be text or a row of training data, but {printable(str(reason))}") from None
-    return _prompt(example, reference)
+        problem = printable(str(reason))
+
+    # A column that training cannot read, such as an image, does not spoil the question beside it.
+    basic = {key: cell for key, cell in row.items() if key.strip().lower() in _BASIC}
+    try:
+        prompt = _read_row(basic, "", report)
+    except (LeftOut, UnknownColumns):
+        raise ValueError(f"must be text or a row of training data, but {problem}") from None
+    ignored = printable(", ".join(key for key in row if key not in basic))
+    unused = f"{ignored} ({problem.partition('; ')[0]})"
+    if ignored and unused not in report.unused:
+        report.unused.append(unused)
+    return prompt
+
+
+def _read_row(row: Cells, columns: str, report: Report) -> Prompt:
+    cells, named = _cells(row, columns, report)
+    key = _first((key for key in ("reference", "expected") if key not in named.values()), cells)
+    reference = cells.pop(key) if key else None
+    roles = _roles(cells, named)
+    if _is_choice_unclear(cells, roles):
+        answer = cells.pop(roles["output"])
+        reference = answer if reference is None else reference
+        roles["output"] = _NO_ANSWER
+    if _NO_ANSWER in roles.values():
+        cells[_NO_ANSWER] = _NO_ANSWER
+    if reference is None and not roles.keys() & ANSWERS:  # Beside a whole conversation, training ignores it.
+        reference = cells.pop(_first(NAMES["output"], cells), None)
+    first_row = next(iter(unnested(cells, list(roles.values()))))
+    return _prompt(example_of(*as_instruction(first_row, roles, report), report), reference)
+
+
+def _is_choice_unclear(cells: Cells, roles: Roles) -> bool:
+    """Return whether the answer names no choice. One row cannot show whether an answer of 1 counts from 0 or 1."""
+    columns = columns_of(roles)
+    if not columns or not cells.keys() >= {*columns, roles.get("output", "")}:
+        return False
+    choices = choices_of([cells[key] for key in columns])
+    return right_choice(choices, cells[roles["output"]], "output") is None
 
 
 def _first(keys: Iterable[str], cells: Cells) -> str:

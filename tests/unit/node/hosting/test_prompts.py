@@ -89,3 +89,20 @@ def test_a_slip_does_not_become_part_of_a_prompt(tmp_path, text, problem):
     (tmp_path / "prompts.txt").write_text(text)
     with pytest.raises(UsageError, match=problem):
         read_prompt_file(str(tmp_path / "prompts.txt"))
+
+
+@pytest.mark.parametrize(
+    ("further", "content", "unseen"),
+    [
+        ({"choices": ["x", "y"]}, "Q\nA. x\nB. y", None),
+        ({"image": "a.png"}, "Q", "image"),
+        ({"context": ["a", "b"]}, "Q", "context"),
+        ({"options": "fast"}, "Q", "options"),
+    ],
+)
+def test_a_row_that_training_leaves_out_is_still_a_prompt(capsys, tmp_path, further, content, unseen):
+    (tmp_path / "a.jsonl").write_text(json.dumps({"question": "Q", "answer": 1} | further))
+    (prompt,) = read_prompt_file(str(tmp_path / "a.jsonl"))
+    assert (prompt.content, prompt.reference) == (content, "1")
+    said = capsys.readouterr().err
+    assert f"does not see {unseen} (" in said if unseen else not said
