@@ -311,6 +311,7 @@ def plan(
             "presets": recommendation.to_json() if recommendation else [],
             "until": options.deadline and round(options.deadline.at),
             "needs_more_data": planned.needs_more_data,
+            **report.expected_json(planned.found, planned.expected),
         }
         print_json(report.to_json(planned.found, planned.remedy) | further)
     return 0 if planned.found.fits else ResourceError.exit_code

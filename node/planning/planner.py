@@ -137,6 +137,8 @@ class Plan:
     """How the plan came to its token budget, if that is not the usual or the given one."""
     remedy: str = report.REMEDY
     """The one input to change if the plan has :mod:`.flaws`."""
+    expected: Sequence[Machine] = ()
+    """The machines that the user has described. Small data is planned for only some of them."""
 
     @property
     def is_written(self) -> bool:
@@ -232,12 +234,12 @@ def make_plan(options: PlanOptions) -> Plan:
     if data.examples is not None:
         given = fine_tuning.without_old_batch(given, options.given)
     budgets = budgets_for(options, given, data.shape, data.epoch_tokens)
-    expected_nodes = budgets.job.nodes
+    expected = budgets.job
     if options.is_tuned and data.examples is not None:
         options, data, budgets = _sized_by_examples(options, given, data, budgets)
     epoch = data.epoch
     prediction, length_lines = _with_length(options, budgets, epoch)
-    budget_lines = [*data.lines, *fine_tuning.standby_lines(budgets.job.nodes, expected_nodes), *length_lines]
+    budget_lines = [*data.lines, *fine_tuning.standby_lines(budgets.job.nodes, expected.nodes), *length_lines]
     data_warnings = list(data.warnings)
     if options.is_tuned and data.examples is not None and options.output is None:
         step = prediction.settings.batch * prediction.replicas
@@ -262,7 +264,7 @@ def make_plan(options: PlanOptions) -> Plan:
     if epoch is not None and not plan.is_written:
         _, epoch_warnings = describe_epochs(job.tokens, epoch)
         plan.warnings.extend(epoch_warnings)
-    return plan
+    return replace(plan, expected=expected.machines)
 
 
 def _sized_by_examples(

@@ -16,7 +16,8 @@ from atoll.protocol.rules.pace import acceptable
 from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED
 
 from . import flaws, relay_streams
-from .prediction import Job, Needs, Prediction, reachable_mfu
+from .machines import Machine
+from .prediction import Job, Needs, Prediction, predict, reachable_mfu
 from .search import TARGET, bottleneck, curve, fits_in, utilisation_as_planned
 from .server import ServerPlan
 from .units import count, duration
@@ -86,6 +87,17 @@ def to_json(found: Prediction, remedy: str = REMEDY) -> dict[str, Any]:
         "stretch": round(found.stretch, 2),
         "curve": [{"up": round(8 * up), "utilisation": round(value, 4)} for up, value in curve(found)],
     }
+
+
+def expected_json(found: Prediction, expected: Sequence[Machine]) -> dict[str, Any]:
+    """Return the fields that cover all of the user's machines, of which a plan for small data takes the first."""
+    planned = found.job.machines
+    machines = [_machine_json(found, index, sent) for index, sent in enumerate(_sent(found))]
+    for spare in expected[len(planned) :]:
+        swapped = (replace(spare, count=planned[0].count), *planned[1:])
+        seated = predict(replace(found.job, machines=swapped), found.settings)
+        machines.append(_machine_json(seated, 0, _sent(seated)[0]) | {"count": 0, "sets_pace": False})
+    return {"machines": machines, "expected_nodes": sum(machine.count for machine in expected)}
 
 
 def _machine_json(prediction: Prediction, index: int, sent: float) -> dict[str, Any]:

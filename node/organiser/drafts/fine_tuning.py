@@ -125,19 +125,26 @@ def waiting_for_rounds(given: RunSettings) -> RunSettings:
 def standby_lines(training: int, nodes: int) -> list[str]:
     if training >= nodes:
         return []
-    return [f"nodes: planned for {training} of the {nodes}, because more would leave this data too few steps"]
+    return [
+        f"nodes: planned for {training} of the {nodes}, because more would leave this data too few steps; the seats "
+        f"and the default quorum follow that number, and --set round.nodes={nodes} plans for all"
+    ]
 
 
 def step_notes(examples: Examples, step: int, steps: float) -> Notes:
-    """Describe a run of so many steps of ``step`` sequences, and warn if its packing leaves it too few."""
+    """Describe a run of so many steps of ``step`` sequences, and warn if their size leaves it too few."""
     context = examples.context
     size = f"{several(round(steps), 'step')} of {several(round(step * examples.per_sequence), 'example')}"
     line = f"fine-tuning: about {size}; the numbers of tokens include the padding to a context of {context}"
-    if steps >= scaling.FEW_STEPS / 2 or examples.per_sequence < 2:
+    is_packed = examples.per_sequence >= 2
+    is_step_large = is_packed or step > scaling.USUAL_EXAMPLES
+    if steps >= scaling.FEW_STEPS / 2 or not is_step_large:
         return Notes([line])
     fix = "give --epochs with --set data.packing=single"
     shortest_context = 1 << max(examples.longest - 1, 7).bit_length()
-    if shortest_context < context:
+    if not is_packed:
+        fix = "plan for fewer nodes or a smaller --batch"
+    elif shortest_context < context:
         fix = f"lower --context to {shortest_context}, or {fix}"
     return Notes([line], [f"the run takes only {size}, in which a model learns little; {fix}"])
 

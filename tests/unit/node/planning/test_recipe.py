@@ -1,6 +1,7 @@
 """Fine-tuning gets enough steps and averages, and a rate for its model, from every command that makes a run."""
 
 import itertools
+import json
 import math
 import tomllib
 from dataclasses import replace
@@ -69,6 +70,25 @@ def test_a_short_run_waits_for_all_its_averages_and_names_one_machine(plan_chats
     assert "data would help" not in "".join(plan.lines())
     assert "atoll swarm" in plan_chats(200, 44, **length).lines()[-1]
     assert "atoll swarm" not in plan_chats(1_000_000, 500, **length).lines()[-1]
+
+
+def test_the_json_of_a_small_run_keeps_every_kind_of_machine(capsys, plan_chats, tmp_path):
+    plan_chats(50, 44)
+    gpus = ["rtx3090", "rtx4090", "rtx3060"]
+    (tmp_path / "machines.toml").write_text("".join(f'[[machine]]\ngpu = "{gpu}"\n' for gpu in gpus))
+    options = ["--parameters", "135M", "--lora", "8", "--context", "1024", "--data", "chats.jsonl", "--json"]
+    assert run(["plan", *options, "--machines", str(tmp_path / "machines.toml")]) == 0
+    result = json.loads(capsys.readouterr().out)
+    assert (result["nodes"], result["expected_nodes"]) == (2, 3)
+    assert [kind["gpu"] for kind in result["machines"]] == gpus
+    assert [kind["count"] for kind in result["machines"]] == [1, 1, 0]
+
+
+def test_a_small_run_for_all_nodes_warns_of_its_few_steps(capsys, plan_chats):
+    assert "--set round.nodes=32 plans for all" in plan_chats(200, 44, nodes=32).lines()[0]
+    options = ["--parameters", "135M", "--lora", "8", "--context", "1024", "--data", "chats.jsonl"]
+    assert run(["plan", *options, "--nodes", "32", "--set", "round.nodes=32"]) == 0
+    assert "only 19 steps of 32 examples" in capsys.readouterr().err
 
 
 def test_waiting_keeps_the_date_and_given_settings(plan_chats):
