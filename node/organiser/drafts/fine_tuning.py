@@ -131,6 +131,18 @@ def standby_lines(training: int, nodes: int) -> list[str]:
     ]
 
 
+def round_warnings(manifest: Manifest) -> list[str]:
+    """Warn if rounds of a given or tied length leave the usual epochs fewer than half of the averages they need."""
+    rounds = manifest.budget.rounds
+    steps = manifest.round.inner_steps
+    if rounds >= scaling.FEW_TUNING_ROUNDS / 2 or steps <= scaling.MIN_INNER_STEPS:
+        return []
+    return [
+        f"the run has only {several(rounds, 'round')} of up to {steps} steps, where fine-tuning needs "
+        f"{scaling.FEW_TUNING_ROUNDS}; lower --inner-steps"
+    ]
+
+
 def step_notes(examples: Examples, step: int, steps: float) -> Notes:
     """Describe a run of so many steps of ``step`` sequences, and warn if their size leaves it too few."""
     context = examples.context

@@ -105,6 +105,8 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
 
     notes = Notes(warnings=[*unused_settings(manifest), *untying_notice(model, manifest), *crowding(manifest)])
     notes.lines += fine_tuning.standby_lines(training, expected)
+    if examples is not None and options.tokens is None and options.epochs is None:
+        notes.warnings += fine_tuning.round_warnings(manifest)
     quorum = manifest.round.quorum
     if lanes is not None:
         sets_quorum = ("round.quorum" not in values and quorum > 2) or manifest.batch > 0

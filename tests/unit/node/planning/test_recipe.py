@@ -145,6 +145,8 @@ def test_a_plan_a_draft_and_a_swarm_make_the_same_small_run(capsys, tmp_path, mo
         assert run([*command, *options]) == 0
         assert "planned for 4 of the 32" in capsys.readouterr().out
         runs.append(tomllib.loads((tmp_path / "run.toml").read_text()))
+    assert run(["manifest", "new", *options, "--overlap", "5"]) == 0
+    assert "only 2 rounds" in capsys.readouterr().err
     for tables in runs:
         rules = tables["round"]
         assert (tables["data"]["packing"], tables["model"]["context"], tables["inner"]["batch"]) == ("single", 1024, 2)
