@@ -56,6 +56,8 @@ class Withdrawal(Proposal):
     def describe_halt(self) -> str:
         if self.has_finished:
             return f"the run has finished, and is marked as {self.status}; `atoll run extend` adds rounds"
+        if self.phase.state == "running":
+            return "this pauses the run until `atoll run resume`"
         return super().describe_halt()
 
 
@@ -100,7 +102,10 @@ async def _confirmed_bases(steering: Steering, server: str, warnings: list[str])
     steering.disbelieve([server])
     phase = await steering.look()
     with contextlib.suppress(NetworkError):
-        return (await steering.bases(None))[0]
+        bases, reached = await steering.bases(None)
+        # Without its server, a run whose nodes are away looks like a new one.
+        if reached or phase.state != "running":
+            return bases
     steering.disbelieve([])
     await steering.look()
     if unconfirmed_pause(phase) is None:

@@ -13,9 +13,10 @@ from atoll.protocol.wire.transition import seal
 
 from ..steered import SIGNER
 from ..support.served_run import simulated_signatures  # noqa: F401
-from ..support.terminal import NOTHING, nothing_aside  # noqa: F401
+from ..support.terminal import NOTHING, Terminal, nothing_aside  # noqa: F401
 from ..support.threads import no_threads  # noqa: F401
 from ..support.tuned_run import NODES, TunedRun
+from ..tickets import BOOTSTRAP
 
 FALSE = b"x" * 32
 EXPIRES = 4 * 10**9
@@ -159,6 +160,8 @@ def test_withdrawing_pauses_a_run_whose_state_nobody_offers(run, monkeypatch):
         true = await run.newest()
         with monkeypatch.context() as patch:
             patch.setattr("atoll.node.organiser.steering.base_choice.ask_offers", nothing)
+            shown = await propose_withdrawal(await terminal.open())
+            assert "this pauses the run until `atoll run resume`" in shown.describe()
             assert (await terminal.do(propose_withdrawal))["status"] == "paused"
         await terminal.do("resume", NOTHING)
         assert run.log.newest.bases[0].head.height >= true.head.height - 1
@@ -217,3 +220,18 @@ def test_a_server_can_neither_outrun_a_withdrawal_nor_keep_pausing(run):
             run.log.add(run.sealed_pause(await run.newest()))
 
     run.act(scenario)
+
+
+@pytest.mark.slow
+def test_withdrawing_without_nodes_does_not_take_a_trained_run_for_a_new_one(tmp_path):
+    run = PausedRun(tmp_path, access={"steerable": True}, tuning={"server": BOOTSTRAP.peer_id, "expires": EXPIRES})
+
+    async def program(transport):
+        await run.train(4)
+        await run.lose_nodes()
+        await asyncio.sleep(60)  # Their records expire, and this server remembers no names.
+        done = await Terminal(run, transport).do(propose_withdrawal)
+        assert done["outer_step"] >= 3
+        assert any("only the server vouches" in warning for warning in done["warnings"])
+
+    run.play(lambda: run.visit(program))
