@@ -11,7 +11,6 @@ import math
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
@@ -177,7 +176,10 @@ class Replica:
         is prefixed with the norms of its tensors.
         """
         part = self.manifest.merging.of(fragment).part
-        payload = partial(self._payload, theta, fragment)
+
+        def payload(index: int, out: bytearray | None = None) -> BytesLike:
+            return self._payload(theta, fragment, index, out)
+
         if part is None:
             return payload
 

@@ -88,6 +88,9 @@ def shrunk(run: Manifest) -> Manifest:
     chunk, fragments = STRETCH if run.codec.name == "sparse" else SMALL_CHUNK, run.round.fragments
     layers = [[CHUNKS * chunk]] * fragments if fragments > 1 else []
     state = {"parameters": fragments * CHUNKS * chunk, "chunk": chunk, "layers": layers, "buffers": 0}
+    state["selective"] = [
+        [bound * state["parameters"] // run.state.parameters for bound in bounds] for bounds in run.state.selective
+    ]
     return _with_simulated_weights(run.replace(state=state))
 
 

@@ -399,7 +399,7 @@ def test_every_problem_is_named() -> None:
         assert part in text
 
 
-@pytest.mark.parametrize("version", [0, 8, 99])
+@pytest.mark.parametrize("version", [0, 9, 99])
 def test_another_protocol_version(version: int) -> None:
     with pytest.raises(VersionError, match=f"speaks protocol version {version}, and this atoll speaks 1"):
         Manifest.from_dict(changed(protocol=version, novelty={"x": 1}))
@@ -431,7 +431,7 @@ def test_files(tmp_path: Path) -> None:
         Manifest.load(path)
     path.write_text(make().to_toml())
     assert Manifest.load(path) == make()
-    path.write_text("protocol = 8")
+    path.write_text("protocol = 99")
     with pytest.raises(VersionError, match=r"run\.toml: the run speaks"):
         Manifest.load(path)
     path.write_text("protocol = 1")
