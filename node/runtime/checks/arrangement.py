@@ -106,6 +106,8 @@ async def arrange(
         return _alone(large_enough[0], f"the GPUs could not be timed: {error}")
     estimates.speeds = {device: timing.speeds for device, timing in timings.items()}
     timed = [replace(gpu, precision=timings[gpu.device].precision) for gpu in cards if gpu.device in timings]
+    # Cards tie where the host sets the pace, and the first of them is chosen.
+    timed.sort(key=lambda gpu: -estimates.speeds[gpu.device][gpu.precision])
     best = min(timed, key=lambda gpu: estimates.seconds([gpu]), default=None)
     seconds_alone = math.inf if best is None else estimates.seconds([best])
     if best is None or seconds_alone == math.inf:
@@ -113,7 +115,6 @@ async def arrange(
 
     # Ranks share one precision. Any group that is worth trying consists of the fastest of such cards.
     alike = [gpu for gpu in timed if gpu.precision == best.precision]
-    alike.sort(key=lambda gpu: -estimates.speeds[gpu.device][gpu.precision])
     groups = [alike[:count] for count in range(2, len(alike) + 1)]
     if not groups:
         return _alone(best, "it is the fastest GPU that holds the model, and the others train in another precision")
