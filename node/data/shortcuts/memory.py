@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, TypeVar, cast
 
 import msgspec
 import numpy as np
@@ -30,8 +30,7 @@ from ..selection import local_candidates
 from ..tokens.packing import Encoded, Encoder
 from ..tokens.tokenizer import PretrainedTokenizer, Tokenizer
 
-if TYPE_CHECKING:
-    from ..survey import Survey
+_Survey = TypeVar("_Survey")
 
 MAX_BYTES = 1 << 27
 """The most memory for compressed rows and tokens. Those that do not fit are computed again if they are needed."""
@@ -57,7 +56,7 @@ class _Tokens(NamedTuple):
 @dataclass
 class _Memory:
     room: int
-    surveys: dict[Hashable, Survey] = field(default_factory=dict)
+    surveys: dict[Hashable, object] = field(default_factory=dict)
     rows: dict[Hashable, _Rows] = field(default_factory=dict)
     tokens: dict[Hashable, _Tokens] = field(default_factory=dict)
 
@@ -82,11 +81,11 @@ def remembering() -> Iterator[None]:
 
 
 def survey_once(
-    read: Callable[[DataConfig, Tokenizer | None, int | None], Survey],
+    read: Callable[[DataConfig, Tokenizer | None, int | None], _Survey],
     config: DataConfig,
     tokenizer: Tokenizer | None,
     context: int | None,
-) -> Survey:
+) -> _Survey:
     """Call ``read`` with the other arguments, unless its result is remembered."""
     memory = _memory.get()
     if memory is None:
@@ -96,7 +95,7 @@ def survey_once(
     key = (read, _settings(config, _RESULTS), _name(tokenizer), context, stamps)
     if key not in memory.surveys:
         memory.surveys[key] = read(config, tokenizer, context)
-    return memory.surveys[key]
+    return cast(_Survey, memory.surveys[key])  # The key includes ``read``.
 
 
 class RememberingReader(Reader):
