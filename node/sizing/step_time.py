@@ -11,7 +11,7 @@ BLOCK_SECONDS = 0.001
 EFFICIENCY = 0.6
 """The share of the speed of plain matrix products that training is assumed to reach. Less would favour sharding."""
 BLOCK_LAUNCHES = {"built-in": 97, "transformers": 135, "lora": 196}
-"""The kernels of one uncompiled block in a forward and a backward pass (``python -m bench.passes launches``)."""
+"""The kernels of one uncompiled block in a forward and a backward pass (``python -m bench.step.passes launches``)."""
 FORWARD_LAUNCHES = 0.4
 """The share of them that a repeated forward pass is assumed to add."""
 LAUNCH_SECONDS = 30e-6

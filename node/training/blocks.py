@@ -14,7 +14,7 @@ from torch.utils.checkpoint import checkpoint
 
 from atoll.node.models.network import computing_losses_with
 
-from .compiled_code import CompiledCode
+from .passes.compiled_code import CompiledCode
 
 Forward = Callable[..., Any]
 VARIANTS = 32

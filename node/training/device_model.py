@@ -25,17 +25,17 @@ from atoll.node.sizing.device import LOGITS_AT_ONCE, Fit, Settings, device_memor
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError
 
-from .agreement import Outcome
 from .blocks import Blocks, reason_of
-from .compiling import CompileTrial
 from .device import device_name, release_cache
 from .fitting import has_8bit_state
 from .loss_scale import LossScale
 from .optim import InnerOptimizer
 from .optimizer_state import fill, parts_of
 from .options import NOT_COMPILED, DeviceOptions
-from .trial_passes import TRIAL_SCALE, TrialPass, random_weights
-from .verdicts import Verdict, key_of
+from .passes.agreement import Outcome
+from .passes.compiling import CompileTrial
+from .passes.trial_passes import TRIAL_SCALE, TrialPass, random_weights
+from .passes.verdicts import Verdict, key_of
 
 MOVED_AT_ONCE = 1 << 24
 """The most elements of a shift that are copied to the device at a time."""

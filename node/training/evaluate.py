@@ -106,7 +106,7 @@ class Evaluator:
         import torch
 
         from .learner import within_memory
-        from .trimming import trim, trimmed_lengths
+        from .passes.trimming import trim, trimmed_lengths
 
         lengths = pass_lengths(self._config.context)
         totals = dict.fromkeys(self._sets, 0.0)

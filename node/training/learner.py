@@ -45,8 +45,8 @@ from .fitting import fit_with_options
 from .microbatch import FIRST_TRY, MicroBatch, PassCost, out_of_memory
 from .optim import progress_of_run
 from .options import DeviceOptions
-from .trial_passes import TrialPass, trial_passes
-from .trimming import Pass, split, trim, trimmed_lengths
+from .passes.trial_passes import TrialPass, trial_passes
+from .passes.trimming import Pass, split, trim, trimmed_lengths
 
 LISTENS = 1.0
 """The target number of seconds between two points at which a step can be interrupted. A sequence is never split."""

@@ -32,9 +32,9 @@ from .device_model import is_retryable, move_weights
 from .evaluate import predictions
 from .fallbacks import OVERFLOWS, Fallbacks
 from .learner import Learner
+from .passes.trial_passes import TrialPass
 from .sharded_optim import ShardedOptimizer
 from .sharding import ShardedNetwork
-from .trial_passes import TrialPass
 
 PRECISIONS = "float32", "float16", "bfloat16"
 """A device that has one of these has all earlier ones."""

@@ -41,8 +41,8 @@ from .device_model import DeviceModel
 from .fitting import fit_with_options
 from .optim import progress_of_run
 from .options import DeviceOptions
-from .trial_passes import TrialPass, trial_passes
-from .trimming import covering_lengths, has_several_examples, scored_tokens
+from .passes.trial_passes import TrialPass, trial_passes
+from .passes.trimming import covering_lengths, has_several_examples, scored_tokens
 
 Values = Sequence[Tensor]
 """What enters or leaves a stage: tokens, hidden states or logits, and any sums for the balancing loss of experts."""

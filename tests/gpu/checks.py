@@ -17,10 +17,11 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig
 from atoll.node.runtime.checks import benchmark
 from atoll.node.runtime.checks.arrangement import link_finding
-from atoll.node.training import agreement, device, device_model, speed
+from atoll.node.training import device, device_model, speed
 from atoll.node.training.fitting import fit_device, has_8bit_state
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
+from atoll.node.training.passes import agreement
 from atoll.protocol.codecs import DENSER
 from tests import cuda
 from tests.support import tiny_models
@@ -78,7 +79,7 @@ def test_trimmed_passes(note):
 def test_compiled(kind, tmp_path, monkeypatch, note):
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setattr("atoll.node.training.compiling.LEAST_SPEEDUP", 0.0)  # A slow result is reported too.
+    monkeypatch.setattr("atoll.node.training.passes.compiling.LEAST_SPEEDUP", 0.0)  # A slow result is reported too.
     place, model, samples = CUDA, ModelConfig.from_table({"preset": "150m"}), np.tile(TEXT, 30)
     if not cuda.is_real():
         place, model = CPU, selftest.SMALL

@@ -14,7 +14,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.null_gpu", description=__doc__)
     parser.add_argument("--sm", type=int, choices=MEBIBYTES, action="append", help="the card's compute capability")
     parser.add_argument("-k", default="", metavar="EXPRESSION", help="select checks as pytest does")
-    parser.add_argument("arguments", nargs="*", help="for example: -- -m bench.null_gpu")
+    parser.add_argument("arguments", nargs="*", help="for example: -- -m bench.step.null_gpu")
     options = parser.parse_args()
     why = why_unavailable()
     if why:

@@ -1,4 +1,4 @@
-"""Builds learners of real sizes on the null GPU and counts their steps, for its checks and for ``bench.null_gpu``."""
+"""Builds learners of real sizes on the null GPU and counts their steps, for checks and ``bench.step.null_gpu``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from atoll.node.models.huggingface import hf_loading, hf_network
 from atoll.node.training.fitting import fit_device
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
-from atoll.node.training.trial_passes import TrialPass
+from atoll.node.training.passes.trial_passes import TrialPass
 from tests.cuda.steps import CUDA, on_card, sized_model
 
 from . import answer_with, launches

@@ -26,6 +26,15 @@ TINY = {
     "codecs": ("--elements 1048576 --threads 1 --seconds 0.001 --codecs int8 --implementations numba", ""),
     "data_download": ("--nodes 2 --seconds 15 --files 6 --megabytes 1 --train 2 --download 0.1", ""),
     "data_memory": ("--small 1 --large 2", ""),
+    "finetune averages": (
+        "",
+        "part = bench.lost_averages; part.MODEL, part.HELD_OUT = MODEL, 2; "
+        "rows = bench.conversations()[:10]; bench.conversations = lambda: rows",
+    ),
+    "finetune facts": (
+        "", "part = bench.first_screen; part.MODEL, part.GREETINGS = MODEL, part.GREETINGS[:1]"
+    ),
+    "finetune varied": ("", "part = bench.first_screen; part.MODEL, part.TURNS, part.VARIED_HELD_OUT = MODEL, [1], 2"),
     "finetune chat": ("", 'bench.CHAT = ["--model", MODEL, "--lora", "2", "--peers", "2", "--tokens", "4000"]'),
     "finetune outer": ("", "bench.OUTER[1], bench.OUTER_ROUNDS = MODEL, [2]"),
     "finetune speed": ("", "bench.LORA[1] = bench.FULL[1] = MODEL"),
@@ -75,6 +84,8 @@ TINY = {
     "stages pipeline": (
         "", "bench.MODELS = bench.MODELS[:1]; bench.BOX_SETTINGS = replace(bench.BOX_SETTINGS, batch=8)"
     ),
+    "step.passes launches": ("", ""),
+    "step.passes padding": ("--family lfm2 --steps 1", "bench.CONTEXT = 128"),
     "utilisation": ("--seconds 8 --peers 2 --preset demo --steps 8 --fragments 2 --overlap 2 --congestion reno", ""),
     "homes": ("--nodes 3 --ports 0 --preset demo --rounds 1", "bench.SETTLING = bench.EARNING = 1"),
     "volunteers.by_date": ("--planned 2 --steps 20 --seeds 1 --jobs 1 --cases self-tuned replanned", ""),

@@ -22,7 +22,7 @@ from atoll.node.models.config import DataConfig, InnerConfig
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW
 from atoll.node.training.microbatch import NEVER
 from atoll.node.training.options import COMPILE_TIMEOUT, NOT_COMPILED
-from atoll.node.training.verdicts import Verdict, remember
+from atoll.node.training.passes.verdicts import Verdict, remember
 from atoll.protocol.base.child_process import ChildProcess, exit_text
 from atoll.protocol.base.errors import AtollError, ResourceError, error_named
 from atoll.protocol.base.host_limits import MemoryLimit, memory_limit, thread_shortage

@@ -248,7 +248,7 @@ class Compiling(msgspec.Struct, tag="compiling", frozen=True):
     """Child → parent: the model is being compiled until :class:`Ready`."""
 
     key: str
-    """The name under which a crash is remembered (see :mod:`atoll.node.training.verdicts`)."""
+    """The name under which a crash is remembered (see :mod:`atoll.node.training.passes.verdicts`)."""
 
 
 class Ready(msgspec.Struct, tag="ready", frozen=True):

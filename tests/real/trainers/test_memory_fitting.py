@@ -14,8 +14,8 @@ from atoll.node.models.config import ModelConfig
 from atoll.node.monitor.console import describe
 from atoll.node.sizing.device import Settings, device_memory
 from atoll.node.sizing.shape import ModelShape
-from atoll.node.training import verdicts
 from atoll.node.training.options import DeviceOptions
+from atoll.node.training.passes import verdicts
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.wire.messages import Span
 
@@ -45,7 +45,8 @@ def test_a_trainer_says_what_it_chose_and_why_it_did_not_compile(tmp_path, monke
 @pytest.mark.long
 @pytest.mark.parametrize(("fault", "words"), [("os.kill(os.getpid(), 9)", "SIGKILL"), ("time.sleep(999)", "not ready")])
 def test_a_compiler_that_crashes_or_hangs_costs_one_line(fault, words, tmp_path, monkeypatch):
-    code = f"import time\nfrom atoll.node.training import compiling\ncompiling._keep_compiled_code = lambda: {fault}"
+    code = "import time\nfrom atoll.node.training.passes import compiling\n"
+    code += f"compiling._keep_compiled_code = lambda: {fault}"
     child_with(code, tmp_path, monkeypatch)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(base_supervisor, "COMPILE_TIMEOUT", 3.0)

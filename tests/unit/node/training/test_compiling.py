@@ -12,9 +12,10 @@ import torch.nn.functional as F
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.network import IGNORED
-from atoll.node.training import agreement, compiled_code, compiling, device, device_model, verdicts
+from atoll.node.training import device, device_model
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
+from atoll.node.training.passes import agreement, compiled_code, compiling, verdicts
 
 from .learners import CPU, MODEL, TEXT, compile_with, make, train
 

@@ -17,7 +17,7 @@ from atoll.node.training.blocks import blocks_of
 from atoll.node.training.device_model import to_device
 from atoll.node.training.evaluate import Evaluator
 from atoll.node.training.microbatch import PassCost
-from atoll.node.training.trimming import trim, trimmed_lengths
+from atoll.node.training.passes.trimming import trim, trimmed_lengths
 from tests.support import tiny_models
 from tests.support.chats import ChatSamples
 from tests.support.local_lane import LocalLane

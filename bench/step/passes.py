@@ -1,7 +1,7 @@
 """Measures what a pass costs beside its tokens.
 
-    python -m bench.passes padding [--family lfm2]
-    python -m bench.passes launches
+    python -m bench.step.passes padding [--family lfm2]
+    python -m bench.step.passes launches
 
 ``padding`` takes inner steps on chats of 100 tokens in a context of 1,024, with a small hybrid model of random weights
 on one CPU thread. It compares them with transformers on the padded batch, with the same optimizer. The target is five
@@ -139,7 +139,7 @@ def launches(folder: Path, kind: str, layers: int) -> int:
     return counter.count
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=["padding", "launches"])
     parser.add_argument("--family", choices=HYBRIDS, action="append")
@@ -153,11 +153,12 @@ def main() -> None:
             for kind, assumed in BLOCK_LAUNCHES.items():
                 counted = launches(folder, kind, 2) - launches(folder, kind, 1)
                 print(f"{kind}: {counted} in a block; the planner assumes {assumed}")
-            return
+            return 0
         missed = [family for family in options.family or HYBRIDS if not padding(folder / family, family, options.steps)]
     if missed:
-        raise SystemExit(f"below the target: {', '.join(missed)}")
+        print(f"below the target: {', '.join(missed)}")
+    return 1 if missed else 0
 
 
 if __name__ == "__main__":
-    main()
+    raise SystemExit(main())

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from atoll.node.data.samples import PADDING, Batch
 from atoll.node.sizing.passes import PassShape
 
-from .device_model import to_device
+from ..device_model import to_device
 
 SCORED_MULTIPLE = 16
 """The tokens that get logits are a positive multiple of this. The head thus has a gradient in every pass."""

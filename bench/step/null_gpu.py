@@ -1,6 +1,6 @@
 """Compares atoll's compiled step with the same model in a plain loop under ``torch.compile``, on the null GPU.
 
-    make test-null-gpu ARGS='-- -m bench.null_gpu'
+    make test-null-gpu ARGS='-- -m bench.step.null_gpu'
 
 The plain loop compiles the model and its loss as one graph, which takes time for every layer. So its launches are
 extrapolated from one and two layers, and the peaks are compared at two layers. Both loops use AdamW.
@@ -124,12 +124,12 @@ def main() -> int:
     parser.add_argument("--case", choices=CASES, action="append", help="the model (default: all)")
     names = parser.parse_args().case or CASES
     if "NULL_GPU_SM" not in os.environ:
-        parser.error("this needs the null GPU; run make test-null-gpu ARGS='-- -m bench.null_gpu'")
+        parser.error("this needs the null GPU; run make test-null-gpu ARGS='-- -m bench.step.null_gpu'")
     # With AdamW's state, 1b would checkpoint on 24 GB, and so do other work than the plain loop.
     os.environ["NULL_GPU_MIB"] = str(48 * 1024)
     from tests.null_gpu import steps
 
-    from atoll.node.training.compiled_code import INDUCTOR_OPTIONS
+    from atoll.node.training.passes.compiled_code import INDUCTOR_OPTIONS
 
     INDUCTOR_OPTIONS.update(UNTUNED)
     with tempfile.TemporaryDirectory() as folder, steps.without_values():

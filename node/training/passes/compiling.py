@@ -13,9 +13,9 @@ import torch
 
 from atoll.protocol.base.errors import StateError
 
+from ..blocks import Blocks, reason_of
 from . import verdicts
 from .agreement import Outcome
-from .blocks import Blocks, reason_of
 from .compiled_code import check_compiler
 from .trial_passes import TrialPass
 from .verdicts import Verdict

@@ -1,0 +1,1 @@
+"""Benchmarks of what an inner step costs."""
