@@ -8,10 +8,10 @@ import shlex
 from atoll.node.islands.process_island import TrainerProcess
 from atoll.node.islands.trainer import base_supervisor
 from atoll.node.islands.trainer.channel import Compiling
-from atoll.node.models.config import DataConfig, InnerConfig
+from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
 from atoll.protocol.base import child_process
 
-from .test_shortages import MODEL
+MODEL = ModelConfig.from_table({"width": 32, "heads": 2, "kv_heads": 2, "ffn": 64, "layers": 1, "context": 32})
 
 
 def live_once(monkeypatch, tmp_path, compiler):
