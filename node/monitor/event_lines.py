@@ -12,6 +12,7 @@ from atoll.protocol.base.errors import Lack
 from atoll.protocol.base.event_log import is_missing
 from atoll.protocol.base.installation import how_to_update
 from atoll.protocol.base.units import format_count, format_duration, human_bytes
+from atoll.protocol.base.units import several as several
 
 from .divergence import describe_divergence
 from .join_diagnostics import in_words
@@ -36,11 +37,6 @@ def short(id: Any) -> str:
     """Abbreviate an id. Peer ids all begin alike, so they keep their end; other ids keep their beginning."""
     text = str(id or "?")
     return f"…{text[-6:]}" if text.startswith("12D3KooW") else text[:10]
-
-
-def several(count: int, what: str) -> str:
-    """Format a count with its noun, such as ``1 node`` or ``2 nodes``."""
-    return f"{count} {what}" + ("" if count == 1 else "s")
 
 
 def _number(event: dict[str, Any], key: str, form: str, missing: str = "-") -> str:

@@ -163,3 +163,8 @@ def human_time(seconds: float) -> str:
     whole = max(0, int(seconds))
     hours, minutes, rest = whole // 3600, whole // 60 % 60, whole % 60
     return f"{hours}:{minutes:02d}:{rest:02d}" if hours else f"{minutes}:{rest:02d}"
+
+
+def several(count: int, what: str) -> str:
+    """Format a count with its noun, such as ``1 node`` or ``2 nodes``."""
+    return f"{count} {what}" + ("" if count == 1 else "s")

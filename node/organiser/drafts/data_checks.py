@@ -29,9 +29,9 @@ from atoll.node.models.config import DataConfig, read_model_table
 from atoll.node.models.data_config import MIX_MB
 from atoll.node.models.faults import model_faults
 from atoll.node.models.module_config import is_module
-from atoll.node.monitor.event_lines import several
 from atoll.protocol.base.errors import DataError, UsageError
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.units import several
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import split_paths
 

@@ -12,7 +12,7 @@ from typing import Any
 from atoll.node.data.mixture import Epoch
 from atoll.node.data.pinning import collecting
 from atoll.node.data.survey import Survey
-from atoll.node.monitor.console import several
+from atoll.protocol.base.units import several
 from atoll.protocol.rules.manifest import Manifest
 
 from . import scaling

@@ -12,9 +12,9 @@ from atoll.node.data.pinning import collecting, sharded_table, survey_of
 from atoll.node.data.shortcuts.memory import remembering
 from atoll.node.models.cuts import parse_cuts
 from atoll.node.models.data_config import DataConfig
-from atoll.node.monitor.console import several
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import repair_text
+from atoll.protocol.base.units import several
 from atoll.protocol.rules.manifest import Manifest
 
 from . import fine_tuning

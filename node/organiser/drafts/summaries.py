@@ -7,9 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from atoll.node.monitor.console import several
 from atoll.protocol.base.printable import printable
-from atoll.protocol.base.units import human_bytes
+from atoll.protocol.base.units import human_bytes, several
 
 if TYPE_CHECKING:
     from atoll.node.data.survey import Survey

@@ -884,7 +884,8 @@ def unhashed(modules: str, sources: tuple[str, ...]) -> set[str]:
     root = Path(atoll.__file__).parent.resolve()
     hashed = {path.resolve() for pattern in sources for path in root.glob(pattern)}
     imported = {Path(name).resolve() for name in said.stdout.split()}
-    return {"/".join(path.parts[-2:]) for path in imported - hashed if path.name not in ("__init__.py", "_moved.py")}
+    aliases = ("__init__.py", "_moved.py", "_old_attributes.py")
+    return {"/".join(path.parts[-2:]) for path in imported - hashed if path.name not in aliases}
 
 
 @pytest.mark.slow
