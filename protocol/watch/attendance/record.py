@@ -1,0 +1,111 @@
+"""What a server stores for the forecast. Its monitor writes the tokens, and ``atoll host`` the date and the hours."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from pathlib import Path
+from typing import Annotated, TypeVar
+
+import msgspec
+
+from atoll.protocol.base.disk import replace_file
+
+from .hours import SLOT, WEEK_SLOTS
+
+RECORD_FILE = "attendance.json"
+DATE_FILE = "date.json"
+MAX_BYTES = 1 << 17
+KEPT_SLOTS = 3 * WEEK_SLOTS
+UNWATCHED = max(2 * SLOT, 60.0)
+"""After so many seconds without a note, the server was down."""
+
+_Time = Annotated[float, msgspec.Meta(ge=0, le=2**35)]
+_Stored = TypeVar("_Stored")
+
+
+class RunDate(msgspec.Struct, frozen=True):
+    """What the organiser has stated."""
+
+    until: _Time | None = None
+    """The Unix time at which the run should end."""
+    hours: str = ""
+    """The value of ``--expected-hours``."""
+
+
+class TokenRecord(msgspec.Struct):
+    """The tokens that each quarter of an hour has brought in the last three weeks, over all phases."""
+
+    slots: dict[int, Annotated[float, msgspec.Meta(ge=0, le=1e30)]] = {}
+    """By Unix time divided by :data:`.hours.SLOT`. The time before the first commit, the owner's pauses and the
+    server's outages are missing, because they say nothing about the volunteers."""
+    tokens: int = 0
+    committed_at: _Time = 0.0
+    """The run's tokens and the Unix time at its newest commit."""
+    interval: _Time = 0.0
+    """The seconds in which the tokens of that commit were trained."""
+    noted_at: _Time = 0.0
+    watched_since: _Time = 0.0
+    """The Unix time since which the run has been running and watched without a break."""
+
+    def note(self, now: float, tokens: int, committed_at: float | None, *, is_running: bool = True) -> bool:
+        """Note the newest commit, also if it is the same as before. Return whether it is time to save the record.
+
+        Args:
+            now: The Unix time.
+            tokens: The run's tokens in all.
+            committed_at: The Unix time of the commit, if there is one.
+            is_running: False while the run is paused, stopped or finished.
+        """
+        is_new_slot = now // SLOT != self.noted_at // SLOT
+        if not is_running or abs(now - self.noted_at) > UNWATCHED:
+            self.watched_since = now
+        self.noted_at = now
+        if committed_at is not None and tokens != self.tokens:
+            committed_at = min(max(committed_at, self.committed_at), now)
+            if not self.tokens:
+                self.watched_since = now
+            self._add(max(tokens - self.tokens, 0), committed_at)  # A rewind takes tokens back.
+            self.tokens = tokens
+            self.committed_at = committed_at
+        if is_new_slot:
+            self.slots = {slot: held for slot, held in self.slots.items() if 0 <= now / SLOT - slot < KEPT_SLOTS}
+        return is_new_slot
+
+    def _add(self, tokens: int, end: float) -> None:
+        """Spread a commit's tokens over the time in which they were trained, and record a standstill before that."""
+        elapsed = end - self.committed_at
+        self.interval = max(min(elapsed, max(2 * self.interval, SLOT)), 1e-3)
+        if self.committed_at < self.watched_since:
+            tokens = 0  # They may be those of days.
+        first = max(int(self.committed_at // SLOT), math.ceil(self.watched_since / SLOT))
+        for slot in range(first, int(end // SLOT) + 1)[-KEPT_SLOTS:]:
+            seconds = min(end, (slot + 1) * SLOT) - max(end - self.interval, slot * SLOT)
+            self.slots[slot] = self.slots.get(slot, 0.0) + tokens * max(seconds, 0.0) / self.interval
+
+
+def read_record(folder: Path) -> TokenRecord:
+    """Return the stored record, or an empty one if the file is missing or damaged."""
+    return _read(folder / RECORD_FILE, TokenRecord)
+
+
+def write_record(folder: Path, record: TokenRecord) -> None:
+    """Store the record. If the disk fails, the forecast rests on the older one."""
+    with contextlib.suppress(OSError):
+        replace_file(folder / RECORD_FILE, msgspec.json.encode(record))
+
+
+def read_date(folder: Path) -> RunDate:
+    """Return what the organiser has stated, which is nothing if the file is missing or damaged."""
+    return _read(folder / DATE_FILE, RunDate)
+
+
+def write_date(folder: Path, date: RunDate) -> None:
+    with contextlib.suppress(OSError):
+        replace_file(folder / DATE_FILE, msgspec.json.encode(date))
+
+
+def _read(path: Path, kind: type[_Stored]) -> _Stored:
+    with contextlib.suppress(OSError, ValueError, msgspec.DecodeError), path.open("rb") as file:
+        return msgspec.json.decode(file.read(MAX_BYTES), type=kind)
+    return kind()
