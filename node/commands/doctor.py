@@ -12,7 +12,7 @@ from atoll.options import JsonOption, ListenOption, StateOption, option
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.shutdown import run_to_end
 
-from .node import node, node_options
+from .node import node
 from .options.arguments import (
     ClientOption,
     DataOption,
@@ -25,6 +25,7 @@ from .options.arguments import (
 )
 from .options.device_options import DeviceMemoryOption
 from .options.inherited import defaults_of, inherit
+from .options.node_flags import NodeFlags, checked_options
 from .options.stage_options import StageOption
 from .options.world_options import GpusOption
 
@@ -74,7 +75,22 @@ def doctor(
 
       atoll doctor --benchmark --preset 1b
     """
-    options = node_options(defaults_of(node) | more | locals())
+    inherited = NodeFlags.named(defaults_of(node) | more | {"address": address})
+    flags = replace(
+        inherited,
+        state=state,
+        device=device,
+        gpus=gpus,
+        offload=offload,
+        encode=encode,
+        data=data,
+        listen=listen,
+        client=client,
+        timeout=timeout,
+        device_memory=device_memory,
+        stage=stage,
+    )
+    options = checked_options(flags)
     from atoll.protocol.base.disk import temporary_folder
     from atoll.protocol.base.state_folder import state_home
 

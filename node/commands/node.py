@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import fields
-from types import SimpleNamespace
 from typing import Annotated, Any, Literal
 
 import typer
 
-from atoll.node.islands.ranks.world_options import DEFAULT_TIMEOUT, Endpoint, WorldOptions, read_nnodes
+from atoll.node.islands.ranks.world_options import DEFAULT_TIMEOUT
 from atoll.node.monitor.console import LogStyle
-from atoll.node.runtime.joining import DEFAULT_LISTEN, read_address, run_state, where_to_listen
 from atoll.node.runtime.options import Encode, Finish, NodeOptions, Offload
-from atoll.node.runtime.owner_limits import minutes_of
 from atoll.options import (
     AnnounceOption,
     HttpOption,
@@ -24,11 +20,8 @@ from atoll.options import (
     network_option,
     option,
 )
-from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.host_limits import require_threads
 from atoll.protocol.base.shutdown import run_to_end
-from atoll.protocol.libp2p.streams.rate_options import read_caps
-from atoll.protocol.watch.options import WatchOptions
 
 from .data import ValDataOption
 from .options.arguments import (
@@ -47,6 +40,7 @@ from .options.arguments import (
 )
 from .options.device_options import CompileOption, DeviceMemoryOption, PrecisionOption
 from .options.inherited import as_words, defaults_of
+from .options.node_flags import NodeFlags, checked_options
 from .options.stage_options import StageOption
 from .options.watch_options import TensorboardOption, WandbOption
 from .options.world_options import (
@@ -147,7 +141,47 @@ def node(
 
       ATOLL_ADDRESS=@/run/atoll/address atoll node --data corpus/ --timeout 5m
     """
-    options = node_options(locals())
+    flags = NodeFlags(
+        address=address,
+        state=state,
+        name=name,
+        device=device,
+        threads=threads,
+        encode=encode,
+        data=data,
+        listen=listen,
+        announce=announce,
+        client=client,
+        seed=seed,
+        timeout=timeout,
+        finish=finish,
+        keep_every=keep_every,
+        keep_contributions=keep_contributions,
+        log=log,
+        val_data=val_data,
+        data_cache=data_cache,
+        compile=compile,
+        device_memory=device_memory,
+        http=http,
+        tensorboard=tensorboard,
+        wandb=wandb,
+        gpus=gpus,
+        processes=processes,
+        nnodes=nnodes,
+        node_rank=node_rank,
+        rdzv_endpoint=rdzv_endpoint,
+        rdzv_id=rdzv_id,
+        rdzv_timeout=rdzv_timeout,
+        offload=offload,
+        skip_check=skip_check,
+        max_upload=max_upload,
+        max_download=max_download,
+        stage=stage,
+        hours=hours,
+        max_traffic=max_traffic,
+        precision=precision,
+    )
+    options = checked_options(flags)
     ctx.obj["state"] = options.state
     if service is not None:
         from atoll.node.hosting.service import write_user_unit
@@ -172,55 +206,4 @@ def node(
 
 def node_options(arguments: Mapping[str, Any]) -> NodeOptions:
     """Check the arguments of :func:`node`, by name, and return its options. ``atoll doctor`` may give no address."""
-    from atoll.protocol.wire.address import announce_addresses, listen_addresses
-    from atoll.protocol.wire.peer_records import check_name
-
-    given = SimpleNamespace(**arguments)
-    endpoint = Endpoint.parse(given.rdzv_endpoint) if given.rdzv_endpoint is not None else None
-    min_machines, max_machines = read_nnodes(given.nnodes)
-    world = WorldOptions(
-        given.gpus,
-        given.processes,
-        max_machines,
-        given.node_rank,
-        endpoint,
-        given.rdzv_id,
-        given.rdzv_timeout,
-        min_machines,
-    )
-    address, data = "" if given.address is None else read_address(given.address), given.data
-    world.check(given.device, given.encode)
-    if given.hours:
-        minutes_of(given.hours)  # This refuses invalid hours before anything starts.
-    if world.is_member and (given.hours or given.max_traffic):
-        raise UsageError("--hours and --max-traffic apply to all machines of a node; give them with --node-rank 0")
-    for flag, places in (("--listen", given.listen), ("--announce", given.announce)):
-        if given.client and places:
-            raise UsageError(
-                f"--client accepts no connections, and {flag} {places[0]} says where to reach this node; leave one of "
-                "them out"
-            )
-    if given.address is None:
-        folder, listen = given.state, listen_addresses(given.listen or DEFAULT_LISTEN)
-    else:
-        folder = None if world.is_member else run_state(address, given.state, data=data)
-        listen = where_to_listen(address, given.listen, given.client)
-    converted = {
-        "address": address,
-        "state": folder,
-        "name": given.name and check_name(given.name),
-        "device_memory": None if given.device_memory is None else round(given.device_memory * 1e9),
-        "precision": None if given.precision == "auto" else given.precision,
-        "max_traffic": given.max_traffic and round(given.max_traffic * 1e9),
-        "data": data[0] if data and len(data) == 1 else data or None,
-        "val_data": tuple(given.val_data or ()),
-        "data_cache": round(given.data_cache * 1e9),
-        "listen": listen,
-        "announce": announce_addresses(given.announce or ()),
-        "client_mode": given.client,
-        "watch": WatchOptions(given.http, given.tensorboard, given.wandb),
-        "world": world,
-        "caps": read_caps(given.max_upload, given.max_download),
-    }
-    same = {field.name: arguments[field.name] for field in fields(NodeOptions) if field.name in arguments}
-    return NodeOptions(**same | converted)
+    return checked_options(NodeFlags.named(arguments))

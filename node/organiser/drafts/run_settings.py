@@ -5,6 +5,7 @@ Both become values by key before anything is derived from them, so a setting has
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -83,6 +84,9 @@ class RunSettings:
         Raises:
             UsageError: A word or a choice is invalid, or a field has two values.
         """
+        lr = arguments.get("lr")
+        if lr is not None and not math.isfinite(lr):
+            raise UsageError(f"--lr: expected a number such as 3e-4, found {lr}")
         values = {key: arguments[name] for name, key in FLAGS.items() if arguments.get(name) not in (None, [], ())}
         if values.get("model.from_scratch") is False:  # This flag has no negative form, so it was not given.
             del values["model.from_scratch"]
@@ -111,7 +115,7 @@ class RunSettings:
             if values.keys() & {"model.name", "model.init_from"}:
                 raise UsageError("--tokenizer bytes is only for a new built-in model; leave it out, or give --preset")
             del values["model.tokenizer"]
-        return cls(values, frozenset(assigned.keys() & values.keys()), arguments.get("lr"), wants_bytes)
+        return cls(values, frozenset(assigned.keys() & values.keys()), lr, wants_bytes)
 
     def flags(self, *names: str) -> dict[str, Any]:
         """Return the values that the named flags stand for, without those that were not given."""

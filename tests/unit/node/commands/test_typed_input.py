@@ -115,7 +115,8 @@ def test_pasted_addresses_reach_every_command(form, command, monkeypatch):
 
     found = []
     Path("address").write_text(ADDRESS + "\r\n", "utf-8-sig")
-    monkeypatch.setattr(f"atoll.node.commands.{command.split()[0]}.read_address", stop)
+    module = "options.node_flags" if command == "node" else command.split()[0]
+    monkeypatch.setattr(f"atoll.node.commands.{module}.read_address", stop)
     for text in (ADDRESS, "@address"):
         run([*command.split(), form.format(text)])
     assert found == [ADDRESS, ADDRESS]
@@ -286,8 +287,16 @@ def test_short_addresses_reach_every_command(words, target, monkeypatch):
     assert "--announce" not in words or found[0].announce == ("/dns/a.example/tcp/9",)
 
 
-@pytest.mark.parametrize("name", ["manifest_new.new", "plan.plan", "swarm.swarm", "data.show"])
+@pytest.mark.parametrize(
+    "name", ["manifest_new.new", "plan.plan", "swarm.swarm", "data.show", "node.node", "doctor.doctor"]
+)
 def test_a_command_that_lists_its_options_forgets_none(name):
     [function] = ast.parse(inspect.getsource(pkgutil.resolve_name(f"atoll.node.commands.{name}"))).body
     used = {node.id for statement in function.body for node in ast.walk(statement) if isinstance(node, ast.Name)}
     assert {argument.arg for argument in function.args.args} <= used
+
+
+@pytest.mark.parametrize("words", [["--lr", "nan"], ["--lr", "inf"], ["--set", "inner.lr=nan"]])
+def test_a_rate_that_is_no_number_is_not_taken_for_two_rates(words, tmp_path, capsys):
+    assert run(["manifest", "new", "-o", str(tmp_path / "run.toml"), *words]) == 2
+    assert words[1][-3:] in capsys.readouterr().err
