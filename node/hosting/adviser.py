@@ -118,12 +118,13 @@ async def keep_advising(
             advice = advice_in(output, time.time())
         except (AtollError, ChildFailed, msgspec.DecodeError) as error:
             why = _failure_text(error)
+            is_crash = not isinstance(error, AtollError)
             # An ordinary error, such as a peer that does not answer, matters only if it lasts.
-            if not isinstance(error, AtollError) and not has_told_crash:
+            if is_crash and not has_told_crash:
                 has_told_crash = True
                 say(f"The server could not look at the run, and will try again: {why}")
             if tuner is not None:
-                tuner.note_failure(why)
+                tuner.note_failure(why, "planner" if is_crash else "measurement")
             continue  # The last advice expires by itself.
         has_told_crash = False
         if tuner is not None:

@@ -35,6 +35,9 @@ MIN_PAUSE = 1.0
 FAILURES = 3
 """The organiser is notified after so many failed looks in a row, if they have lasted as long as an urgent wait."""
 
+Failure = Literal["measurement", "planner", "change"]
+"""What has failed. The texts cannot tell failures apart, because they hold figures that vary."""
+
 
 @dataclass(frozen=True)
 class Dates:
@@ -173,8 +176,8 @@ class Tuner:
                 self.forget_failures()
         self._tell_end_of_permission()
 
-    def note_failure(self, why: str) -> None:
-        """Count a look that has failed. If that lasts, the organiser is told once in a phase."""
+    def note_failure(self, why: str, kind: Failure = "measurement") -> None:
+        """Count a look that has failed. If that lasts, the organiser is told of each kind once in a phase."""
         if not self.is_active:
             return
         self._failed_at.append(self._clock())
@@ -182,7 +185,7 @@ class Tuner:
         if len(self._failed_at) >= FAILURES and lasted >= URGENT * self._interval():
             risk = "" if self._dates is None else ", which may miss its date"
             text = f"The server keeps failing to tune the run{risk}: {why}."
-            self._tell_once(Note(f"failure {self._newest().id.hex()[:8]}", text))
+            self._tell_once(Note(f"failure {kind} {self._newest().id.hex()[:8]}", text))
 
     def forget_failures(self) -> None:
         """Count a look that has not failed."""
@@ -226,7 +229,7 @@ class Tuner:
         if why != self._last_failure:
             self._last_failure = why
             self._say(f"The server could not tune the run, and will try again: {why}")
-        self.note_failure(why)
+        self.note_failure(why, "change")
 
     def tell_changes(self) -> None:
         """Print the changes that have been made since the last call."""

@@ -104,9 +104,9 @@ def test_the_tuner_gets_each_cause_and_the_terminal_only_the_first_crash(tmp_pat
     async def plan():
         raise errors.pop(0)
 
-    tuner = SimpleNamespace(pause=lambda _: 0, note_failure=noted.append)
+    tuner = SimpleNamespace(pause=lambda _: 0, note_failure=lambda *failure: noted.append(failure))
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(adviser.keep_advising(tmp_path, plan, "COMMAND", said.append, tuner))
     crash = "the planner was ended by SIGKILL"
-    assert noted == ["the planner cannot measure the run: no peer answers", crash, crash]
+    assert noted == [("the planner cannot measure the run: no peer answers", "measurement"), *[(crash, "planner")] * 2]
     assert said == [f"The server could not look at the run, and will try again: {crash}"]

@@ -157,6 +157,9 @@ def test_lasting_failures_reach_the_notifications_once(tmp_path, monkeypatch, is
     assert "may miss its date" in text
     assert ("cannot measure" if is_blind else "too few members") in text
     assert run.said.count(text) == 1
+    run.is_blind = not is_blind
+    run.serve(2 * DAY)
+    assert len(read_notes(tmp_path).keys() - {"data"}) == 2
 
 
 def test_few_changes_are_spread_so_that_one_is_left_near_the_date(tmp_path, monkeypatch):
