@@ -186,9 +186,9 @@ class Steering:
             self._finder = PauseFinder(self._transport, self.client.signer, pause, self.bootstrap(), others)
         return phase
 
-    def pausing_expires(self) -> int:
-        """Return the Unix time at which the delegation ends under which the newest phase was signed."""
-        given = grant_of(self._log.shared()[self._log.newest.id])
+    def pausing_expires(self, pause: Phase) -> int:
+        """Return the Unix time at which the delegation ends under which a server has signed a pause."""
+        given = grant_of(self._log.shared()[pause.id])
         assert given is not None
         return given.delegation.expires
 

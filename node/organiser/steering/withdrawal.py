@@ -62,11 +62,12 @@ class Withdrawal(Proposal):
 
 
 async def propose_withdrawal(steering: Steering) -> Withdrawal:
-    """Propose to end the permission to tune, or else the delegation under which a server has just paused the run."""
+    """Propose to end the permission to tune, or else the delegation under which a server has paused the run."""
     phase = await steering.look()
-    server = phase.manifest.tuning.server or phase.delegate
+    pause = None if phase.manifest.tuning.server else _repeatable_pause(steering, phase)
+    server = phase.manifest.tuning.server if pause is None else pause.delegate
     if not server:
-        raise UsageError("no server may tune this run or has paused it, so there is nothing to withdraw")
+        raise UsageError("no server may tune this run or keeps it paused, so there is nothing to withdraw")
     warnings: list[str] = []
     confirmed = await _confirmed_bases(steering, server, warnings)
     bases = confirmed or await _placeholders(steering, phase)
@@ -91,10 +92,23 @@ async def propose_withdrawal(steering: Steering) -> Withdrawal:
         rates = withdrawal.learning_rate()
         if rates and rates["after"] == rates["end"] == 0 and not withdrawal.has_finished:
             warnings.append(f"the learning rate is zero, so the run learns nothing; in `atoll run set`, {RESTART}")
-    if not phase.manifest.tuning.server:
-        _end_pausing(withdrawal, steering.pausing_expires())
+    if pause is not None:
+        _end_pausing(withdrawal, server, steering.pausing_expires(pause))
+    elif _repeatable_pause(steering, phase) is not None:
+        withdrawal.notes.append("the server may still pause the run; to end that too, repeat this before you resume")
     withdrawal.transition(steering.client.wall())
     return withdrawal
+
+
+def _repeatable_pause(steering: Steering, phase: Phase) -> Phase | None:
+    """Return a server's last pause, if the run is halted and that server could pause it again.
+
+    The owner's changes, such as a first withdrawal, may have followed that pause.
+    """
+    pauses = [earlier for earlier in phase.line if earlier.delegate and earlier.state == "paused"]
+    if phase.state == "running" or phase.transition is None or not pauses:
+        return None
+    return pauses[-1] if phase.transition.time <= steering.pausing_expires(pauses[-1]) else None
 
 
 async def _confirmed_bases(steering: Steering, server: str, warnings: list[str]) -> list[Base]:
@@ -137,10 +151,10 @@ def _starts(phase: Phase) -> list[Base]:
     return [start_of(chain) for chain in phase.manifest.chains]
 
 
-def _end_pausing(withdrawal: Withdrawal, expires: int) -> None:
+def _end_pausing(withdrawal: Withdrawal, server: str, expires: int) -> None:
     """Date the change after a delegation. A pause must be dated within that, and not before the previous change."""
     withdrawal.not_before = expires + 1
-    withdrawal.notes.append(f"the server {withdrawal.phase.delegate} can no longer pause the run")
+    withdrawal.notes.append(f"the server {server} can no longer pause the run")
     withdrawal.warnings.append(
         f"this cannot be undone: changes are dated {format_time(withdrawal.not_before)} at the earliest, when the "
         "server's delegation ends, and no server can tune the run before then"

@@ -235,3 +235,18 @@ def test_withdrawing_without_nodes_does_not_take_a_trained_run_for_a_new_one(tmp
         assert any("only the server vouches" in warning for warning in done["warnings"])
 
     run.play(lambda: run.visit(program))
+
+
+@pytest.mark.slow
+def test_a_second_withdrawal_after_a_pause_ends_the_pausing(run):
+    async def scenario(terminal):
+        await run.pause()
+        await terminal.do(propose_withdrawal)
+        await terminal.do(propose_withdrawal)
+        with pytest.raises(UsageError, match="nothing to withdraw"):
+            await terminal.do(propose_withdrawal)
+        await terminal.do("resume", NOTHING)
+        with pytest.raises(PeerMisbehaved, match="outside its delegation"):
+            run.log.add(run.sealed_pause(await run.newest()))
+
+    run.act(scenario)
