@@ -68,10 +68,12 @@ class Tally(msgspec.Struct, omit_defaults=True):
         share = f"of {self.examples + self.dropped:,} examples"
         truncated = f"truncated {self.truncated:,} {share} to the context of {context:,} tokens"
         dropped = f"left out {self.dropped:,} {share} that exceed the context of {context:,} tokens"
-        return [
-            *[f"{truncated}; raise --context, or leave them out with --set data.overlong=drop"] * (self.truncated > 0),
-            *[f"{dropped} or have nothing to train on within it; raise --context"] * (self.dropped > 0),
-        ]
+        lines = []
+        if self.truncated:
+            lines.append(f"{truncated}; raise --context, or leave them out with --set data.overlong=drop")
+        if self.dropped:
+            lines.append(f"{dropped} or have nothing to train on within it; raise --context")
+        return lines
 
 
 class Layout(NamedTuple):
@@ -159,7 +161,8 @@ def token_file(
 
     def add(tokens: Packed, is_example: bool) -> Iterator[bytes]:
         nonlocal text_start, end
-        tally.longest = max(tally.longest, len(tokens) * is_example)
+        if is_example:
+            tally.longest = max(tally.longest, len(tokens))
         if not len(tokens):
             tally.rejected += is_example
         elif not is_example:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from atoll.protocol.base.units import several
 from atoll.protocol.diloco.initial_weights import TensorSpec
 
 from .config import ModelConfig
@@ -45,9 +46,8 @@ class BuiltinSpec(ModelSpec):
     @property
     def summary(self) -> str:
         config = self.config
-        layers, heads = (
-            f"{n} {word}{'s' * (n != 1)}" for n, word in ((config.layers, "layer"), (config.heads, "head"))
-        )
+        layers = several(config.layers, "layer")
+        heads = several(config.heads, "head")
         return f"{layers} of width {config.width}, {heads}, context {config.context}"
 
     def build(self, flat: torch.Tensor, frozen_dtype: torch.dtype | None = None) -> Network:

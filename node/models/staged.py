@@ -91,8 +91,9 @@ def parts_of(spec: ModelSpec) -> Parts:
 def check_family(config: HFModelConfig) -> None:
     """Raise :class:`ManifestError` if a Hugging Face model cannot be cut. Only its ``config.json`` is read."""
     if (family := _family(config)) not in FAMILIES:
+        kind = "multimodal architecture" if config.multimodal else "architecture"
         raise ManifestError(
-            f"the {'multimodal ' * bool(config.multimodal)}architecture {family!r} cannot be cut into stages; those "
+            f"the {kind} {family!r} cannot be cut into stages; those "
             f"that can are {', '.join(FAMILIES)} and the built-in model"
         )
     if family == "gemma3" and not config.multimodal:

@@ -70,10 +70,14 @@ class Settings:
 
     def __str__(self) -> str:
         parts = [self.precision, f"micro-batch {self.micro_batch}"]
-        parts += ["chunked loss"] * self.chunked_loss
-        parts += ["repeated forward passes"] * self.recompute
-        parts += ["activation checkpointing"] * self.checkpointing
-        parts += ["8-bit optimizer state"] * (self.optimizer_bits == 8 or self.optimizer == "adamw8bit")
+        if self.chunked_loss:
+            parts.append("chunked loss")
+        if self.recompute:
+            parts.append("repeated forward passes")
+        if self.checkpointing:
+            parts.append("activation checkpointing")
+        if self.optimizer_bits == 8 or self.optimizer == "adamw8bit":
+            parts.append("8-bit optimizer state")
         return ", ".join(parts)
 
 
@@ -197,12 +201,14 @@ def _pass_temporaries(shape: ModelShape, settings: Settings) -> int:
     """Return the most bytes that a pass needs beyond its activations: in the loss, in a block or in the embedding."""
     element = 4 if settings.precision == "float32" else 2
     tokens = settings.micro_batch * shape.context
-    rounded = 2 * (element == 2)
+    rounded = 2 if element == 2 else 0
     # A weight's gradient exists in the precision of the pass and in float32 before it is accumulated.
-    head = 0 if shape.frozen else shape.vocab * shape.width * shape.has_head
+    head = shape.vocab * shape.width if shape.has_head and not shape.frozen else 0
     logits = tokens * shape.vocab
     widened = 0 if settings.precision == "float16" else 4  # CUDA's softmax reads float16 without a copy in float32.
-    each = 4 + widened + rounded + element * shape.has_capped_logits
+    each = 4 + widened + rounded
+    if shape.has_capped_logits:
+        each += element
     loss = max(each * logits, element * logits + (4 + rounded) * head)
     if settings.chunked_loss and logits > LOGITS_AT_ONCE:
         loss = 4 * head + max(each * LOGITS_AT_ONCE, (4 + rounded) * head)
@@ -219,12 +225,13 @@ def activation_bytes(shape: ModelShape, settings: Settings) -> int:
     element = 4 if settings.precision == "float32" else 2
     tokens = settings.micro_batch * shape.context
     block = tokens * _block_bytes(shape, settings)
-    head = tokens * (8 + element) * shape.width * shape.has_head
+    head = tokens * (8 + element) * shape.width if shape.has_head else 0
     if element == 2 and settings.shards == 1:  # Autocast keeps a half-precision copy of each float32 matrix.
         copied = shape.total if shape.frozen_dtype == "float32" else shape.trained
-        is_head_copied = copied == shape.total
-        block += 2 * max(copied - shape.embeddings * is_head_copied, 0) // shape.layers
-        head += 2 * shape.vocab * shape.width * is_head_copied
+        if copied == shape.total:
+            head += 2 * shape.vocab * shape.width
+            copied = max(copied - shape.embeddings, 0)
+        block += 2 * copied // shape.layers
     if shape.is_packed:  # The blocks share a boolean mask or two, and attention keeps a floating-point copy in each.
         block += tokens * shape.context * element
         head += tokens * shape.context * 2
@@ -294,8 +301,10 @@ def _candidates(wanted: Settings, allow_8bit: bool) -> Iterator[Settings]:
     chunked = wanted if wanted.in_flight else replace(wanted, chunked_loss=True)
     lighter = replace(chunked, encoding_vectors=0, recompute=wanted.in_flight > 1)
     checkpointed = replace(lighter, checkpointing=True)
-    for settings in (wanted, chunked, lighter, checkpointed, *[replace(checkpointed, optimizer_bits=8)] * allow_8bit):
+    for settings in (wanted, chunked, lighter, checkpointed):
         yield from halvings(settings)
+    if allow_8bit:
+        yield from halvings(replace(checkpointed, optimizer_bits=8))
 
 
 def halvings(settings: Settings) -> Iterator[Settings]:

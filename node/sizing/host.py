@@ -181,9 +181,10 @@ def host_memory(
         # malloc keeps the memory of freed activations, and large gradients cannot use it.
         on_cpu = replace(training, precision="float32", runtime=0, chunked_loss=False, batch=None)
         tensors = device_memory(shape, on_cpu)
-        # A single process trains directly in the shared weights.
-        own = tensors.total - tensors.weights * (on_cpu.shards == 1 and not settings.encodes_on_device)
-        fixed = CPU_TRAINER + CPU_PRETRAINED * is_pretrained
+        own = tensors.total
+        if on_cpu.shards == 1 and not settings.encodes_on_device:
+            own -= tensors.weights  # A single process trains directly in the shared weights.
+        fixed = CPU_TRAINER + CPU_PRETRAINED if is_pretrained else CPU_TRAINER
         trainer = shared + settings.processes * (fixed + max(own, loading))
     return HostMemory(
         state=vector * len(set(settings.roles) - settings.on_disk),
@@ -200,16 +201,19 @@ def disk_space(shape: ModelShape, settings: HostSettings, *, is_pretrained: bool
     vector = 4 * shape.trained
     offloaded = vector * len(settings.on_disk.intersection(settings.roles))
     if settings.shares_on_disk:  # The file also has room for the snapshot, in case encoding moves to the host.
-        offloaded += _shared_bytes(shape, settings) + vector * (settings.overlap and settings.encodes_on_device)
+        offloaded += _shared_bytes(shape, settings)
+        if settings.overlap and settings.encodes_on_device:
+            offloaded += vector
+    initial_copy = 0 if shape.frozen else vector
     saved = settings.has_residual + (settings.fragments == 1)
     return DiskSpace(
         checkpoints=3 * 2 * vector,
         log=2 * settings.checkpoint_every * commit_bytes(shape, settings) + EVENTS,
-        saved=vector * (saved + (saved > 0)),
+        saved=vector * (saved + 1) if saved else 0,
         exports=4 * vector,
         temporary=2 * vector if shape.trained > SMALL else 0,
         offloaded=offloaded,
-        model=2 * shape.total + vector * (not shape.frozen) if is_pretrained else 0,
+        model=2 * shape.total + initial_copy if is_pretrained else 0,
         evidence=settings.in_flight * _group_bytes(shape, settings) if settings.is_checked else 0,
     )
 

@@ -89,7 +89,7 @@ class ModelShape:
     def stage(self, cuts: Sequence[int], index: int, trained: int) -> ModelShape:
         """Return the shape of a pipeline stage that has ``trained`` parameters."""
         bounds, is_last = (0, *cuts, max(self.layers, cuts[-1] + 1)), index == len(cuts)
-        tables = min(self.vocab * self.width, self.frozen or trained) * (index == 0 or is_last)
+        tables = min(self.vocab * self.width, self.frozen or trained) if index == 0 or is_last else 0
         layers = bounds[index + 1] - bounds[index]
         return replace(
             self,
@@ -145,6 +145,8 @@ class ModelShape:
         expert = size(ffn, "moe_intermediate_size")
         embeddings = vocab * width * (1 if values.get("tie_word_embeddings", True) else 2)
         feed_forward = layers * matrices * width * expert * experts
+        block_norms = 2 * width if family in _FOUR_NORMS else 0
+        head_norms = attention // 2 if family in _HEAD_NORMS else 0
         return cls(
             trained=embeddings + layers * width * attention + feed_forward,
             layers=layers,
@@ -154,10 +156,10 @@ class ModelShape:
             context=context,
             embeddings=embeddings,
             attention=attention,
-            experts=feed_forward * (experts > 1),
+            experts=feed_forward if experts > 1 else 0,
             is_builtin=False,
-            extra_norms=2 * width * (family in _FOUR_NORMS) + attention // 2 * (family in _HEAD_NORMS),
-            stored_heads=heads * (family in _STORED_SCORES),
+            extra_norms=block_norms + head_norms,
+            stored_heads=heads if family in _STORED_SCORES else 0,
             has_unfused_gelu="gelu_new" in (values.get("activation_function"), values.get("hidden_act")),
             has_capped_logits=bool(values.get("final_logit_softcapping")),
         )

@@ -94,9 +94,10 @@ def self_test(
         if on_check is not None:
             on_check(checks[-1])
     found = describe_devices()
+    driver = f", driver {found.driver}" if found.driver else ""
     machine = (
         f"atoll {__version__}, Python {platform.python_version()}, {platform.system()} {platform.machine()}, torch "
-        f"{found.torch} for {found.build}{f', driver {found.driver}' * bool(found.driver)}, {place} "
+        f"{found.torch} for {found.build}{driver}, {place} "
         f"({device_name(place)})"
     )
     return SelfTest(machine, tuple(checks), time.monotonic() - began)

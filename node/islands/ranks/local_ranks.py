@@ -68,7 +68,7 @@ async def offered_devices(device: str, options: WorldOptions) -> tuple[list[str]
         asked = f"--gpus {wanted}" if options.gpus else "--device cuda"
         fix = f"use --gpus {len(found)}, or leave it out" if found else "use --device cpu, or run `atoll doctor`"
         raise ResourceError(
-            f"{asked} was given, but this machine has {len(found)} usable GPU{'s' * (len(found) != 1)}"
+            f"{asked} was given, but this machine has {len(found)} usable GPU{'' if len(found) == 1 else 's'}"
             f"{f' ({why})' if why else ''}; {fix}"
         )
     chosen = [f"cuda:{index}" for index in sorted(found[: options.gpus] if options.gpus else alike)]

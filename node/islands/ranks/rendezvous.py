@@ -270,7 +270,7 @@ class Rendezvous:
                 deadline, sent = now() + options.timeout, self._sent
             state = (
                 f"{options.machines - len(missing)} of {options.machines} machines are ready, and --node-rank "
-                f"{', '.join(map(str, missing[:8]))}{' and others' * (len(missing) > 8)} "
+                f"{', '.join(map(str, missing[:8]))}{' and others' if len(missing) > 8 else ''} "
                 f"{'is' if len(missing) == 1 else 'are'} missing{f' ({self._problem})' if self._problem else ''}"
             )
             if now() >= deadline:

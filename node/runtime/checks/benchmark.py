@@ -256,7 +256,7 @@ def _measure(order: _Order) -> Measurement:
         peak_tflops=_peak_tflops(device, dtype),
         predicted_tensors=predicted.total - predicted.overhead,
         tensors=tensors,
-        predicted_memory=predicted.total + CPU_TRAINER * (device.type == "cpu"),
+        predicted_memory=predicted.total + (CPU_TRAINER if device.type == "cpu" else 0),
         memory=memory,
         notices=tuple(notices),
         compile_speedup=learner.speedup,

@@ -428,7 +428,10 @@ async def _check_files(check: FileCheck, manifest: Manifest, options: NodeOption
     if options.data:
         report.on_wait("reading your copy of the data")
     # A node downloads data that the organiser has changed, unless its copy has the new files.
-    for paths in [(options.data, options.val_data)] + [(None, ())] * (manifest.data != manifest.first.data):
+    copies = [(options.data, options.val_data)]
+    if manifest.data != manifest.first.data:
+        copies.append((None, ()))
+    for paths in copies:
         try:
             return report.add(await check.data(data_of(manifest, *paths, may_download=True), model.context))
         except AtollError as error:

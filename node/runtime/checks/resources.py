@@ -256,7 +256,7 @@ def _check_device(fitted: Fit, name: str) -> Finding:
 
 
 def _for_each(nodes: int) -> str:
-    return f" for each of the box's {nodes} nodes" * (nodes > 1)
+    return f" for each of the box's {nodes} nodes" if nodes > 1 else ""
 
 
 def _check_memory(memory: host.HostMemory, settings: host.HostSettings, free: float, nodes: int = 1) -> Finding:
@@ -267,11 +267,13 @@ def _check_memory(memory: host.HostMemory, settings: host.HostSettings, free: fl
     )
     if memory.total <= free:
         return Finding("memory", "ok", message)
-    fixes = ["use --offload disk with --state on a disk"] * (not settings.is_offloaded) + ["free some memory"]
+    fixes = [] if settings.is_offloaded else ["use --offload disk with --state on a disk"]
+    fixes.append("free some memory")
     if (limit := memory_limit()) is not None:
         message += f", because {limit}"
         fixes.append("raise that limit")
-    fixes += ["train on a GPU"] * (not settings.on_gpu)
+    if not settings.on_gpu:
+        fixes.append("train on a GPU")
     status: Status = "error" if (1 - UNCERTAINTY) * memory.total > free else "warning"
     return Finding("memory", status, message, f"{', '.join(fixes)}, or join a run with a smaller model")
 
@@ -290,8 +292,9 @@ def _check_disks(disk: host.DiskSpace, model: int, folder: Path, nodes: int = 1)
     # A node keeps running on a full disk, so it must be able to restart there too.
     least = model + (disk.offloaded if _bytes_in(folder / "store" / "log") else disk.to_join)
     whole, free = model + max(disk.state_folder - used, 0), shutil.disk_usage(nearest_existing(folder)).free // nodes
+    more = " more" if used > 1e6 else ""
     message = (
-        f"the node needs up to {human_bytes(max(whole, least))}{' more' * (used > 1e6)} on the disk of {folder}, and "
+        f"the node needs up to {human_bytes(max(whole, least))}{more} on the disk of {folder}, and "
         f"{human_bytes(free)} are free{_for_each(nodes)}"
     )
     fix = "free some space, or choose another folder with --state"
@@ -313,7 +316,7 @@ def _missing_model_bytes(model: AnyModelConfig, shape: ModelShape) -> int:
         elif part == "initial":
             missing += 4 * shape.trained
         else:
-            missing += 4 * shape.trained * (not shape.frozen)  # This is the float32 copy of the initial weights.
+            missing += 0 if shape.frozen else 4 * shape.trained  # This is the float32 copy of the initial weights.
             missing += 0 if _is_in_hub_cache(pin.repository, pin.revision) else 2 * shape.total
     return missing
 
