@@ -36,11 +36,24 @@ from .options.setting_options import AdmitOption, ForceOption, LrOption, SetOpti
 
 __getattr__ = choice_enums(__name__, without=["lowrank"], PlannedCodec="codec.name")
 
-LIVE_OPTIONS = ("address", "timeout", "keep", "key")
+LIVE_OPTIONS = ("address", "timeout", "keep", "key", "attendance")
 """The parameters that only the plan of a live run has."""
 KeepOption = Annotated[
     list[str] | None,
     option("--keep", "Manifest keys of a live run that must stay, separated by commas.", "KEYS", default="none"),
+]
+ExpectedHoursOption = Annotated[
+    str | None,
+    option(
+        "--expected-hours",
+        "When the nodes train, such as 18:00-23:00 or 'mon-fri 19-23; sat,sun Europe/Berlin'.",
+        "HOURS",
+        default="always",
+    ),
+]
+AttendanceOption = Annotated[
+    Path | None,
+    option("--attendance", "Forecast a live run from the last days in this state folder of its server.", "FOLDER"),
 ]
 
 
@@ -60,6 +73,8 @@ def _plan_live(
     until: str | None,
     keep: list[str] | None,
     key: Path | None,
+    expected_hours: str | None,
+    attendance: Path | None,
     timeout: float,
     as_json: bool,
 ) -> int:
@@ -72,13 +87,13 @@ def _plan_live(
 
     for parameter in ctx.command.params:
         is_given = getattr(ctx.get_parameter_source(parameter.name or ""), "name", "") == "COMMANDLINE"
-        if is_given and parameter.name not in (*LIVE_OPTIONS, "as_json", "days", "until"):
+        if is_given and parameter.name not in (*LIVE_OPTIONS, "as_json", "days", "until", "expected_hours"):
             raise UsageError(
                 f"{parameter.opts[0]} describes a new run, but a word without an option is the address of a live "
                 "one, which is measured; leave out one of them"
             )
     # A run that is late for its date has to be told how to end.
-    goal = Goal.read(days, until, keep, may_have_passed=True)
+    goal = Goal.read(days, until, keep, may_have_passed=True).with_attendance(expected_hours, attendance)
     try:
         text = read_address(address)
         RunAddress.parse(text)
@@ -195,6 +210,8 @@ def plan(
         option("--key", "The owner's key or a server's identity, to measure a run with an access list.", "KEYFILE"),
     ] = None,
     lr: LrOption = None,
+    expected_hours: ExpectedHoursOption = None,
+    attendance: AttendanceOption = None,
 ) -> int:
     """Predict whether a run will work and how long it will take, and choose its settings.
 
@@ -222,9 +239,20 @@ def plan(
       atoll plan @address --days 10 --keep codec.name
     """
     if address is not None:
-        return _plan_live(ctx, address, days=days, until=until, keep=keep, key=key, timeout=timeout, as_json=as_json)
+        return _plan_live(
+            ctx,
+            address,
+            days=days,
+            until=until,
+            keep=keep,
+            key=key,
+            expected_hours=expected_hours,
+            attendance=attendance,
+            timeout=timeout,
+            as_json=as_json,
+        )
     if ctx is not None:  # A program that calls this function has no command line.
-        warn_unused(ctx, "without a run address", "timeout", "keep", "key")
+        warn_unused(ctx, "without a run address", "timeout", "keep", "key", "attendance")
     from atoll.node.organiser.drafts.data_checks import source_uses
     from atoll.node.planning import report
     from atoll.node.planning.planner import check_options, make_plan, plan_for_host, write_plan
@@ -283,6 +311,7 @@ def plan(
         days=days,
         until=until,
         open_ports=open_ports,
+        expected_hours=expected_hours,
     )
     with reporting():
         recommendation = recommend(flags.plan_options())
@@ -310,6 +339,7 @@ def plan(
             "preset": options.given.model.preset,
             "presets": recommendation.to_json() if recommendation else [],
             "until": options.deadline and round(options.deadline.at),
+            "expected_hours": options.hours.text or None,
             "needs_more_data": planned.needs_more_data,
             **report.expected_json(planned.found, planned.expected),
         }

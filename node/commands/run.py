@@ -22,7 +22,7 @@ from .data import TextFieldOption, reporting
 from .manifest_output import print_notes
 from .options.arguments import AddressArgument, KeyOption, QueryTimeoutOption, data_option, print_json
 from .options.counts import parse_count
-from .plan import KeepOption
+from .plan import AttendanceOption, ExpectedHoursOption, KeepOption
 from .ticket import DEFAULT_KEY
 
 if TYPE_CHECKING:
@@ -218,6 +218,8 @@ def tune(
         str | None, option("--until", "Like --days, with a date such as 2030-03-01T18:00.", "DATE")
     ] = None,
     keep: KeepOption = None,
+    expected_hours: ExpectedHoursOption = None,
+    attendance: AttendanceOption = None,
 ) -> int:
     """Measure a run, and propose the settings with which it learns fastest.
 
@@ -234,7 +236,7 @@ def tune(
     from atoll.node.planning.live.commands import propose_tuning
     from atoll.node.planning.live.goal import Goal
 
-    goal = Goal.read(days, until, keep)
+    goal = Goal.read(days, until, keep).with_attendance(expected_hours, attendance)
     options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
     return _steer(options, lambda steering: propose_tuning(steering, keeps_budget=keep_budget, goal=goal))
 

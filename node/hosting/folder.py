@@ -61,6 +61,8 @@ class Settings(msgspec.Struct):
     """The Unix time at which the run got its first date."""
     moved_by: DateOptions | None = None
     """The ``--days`` or ``--until`` that has last replaced the planned one."""
+    hours: str = ""
+    """The ``--expected-hours`` that were given last."""
 
     @property
     def needs_data_copy(self) -> bool:

@@ -77,7 +77,7 @@ class CallOptions(OptionGroup):
 
 @dataclass(frozen=True, kw_only=True)
 class DateOptions(OptionGroup):
-    """The end of a run. It is the only part of a plan that a restart can change."""
+    """The end of a run. A restart can change only this part of a plan, and the expected hours."""
 
     days: float | None = None
     until: str | None = None
@@ -88,6 +88,7 @@ class RunOptions(DateOptions):
     """What a new run is planned from: its name, and the options of ``atoll plan``."""
 
     name: str | None = None
+    expected_hours: str | None = None
 
     # The model
     preset: str | None = None

@@ -11,7 +11,7 @@ from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.organiser.drafts import scaling
 from atoll.protocol.base.errors import UsageError
 
-from .dates import DAY, Deadline, format_date
+from .dates import DAY, Deadline, end_of_training, format_date
 from .flaws import shortfall
 from .prediction import Job, Prediction, predict
 from .search import choose
@@ -132,10 +132,11 @@ class Budgets:
             data = f"--data with {count(_round_up(tokens / min(epochs or MANY_EPOCHS, MANY_EPOCHS)))} tokens"
             return f"raise --tokens to {count(tokens)}, which needs {data}" if has_tokens else f"give {data}"
         if deadline is not None:
-            days = _round_up(max(longer.finish, deadline.seconds) * SETTLED / DAY)
+            end = end_of_training(max(longer.finish, deadline.seconds) * SETTLED, deadline.hours, deadline.since)
+            days = _round_up((end - deadline.since) / DAY)
             if deadline.flag == "--days":
                 return f"raise --days to {days:g}"
-            return f"move --until to {format_date(deadline.at - deadline.seconds + days * DAY)}"
+            return f"move --until to {format_date(deadline.since + days * DAY)}"
         if epochs is not None:
             return f"raise --epochs to {_round_up(tokens / self.epoch):g}"
         return f"raise --tokens to {count(tokens)}"

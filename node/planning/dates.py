@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.watch.attendance.forecast import Attendance
+from atoll.protocol.watch.attendance.hours import ALWAYS, Hours
 
 from .units import SECONDS
 
@@ -34,9 +36,12 @@ class Deadline:
     at: float
     """Its Unix time."""
     seconds: float
-    """The time from the planning to the end."""
+    """The time for training from the planning to the end."""
     flag: str
     """The option that has set it."""
+    since: float = 0.0
+    """The Unix time of the planning."""
+    hours: Hours = ALWAYS
 
     @classmethod
     def read(cls, days: float | None, until: str | None, *, may_have_passed: bool = False) -> Deadline | None:
@@ -47,7 +52,7 @@ class Deadline:
         if days is not None:
             if not 0 < days <= MAX_DAYS:
                 raise UsageError(f"--days: expected more than 0 and at most {MAX_DAYS}, such as 14, found {days:g}")
-            return cls(now + days * DAY, days * DAY, "--days")
+            return cls(now + days * DAY, days * DAY, "--days", now)
         if until is None:
             return None
         at = _read_date(until, now)
@@ -55,7 +60,24 @@ class Deadline:
             raise UsageError(f"--until: {until[:40]} has passed, because it is {format_date(now)}; give a later date")
         if at > now + MAX_DAYS * DAY:
             raise UsageError(f"--until: {until[:40]} is more than {MAX_DAYS} days away; give an earlier date")
-        return cls(at, at - now, "--until")
+        return cls(at, at - now, "--until", now)
+
+    def within(self, hours: Hours) -> Deadline:
+        """Return the same end for nodes that train only at these hours. Raises :class:`UsageError`."""
+        if hours == ALWAYS:
+            return self
+        seconds = Attendance(hours=hours).usual_seconds(self.since, self.at)
+        if not seconds:
+            raise UsageError(
+                f"--expected-hours: no time of {hours.text!r} comes before {format_date(self.at)}; give other hours, "
+                f"or a later end with {self.flag}"
+            )
+        return replace(self, seconds=seconds, hours=hours)
+
+
+def end_of_training(seconds: float, hours: Hours, since: float) -> float:
+    """Return the Unix time by which nodes that keep these hours have trained for so long."""
+    return min(Attendance(hours=hours, speed=1).time_of(seconds, since), since + 10 * MAX_DAYS * DAY)
 
 
 def format_date(at: float) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
@@ -25,10 +26,11 @@ from atoll.protocol.archive.quota import wanted_budget
 from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
+from atoll.protocol.watch.attendance.hours import ALWAYS, Hours, read_hours
 
 from . import DEFAULT_NODES, DOWNTIME, MAX_TICKET_GROUP, RTT, flaws, given_settings, report, units
 from .budget import Budgets, data_for, date_lines, is_short_of_data
-from .dates import Deadline
+from .dates import Deadline, end_of_training, format_date
 from .given_settings import PlannedData
 from .machines import FIELDS, Machine, make_machine, read_machines
 from .models import can_be_cut, planned_shape, resolved
@@ -80,6 +82,7 @@ class PlanOptions:
     tokenizer_notes: Notes | None = None
     deadline: Deadline | None = None
     open_ports: bool = False
+    hours: Hours = ALWAYS
 
     @classmethod
     def read(cls, arguments: Mapping[str, Any]) -> PlanOptions:
@@ -89,7 +92,9 @@ class PlanOptions:
         machine = {key: values[name] for key, name in parameter_of.items() if name in values}
         own = {field.name: values[field.name] for field in fields(cls) if field.name in values}
         check_length(**{name: values.get(name) for name in ("days", "until", "epochs", "tokens")})
-        own["deadline"] = Deadline.read(values.get("days"), values.get("until"))
+        own["hours"] = read_hours(values.get("expected_hours"))
+        deadline = Deadline.read(values.get("days"), values.get("until"))
+        own["deadline"] = None if deadline is None else deadline.within(own["hours"])
         return cls(RunSettings.read(values, values.get("settings")), machine, **own)
 
     def with_tokenizer(self, *, expects_text: bool = False) -> PlanOptions:
@@ -169,7 +174,7 @@ class Plan:
             epochs, _ = describe_epochs(self.found.job.tokens, self.epoch)
         tokenizer = self.options.tokenizer_notes or Notes()
         text = report.to_text(self.found, self.learning_rates, server or self.server, self.remedy, waits=self.waits)
-        return [*tokenizer.lines, *self.budget_lines, *text, *epochs, *self._short_run_lines()]
+        return [*tokenizer.lines, *self.budget_lines, *text, *self._hours_lines(), *epochs, *self._short_run_lines()]
 
     @property
     def waits(self) -> bool:
@@ -177,6 +182,20 @@ class Plan:
         job = self.found.job
         uses_all_data = job.is_tuned and self.epoch is not None and job.tokens >= self.epoch.tokens
         return (uses_all_data or self.needs_more_data) and not self.found.settings.overlap
+
+    def _hours_lines(self) -> list[str]:
+        hours = self.options.hours
+        if hours == ALWAYS or not self.found.fits or math.isinf(self.found.finish):
+            return []
+        deadline = self.options.deadline
+        if deadline is None:
+            end = end_of_training(self.found.finish, hours, time.time())
+        else:
+            end = end_of_training(min(self.found.finish, deadline.seconds), hours, deadline.since)
+        return [
+            f"Nodes are expected at {hours.describe()}. The time to finish counts only these hours, so the run ends "
+            f"at about {format_date(end)}."
+        ]
 
     def _short_run_lines(self) -> list[str]:
         if self.epoch is None or not self.found.fits or self.found.finish >= JOINING_SECONDS:

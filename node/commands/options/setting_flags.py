@@ -94,6 +94,7 @@ class PlanFlags(SettingFlags):
     days: float | None = None
     until: str | None = None
     open_ports: bool = False
+    expected_hours: str | None = None
 
     def plan_options(self) -> PlanOptions:
         from atoll.node.planning.planner import PlanOptions

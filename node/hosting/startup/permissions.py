@@ -10,6 +10,7 @@ from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.watch.attendance.hours import read_hours
 from atoll.protocol.wire.address import Multiaddr
 from atoll.protocol.wire.identity import load_identity
 
@@ -57,6 +58,8 @@ def set_up_tuning(host: Host, newest: Phase, key: Path | None) -> auto_tuning.Tu
     folder = host.folder
     if auto_tuning.move_date(settings, host.given.run.date) and settings.since is None:
         settings.since = time.time()
+    if host.given.run.expected_hours is not None:
+        settings.hours = read_hours(host.given.run.expected_hours).text
     status = auto_tuning.TuningStatus(newest, folder.peer_id(), settings.until, host.options.auto_tune)
     if host.given.server.auto_tune and status.obstacle:
         raise auto_tuning.refusal(status.obstacle)

@@ -98,9 +98,10 @@ def _keep_plan(host: Host, options: PlanOptions, plan: Plan) -> None:
     if plan.found.fits:
         host.room.fit_archive(size)
     host.settings.planned = host.given.run
+    host.settings.hours = options.hours.text
     if options.deadline is not None:
         host.settings.until = options.deadline.at
-        host.settings.since = options.deadline.at - options.deadline.seconds
+        host.settings.since = options.deadline.since
     host.folder.save(host.settings)  # Without a run id, it marks the manifest as unfinished.
 
 

@@ -48,7 +48,7 @@ def _source_flag(given: HostOptions, flag_of: Callable[[str], str]) -> str | Non
     if not sources:
         return None
     # A signed run can still get a date, and a copy of its data.
-    fixed = replace(given.run, days=None, until=None, data=None)
+    fixed = replace(given.run, days=None, until=None, expected_hours=None, data=None)
     conflicts = sources[1:] + [flag_of(name) for name in fixed.by_name()]
     if conflicts:
         raise UsageError(f"{sources[0]} names a signed run, which {conflicts[0]} cannot change; leave one out")
@@ -66,7 +66,7 @@ def _named_run(call: CallOptions) -> str | None:
 
 def _changed_options(folder: HostFolder, stored: Settings, given: RunOptions) -> list[str]:
     """Return the names of the given options that contradict those from which the run was planned."""
-    fixed = replace(given, days=None, until=None)
+    fixed = replace(given, days=None, until=None, expected_hours=None)
     if stored.needs_data_copy:
         fixed = replace(fixed, data=None)
     if fixed.tokenizer == "bytes" and "tokenizer" not in load_signed(folder.manifest).model:

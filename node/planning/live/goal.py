@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from pathlib import Path
 
 from atoll.node.models.config import manifest_fields
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.validation_errors import nearest
+from atoll.protocol.watch.attendance.hours import ALWAYS, Hours, read_hours
+from atoll.protocol.watch.attendance.record import RECORD_FILE, TokenRecord, has_attendance, read_date, read_record
 
 from ..dates import Deadline
 
@@ -22,6 +25,8 @@ class Goal:
     """The Unix time at which the run should end."""
     kept: frozenset[str] = frozenset()
     """The manifest keys that must stay. For :data:`BUDGET` that means the tokens, however long the rounds become."""
+    hours: Hours = ALWAYS
+    record: TokenRecord | None = None
 
     @classmethod
     def read(
@@ -36,6 +41,14 @@ class Goal:
             hint = f"did you mean {near}?" if near else "name one such as round.max_group"
             raise UsageError(f"--keep: {key[:80]!r} is not a key of the manifest; {hint}")
         return cls(None if deadline is None else deadline.at, frozenset(keys))
+
+    def with_attendance(self, hours: str | None, folder: Path | None) -> Goal:
+        """Add what ``--expected-hours`` and ``--attendance`` say. Raises :class:`UsageError`."""
+        if folder is None:
+            return replace(self, hours=read_hours(hours))
+        if not has_attendance(folder):
+            raise UsageError(f"--attendance: {folder} has no {RECORD_FILE}; name the state folder of the run's server")
+        return replace(self, hours=read_hours(hours or read_date(folder).hours), record=read_record(folder))
 
     @property
     def keeps_budget(self) -> bool:

@@ -18,6 +18,8 @@ EARLY = DAY / 24
 MISSED = DAY / 12
 """The seconds of usual attendance that an ordinary standstill may take."""
 MAX_WEEKS = 5000
+CLOCK_CHANGE = 6 * DAY_SLOTS + DAY_SLOTS // 12
+"""The slot that stands for the hour which daylight saving time skips or repeats: Sunday at 02:00."""
 
 
 class _Week:
@@ -28,24 +30,31 @@ class _Week:
         self._hours = hours
         self._sums = [0.0, *accumulate(amounts)]
 
-    def total_at(self, at: float) -> float:
-        weeks, position = divmod(self._hours.position(at), WEEK_SLOTS)
-        slot = int(position)
-        return weeks * self._sums[-1] + self._sums[slot] + (position - slot) * self.amounts[slot]
-
     def between(self, start: float, end: float) -> float:
-        return max(self.total_at(end) - self.total_at(start), 0.0)
+        skipped = (self._hours.offset(end) - self._hours.offset(start)) / SLOT * self.amounts[CLOCK_CHANGE]
+        return max(self._total_at(end) - self._total_at(start) - skipped, 0.0)
 
     def time_of(self, amount: float, start: float) -> float:
         if amount <= 0:
             return start
         if amount > MAX_WEEKS * self._sums[-1]:
             return math.inf
+        shift = self._hours.offset(start + self._clock_seconds(amount, start)) - self._hours.offset(start)
+        skipped = shift / SLOT * self.amounts[CLOCK_CHANGE]
+        return start + max(self._clock_seconds(amount + skipped, start) - shift, 0.0)
+
+    def _total_at(self, at: float) -> float:
+        weeks, position = divmod(self._hours.position(at), WEEK_SLOTS)
+        slot = int(position)
+        return weeks * self._sums[-1] + self._sums[slot] + (position - slot) * self.amounts[slot]
+
+    def _clock_seconds(self, amount: float, start: float) -> float:
+        """Return the seconds that an amount takes if the clocks do not change."""
         # A rounding error must not put the end of one evening at the start of the next.
-        weeks, rest = divmod(self.total_at(start) + amount - 1e-10 * self._sums[-1], self._sums[-1])
+        weeks, rest = divmod(self._total_at(start) + amount - 1e-10 * self._sums[-1], self._sums[-1])
         slot = bisect_left(self._sums, rest or math.ulp(0.0)) - 1
         position = weeks * WEEK_SLOTS + slot + (rest - self._sums[slot]) / self.amounts[slot]
-        return max(self._hours.time_at(position), start)
+        return (position - self._hours.position(start)) * SLOT
 
 
 class Attendance:
@@ -105,6 +114,18 @@ class Attendance:
         """Return whether a standstill that began at ``since`` is a usual one. One that has missed an evening is not."""
         rest = now + EARLY - since - self.usual_seconds(since, now + EARLY)
         return rest > SLOT / 2 and self.usual_seconds(since, now) <= MISSED and now - since < 7 * DAY
+
+    def last_period(self, date: float) -> tuple[float, float]:
+        """Return the start and the end of the last usual attendance before a date. It is cut to a day."""
+        week_before = date - 7 * DAY
+        usual = self.usual_seconds(week_before, date)
+        if not usual:
+            return date - DAY, date
+        end = self._presence.time_of(usual, week_before)
+        start = end - SLOT
+        while end - start < DAY and self.usual_seconds(start - SLOT, start) > SLOT / 2:
+            start -= SLOT
+        return start, end
 
     def speeds(self, start: float, end: float) -> list[float]:
         """Return the expected tokens per second in each slot between two times, for at most a week."""

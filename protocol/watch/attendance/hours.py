@@ -39,14 +39,10 @@ class Hours:
 
     def position(self, at: float) -> float:
         """Return a Unix time as the slots that local clocks have counted since a Monday at 00:00."""
-        return (at + self._offset(at)) / SLOT + _EPOCH_WEEKDAY * DAY_SLOTS
+        return (at + self.offset(at)) / SLOT + _EPOCH_WEEKDAY * DAY_SLOTS
 
-    def time_at(self, position: float) -> float:
-        """Return the Unix time of a :meth:`position`."""
-        local = (position - _EPOCH_WEEKDAY * DAY_SLOTS) * SLOT
-        return local - self._offset(local - self._offset(local))
-
-    def _offset(self, at: float) -> float:
+    def offset(self, at: float) -> float:
+        """Return the seconds by which local clocks are ahead of UTC at a Unix time."""
         if DAY != 86400:
             return 0.0
         offset = datetime.fromtimestamp(at, UTC).astimezone(self.zone).utcoffset()

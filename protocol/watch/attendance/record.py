@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 from pathlib import Path
 from typing import Annotated, TypeVar
 
@@ -82,6 +83,10 @@ class TokenRecord(msgspec.Struct):
         for slot in range(first, int(end // SLOT) + 1)[-KEPT_SLOTS:]:
             seconds = min(end, (slot + 1) * SLOT) - max(end - self.interval, slot * SLOT)
             self.slots[slot] = self.slots.get(slot, 0.0) + tokens * max(seconds, 0.0) / self.interval
+
+
+def has_attendance(folder: Path) -> bool:
+    return any(os.path.exists(folder / name) for name in (RECORD_FILE, DATE_FILE))
 
 
 def read_record(folder: Path) -> TokenRecord:

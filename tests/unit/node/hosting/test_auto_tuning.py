@@ -8,6 +8,7 @@ import pytest
 
 from atoll.node.hosting.folder import HostFolder
 from atoll.node.planning.dates import DAY, format_date
+from atoll.node.planning.planner import PlanOptions, plan_for_host
 from atoll.protocol.rules.manifest import Manifest
 from tests.support import tiny_models
 
@@ -84,3 +85,17 @@ def test_writing_a_service_says_whether_it_will_keep_the_date(host):
     assert "before the run's date" in host("--days", "9", *service).out
     assert "tune" not in host(*PRIVATE, "--tokens", "5M", *service, state="other").out
     assert "may not tune the run" in host("--days", "2", *service, state="other").out
+
+
+@pytest.mark.slow_after(3)
+def test_expected_hours_scale_the_first_budget_and_a_restart_keeps_or_replaces_them(host):
+    assert "cannot read 'evenings'" in host(*PRIVATE, "--days", "7", "--expected-hours", "evenings").errors[0]
+    assert "42 hours a week" in host(*PRIVATE, "--days", "7", "--expected-hours", "18-24 UTC").out
+    first = folder().load()
+    assert first.until - first.since == pytest.approx(7 * DAY)
+    manifest = Manifest.load(folder().manifest)
+    quarter = plan_for_host(PlanOptions.read({"preset": "demo", "gpu": "cpu", "data": ["private"], "days": 7 / 4}))
+    assert manifest.budget.rounds * manifest.round_tokens == pytest.approx(quarter.found.job.tokens, rel=0.02)
+    for given, stored in [(None, "18-24 UTC"), ("sat,sun", "sat,sun"), ("always", "")]:
+        assert host(*(["--expected-hours", given] if given else [])).code == 0
+        assert (folder().load().hours, folder().load().until) == (stored, first.until)

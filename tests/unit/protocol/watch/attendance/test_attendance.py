@@ -73,6 +73,14 @@ def test_hours_follow_daylight_saving_time(noon, hours):
     assert attendance.time_of(5 * HOUR, now) - now == pytest.approx((hours + 5) * HOUR, abs=1)
 
 
+@pytest.mark.parametrize("midnight", ["2027-03-28T00:00Z", "2027-10-31T00:00Z"])
+def test_a_change_of_the_clocks_adds_or_takes_no_training(midnight):
+    now = datetime.fromisoformat(midnight).timestamp()
+    attendance = Attendance(hours=read_hours("daily Europe/Berlin"), speed=1)
+    assert attendance.tokens_between(now, now + 3 * HOUR) == pytest.approx(3 * HOUR)
+    assert attendance.time_of(3 * HOUR, now) - now == pytest.approx(3 * HOUR)
+
+
 @pytest.mark.parametrize("stated", ["", "8-12 UTC"])
 def test_evenings_are_learnt_whatever_was_stated(stated):
     attendance = Attendance(recorded(3, evenings), read_hours(stated))
