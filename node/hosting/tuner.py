@@ -18,10 +18,12 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.tables.tuning_section import CHOSEN_KEYS
+from atoll.protocol.watch.attendance.hours import DAY
+from atoll.protocol.watch.attendance.record import has_attendance
 from atoll.protocol.watch.compute.advice import read_notes, write_notes
 from atoll.protocol.watch.phase_rows import phase_row
 
-INTERVAL = 6 * 3600.0
+INTERVAL = DAY / 4
 """The seconds between two changes in a run of days."""
 PARTS = 8
 """A shorter run may be changed after each of so many parts."""
@@ -32,6 +34,8 @@ URGENT = 0.5
 LOOKS = 50
 """The pause between looks is a run by date divided by this, or a crowd could use up the budget within one."""
 MIN_PAUSE = 1.0
+DATED_NOTES = "late", "decay"
+"""The kinds of note that are told again for a new date."""
 FAILURES = 3
 """The organiser is notified after so many failed looks in a row, if they have lasted as long as an urgent wait."""
 
@@ -92,7 +96,7 @@ class Tuner:
         newest: Returns the run's newest phase.
         apply: Makes a change.
         say: Prints a line.
-        dates: Those of a run by date.
+        dates: Those of a run by date, or a function that returns the present ones.
         is_wanted: False if the organiser has turned the tuning off on this server.
         clock: Returns the Unix time.
     """
@@ -105,7 +109,7 @@ class Tuner:
         apply: Callable[[Request], Awaitable[Outcome]],
         say: Callable[[str], None],
         *,
-        dates: Dates | None = None,
+        dates: Dates | Callable[[], Dates | None] | None = None,
         is_wanted: bool = True,
         clock: Callable[[], float] = time.time,
     ) -> None:
@@ -114,7 +118,7 @@ class Tuner:
         self._newest = newest
         self._apply = apply
         self._say = say
-        self._dates = dates
+        self._given_dates = dates
         self._is_wanted = is_wanted
         self._clock = clock
         self._told_phases = {phase.id for phase in newest().line}
@@ -126,6 +130,10 @@ class Tuner:
         self._failed_at: list[float] = []
         """The Unix times of the failed looks since the last good one."""
         self._last_failure = ""
+
+    @property
+    def _dates(self) -> Dates | None:
+        return self._given_dates() if callable(self._given_dates) else self._given_dates
 
     @property
     def is_active(self) -> bool:
@@ -163,13 +171,15 @@ class Tuner:
         options = [f"--keep={','.join(sorted(kept))}"] if kept else []
         if self._dates is not None:
             options.append(f"--until={datetime.fromtimestamp(self._dates.until, UTC).isoformat(timespec='seconds')}")
+        if has_attendance(self._folder):
+            options.append(f"--attendance={self._folder}")
         return options
 
     async def act(self, request: Request | None, notes: Sequence[Note] = (), *, is_urgent: bool = False) -> None:
         """Act on one measurement of the run. ``request`` is None if nothing should change."""
         if self.is_active:
             for note in notes:
-                self._tell_once(note)
+                self._tell_once(self._with_date(note))
             if request is not None and request.phase == self._newest().number and self._is_due(request, is_urgent):
                 await self._change(request)
             else:
@@ -245,6 +255,11 @@ class Tuner:
         if refusal := phase.tuning_refusal(self._server, self._clock()):
             text = f"The run no longer tunes itself, because {refusal}. `atoll run auto-tune` renews the permission."
             self._tell_once(Note(f"permission {phase.owners.id.hex()[:8]}", text))
+
+    def _with_date(self, note: Note) -> Note:
+        if note.kind not in DATED_NOTES or self._dates is None:
+            return note
+        return Note(f"{note.kind} {self._dates.until:.0f}", note.text)
 
     def _tell_once(self, note: Note) -> None:
         if note.kind not in self._notes:
