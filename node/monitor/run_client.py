@@ -244,6 +244,7 @@ class RunClient:
         """Read all valid peer records of the newest phase, waiting up to ``timeout`` seconds for the first."""
         from atoll.protocol.archive.restore_points import ask_ranges
         from atoll.protocol.pipeline.census import read_records, take_census
+        from atoll.protocol.watch.attendance.serving import ask_outlook
         from atoll.protocol.watch.phase_rows import announcement_row
         from atoll.protocol.watch.poller import bootstrap_records
 
@@ -274,10 +275,15 @@ class RunClient:
                     "check that the bootstrap peer is up and the address is current"
                 )
             await asyncio.sleep(0.5)
-        snapshot, lies, disks = await asyncio.gather(
-            self._snapshot(records, refused, patience), self._lies(), full_disks(self._transport, self.bootstrap)
+        snapshot, lies, disks, outlook = await asyncio.gather(
+            self._snapshot(records, refused, patience),
+            self._lies(),
+            full_disks(self._transport, self.bootstrap),
+            ask_outlook(self._transport, self.bootstrap),
         )
         snapshot = replace(snapshot, full_disks=disks)
+        if outlook is not None and phase is not None and outlook.phase == phase.number:
+            snapshot = replace(snapshot, outlook=outlook)
         if self._log is not None:
             absent_liars = {lie.peer for lie in lies} - {record.peer for record in records}
             names = await fetch_names(self._transport, self.bootstrap, POLL_TIMEOUT) if absent_liars else {}

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from atoll.protocol.watch.attendance.outlook import Outlook
 from atoll.protocol.watch.lies import LieRow
 from atoll.protocol.watch.links import Link, link_fields
 from atoll.protocol.watch.messages import known_reachability
@@ -15,6 +16,7 @@ from atoll.protocol.watch.suspects import Suspect, removal_of, suspects
 from atoll.protocol.watch.updates import PeerRow
 from atoll.protocol.watch.view import judgements
 from atoll.protocol.watch.view.model import RunView
+from atoll.protocol.watch.view.page import outlook_json
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.connection import Connection, connection_of, has_relay
 from atoll.protocol.wire.messages import GENESIS, Head, better
@@ -101,6 +103,8 @@ class Snapshot:
     """The peers that have answered as observers. While one starts or ends, its record looks like that of a node."""
     read_at: float = 0.0
     """The Unix time at which the peers were asked."""
+    outlook: Outlook | None = None
+    """What the run's server expects of the newest phase."""
 
     def view(self, now: float | None = None) -> RunView:
         """Return the view on which the run is judged at the Unix time ``now``, by default when it was read."""
@@ -117,6 +121,7 @@ class Snapshot:
             phase=phase_row(self.phase) if self.phase is not None and self.phase.number else None,
             problems=[] if self.census is None else self.census.problems(),
             compute=None if self.survey is None else self.survey.use,
+            outlook=self.outlook,
         )
 
     def _present(self, now: float | None, stage: int | None) -> list[PeerRow]:
@@ -215,6 +220,7 @@ class Snapshot:
             "compute": self.survey and self.survey.use.to_json(),
             "suspects": self.suspects,
             "banned": self.phase and list(self.phase.manifest.access.banned),
+            **outlook_json(self.view(now)),
         }
         if self.census is not None:
             stages = [stage._own_json(now) for stage in self.stages]

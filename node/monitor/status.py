@@ -22,11 +22,12 @@ from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
 from atoll.protocol.base.file_lock import is_locked
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.state_folder import LOCK_FILE
-from atoll.protocol.base.units import format_rate
+from atoll.protocol.base.units import format_duration, format_rate
 from atoll.protocol.watch.phase_rows import phase_row
 from atoll.protocol.watch.suspects import describe_suspects
-from atoll.protocol.watch.view.judgements import has_diverged, is_paused_by_server
+from atoll.protocol.watch.view.judgements import date_status, has_diverged, is_paused_by_server, remaining_seconds
 from atoll.protocol.watch.view.model import RunView
+from atoll.protocol.watch.view.sentences import describe_date, describe_return
 from atoll.protocol.watch.view.vote import Vote
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.peer_records import is_helper
@@ -127,10 +128,19 @@ def _with_warning(view: RenderableType, silent: str) -> RenderableType:
 def render(snapshot: Snapshot, now: float) -> RenderableType:
     """Render a summary of the run, its warnings and a table of its peers. Each stage gets a table of its own."""
     notices = [Text(printable(line), "cyan") for line in steering_notices(snapshot)]
+    notices += _ending(snapshot.view(now))
     warnings = [*describe_suspects(snapshot.suspects), *snapshot.full_disks]
     below = [Text(printable(line), "yellow") for line in warnings]
     view = _render_run(snapshot, now)
     return Group(*notices, view, *below) if notices or below else view
+
+
+def _ending(view: RunView) -> list[Text]:
+    """Return the line about the run's date and its time left, if either is known."""
+    remaining = remaining_seconds(view)
+    left = None if remaining is None else f"The run should finish in {format_duration(remaining)}."
+    line = " ".join(filter(None, [describe_date(view), left]))
+    return [Text(line, "yellow" if date_status(view) == "late" else "cyan")] if line else []
 
 
 def steering_notices(snapshot: Snapshot) -> list[str]:
@@ -242,7 +252,10 @@ def shortcomings(snapshot: Snapshot, now: float) -> list[str]:
         lines.append(f"enough nodes are in the run, but {', '.join(apart)} cannot hear enough of them: {APART}")
     if snapshot.quorum is not None and snapshot.below_quorum(now):
         means = BELOW_QUORUM if snapshot.best.height or snapshot.best.outer_step else BEGINS
-        if snapshot.is_steerable and snapshot.quorum > 2:
+        usual_return = describe_return(snapshot.view(now))
+        if usual_return:
+            means = usual_return
+        elif snapshot.is_steerable and snapshot.quorum > 2:
             means += f"; start more nodes, or {quorum_remedy(snapshot.live(now))}"
         lines.append(f"{missing(snapshot.live(now), snapshot.quorum)}: {means}")
     if snapshot.capacity is not None and not snapshot.over and snapshot.live(now) > snapshot.capacity:

@@ -164,9 +164,14 @@ def missing(here: int, quorum: int) -> str:
     return f"{here} of {quorum} {_BELOW_QUORUM}"
 
 
+def quorum_for(here: int) -> int:
+    """Return a quorum for so many peers: most of them, so that one may leave, but 3 if possible, to outvote a liar."""
+    return max(here // 2 + 1, min(here, 3), 2)
+
+
 def quorum_remedy(here: int) -> str:
-    """Return how the organiser of a steerable run lowers its quorum to the ``here`` peers that are present."""
-    return f"the organiser can lower the quorum with `atoll run set ADDRESS round.quorum={max(here, 2)}`"
+    """Return how the organiser of a steerable run lowers its quorum for the ``here`` peers that are present."""
+    return f"the organiser can lower the quorum with `atoll run set ADDRESS round.quorum={quorum_for(here)}`"
 
 
 def is_missing(reason: str) -> bool:

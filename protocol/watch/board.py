@@ -12,8 +12,10 @@ from typing import Any, NamedTuple
 
 from atoll.protocol.rules.offenders import offenders
 
-from .alerts.conditions import Facts
+from .alerts.conditions import STALLED_AFTER, STALLED_ROUNDS, Facts
 from .alerts.tracker import Alerts, Change
+from .attendance.outlook import Outlook, Progress, Timetable, outlook_of
+from .attendance.recorder import Recorder
 from .compute.advice import Advice
 from .compute.use import ComputeUse, compute_use
 from .compute.window import RecentCommits
@@ -93,6 +95,7 @@ class Board:
         publication: Returns the state of the observer's uploads, if it makes any.
         alerts: Decides what the organiser is told.
         answers: Returns what the observer's model has last written.
+        recorder: Keeps the tokens from which the attendance is forecast.
     """
 
     def __init__(
@@ -106,6 +109,7 @@ class Board:
         publication: Callable[[], Publication | None] = lambda: None,
         alerts: Alerts | None = None,
         answers: Callable[[], Answers | None] = lambda: None,
+        recorder: Recorder | None = None,
     ) -> None:
         self.run = run
         self.history = history
@@ -116,6 +120,10 @@ class Board:
         self._publication = publication
         self._answers = answers
         self._alerts = alerts or Alerts()
+        self._recorder = recorder or Recorder()
+        self._timetable = Timetable()
+        self._servers_outlook: Outlook | None = None
+        self._started = clock()
         self._recent = RecentCommits()
         self._relay: RelayRow | None = None
         self._anchor: int | None = None
@@ -153,6 +161,8 @@ class Board:
         self._anchor = update.anchor
         self._lies = update.lies
         self._full_disks = update.full_disks
+        self._timetable = update.timetable or Timetable()
+        self._servers_outlook = update.outlook
         self._wishes = {one.peer: self._wishes.get(one.peer, set()) for one in update.peers if one.state in LIVE}
         if self.history.is_beyond(update.phases):
             return  # The peer has restarted, and has not heard of the newest phase again.
@@ -180,6 +190,7 @@ class Board:
             best = max(update.peers, key=lambda peer: (peer.weight, peer.outer_step))
             if best.outer_step and (not self._pace or best.weight >= self._pace[-1].tokens):
                 self._advance(_Step(self._clock(), best.outer_step, best.weight))
+        self._record_tokens()
         self.history.name_contributors((peer.peer, peer.name) for peer in update.peers)
         if ratios := [peer.tokens_per_sample for peer in update.peers if peer.tokens_per_sample]:
             self.history.tokens_per_sample = statistics.median(ratios)
@@ -201,6 +212,36 @@ class Board:
         self._current = replace(view, alerts=self._alerts.rows)
         self._json = None
         return changes
+
+    @property
+    def _last_step(self) -> _Step:
+        return self._pace[-1] if self._pace else _Step(self._started, 0, 0)
+
+    def _record_tokens(self) -> None:
+        last = self._last_step
+        is_running = self._halt is None and last.outer_step < self.run.outer_steps
+        self._recorder.note(self._updated, last.tokens, last.time if self._pace else None, is_running=is_running)
+
+    def _outlook(self, pace: Pace | None) -> Outlook:
+        """Return the outlook of the run's server, which alone knows the date and the hours, or else this peer's."""
+        phase = len(self.history.phases)
+        if self._servers_outlook is not None and self._servers_outlook.phase == phase:
+            return self._servers_outlook
+        run = self.run
+        last = self._last_step
+        step_tokens = run.round_tokens * run.rounds / max(run.outer_steps, 1)
+        if pace is not None:
+            step_tokens = pace.tokens_per_second * pace.step_seconds
+        progress = Progress(
+            phase=phase,
+            outer_step=last.outer_step,
+            tokens=last.tokens,
+            tokens_left=(run.outer_steps - last.outer_step) * step_tokens if step_tokens else None,
+            since=last.time,
+            round_seconds=0.0 if pace is None else pace.round_seconds,
+        )
+        attendance = self._recorder.attendance(self._timetable.hours, None if pace is None else pace.tokens_per_second)
+        return outlook_of(attendance, self._timetable, progress, self._updated)
 
     def _note_counted(self, update: Update) -> None:
         """Take the counted shares from the new commits, and forget those of peers that have left."""
@@ -289,16 +330,20 @@ class Board:
             self._on_scalars(key[0], {key[1]: statistics.median(reports.values.values())})
 
     def _recent_pace(self) -> Pace | None:
-        if not self._pace:
+        """Return the pace while the run trains. A night among the recent outer steps is left out."""
+        pairs = list(pairwise(self._pace))
+        if not pairs:
             return None
-        first, last = self._pace[0], self._pace[-1]
-        seconds = last.time - first.time
+        usual = statistics.median_low(later.time - earlier.time for earlier, later in pairs)
+        longest = max(STALLED_AFTER, STALLED_ROUNDS * usual)
+        pairs = [(earlier, later) for earlier, later in pairs if later.time - earlier.time <= longest]
+        seconds = sum(later.time - earlier.time for earlier, later in pairs)
         if seconds < 0.01:
             return None
         return Pace(
-            step_seconds=seconds / (last.outer_step - first.outer_step),
-            round_seconds=statistics.median(later.time - earlier.time for earlier, later in pairwise(self._pace)),
-            tokens_per_second=max(last.tokens - first.tokens, 0) / seconds,
+            step_seconds=seconds / sum(later.outer_step - earlier.outer_step for earlier, later in pairs),
+            round_seconds=statistics.median(later.time - earlier.time for earlier, later in pairs),
+            tokens_per_second=max(sum(later.tokens - earlier.tokens for earlier, later in pairs), 0) / seconds,
         )
 
     def curves(self) -> dict[str, Any]:
@@ -353,7 +398,8 @@ class Board:
     def _collect(self) -> MonitorView:
         """Return the view without the parts that depend on the run's state."""
         run, history = self.run, self.history
-        last = self._pace[-1] if self._pace else _Step(0.0, 0, 0)
+        last = self._last_step
+        pace = self._recent_pace()
         self._rank(last.outer_step)
         standings = history.standings()
         names = self._names()
@@ -382,7 +428,8 @@ class Board:
             tokens=last.tokens,
             tokens_per_sample=history.tokens_per_sample,
             last_step_time=last.time if self._pace else None,
-            pace=self._recent_pace(),
+            pace=pace,
+            outlook=self._outlook(pace),
             rounds=self._rounds(),
             aborted_rounds=history.failure_count(),
             train_loss=self._loss(is_validation=False),

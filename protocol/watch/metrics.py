@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from typing import get_args
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -13,7 +14,7 @@ from atoll.protocol.wire.connection import connection_of
 from .alerts.conditions import CONDITIONS
 from .board import Board
 from .updates import RelayRow
-from .view.judgements import is_over, pace_setter, state_of
+from .view.judgements import DateStatus, date_status, is_over, pace_setter, state_of
 from .view.model import MonitorView
 from .view.page import count_versions
 
@@ -24,6 +25,8 @@ GAUGES = {
     "outer_step_duration_seconds": ("seconds_per_outer_step", "Mean time between the recent outer steps."),
     "last_outer_step_timestamp_seconds": ("last_step_time", "Unix time of the last outer step."),
     "remaining_seconds": ("eta_seconds", "Estimated time until the run finishes."),
+    "date_timestamp_seconds": ("until", "Unix time at which the run should end."),
+    "resting": ("resting", "1 while the run waits for nodes at a time at which that is usual."),
     "train_loss": ("train_loss", "Latest training loss in nats per token."),
     "best_train_loss": ("best_train_loss", "Lowest training loss so far."),
     "validation_loss": ("validation_loss", "Latest validation loss in nats per token."),
@@ -64,6 +67,10 @@ def _run_metrics(view: MonitorView) -> Iterator[Metric]:
     yield from _gauge("paused", "1 while the run is paused.", state_of(view) == "paused")
     yield CounterMetricFamily("atoll_tokens", "Tokens averaged into the model.", value=view.tokens)
     yield CounterMetricFamily("atoll_aborted_rounds", "Rounds that were aborted.", value=view.aborted_rounds)
+    status = date_status(view)
+    if status is not None:
+        statuses = [([name], name == status) for name in get_args(DateStatus)]
+        yield _labelled("date_status", "1 for whether the run will end on its date.", ["status"], statuses)
     raised = {alert.kind for alert in view.alerts}
     alerts = [([kind], kind in raised) for kind in CONDITIONS]
     yield _labelled("alert", "1 while the run needs its organiser for this reason.", ["kind"], alerts)

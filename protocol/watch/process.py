@@ -25,6 +25,7 @@ from .alerts.conditions import Finding
 from .alerts.messages import describe_change, describe_day, describe_end, describe_news
 from .alerts.receivers import Outbox, open_receivers
 from .alerts.tracker import Alerts
+from .attendance.recorder import Recorder
 from .board import Board
 from .compute.advice import read_advice, read_notes
 from .credits import SavedCredits
@@ -64,6 +65,7 @@ async def serve(notify: Notify) -> None:
         publication=lambda: read_publication(folder),
         alerts=alerts,
         answers=lambda: read_answers(folder),
+        recorder=Recorder(folder),
     )
     shown_folder = repair_text(str(Path.cwd() / folder))
     printed_verdict = ""
@@ -81,6 +83,8 @@ async def serve(notify: Notify) -> None:
         changes = board.judge(update.expiries)
         print_verdict(update.address)
         view = board.current()
+        if update.timetable is not None:
+            notify(Notice("outlook", {}, view.outlook))
         messages = [describe_change(change, view, update.address, shown_folder) for change in changes]
         news = describe_news(update.phases, read_notes(folder), view.run.name, view.updated)
         messages += [news[key] for key in alerts.take_news(news)]

@@ -24,6 +24,7 @@ from atoll.protocol.membership.server_disks import Forecast, full_disks, own_dis
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.deadline import encoded_size
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import RunAddress, peer_of
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Member
@@ -31,6 +32,9 @@ from atoll.protocol.wire.passes import Passes
 from atoll.protocol.wire.transport import Admission, PeerId, Transport
 
 from .alerts.expiries import expiring_tickets
+from .attendance.outlook import Outlook
+from .attendance.record import DATE_FILE, read_date
+from .attendance.serving import ask_outlook, serve_outlook, timetable_of
 from .compute.proxy import serve_proxy
 from .compute.window import rules_of
 from .feed import Feed
@@ -90,6 +94,8 @@ class Watch:
         self._restorable: list[tuple[int, int]] = []
         self._full_disks: list[str] = []
         self._expiries: list[Expiry] = []
+        self._outlook: Outlook | None = None
+        """That of the monitor process if the run is hosted from here, and otherwise that of its server."""
 
     def on_event(self, event: dict[str, Any]) -> None:
         """Take note of one of the peer's own events. Pass this method to its event log as ``echo``."""
@@ -149,7 +155,10 @@ class Watch:
             await serve_disk(transport, folder, round_bytes(manifest), disk_forecast)
             await serve_prompts(transport, signer, manifest, folder)
             await serve_proxy(transport, signer, manifest, may_watch(manifest, phases, run, transport.passes))
-        if not options.is_enabled:
+        is_host = feed is None and os.path.exists(folder / DATE_FILE)  # noqa: ASYNC240 - once, at the start
+        if is_host:  # Its tuner and `atoll status` need the monitor's forecast, also without a page.
+            await serve_outlook(transport, lambda: self._outlook)
+        elif not options.is_enabled:
             yield
             return
         poller = Poller(transport, signer, manifest, feed, phases)
@@ -186,6 +195,8 @@ class Watch:
                         disk_warnings.append(warning)
                 self._full_disks = disk_warnings
 
+                if not is_host:
+                    self._outlook = await ask_outlook(transport, current_address().peer_ids)
                 if is_server:
                     delegation = await transport.offload_writing(permission)
                     self._expiries = [*filter(None, [delegation]), *_ticket_expiries(transport.admission, texts.shown)]
@@ -213,6 +224,11 @@ class Watch:
             update.full_disks = self._full_disks
             update.expiries = self._expiries
             update.address = str(current_address())
+            if is_host:
+                newest = Phase.first_of(manifest) if phases is None else phases.newest
+                update.timetable = timetable_of(read_date(folder), newest, signer.peer_id, transport.wall())
+            else:
+                update.outlook = self._outlook
             update.anchor = self._anchored_step(poller.manifest)
             if (relay := self._latest.get(("relay", 0))) is not None:
                 update.relay = msgspec.convert(relay, RelayRow)
@@ -292,9 +308,13 @@ class Watch:
         try:
             self._send(settings)
             while (notice := await process.receive(Notice)) is not None:
-                log(notice.event, source=SOURCE, **notice.fields)
+                if notice.outlook is None:
+                    log(notice.event, source=SOURCE, **notice.fields)
+                else:
+                    self._outlook = notice.outlook
             return await process.wait()
         finally:
+            self._outlook = None
             await process.close()
 
 

@@ -6,6 +6,7 @@ from typing import Literal
 
 import msgspec
 
+from .attendance.outlook import Outlook, Timetable
 from .compute.volunteers import Volunteer
 from .compute.work import Work
 from .lies import LieRow
@@ -282,10 +283,15 @@ class Update(msgspec.Struct):
     expiries: list[Expiry] = []
     address: str = "ADDRESS"
     """The run's address without an invitation, for the notifications."""
+    timetable: Timetable | None = None
+    """None unless this peer is the server from which the run is hosted."""
+    outlook: Outlook | None = None
+    """What that server expects, if it is another peer."""
 
 
-class Notice(msgspec.Struct, frozen=True):
-    """A line from the monitor process, which the peer writes to its event log."""
+class Notice(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A line from the monitor process, which the peer writes to its event log, or else an outlook for it to serve."""
 
     event: str
     fields: dict[str, str]
+    outlook: Outlook | None = None

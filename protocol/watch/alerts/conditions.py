@@ -10,24 +10,29 @@ from enum import Enum
 from typing import Literal, NamedTuple
 
 from atoll.protocol.base.errors import Lack
+from atoll.protocol.base.event_log import quorum_for
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import format_duration, format_rate
 
 from ..results.verdict import OWNER
 from ..updates import Expiry
 from ..view.judgements import (
+    date_status,
+    expected_end,
     has_diverged,
     has_loss_risen,
     is_over,
     is_paused_by_server,
+    is_resting,
     is_running,
     is_skipping_steps,
     is_training,
+    nodes_for_round,
     remaining_seconds,
     state_of,
 )
 from ..view.model import MonitorView
-from ..view.sentences import describe_next_round
+from ..view.sentences import describe_date, describe_next_round
 from ..view.vote import Vote
 
 MINUTE, HOUR, DAY = 60.0, 3600.0, 86_400.0
@@ -173,15 +178,39 @@ def _few_nodes(facts: Facts) -> Judgement:
     view = facts.view
     if not _is_running(facts) or isinstance(_blocked(facts), Finding) or _have_nodes_diverged(facts):
         return UNKNOWN
-    if is_training(view) or not view.outer_step:  # A new run is expected to wait for its volunteers.
+    if is_training(view):
         return None
-    nodes, quorum = len(view.live), view.run.quorum
-    if nodes >= quorum:
-        return Finding(f"{inert(describe_next_round(view), 400)} Ask for more volunteers.", "atoll status ADDRESS")
-    text = f"Only {nodes} of the {quorum} nodes that a round needs are training. Ask for more volunteers"
-    if nodes >= 2 and view.run.is_steerable:
-        return Finding(f"{text}, or lower the quorum.", _steering(facts, "set", f"round.quorum={nodes}"))
-    return Finding(f"{text}.", "atoll status ADDRESS")
+    if is_resting(view):
+        return UNKNOWN
+    nodes = nodes_for_round(view)
+    quorum = view.run.quorum
+    if nodes >= quorum or view.problems:
+        text = inert(describe_next_round(view), 400)
+    elif view.outer_step:
+        text = f"Only {nodes} of the {quorum} nodes that a round needs are training."
+    else:
+        text = f"The run has not started, because only {nodes} of the {quorum} nodes that a round needs are here."
+    text = " ".join(filter(None, [text, describe_date(view), "Ask for more volunteers"]))
+    if not (2 <= nodes < quorum and view.run.is_steerable):
+        return Finding(f"{text}.", "atoll status ADDRESS")
+    command = _steering(facts, "set", f"round.quorum={quorum_for(nodes)}")
+    # The remedy is news to an organiser who was told while nobody was there.
+    subjects = frozenset() if view.outer_step else frozenset(["start"])
+    return Finding(f"{text}, or lower the quorum to train with these.", command, subjects)
+
+
+def _late(facts: Facts) -> Judgement:
+    view = facts.view
+    status = date_status(view)
+    if status == "unknown" or is_over(view) or has_diverged(view):
+        return UNKNOWN
+    if status != "late":
+        return None
+    if state_of(view) == "paused":
+        return Finding(f"{describe_date(view)} It is still paused.", _steering(facts, "resume"))
+    if expected_end(view) is None:  # The alert about the standstill names the date.
+        return UNKNOWN
+    return Finding(f"{describe_date(view)} More nodes or more hours would help.", "atoll status ADDRESS")
 
 
 def _stalled(facts: Facts) -> Judgement:
@@ -300,6 +329,7 @@ CONDITIONS = {
     "blocked": Condition(_blocked, 5 * MINUTE, "Nodes cannot train", "The nodes have what they need again.", True),
     "few_nodes": Condition(_few_nodes, 10 * MINUTE, "Too few nodes", "Enough nodes are training again.", True),
     "stalled": Condition(_stalled, MINUTE, "The run has stalled", "The run advances again."),
+    "late": Condition(_late, 3 * HOUR, "The run will miss its date", "The run is no longer late."),
     "suspects": Condition(_suspects, 2 * MINUTE, "A node is suspect", "No suspect is left in the run."),
     "relay": Condition(_relay, 10 * MINUTE, "The relay is full", "The relay has room again."),
     "disk": Condition(_disk, MINUTE, "A disk is filling up", "The disks have room again."),

@@ -14,6 +14,7 @@ from ..results.commands import STATE_FOLDER
 from ..updates import PhaseRow
 from ..view.judgements import remaining_seconds, state_of
 from ..view.model import MonitorView
+from ..view.sentences import describe_date
 from .conditions import CONDITIONS, DAY, Finding, inert
 from .tracker import Change
 
@@ -88,7 +89,7 @@ def _progress(view: MonitorView) -> str:
     remaining = remaining_seconds(view)
     if remaining is not None:
         text += f", and should finish in {format_duration(remaining)}"
-    return f"{text}."
+    return " ".join(filter(None, [f"{text}.", describe_date(view)]))
 
 
 def _figures(view: MonitorView) -> list[str]:

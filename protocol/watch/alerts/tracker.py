@@ -12,7 +12,7 @@ import msgspec
 
 from atoll.protocol.base.disk import replace_file
 
-from ..view.judgements import state_of
+from ..view.judgements import is_resting, state_of
 from ..view.model import OpenAlert
 from .conditions import CONDITIONS, DAY, MINUTE, UNKNOWN, Facts, Finding
 
@@ -80,7 +80,7 @@ class Alerts:
         if self._excused_at is None:
             self._excused_at = facts.view.last_step_time or facts.now
         is_new_run = state_of(facts.view) == "waiting" and not facts.view.outer_step
-        if is_new_run or any(CONDITIONS[row.kind].stops_training for row in self.rows):
+        if is_new_run or is_resting(facts.view) or any(CONDITIONS[row.kind].stops_training for row in self.rows):
             self._excused_at = facts.now
         facts = replace(facts, excused_at=self._excused_at)
 

@@ -32,6 +32,8 @@ class RunDate(msgspec.Struct, frozen=True):
     """The Unix time at which the run should end."""
     hours: str = ""
     """The value of ``--expected-hours``."""
+    may_tune: bool = True
+    """False after ``--no-auto-tune``."""
 
 
 class TokenRecord(msgspec.Struct):

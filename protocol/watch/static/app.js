@@ -64,6 +64,8 @@ function drawSummary(run) {
     const text = moment(Date.now() + 1000 * run.eta_seconds);
     $("finish").replaceChildren(`in ${duration(run.eta_seconds)}`, html("small", { class: "muted" }, text));
   }
+  $("date").hidden = !run.date_summary;
+  setText("date", run.date_summary?.replace(/[\d-]+ [\d:]+ UTC/, moment(1000 * run.until)) ?? "");
   $("protection").hidden = !run.protection;
   setText("protection", run.protection ?? "");
   $("full-disks").hidden = !run.full_disks.length;

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
+from typing import Literal
 
 from .. import links
 from ..curves import is_rising
 from .model import MonitorView, RunView
 from .vote import Vote
+
+DRIFT = 0.05
+SPARE_ROUNDS = 3
+"""A forecast may miss the date by :data:`DRIFT` of the time until then and by so many rounds, and still be on time."""
+
+DateStatus = Literal["on_time", "early", "late", "unknown"]
 
 
 def state_of(view: RunView) -> str:
@@ -72,6 +79,42 @@ def pace_setter(view: RunView) -> str | None:
     return links.pace_setter((peer.link for peer in view.live), shares)
 
 
+def is_resting(view: RunView) -> bool:
+    """Return whether the run waits for nodes at a time at which that is to be expected, such as an ordinary night."""
+    return state_of(view) == "waiting" and view.outlook is not None and view.outlook.resumes_at is not None
+
+
+def expected_end(view: RunView) -> float | None:
+    """Return the Unix time at which the run will finish, if its nodes come as usual."""
+    if view.outlook is None or not (is_training(view) or is_resting(view)):
+        return None
+    return view.outlook.end
+
+
+def remaining_seconds(view: RunView) -> float | None:
+    end = expected_end(view)
+    if view.outlook is None or end is None:
+        return None
+    return max(end - view.outlook.time, 0.0)
+
+
+def date_status(view: RunView) -> DateStatus | None:
+    """Return whether the run will end on its date, or None if it has none or is over.
+
+    A run that stands still is late if it could not keep its date even if it went on now.
+    """
+    outlook = view.outlook
+    if outlook is None or outlook.until is None or is_over(view):
+        return None
+    margin = DRIFT * max(outlook.until - outlook.time, 0.0) + SPARE_ROUNDS * outlook.round_seconds
+    if (outlook.end or outlook.time) > outlook.until + margin:
+        return "late"
+    end = expected_end(view)
+    if end is None or outlook.aim is None:
+        return "unknown"
+    return "early" if end < outlook.aim - margin else "on_time"
+
+
 # --- what only a monitor can tell
 
 
@@ -96,14 +139,6 @@ def is_skipping_steps(view: MonitorView) -> bool:
 def may_be_diverging(view: MonitorView) -> bool:
     """Return whether the run has diverged, or shows a sign of it that the nodes do not confirm."""
     return has_diverged(view) or has_loss_risen(view) or is_skipping_steps(view)
-
-
-def remaining_seconds(view: MonitorView) -> float | None:
-    """Return the time until the run finishes, if it trains at a known pace."""
-    if view.pace is None or not is_training(view):
-        return None
-    steps = view.run.outer_steps - view.outer_step
-    return steps * view.pace.step_seconds - min(_since_last_step(view), view.pace.step_seconds)
 
 
 def throughput(view: MonitorView) -> float | None:

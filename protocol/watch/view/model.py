@@ -10,6 +10,7 @@ import msgspec
 
 from atoll.protocol.rules.offenders import Standing
 
+from ..attendance.outlook import Outlook
 from ..compute.advice import Advice
 from ..compute.use import ComputeUse
 from ..curves import Point
@@ -43,6 +44,8 @@ class RunView:
     """Where the compute of the recent rounds went."""
     was_diverged: bool | None = None
     """The result of the last vote in which any node took part, if the collector remembers one."""
+    outlook: Outlook | None = None
+    """The run's date and forecast. A single look has them only from the run's server."""
 
     @cached_property
     def live(self) -> list[PeerRow]:

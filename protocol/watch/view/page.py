@@ -19,8 +19,8 @@ from ..results.answers import shown_answers
 from ..results.publication import shown_publication
 from ..updates import PeerRow, PhaseRow
 from . import judgements
-from .model import LIVE, AbortedRound, CommittedRound, Leader, Loss, MonitorView
-from .sentences import describe_next_round, describe_protection
+from .model import LIVE, AbortedRound, CommittedRound, Leader, Loss, MonitorView, RunView
+from .sentences import describe_date, describe_next_round, describe_protection
 
 VERSIONS = 10
 PHASES = 50
@@ -33,6 +33,17 @@ Json = dict[str, Any]
 def run_json(view: MonitorView) -> Json:
     """Return the response of ``/api/run`` with all peers."""
     return _run(view) | _progress(view) | _results(view) | _volunteers(view) | _server(view)
+
+
+def outlook_json(view: RunView) -> Json:
+    """Return the fields about the run's end, which ``atoll status --json`` has too."""
+    return {
+        "eta_seconds": _rounded(judgements.remaining_seconds(view)),
+        "until": None if view.outlook is None else view.outlook.until,
+        "date_status": judgements.date_status(view),
+        "date_summary": describe_date(view),
+        "resting": judgements.is_resting(view),
+    }
 
 
 def leaders_json(leaders: Iterable[Leader]) -> list[Json]:
@@ -71,7 +82,7 @@ def _progress(view: MonitorView) -> Json:
         "tokens_per_sample": _rounded(view.tokens_per_sample),
         "tokens_per_second": _rounded(judgements.throughput(view)),
         "seconds_per_outer_step": None if view.pace is None else _rounded(view.pace.step_seconds),
-        "eta_seconds": _rounded(judgements.remaining_seconds(view)),
+        **outlook_json(view),
         "last_step_time": None if view.last_step_time is None else round(view.last_step_time, 1),
         "next_round": None if judgements.is_over(view) else describe_next_round(view),
         "rounds": [_round(row) for row in view.rounds],

@@ -1,4 +1,4 @@
-"""The sentences about a run that the page and the alerts show."""
+"""The sentences about a run that the page, ``atoll status`` and the alerts show."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ import statistics
 from collections import Counter
 
 from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
+from atoll.protocol.base.units import format_duration
+from atoll.protocol.wire.ticket import format_time
 
-from .judgements import is_below_quorum, nodes_for_round, state_of
-from .model import AbortedRound, MonitorView
+from .judgements import date_status, expected_end, is_below_quorum, is_resting, nodes_for_round, state_of
+from .model import AbortedRound, MonitorView, RunView
 
 ABORTS = 3
 """The aborted rounds in a row after which the page says so in place of the next round."""
@@ -59,9 +61,43 @@ def _missing_quorum(view: MonitorView) -> str:
     paused = sum(peer.state == "paused" for peer in view.peers)
     if paused:
         sentence += f", and {paused} {'is' if paused == 1 else 'are'} paused"
-    if view.run.is_steerable and view.run.quorum > 2:
+    usual_return = describe_return(view)
+    if usual_return:
+        sentence += f"; {usual_return}"
+    elif view.run.is_steerable and view.run.quorum > 2:
         sentence += f"; start more nodes, or {quorum_remedy(live_nodes)}"
     return f"{sentence}."
+
+
+def describe_return(view: RunView) -> str | None:
+    """Return a clause that says when the nodes of a resting run will come, unless they are due already."""
+    outlook = view.outlook
+    if outlook is None or outlook.resumes_at is None or not is_resting(view):
+        return None
+    wait = outlook.resumes_at - outlook.time
+    return f"that is usual at this time, and nodes are expected in {format_duration(wait)}" if wait > 10 else None
+
+
+def describe_date(view: RunView) -> str | None:
+    """Return the sentences that name the run's date, and say whether it will be met."""
+    outlook = view.outlook
+    status = date_status(view)
+    if outlook is None or outlook.until is None or status is None:
+        return None
+    date = f"The run's date is {format_time(outlook.until)}"
+    end = expected_end(view)
+    if status == "on_time":
+        return f"{date}, and it is on time."
+    if end is None:
+        if status == "late":
+            return f"{date}, and it will end late."
+        return f"{date}. Whether it will be met shows once the run advances."
+    cause = ""
+    if outlook.is_tuned and status == "late":
+        cause = ", because its learning rate still has to decay"
+    elif outlook.is_tuned:
+        cause = ", because its data allows no more tokens"
+    return f"{date}, and it will end about {format_duration(abs(end - outlook.until))} {status}{cause}."
 
 
 def _aborted_in_a_row(view: MonitorView) -> list[AbortedRound]:

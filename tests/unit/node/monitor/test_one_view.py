@@ -11,7 +11,8 @@ from atoll.node.monitor.run_client import RunClient, Snapshot
 from atoll.node.swarm.ledger import Ledger, NodeRow
 from atoll.protocol.base.errors import TransportError
 from atoll.protocol.watch import phase_rows, poller
-from atoll.protocol.watch.alerts.conditions import MINUTE
+from atoll.protocol.watch.alerts.conditions import HOUR, MINUTE
+from atoll.protocol.watch.attendance.outlook import Timetable
 from atoll.protocol.watch.messages import Details, Status
 from atoll.protocol.watch.metrics import RunCollector
 from atoll.protocol.watch.view.vote import Vote
@@ -19,7 +20,7 @@ from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import GENESIS
 from tests.simulated.swarm import manifest
 from tests.unit.protocol.watch.alerted import STEERED, Run
-from tests.unit.protocol.watch.runs import peer_id
+from tests.unit.protocol.watch.runs import commit, peer_id
 
 from .snapshots import snapshot, told
 
@@ -88,6 +89,13 @@ def read_snapshot(monkeypatch, records, answers, **fields):
     return asyncio.run(client._with_reports(Snapshot(address, records, 0, quorum=STEERED.quorum, **fields)))
 
 
+def pause(monkeypatch, run, **fields):
+    run.change("paused", "pause", **fields)
+    monkeypatch.setattr(phase_rows, "phase_row", lambda phase: run.phases[-1])
+    monkeypatch.setattr("atoll.node.monitor.status.phase_row", phase_rows.phase_row)
+    return SimpleNamespace(number=1, state="paused", manifest=manifest())
+
+
 @pytest.mark.parametrize(("kinds", "event", "state", "nodes", "is_diverged"), STATES)
 def test_the_status_the_page_the_alerts_and_the_metrics_agree(monkeypatch, kinds, event, state, nodes, is_diverged):
     answers = {peer_id(number): KINDS[kind] for number, kind in enumerate(kinds)}
@@ -97,10 +105,7 @@ def test_the_status_the_page_the_alerts_and_the_metrics_agree(monkeypatch, kinds
     with contextlib.closing(run.history):
         run.go(2 * MINUTE)
         if "pause" in event:
-            run.change("paused", "pause", is_delegated="server" in event)
-            phase = SimpleNamespace(number=1, state="paused", manifest=manifest())
-            monkeypatch.setattr(phase_rows, "phase_row", lambda phase: run.phases[-1])
-            monkeypatch.setattr("atoll.node.monitor.status.phase_row", phase_rows.phase_row)
+            phase = pause(monkeypatch, run, is_delegated="server" in event)
         run.go(15 * MINUTE, advances=False, peers=polled_rows(records, answers))
         page = run.board.view()
         metrics = {metric.name: metric.samples for metric in RunCollector(run.board).collect()}
@@ -116,6 +121,62 @@ def test_the_status_the_page_the_alerts_and_the_metrics_agree(monkeypatch, kinds
     assert ("few_nodes" in alerts) == (state == "waiting" and not is_diverged)
     assert ("finished" in alerts) == metrics["atoll_finished"][0].value == (state == "finished")
     assert {sample.labels["kind"] for sample in metrics["atoll_alert"] if sample.value} == alerts
+
+
+# The run has 100 outer steps of 20 minutes, and starts at 01:47 UTC. It trains for 4 hours, and is judged after 8.
+DATES = [
+    # peers in the last 4 hours, expected hours, the date in hours, the steps that a tuning server may plan, the status,
+    # the hours left, the alerts
+    ("hhh", "", None, 0, None, 25.3, ""),
+    ("hhh", "", 33.5, 0, "on_time", 25.3, ""),
+    ("hhh", "", 20, 0, "late", 25.3, "late"),
+    ("hhh", "", 60, 0, "early", 25.3, ""),
+    ("hhh", "", 20, 400, "on_time", 12, ""),
+    ("hhh", "", 60, 400, "on_time", 52, ""),
+    ("hhh", "", 60, 120, "early", 32, ""),
+    ("hhh", "", 4, 400, "late", 1.1, "late"),
+    ("", "1:45-5:45 UTC", 60, 400, "on_time", 44, ""),
+    ("", "1:45-5:45 UTC", 60, 0, "late", 185.3, "late"),
+    ("", "", 60, 400, "unknown", None, "few_nodes"),
+    ("", "", 20, 0, "late", None, "few_nodes"),
+    ("paused", "", 60, 400, "unknown", None, ""),
+    ("paused", "", 20, 0, "late", None, "late"),
+]
+
+
+@pytest.mark.parametrize(("kinds", "hours", "date", "most_steps", "expected", "left", "alerts"), DATES)
+def test_they_agree_on_the_date(monkeypatch, kinds, hours, date, most_steps, expected, left, alerts):
+    answers = {peer_id(number): KINDS[kind] for number, kind in enumerate(kinds.replace("paused", "hhh"))}
+    records = tuple(record_of(peer, status) for peer, status in answers.items())
+    peers = polled_rows(records, answers)
+    run = Run(info=replace(STEERED, outer_steps=100, rounds=100, round_tokens=commit(1).tokens))
+    elsewhere = Run(info=run.info)
+    until = date and run.now + date * HOUR
+    run.timetable = Timetable(until, hours, most_steps * commit(1).tokens, tuned_steps=80 if most_steps else 0)
+    phase = None
+    with contextlib.closing(run.history), contextlib.closing(elsewhere.history):
+        run.go(4 * HOUR, tick=20 * MINUTE)
+        if kinds == "paused":
+            phase = pause(monkeypatch, run)
+        run.go(4 * HOUR, advances=kinds == "hhh", peers=peers, tick=20 * MINUTE)
+        page = run.board.view()
+        metrics = {metric.name: metric.samples for metric in RunCollector(run.board).collect()}
+        outlook = run.board.current().outlook
+        elsewhere.phases = run.phases
+        elsewhere.go(MINUTE, peers=peers, outlook=outlook)
+        other_page = elsewhere.board.view()
+    text, status = told(read_snapshot(monkeypatch, records, answers, phase=phase, outlook=outlook), NOW)
+
+    for key in ("until", "date_status", "date_summary", "eta_seconds", "resting"):
+        assert status[key] == page[key] == other_page[key]
+    assert (page["until"], page["date_status"]) == (until, expected)
+    assert page["eta_seconds"] == (left and pytest.approx(left * HOUR, rel=0.02))
+    assert page["resting"] == metrics["atoll_resting"][0].value == ("nodes are expected in" in text) == bool(hours)
+    assert [alert["kind"] for alert in page["alerts"]] == alerts.split()
+    if until is not None:
+        assert all(page["date_summary"] in shown for shown in (text, *(alert["text"] for alert in page["alerts"])))
+        assert metrics["atoll_date_timestamp_seconds"][0].value == until
+        assert [sample.labels["status"] for sample in metrics["atoll_date_status"] if sample.value] == [expected]
 
 
 @pytest.mark.parametrize(("kinds", "is_diverged"), [("DDss", True), ("DDhh", False), ("DDh", True), ("D", True)])

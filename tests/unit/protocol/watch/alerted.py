@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from atoll.protocol.watch.alerts.conditions import MINUTE
 from atoll.protocol.watch.alerts.messages import describe_change, describe_day
 from atoll.protocol.watch.alerts.tracker import Alerts
+from atoll.protocol.watch.attendance.recorder import Recorder
 from atoll.protocol.watch.board import Board
 from atoll.protocol.watch.history import History
 from atoll.protocol.watch.updates import LossRow, PhaseRow, Update
@@ -24,7 +25,7 @@ class Run:
 
     def __init__(self, folder=None, info=STEERED):
         self.now, self.step, self.folder, self.info, self.phases = 1e9, 0, folder, info, []
-        self.advice = self.publication = None
+        self.advice = self.publication = self.timetable = None
         self.history, self.messages = History(None, RUN.run_id), []
         self.restart()
 
@@ -32,7 +33,7 @@ class Run:
         self.alerts = Alerts(self.folder)
         self.board = Board(
             self.info, self.history, clock=lambda: self.now, advice=lambda: self.advice,
-            publication=lambda: self.publication, alerts=self.alerts,
+            publication=lambda: self.publication, alerts=self.alerts, recorder=Recorder(self.folder),
         )  # fmt: skip
 
     def go(self, seconds, *, advances=True, loss=2.0, peers=NODES, tick=MINUTE, **fields):
@@ -40,7 +41,7 @@ class Run:
         before = len(self.messages)
         for _ in range(round(seconds / tick)):
             self.now += tick
-            update = Update(peers, phases=self.phases, run=self.info, **fields)
+            update = Update(peers, phases=self.phases, run=self.info, timetable=self.timetable, **fields)
             if advances:
                 self.step += 1
                 update.chains = [[replace(commit(self.step), time=self.now)]]

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from atoll.protocol.watch.alerts.conditions import DAY, HOUR, MINUTE, inert
+from atoll.protocol.watch.attendance.outlook import Timetable
 from atoll.protocol.watch.compute.advice import Advice
 from atoll.protocol.watch.lies import LieRow
 from atoll.protocol.watch.results.publication import Publication
@@ -32,7 +33,7 @@ def run(tmp_path):
 
 def test_a_healthy_run_gives_only_its_summaries_and_its_end():
     run = Run(info=replace(STEERED, outer_steps=100))
-    assert run.go(10 * HOUR, advances=False, peers=NODES[:1], tick=HOUR) == []  # The volunteers have yet to come.
+    assert run.go(2 * HOUR, advances=False, peers=NODES[:1], tick=HOUR) == []  # The volunteers have yet to come.
     assert run.go(50 * HOUR, tick=30 * MINUTE) == ["Daily summary"] * 2
     summary = run.messages[0].body
     assert all(part in summary for part in ("of 100 (", "should finish in", "Validation loss: 2 ", "4 present"))
@@ -129,6 +130,40 @@ def test_a_run_that_never_takes_its_first_step_stalls():
     run = Run()
     assert run.go(2 * HOUR, advances=False, tick=10 * MINUTE) == []
     assert run.go(2 * HOUR, advances=False, tick=10 * MINUTE) == ["The run has stalled"]
+    run.history.close()
+
+
+def alerts_in(run, hours, peers):
+    titles = run.go(hours * HOUR, advances=peers is NODES, peers=peers, tick=20 * MINUTE)
+    return [title for title in titles if title != "Daily summary"]
+
+
+@pytest.mark.parametrize(("hours", "quiet"), [("", 2), ("8-20 UTC", 8)])  # The clock starts at 01:47 UTC.
+def test_too_few_for_the_start_are_told_within_hours_and_again_once_they_could_start(hours, quiet):
+    run = Run(info=replace(STEERED, quorum=10))
+    run.timetable = Timetable(run.now + 14 * DAY, hours)
+    assert alerts_in(run, quiet, []) == []
+    assert alerts_in(run, 1, []) == ["Too few nodes"]
+    assert alerts_in(run, 9, [peer(number) for number in range(5)]) == ["Too few nodes"]
+    assert "only 5 of the 10 nodes that a round needs are here. The run's date is 2001-09-23" in run.messages[-1].body
+    assert run.messages[-1].body.endswith(f"atoll run set {ADDRESS} --key owner.key round.quorum=3")
+    run.history.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("hours", "first_night"), [("1:45-6:45 UTC", 0), ("", 2)])
+def test_an_ordinary_night_sends_nothing_but_an_evening_without_nodes_does(tmp_path, hours, first_night):
+    run = Run(tmp_path, replace(STEERED, outer_steps=100))
+    run.timetable = Timetable(hours=hours)
+    assert len(alerts_in(run, 5, NODES) + alerts_in(run, 19, []) + alerts_in(run, 5, NODES)) == first_night
+    run.restart()
+    assert alerts_in(run, 19, []) + run.go(15 * MINUTE, advances=False) == []  # The nodes first have to catch up.
+    assert alerts_in(run, 5, NODES) + alerts_in(run, 10, []) == []
+    assert "nodes are expected in" in run.board.view()["next_round"]
+    assert 3 * DAY < run.board.view()["eta_seconds"] < 4 * DAY  # 55 steps are left, and an evening has 15.
+    assert alerts_in(run, 9, []) == []
+    assert alerts_in(run, 3, []) == ["Too few nodes"]
+    assert alerts_in(run, 21, []) + alerts_in(run, 5, NODES) == ["Enough nodes are training again"]
     run.history.close()
 
 
