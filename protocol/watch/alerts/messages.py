@@ -18,7 +18,12 @@ from ..view.sentences import describe_date
 from .conditions import CONDITIONS, DAY, Finding, inert
 from .tracker import Change
 
-_NOTE_TITLES = {"data": "More data would help", "link": "A faster server would help"}
+_NOTE_TITLES = {
+    "data": "More data would help",
+    "link": "A faster server would help",
+    "late": "The run will end late",
+    "decay": "The learning rate will be low for long",
+}
 
 
 class Message(NamedTuple):
@@ -68,7 +73,8 @@ def describe_news(phases: Sequence[PhaseRow], notes: Mapping[str, str], name: st
             summary = inert(phase.summary, 500)  # A stolen server chooses the reason.
             news[phase.id] = Message(_title(name, "The server has tuned the run"), f"Phase {phase.number}: {summary}.")
     for kind, text in notes.items():
-        news[f"note {kind}"] = Message(_title(name, _NOTE_TITLES.get(kind, "A note from the server")), text)
+        title = _NOTE_TITLES.get(kind.partition(" ")[0], "A note from the server")
+        news[f"note {kind}"] = Message(_title(name, title), text)
     return news
 
 

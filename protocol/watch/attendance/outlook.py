@@ -64,7 +64,8 @@ class Outlook(msgspec.Struct, frozen=True):
 
 def outlook_of(attendance: Attendance, timetable: Timetable, progress: Progress, now: float) -> Outlook:
     """Return the outlook at the Unix time ``now``."""
-    start = min(max(progress.since, now - progress.round_seconds), now)  # The round in flight has done some work.
+    round_seconds = min(max(progress.round_seconds, 0.0), now)  # It rests on the times that peers report.
+    start = min(max(progress.since, now - round_seconds), now)  # The round in flight has done some work.
     tokens_left = progress.tokens_left
     mean_speed = attendance.tokens_between(now, now + WEEK) / WEEK
     is_tuned = timetable.until is not None and progress.outer_step < timetable.tuned_steps
@@ -91,7 +92,7 @@ def outlook_of(attendance: Attendance, timetable: Timetable, progress: Progress,
         aim=aim,
         end=end,
         resumes_at=_known(attendance.next_attendance(now)) if is_ordinary else None,
-        round_seconds=max(progress.round_seconds, 0.0),
+        round_seconds=round_seconds,
         mean_speed=mean_speed,
         is_tuned=is_tuned,
     )
