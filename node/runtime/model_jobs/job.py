@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from atoll.protocol.base import child_process
-from atoll.protocol.base.child_process import ChildFailed, die_with_parent
+from atoll.protocol.base.child_process import ChildFailed, die_with_parent, inherited_descriptors
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.shutdown import aside, ending, on_signals
@@ -166,6 +166,7 @@ class ModelJob(ABC):
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=err,
+                pass_fds=inherited_descriptors(),
                 start_new_session=True,
                 preexec_fn=die_with_parent,  # Otherwise it would run beside the call of a restarted observer.
             )

@@ -18,6 +18,7 @@ from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.runtime import checkpoint_command
 from atoll.node.runtime.checkpoint_command import CheckpointCommand, CommandOptions, read_metrics, split_command
 from atoll.node.runtime.model_jobs import job
+from atoll.protocol.base import child_process
 from atoll.protocol.base.child_process import ChildFailed
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.phases import base_at
@@ -88,6 +89,14 @@ def test_a_failure_is_one_warning_and_the_next_call_takes_place(observer):
     first, second = observer.follow(python("print('{\"a\": 1}'); exit('no \\x1b[2J GPU')"), [1, 10])
     assert "at outer step 1: the command ended with code 1 (no " in first
     assert ("\x1b" not in first, "at outer step 10" in second) == (True, True)
+
+
+def test_a_job_writes_to_the_debug_log_of_its_observer(observer, tmp_path, monkeypatch):
+    monkeypatch.setenv("ATOLL_DEBUG", "1")
+    with (tmp_path / "debug").open("w") as log:
+        monkeypatch.setenv(child_process.DEBUG_OUTPUT, child_process._identify(log.fileno()))
+        observer.follow(python("import atoll"), [1])
+    assert "started by process" in (tmp_path / "debug").read_text()
 
 
 def test_a_command_that_hangs_is_ended_with_its_children(observer):
