@@ -168,7 +168,10 @@ def learning_rates(given: RunSettings, prediction: Prediction) -> dict[str, floa
     keys = ("lr", "adamw_lr") if job.optimizer == "muon" else ("adamw_lr",)
     inner = own.get("inner", {}) | {"optimizer": job.optimizer}
     if given.lr is not None:
-        inner[keys[0]] = read_value(f"inner.{keys[0]}", str(given.lr), {}, "--lr")
+        rate = read_value(f"inner.{keys[0]}", str(given.lr), {}, "--lr")
+        if given.values.get(f"inner.{keys[0]}", rate) != rate:
+            raise UsageError(f"--lr and --set give inner.{keys[0]} different values; leave out one of them")
+        inner[keys[0]] = rate
     steps = max(job.tokens / prediction.step_tokens, 1)
     scaled = scaling.inner_settings(job.shape, model, inner, tokens=job.tokens, steps=steps, peers=prediction.replicas)
     rates = INNER | scaling.inner_defaults(model) | scaled | inner

@@ -300,3 +300,8 @@ def test_a_command_that_lists_its_options_forgets_none(name):
 def test_a_rate_that_is_no_number_is_not_taken_for_two_rates(words, tmp_path, capsys):
     assert run(["manifest", "new", "-o", str(tmp_path / "run.toml"), *words]) == 2
     assert words[1][-3:] in capsys.readouterr().err
+
+
+def test_a_plan_refuses_two_rates_as_a_draft_does(capsys):
+    assert run(["plan", "--preset", "demo", "--lr", "0.01", "--set", "inner.lr=0.02"]) == 2
+    assert "different values" in capsys.readouterr().err
