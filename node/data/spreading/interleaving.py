@@ -67,6 +67,12 @@ class Interleaving:
     def window_within(self, limit: int) -> int:
         return self.total if self.total <= limit else min(limit, MOST_OPEN * self.usual_size)
 
+    def bytes_at_once(self, group_size: int) -> int:
+        """Return what a node must fetch to train at another place. Of shards with one part, it needs only a group."""
+        is_large = self._counts > 1
+        group = group_size * self._sizes[~is_large].max(initial=0)
+        return min(self.window, int(self._sizes[is_large].sum() + group))
+
     @property
     def is_coarse(self) -> bool:
         """Whether the shards are too large to be mixed with each other."""

@@ -117,7 +117,8 @@ class DataFeed:
         self._schedule = schedule_of(session.data, self._index, session.model)
         self._group_size = max(MIXED, *(source.group_size for source in self._schedule.sources))
         self._interleavings = [source.interleaving for source in self._schedule.sources if source.interleaving]
-        self._bytes_at_once = max([*self._sizes, *(interleaving.window for interleaving in self._interleavings)])
+        mixed = [interleaving.bytes_at_once(self._group_size) for interleaving in self._interleavings]
+        self._bytes_at_once = max([*self._sizes, *mixed])
         """What must be fetched of a source before training goes on at another place in it."""
         self._is_on_hub = [session.data.source == "hub" or bool(shard[0].file.origin) for shard in self._members]
         self._is_from_peers = session.data.path is None and session.data.source == "files"

@@ -61,7 +61,8 @@ class Lab:
 
 @pytest.fixture
 def lab(tmp_path, monkeypatch):
-    files = {f"{n:03}.txt": f"Part {n} of the reef has {n * 7919} corals. ".encode() * 12 for n in range(960)}
+    # A node holds eight shards of 16 files and fetches the next eight, which it must use up to notice a fault.
+    files = {f"{n:04}.txt": f"Part {n} of the reef has {n * 7919} corals. ".encode() * 3 for n in range(3840)}
     with MockHub(files) as hub, place(tmp_path) as here:
         monkeypatch.setenv("HF_ENDPOINT", hub.endpoint)
         monkeypatch.setenv("HF_HOME", str(tmp_path / "organiser"))

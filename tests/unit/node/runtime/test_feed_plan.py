@@ -4,10 +4,12 @@ from itertools import pairwise
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import numpy as np
 import pytest
 
 from atoll.node.data.cache import ShardCache
 from atoll.node.data.index import Index, IndexedFile, Shard
+from atoll.node.data.spreading.interleaving import Interleaving
 from atoll.node.models.config import DataConfig
 from atoll.node.runtime.fetching.data_feed import DataFeed
 from atoll.protocol.sync.file_list import Piece
@@ -43,3 +45,9 @@ def test_a_source_of_small_files_does_not_hold_up_the_next_large_one(tmp_path, w
         _, needed = next(feed._schedule.needs([(soon, 1)]))
         assert {part.shard for part in needed} <= planned | feed._open
         assert sum(feed._sizes[shard] for shard in planned - feed._open) < 400 * MB
+
+
+@pytest.mark.parametrize(("sizes", "needed"), [([2] * 400, 16), ([100] * 8, 800), ([100] + [2] * 350, 116)])
+def test_of_small_shards_only_a_group_is_needed_at_once(sizes, needed):
+    megabytes = np.array(sizes)
+    assert Interleaving(megabytes * MB, megabytes // 2, 1000 * MB).bytes_at_once(8) == needed * MB
