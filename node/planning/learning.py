@@ -1,7 +1,8 @@
 """What a run's settings cost in learning, so that a gain in speed can be weighed against it.
 
-The constants are fitted to the small trials in docs/reference/results.md (Learning), and docs/reference/planner.md
-compares them with those. Every cost shrank with the square root of the number of rounds there.
+The cost of more nodes is fitted to MuLoCo's published losses (arXiv:2505.23725) and to the small trials in
+docs/reference/results.md together, and the value of more tokens comes from a scaling law. Late averages and codecs have
+only the small trials. docs/reference/planner.md compares the rules with the figures.
 """
 
 from __future__ import annotations
@@ -12,20 +13,37 @@ from atoll.node.organiser.drafts.scaling import LARGE_BATCH, suited_batch
 
 from .prediction import Prediction
 
-AVERAGING = 0.25
-"""The share by which averaging rarely raises the loss, times the square root of the rounds: 2.5 % with 100 rounds."""
+CROWD = 0.003
+"""The share by which the loss rises when e times as many nodes train on the same tokens, however often they average."""
+AVERAGING = 0.125
+"""What rare averages add to :data:`CROWD`, times the square root of the rounds: 1.25 % with 100 rounds."""
 DELAY = 0.35
-"""The same for averages that arrive a whole round late, because the nodes have trained on."""
+"""The share by which averages that arrive a whole round late raise the loss, times the square root of the rounds."""
 CODECS = {"int4": 0.02, "sparse-256": 0.125, "sparse-128": 0.3, "sparse": 0.7}
 """The same for each lossy format. The trials cannot tell ``int4`` from ``int8``, so its cost only breaks a tie."""
-CROWD = 0.04
-"""The share by which the loss rises when e times as many nodes train on the same tokens."""
 LOSS_EXPONENT = 0.08
-"""The loss falls with this power of the tokens, so 1 % of loss takes 13 % more tokens to make up."""
+"""The highest :func:`loss_exponent`. The scaling law was not fitted to short runs, and overstates their gains."""
 DELAY_SEATS = 8
 """The nodes with which :data:`DELAY` was fitted. With more, a late average costs more, by the square root."""
 SCALING_LAW = 1.8172, (482.01, 0.3478), (2085.43, 0.3658)
 """The loss of language itself, and the factors and exponents of parameters and tokens (arXiv:2404.10102)."""
+
+
+def expected_loss(parameters: float, tokens: float) -> float:
+    """Return the loss of a model after so many subword tokens in one process. This compares models of any size."""
+    floor, (model_factor, model_exponent), (data_factor, data_exponent) = SCALING_LAW
+    return floor + model_factor / math.pow(parameters, model_exponent) + data_factor / math.pow(tokens, data_exponent)
+
+
+def loss_exponent(parameters: float, tokens: float) -> float:
+    """Return the power of the tokens with which the loss falls at the end of a run.
+
+    For 150M parameters it is 0.08 after 3B tokens and 0.027 after 100B. So 1 % of loss takes 13 % more tokens to make
+    up in the first run, and 45 % in the second.
+    """
+    _, _, (_, data_exponent) = SCALING_LAW
+    reducible_share = 1 - expected_loss(parameters, math.inf) / expected_loss(parameters, max(tokens, 1))
+    return min(data_exponent * reducible_share, LOSS_EXPONENT)
 
 
 def loss_at_date(
@@ -37,11 +55,12 @@ def loss_at_date(
     delay: float = 0.0,
     codec: str = "int8",
     has_batch_limit: bool = True,
+    exponent: float = LOSS_EXPONENT,
 ) -> float:
     """Return the loss that a run reaches by its date, in a unit in which only ratios for the same model mean anything.
 
     More seats bring more tokens, but each token then teaches less, above all if the averages arrive late. Four times
-    the seats with the same batch each thus lower the loss by 5 % while the averages stay quick::
+    the seats with the same batch each thus lower the loss of a short run by 9 % while the averages stay quick::
 
         loss_at_date(seats=32, batch=4096, steps=50_000, inner_steps=100)
         / loss_at_date(seats=8, batch=4096, steps=50_000, inner_steps=100)
@@ -56,6 +75,7 @@ def loss_at_date(
         delay: The share of a round for which the nodes train on before an average arrives, from 0 to 1.
         codec: The name of the codec, including its density.
         has_batch_limit: Whether the rule for the largest batch holds, which was fitted to pre-training at scale.
+        exponent: The :func:`loss_exponent` of the run, which must be the same on both sides of a ratio.
     """
     tokens = seats * batch * steps
     rounds = steps / inner_steps
@@ -63,34 +83,27 @@ def loss_at_date(
     # Beyond the largest batch that a plan accepts, further tokens in a step are taken to add only their square root.
     excess = max(seats * batch / (LARGE_BATCH * suited_batch(max(round(tokens), 1))), 1)
     useful_tokens = tokens / math.sqrt(excess) if has_batch_limit else tokens
-    return math.pow(useful_tokens, -LOSS_EXPONENT) * math.exp(_cost(seats, rounds, lateness, codec, rounds))
+    return math.pow(useful_tokens, -exponent) * math.exp(_cost(seats, rounds, lateness, codec, rounds))
 
 
-def planned_loss(prediction: Prediction) -> float:
-    """Return :func:`loss_at_date` for the end of a planned run."""
-    return loss_at_date(
+def planned_loss(prediction: Prediction, parameters: float, subwords: float) -> float:
+    """Return the :func:`expected_loss` of a planned run with these sizes, raised by what its settings cost."""
+    exponent = loss_exponent(parameters, subwords)
+    in_swarm = loss_at_date(
         seats=prediction.replicas,
         batch=prediction.step_tokens / prediction.replicas,
         steps=prediction.job.tokens / prediction.step_tokens,
         inner_steps=prediction.settings.inner_steps * prediction.stretch,
         delay=prediction.delay,
         codec=prediction.settings.format,
+        exponent=exponent,
     )
-
-
-def plain_tokens(loss: float) -> float:
-    """Return the tokens with which one process reaches a :func:`loss_at_date`."""
-    return math.pow(loss, -1 / LOSS_EXPONENT)
-
-
-def expected_loss(parameters: float, tokens: float) -> float:
-    """Return the loss of a model after so many subword tokens in one process. This compares models of any size."""
-    floor, (model_factor, model_exponent), (data_factor, data_exponent) = SCALING_LAW
-    return floor + model_factor / math.pow(parameters, model_exponent) + data_factor / math.pow(tokens, data_exponent)
+    in_one_process = math.pow(prediction.job.tokens, -exponent)
+    return expected_loss(parameters, subwords) * in_swarm / in_one_process
 
 
 def loss_cost(prediction: Prediction, rounds: float, codec_rounds: float | None = None) -> float:
-    """Return the share by which the settings of a prediction raise the final loss. Only differences mean anything.
+    """Return the share by which the settings of a prediction raise the final loss above that of one process.
 
     Args:
         prediction: The predicted run.
@@ -101,17 +114,18 @@ def loss_cost(prediction: Prediction, rounds: float, codec_rounds: float | None 
 
 
 def _cost(seats: int, rounds: float, delay: float, codec: str, codec_rounds: float) -> float:
-    timing = (AVERAGING + DELAY * delay) / math.sqrt(max(rounds, 1))
+    timing = (AVERAGING * math.log(seats) + DELAY * delay) / math.sqrt(max(rounds, 1))
     compression = CODECS.get(codec, 0.0) / math.sqrt(max(codec_rounds, 1))
     return timing + compression + CROWD * math.log(seats)
 
 
-def token_value(cost: float) -> float:
+def token_value(cost: float, exponent: float = LOSS_EXPONENT) -> float:
     """Return what a token teaches with this :func:`loss_cost`, relative to one without any."""
-    return math.exp(-cost / LOSS_EXPONENT)
+    return math.exp(-cost / exponent)
 
 
 def learning_speed(prediction: Prediction) -> float:
     """Return the tokens per second of a planned run, each weighed by what it teaches."""
     rounds = prediction.rounds / prediction.stretch
-    return prediction.tokens_per_second * token_value(loss_cost(prediction, rounds))
+    exponent = loss_exponent(prediction.job.shape.trained, prediction.job.tokens)
+    return prediction.tokens_per_second * token_value(loss_cost(prediction, rounds), exponent)

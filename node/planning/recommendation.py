@@ -11,8 +11,8 @@ from atoll.node.organiser.drafts.tokenizer_choice import VOCABULARY, takes_subwo
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import UsageError
 
-from . import given_settings
-from .learning import expected_loss, plain_tokens, planned_loss
+from . import flaws, given_settings
+from .learning import planned_loss
 from .models import resolved
 from .planner import PlanOptions, as_hosted, budgets_for, check_options
 from .prediction import Prediction
@@ -31,7 +31,7 @@ class Candidate:
     preset: str
     found: Prediction
     loss: float
-    """See :func:`.learning.expected_loss`."""
+    """See :func:`.learning.planned_loss`."""
 
 
 @dataclass(frozen=True)
@@ -98,7 +98,9 @@ def recommend(options: PlanOptions) -> Recommendation | None:
             break  # The time or the machines do not suffice, and the further presets are larger.
         job = candidate.found.job
         is_starved = job.tokens < LEAST_TOKENS_PER_PARAMETER * job.shape.trained
-        if not candidate.found.fits or (is_starved and candidates):
+        lacks_rounds = candidate.found.actual_rounds < flaws.needed_rounds(candidate.found)
+        is_too_large = is_starved or lacks_rounds
+        if not candidate.found.fits or (is_too_large and candidates):
             break
         candidates.append(candidate)
     return Recommendation(sorted(candidates, key=lambda candidate: candidate.loss))
@@ -119,10 +121,8 @@ def _candidate(options: PlanOptions, preset: str, epoch_tokens: float) -> Candid
         has_subwords = True
     shape = given_settings.shape(given, None)
     found = budgets_for(options, given, shape, epoch_tokens).by_date(options.deadline)
-    text = plain_tokens(planned_loss(found))
-    if not has_subwords:
-        text /= BYTES_PER_SUBWORD
-    return Candidate(preset, found, expected_loss(_body(shape), text))
+    subwords = found.job.tokens if has_subwords else found.job.tokens / BYTES_PER_SUBWORD
+    return Candidate(preset, found, planned_loss(found, _body(shape), subwords))
 
 
 def _body(shape: ModelShape) -> int:

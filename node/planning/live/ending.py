@@ -10,7 +10,7 @@ from atoll.node.models.config import InnerConfig
 from atoll.node.organiser.drafts.scaling import SMALL, is_pretraining
 from atoll.node.training.schedule import WSD_DECAY, schedule_progress
 
-from ..learning import LOSS_EXPONENT, loss_at_date
+from ..learning import loss_at_date
 from .forecast import Forecast, Forecaster
 
 DRIFT = 0.1
@@ -71,7 +71,13 @@ class Ending:
         fitted = replace(
             forecast, seconds_left=seconds, rounds_left=factor * forecast.rounds_left, budget_factor=factor
         )
-        return replace(fitted, loss_cost=self._loss_cost(fitted))
+        return replace(fitted, loss_cost=self._loss_cost(fitted), loss_exponent=self._loss_exponent)
+
+    @property
+    def _loss_exponent(self) -> float:
+        """The value of further tokens on the date, at the present speed."""
+        tokens_left = self.forecaster.current.speed * max(self.time.seconds, 0.0)
+        return self.forecaster.loss_exponent(min(tokens_left, self.max_tokens))
 
     @property
     def is_off(self) -> bool:
@@ -121,5 +127,6 @@ class Ending:
             codec=settings.format,
             # See :func:`..flaws.largest_step`.
             has_batch_limit=is_pretraining(self.forecaster.manifest.model) and prediction.job.shape.trained > SMALL,
+            exponent=self._loss_exponent,
         )
-        return math.log(loss) + LOSS_EXPONENT * math.log(tokens)
+        return math.log(loss) + self._loss_exponent * math.log(tokens)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from atoll.node.monitor.survey import Survey
 from atoll.node.sizing.shape import ModelShape
 
-from ..learning import loss_cost, token_value
+from ..learning import loss_cost, loss_exponent, token_value
 from ..prediction import Job, Prediction, Settings, predict
 from .choices import Choice
 from .swarm import Swarm
@@ -49,6 +49,8 @@ class Forecast:
     rounds_left: float
     loss_cost: float
     """See :func:`..learning.loss_cost`."""
+    loss_exponent: float
+    """See :func:`..learning.loss_exponent`. Forecasts that are compared have the same."""
     budget_factor: float = 1.0
     """The factor on the budget that is left, with which the run ends on its date."""
 
@@ -58,7 +60,7 @@ class Forecast:
 
     @property
     def learning_speed(self) -> float:
-        return self.speed * token_value(self.loss_cost)
+        return self.speed * token_value(self.loss_cost, self.loss_exponent)
 
 
 class Forecaster:
@@ -127,7 +129,12 @@ class Forecaster:
             seconds_left=seconds_left,
             rounds_left=rounds_left,
             loss_cost=loss_cost(prediction, rounds, rounds_left),
+            loss_exponent=self.loss_exponent(self.survey.use.merged_speed * self._seconds_left()),
         )
+
+    def loss_exponent(self, tokens_left: float) -> float:
+        """Return the value of further tokens at the end of the run, if it still trains so many."""
+        return loss_exponent(self.manifest.state.parameters, self.tokens_done + tokens_left)
 
     def _run_length(self) -> float:
         """Return the tokens of the whole run as a multiple of those that are left."""

@@ -78,9 +78,9 @@ def test_the_server_reads_the_advice_from_the_json():
 
 
 def test_a_crowd_trains_more_tokens_by_the_same_date_as_far_as_the_data_reaches():
-    survey = survey_of(planned(), CROWD, 400)
+    survey = survey_of(planned(), CROWD, 1000)  # With a server that fills up, fewer seats would learn as fast.
     tuning = tune(survey, epoch_tokens=lambda: 10**11)
-    after = tune(survey_of(applied(tuning), CROWD, 400)).current
+    after = tune(survey_of(applied(tuning), CROWD, 1000)).current
     assert after.seconds_left == pytest.approx(tuning.current.seconds_left, rel=0.03)
     assert after.tokens_left > 3 * tuning.current.tokens_left
     assert applied(tuning).round.quorum == survey.manifest.round.quorum
