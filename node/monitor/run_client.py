@@ -293,10 +293,18 @@ class RunClient:
         elif manifest is not None:
             print_warning("no peer told whether the run has been changed, so this shows its first phase")
         if census is None:
-            return snapshot
+            return await self._with_last_vote(snapshot)
         found = zip(self._stages, census.records, census.refused, strict=True)
         stages = await asyncio.gather(*(stage._snapshot(own, count, patience) for stage, own, count in found))
-        return with_stages(snapshot, tuple(stages), census)
+        return await self._with_last_vote(with_stages(snapshot, tuple(stages), census))
+
+    async def _with_last_vote(self, snapshot: Snapshot) -> Snapshot:
+        """If no node votes, add what the servers' pages remember."""
+        from atoll.protocol.watch.results.last_vote import is_divergence_remembered
+
+        if snapshot.diverged is None and await is_divergence_remembered(self._transport, self.bootstrap):
+            return replace(snapshot, was_diverged=True)
+        return snapshot
 
     @property
     def bootstrap(self) -> list[PeerId]:

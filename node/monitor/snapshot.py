@@ -101,6 +101,8 @@ class Snapshot:
     """Whether nodes go on training while they average."""
     observers: frozenset[str] = frozenset()
     """The peers that have answered as observers. While one starts or ends, its record looks like that of a node."""
+    was_diverged: bool | None = None
+    """True if no node votes, and a server remembers a divergence."""
     read_at: float = 0.0
     """The Unix time at which the peers were asked."""
     outlook: Outlook | None = None
@@ -121,6 +123,7 @@ class Snapshot:
             phase=phase_row(self.phase) if self.phase is not None and self.phase.number else None,
             problems=[] if self.census is None else self.census.problems(),
             compute=None if self.survey is None else self.survey.use,
+            was_diverged=self.was_diverged,
             outlook=self.outlook,
         )
 
@@ -184,7 +187,7 @@ class Snapshot:
 
     @property
     def diverged(self) -> bool | None:
-        """Whether the run has diverged, or None if no node answered."""
+        """Whether the run has diverged, or None if nobody can tell."""
         return judgements.has_diverged(self.view())
 
     def holds(self, record: Record) -> bool:

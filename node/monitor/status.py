@@ -278,6 +278,8 @@ def _describe_divergence(view: RunView) -> list[str]:
     if is_paused_by_server(view):
         return [f"training has diverged, so the server has paused the run; {RUN_REMEDY}"]
     vote = Vote.among(view.peers)
+    if not vote.turnout:
+        return [f"training had diverged when nodes last answered the server; {RUN_REMEDY}"]
     peer, reason = next(iter(vote.reasons.items()))
     count = f"{len(vote.reasons)} of the {several(vote.turnout, 'peer')} that trained and answered"
     return [f"training has diverged on {count} ({names[peer]}: {reason}); {RUN_REMEDY}"]

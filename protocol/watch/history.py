@@ -16,6 +16,7 @@ from .curves import LOSSES, SCHEMA, Curves
 from .updates import CommitRow, FailureRow, PhaseRow, contributors_in
 
 HISTORY_FILE = "history.sqlite"
+DIVERGED_QUERY = "SELECT 1 FROM flags WHERE name = 'diverged' AND value"
 KEPT_ROSTERS = 1024
 """The number of recent commits whose members are kept, so that a fork or a rewind can take back their credit."""
 MAX_FAILURES = 1000
@@ -107,7 +108,7 @@ class History:
     @property
     def is_diverged(self) -> bool:
         """Whether most nodes reported a divergence when nodes last answered. It outlasts the nodes."""
-        return self._db.execute("SELECT 1 FROM flags WHERE name = 'diverged' AND value").fetchone() is not None
+        return self._db.execute(DIVERGED_QUERY).fetchone() is not None
 
     @is_diverged.setter
     def is_diverged(self, value: bool) -> None:

@@ -53,6 +53,7 @@ from .recruiting import (
 )
 from .results.commands import export_command, extend_command
 from .results.epochs import read_epoch
+from .results.last_vote import serve_last_vote
 from .results.prompt_requests import serve_prompts
 from .results.trend import decay_of, restart_of
 from .suspects import removal_of
@@ -161,6 +162,8 @@ class Watch:
         elif not options.is_enabled:
             yield
             return
+        if feed is None:  # Only a monitor that runs keeps its history up to date.
+            await serve_last_vote(transport, folder, may_watch(manifest, phases, run, transport.passes))
         poller = Poller(transport, signer, manifest, feed, phases)
 
         def current_address() -> RunAddress:

@@ -10,11 +10,14 @@ from msgspec.structs import replace
 from atoll.node.monitor.run_client import RunClient, Snapshot
 from atoll.node.swarm.ledger import Ledger, NodeRow
 from atoll.protocol.base.errors import TransportError
+from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.watch import phase_rows, poller
 from atoll.protocol.watch.alerts.conditions import HOUR, MINUTE
 from atoll.protocol.watch.attendance.outlook import Timetable
+from atoll.protocol.watch.history import HISTORY_FILE, History
 from atoll.protocol.watch.messages import Details, Status
 from atoll.protocol.watch.metrics import RunCollector
+from atoll.protocol.watch.results.last_vote import serve_last_vote
 from atoll.protocol.watch.view.vote import Vote
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import GENESIS
@@ -202,3 +205,32 @@ def test_a_swarm_counts_the_same_votes(kinds, is_diverged):
 def test_a_pause_needs_several_nodes_most_members_and_most_tokens(kinds, tokens, is_paused):
     vote = Vote({str(number): KINDS[kind] and KINDS[kind].divergence for number, kind in enumerate(kinds)})
     assert vote.justifies_pause(dict(zip(vote.answers, tokens, strict=True))) == is_paused
+
+
+@pytest.mark.parametrize(
+    ("kinds", "is_remembered", "is_diverged"),
+    [("", True, True), ("ss", True, True), ("hh", True, False), ("", False, None)],
+)
+def test_without_voters_the_status_says_what_the_page_remembers(
+    monkeypatch, tmp_path, kinds, is_remembered, is_diverged
+):
+    with contextlib.closing(History(tmp_path / HISTORY_FILE, "run")) as history:
+        history.is_diverged = is_remembered
+        history.flush()
+    answers = {peer_id(number): KINDS[kind] for number, kind in enumerate(kinds)}
+    read = read_snapshot(monkeypatch, tuple(record_of(*answer) for answer in answers.items()), answers)
+    network = SimNetwork(seed=1)
+    shown = []
+
+    async def look(transport):
+        client = SimpleNamespace(_transport=transport, bootstrap=["sim-absent", "sim-server"])
+        shown.extend(told(await RunClient._with_last_vote(client, read), NOW))
+
+    async def main():
+        await network.host("server").run(lambda transport: serve_last_vote(transport, tmp_path, bool))
+        await network.host("status").run(look)
+
+    network.run(main())
+    text, status = shown
+    assert status["diverged"] is is_diverged
+    assert ("atoll run rewind" in " ".join(text.split())) == bool(is_diverged)
