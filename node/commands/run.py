@@ -300,6 +300,9 @@ def extend(
     json: JsonOption = False,
     wait: WaitOption = WAIT,
     timeout: QueryTimeoutOption = 20.0,
+    days: Annotated[
+        float | None, option("--days", "The time to add instead. It also moves the run's date.", "DAYS")
+    ] = None,
 ) -> int:
     """Make a run longer, also after its end.
 
@@ -308,6 +311,8 @@ def extend(
 
     Examples:
 
+      atoll run extend @address --key owner.key --days 7
+
       atoll run extend @address --key owner.key --rounds 200
 
       atoll run extend @address --key owner.key --tokens 1B inner.lr=0.005
@@ -315,13 +320,18 @@ def extend(
       atoll run extend @address --key owner.key --epochs 2 inner.schedule_done=0.5
     """
     change = _change(settings, data, val_data, text_field)
-    if (rounds, tokens, epochs).count(None) != 2:
-        raise UsageError("give either --rounds or --tokens or --epochs, such as --rounds 200")
+    if (rounds, tokens, epochs, days).count(None) != 3:
+        raise UsageError("give either --rounds or --tokens or --epochs or --days, such as --rounds 200")
     if epochs is not None and not 0 < epochs <= 1e6:
         raise UsageError(f"--epochs: expected a number above 0, such as 3 or 0.5, found {epochs:g}")
     from atoll.node.organiser.steering.extension import propose_extension
+    from atoll.node.organiser.steering.more_time import propose_more_time
+    from atoll.node.planning.dates import Deadline
 
     options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
+    added = Deadline.read(days, None)
+    if added is not None:
+        return _steer(options, partial(propose_more_time, change=change, seconds=added.seconds))
     return _steer(options, partial(propose_extension, change=change, rounds=rounds, tokens=tokens, epochs=epochs))
 
 

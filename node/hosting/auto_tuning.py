@@ -11,15 +11,19 @@ from typing import Any
 
 from atoll.node.organiser.drafts.data_checks import epoch_of
 from atoll.node.organiser.steering.permission import permission_for
-from atoll.node.planning.dates import Deadline, format_date
+from atoll.node.planning.dates import Deadline, format_date, is_time_alone
 from atoll.protocol.base.errors import AtollError, UsageError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.tables.tuning_section import TUNED_KEYS
 from atoll.protocol.rules.versions import TUNING_PROTOCOL
+from atoll.protocol.watch.attendance.record import RunDate
 
 from .folder import Settings
 from .options import DateOptions
+
+NEARLY_ALL = 0.95
+"""A budget with this share of the tokens that the data allows cannot grow to fill the time."""
 
 
 def obstacle_of(manifest: Manifest, protocol: int) -> str:
@@ -52,13 +56,20 @@ def with_permission(
     return manifest.replace(tuning=fields | {"keep": [key for key in TUNED_KEYS if key in kept]})
 
 
+def adopt_signed_date(settings: Settings, newest: Manifest) -> None:
+    """Take over a date that the owner has signed since the last start."""
+    settings.until = RunDate(settings.until, signed=settings.signed_until).in_force(newest.tuning.until)
+    settings.signed_until = newest.tuning.until
+
+
 def move_date(settings: Settings, given: DateOptions) -> bool:
     """Apply ``--days`` or ``--until`` to a run that exists, and return whether its date has moved.
 
     A command line that is merely repeated moves nothing, although ``--days`` counts from now.
     """
     first = None if settings.planned is None else settings.planned.date
-    is_repeated = given == (settings.moved_by or first) or (given == first and given.days is not None)
+    counts_from_now = given.days is not None or is_time_alone(given.until or "")
+    is_repeated = given == (settings.moved_by or first) or (given == first and counts_from_now)
     if given.is_empty or is_repeated:
         return False
     deadline = Deadline.read(given.days, given.until)
@@ -92,6 +103,19 @@ class TuningStatus:
     def obstacle(self) -> str:
         return obstacle_of(self.phase.manifest, self.phase.first.protocol)
 
+    def _aim(self, until: float) -> str:
+        """Return what the server can promise of the date, as the rest of a sentence."""
+        manifest = self.phase.manifest
+        date = format_date(until)
+        if until < time.time():
+            return f". Its date, {date}, has passed"
+        rounds_left = manifest.budget.rounds - self.phase.outer_step / manifest.round.fragments
+        # The budget was rounded to whole rounds.
+        tokens = manifest.start.tokens + (rounds_left + 1) * manifest.round_tokens
+        if tokens >= NEARLY_ALL * manifest.tuning.max_tokens:
+            return f". The data allows no larger budget, so the run ends when that is trained, even long before {date}"
+        return f", and ends it at {date}, unless its data is used up sooner"
+
     def blocks(self, address: str, key: str) -> list[list[str]]:
         """Return paragraphs for the terminal, each a sentence that commands may follow. ``key`` is quoted."""
         permission = self.phase.manifest.tuning
@@ -106,7 +130,7 @@ class TuningStatus:
             return [["This server may not tune the run. To let it, the owner signs:", renewal]] if is_wanted else []
 
         has_date = self.until is not None and "budget.rounds" not in permission.keep
-        aim = f", and ends it at {format_date(self.until or 0)}" if has_date else ""
+        aim = self._aim(self.until or 0) if has_date else ""
         kept = f" It keeps your {', '.join(permission.keep)}." if permission.keep else ""
         blocks = [[f"The server tunes the run by itself{aim}.{kept} To withdraw that permission:", f"{command} --off"]]
         if self.until is not None and not has_date:

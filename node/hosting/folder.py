@@ -63,6 +63,8 @@ class Settings(msgspec.Struct):
     """The ``--days`` or ``--until`` that has last replaced the planned one."""
     hours: str = ""
     """The ``--expected-hours`` that were given last."""
+    signed_until: int = 0
+    """The run's ``tuning.until`` at the last start. Another value is newer than ``until``."""
 
     @property
     def needs_data_copy(self) -> bool:

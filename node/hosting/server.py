@@ -32,6 +32,7 @@ from atoll.protocol.base.errors import AtollError, ResourceError
 from atoll.protocol.phases.log import FILE, FOLDER, PhaseLog
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.signed_manifest import load_signed
+from atoll.protocol.watch.attendance.record import RunDate, write_date
 from atoll.protocol.watch.results.answers import ANSWERS_FILE, PROMPTS_FILE
 from atoll.protocol.wire.address import Multiaddr, RunAddress, read_address
 from atoll.protocol.wire.identity import Ed25519Signer
@@ -81,6 +82,17 @@ class Server:
     dates: Dates | None = None
     may_tune: bool = True
     """Whether it uses a permission to tune the run, if it has one."""
+    stated: RunDate | None = None
+    """What its monitor and its planner are told. It is None for a second server, which asks the first."""
+
+    def dates_in(self, phase: Phase) -> Dates | None:
+        """Return the run's dates, which the owner can move while the server runs."""
+        until = None if self.stated is None else self.stated.in_force(phase.manifest.tuning.until)
+        if until is None:
+            return self.dates
+        if self.dates is not None:
+            return Dates(self.dates.since, until)
+        return Dates(min((later.transition.time for later in phase.line if later.transition), default=until), until)
 
 
 async def serve(server: Server, on_serving: Callable[[dict[str, Any]], None], warn: Callable[[str], None]) -> int:
@@ -94,6 +106,8 @@ async def serve(server: Server, on_serving: Callable[[dict[str, Any]], None], wa
     Raises:
         ResourceError: Another process has stopped or killed the bootstrap peer, which never finishes by itself.
     """
+    if server.stated is not None:
+        write_date(server.folder.path, server.stated)
     async with _running(server, ["bootstrap", "--json", *server.bootstrap], subprocess.PIPE) as bootstrap:
         assert bootstrap.stdout is not None
         if line := await bootstrap.stdout.readline():
@@ -178,9 +192,11 @@ async def _advise(server: Server, address: RunAddress, shown: str, say: Callable
     folder = server.folder
     phases = _StoredPhases(folder)
     apply = partial(_tune_once, server, address)
-    tuner = Tuner(
-        folder.path, folder.peer_id(), phases.newest, apply, say, dates=server.dates, is_wanted=server.may_tune
-    )
+
+    def dates() -> Dates | None:
+        return server.dates_in(phases.newest())
+
+    tuner = Tuner(folder.path, folder.peer_id(), phases.newest, apply, say, dates=dates, is_wanted=server.may_tune)
 
     async def plan() -> bytes:
         has_list = phases.newest().manifest.access.admit == "list"

@@ -17,6 +17,7 @@ from atoll.protocol.pipeline.network import chain_transports
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.sync.anchor_gossip import BringDelegated, exchange
+from atoll.protocol.watch.attendance.serving import ask_outlook
 from atoll.protocol.watch.follower import Follower
 from atoll.protocol.watch.poller import ask_commits
 from atoll.protocol.watch.updates import CommitRow
@@ -62,7 +63,11 @@ async def ticket_lifetime(client: RunClient, timeout: float) -> float:
         phase = (await client.phases(timeout)).newest
         pace = await measure_pace(client, phase)
         if pace is not None:
-            return 2 * max(phase.manifest.outer_steps - pace.outer_step, 0) * pace.seconds + SPARE
+            seconds = max(phase.manifest.outer_steps - pace.outer_step, 0) * pace.seconds
+            outlook = await ask_outlook(client.transport, client.bootstrap)
+            if outlook is not None and outlook.end is not None:  # Only the server knows of the standstills.
+                seconds = max(seconds, min(outlook.end - outlook.time, UNKNOWN_END))
+            return 2 * seconds + SPARE
     return UNKNOWN_END
 
 

@@ -10,6 +10,7 @@ from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import peer_of
+from atoll.protocol.wire.ticket import format_time
 
 from .updates import AnnouncementRow, PhaseRow
 
@@ -142,6 +143,8 @@ def phase_row(phase: Phase) -> PhaseRow:
             parts.append("new data")
         elif key == "tuning.server" and (pair["before"] or pair["after"]):
             parts.append("a server may tune the run" if pair["after"] else "the server may no longer tune the run")
+        elif key == "tuning.until" and pair["after"]:
+            parts.append(f"the date is now {format_time(pair['after'])}")
         elif key not in skipped and not key.startswith(("inner.schedule_", "tuning.")):
             parts += _in_words(key, **pair)
     return PhaseRow(

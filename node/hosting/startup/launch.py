@@ -12,6 +12,7 @@ from atoll.node.organiser.exports.hub_upload import check_upload
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.sync.file_list import split_paths
+from atoll.protocol.watch.attendance.record import RunDate
 from atoll.protocol.wire.address import Multiaddr, announce_addresses
 
 from .. import notifying, service
@@ -48,6 +49,10 @@ def server_for(ready: ReadyHost) -> Server:
     dates = None
     if host.settings.until is not None:
         dates = Dates(host.settings.since or time.time(), host.settings.until)
+    may_tune = host.options.auto_tune is not False
+    stated = None
+    if dates is not None or not host.options.peer:
+        stated = RunDate(host.settings.until, host.settings.hours, may_tune=may_tune, signed=host.settings.signed_until)
     return Server(
         host.folder,
         bootstrap=_bootstrap_words(host, manifest, summary.public),
@@ -58,7 +63,8 @@ def server_for(ready: ReadyHost) -> Server:
         key=summary.key,
         on_advice=command_line.say if can_be_tuned else None,
         dates=dates,
-        may_tune=host.options.auto_tune is not False,
+        may_tune=may_tune,
+        stated=stated,
     )
 
 

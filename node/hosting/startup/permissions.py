@@ -56,7 +56,10 @@ def set_up_tuning(host: Host, newest: Phase, key: Path | None) -> auto_tuning.Tu
     """Apply the options of automatic tuning to a run that exists."""
     settings = host.settings
     folder = host.folder
-    if auto_tuning.move_date(settings, host.given.run.date) and settings.since is None:
+    if not host.options.peer or settings.until is not None:  # A second server leaves the date to the first.
+        auto_tuning.adopt_signed_date(settings, newest.manifest)
+    auto_tuning.move_date(settings, host.given.run.date)
+    if settings.until is not None and settings.since is None:
         settings.since = time.time()
     if host.given.run.expected_hours is not None:
         settings.hours = read_hours(host.given.run.expected_hours).text

@@ -22,6 +22,7 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import MAX_LIST
 from atoll.protocol.sync.files import fetch_file
+from atoll.protocol.watch.attendance.serving import ask_outlook
 from atoll.protocol.wire.ticket import LATEST, format_time
 
 from ..drafts.data_checks import epoch_of
@@ -53,14 +54,35 @@ async def propose_extension(
         notes.append(f"an epoch has {epoch:,} tokens")
     proposal = await steering.extend(change, rounds=rounds, tokens=tokens)
     proposal.notes[:0] = notes
-    assert proposal.settings is not None
-    client, phase = steering.client, proposal.phase
-    pace, now = await measure_pace(client, phase), client.wall()
-    end = None
-    if pace is not None:
-        end = min(round(now + seconds_left(pace, phase.manifest, proposal.settings)), LATEST)
-        proposal.notes.append(f"at its present pace, the run then ends at about {format_time(end)}")
-    expiring = [expiry for expiry in await expiries(client, phase) if expiry.expires < (end or now + UNKNOWN_END)]
+    end = await predict_end(steering, proposal)
+    return await with_end(steering, proposal, end)
+
+
+async def predict_end(steering: Steering, proposal: Proposal) -> int | None:
+    """Return the Unix time at which an extended run ends, and note it. Only the server knows of its standstills."""
+    settings = proposal.settings
+    assert settings is not None
+    outlook = await ask_outlook(steering.client.transport, steering.bootstrap())
+    if outlook is not None and outlook.mean_speed and settings.round_tokens:
+        rounds_left = settings.budget.rounds - proposal.outer_step / settings.round.fragments
+        seconds = rounds_left * settings.round_tokens / outlook.mean_speed
+        basis = "with its usual attendance"
+    else:
+        pace = await measure_pace(steering.client, proposal.phase)
+        if pace is None:
+            return None
+        seconds = seconds_left(pace, proposal.phase.manifest, settings)
+        basis = "at its present pace"
+    end = round(min(steering.client.wall() + seconds, LATEST))
+    proposal.notes.append(f"{basis}, the run then ends at about {format_time(end)}")
+    return end
+
+
+async def with_end(steering: Steering, proposal: Proposal, end: int | None) -> Proposal:
+    """Add the run's new end to a proposal, with the warnings about what expires before."""
+    now = steering.client.wall()
+    in_force = await expiries(steering.client, proposal.phase)
+    expiring = [expiry for expiry in in_force if expiry.expires < (end or now + UNKNOWN_END)]
     proposal.warnings += describe_expiring(expiring, end, now)
     proposal.fields |= {"predicted_end": end, "expiring": [asdict(expiry) for expiry in expiring]}
     return proposal
@@ -92,12 +114,17 @@ async def _index_of(steering: Steering, data: DataConfig) -> bytes | None:
 
 def seconds_left(pace: Pace, before: Manifest, after: Manifest) -> float:
     """Return the time to the end of ``after``, whose rounds may be longer than those for which ``pace`` holds."""
+    return max(after.outer_steps - pace.outer_step, 0) * step_seconds(pace, before, after)
+
+
+def step_seconds(pace: Pace, before: Manifest, after: Manifest) -> float:
+    """Return the time for an outer step of ``after``, given the pace of ``before``."""
     length = after.round.inner_steps / before.round.inner_steps
     if before.round.by == after.round.by == "time":
         length = after.round.every / before.round.every
     elif before.round_tokens and after.round_tokens:
         length = after.round_tokens / before.round_tokens
-    return max(after.outer_steps - pace.outer_step, 0) * pace.seconds * length
+    return pace.seconds * length
 
 
 def describe_expiring(expiring: Sequence[Expiry], end: int | None, now: float) -> list[str]:

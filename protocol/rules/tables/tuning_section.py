@@ -27,6 +27,8 @@ CODEC_KEYS = ("outer.optimizer", "outer.lr", "outer.momentum", "codec.error_feed
 """The settings that follow the codec."""
 TUNED_KEYS = (*CHOSEN_KEYS, *SIZE_KEYS, *CODEC_KEYS)
 MAX_CHANGES = 2048
+DATE_PROTOCOL = 8
+"""The version from which the owner can sign a new date."""
 
 
 class TuningSection(Section):
@@ -52,6 +54,9 @@ class TuningSection(Section):
         max_length=len(TUNED_KEYS),
         description="settings that it must leave alone; `atoll run set` adds those that it sets, and budget.rounds "
         "stands for the tokens",
+    )
+    until: Annotated[int, Since(DATE_PROTOCOL)] = Field(
+        default=0, ge=0, le=2**35, description="Unix time to which `atoll run extend --days` has moved the run's date"
     )
 
     @field_validator("server")

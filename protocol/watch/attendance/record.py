@@ -34,6 +34,12 @@ class RunDate(msgspec.Struct, frozen=True):
     """The value of ``--expected-hours``."""
     may_tune: bool = True
     """False after ``--no-auto-tune``."""
+    signed: int = 0
+    """The run's ``tuning.until`` when this was stated."""
+
+    def in_force(self, signed: int) -> float | None:
+        """Return the date of a run with this ``tuning.until``: the one that was stated or signed last."""
+        return self.until if signed in (0, self.signed) else signed
 
 
 class TokenRecord(msgspec.Struct):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from itertools import pairwise
 
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
@@ -24,11 +25,20 @@ DECAY_FROM = 0.8
 def timetable_of(stated: RunDate, phase: Phase, server: str, now: float) -> Timetable:
     """Return the timetable of the server with this peer id. A budget that the owner has set replaces the date."""
     permission = phase.manifest.tuning
-    if stated.until is None or "budget.rounds" in permission.keep:
+    until = stated.in_force(permission.until)
+    if until is None or "budget.rounds" in permission.keep:
         return Timetable(hours=stated.hours)
     if stated.may_tune and not phase.tuning_refusal(server, now):
-        return Timetable(stated.until, stated.hours, permission.max_tokens, _decay_step(phase.manifest))
-    return Timetable(stated.until, stated.hours)
+        return Timetable(until, stated.hours, permission.max_tokens, _decay_step(phase.manifest))
+    return Timetable(None if _is_extended_by_amount(phase) else until, stated.hours)
+
+
+def _is_extended_by_amount(phase: Phase) -> bool:
+    """Return whether the run's last extension has left its date as it was."""
+    for later, earlier in pairwise(reversed(phase.line)):
+        if later.transition is not None and later.transition.kind == "extend":
+            return later.manifest.tuning.until == earlier.manifest.tuning.until
+    return False
 
 
 def _decay_step(manifest: Manifest) -> int:

@@ -10,6 +10,7 @@ from atoll.node.hosting.folder import HostFolder
 from atoll.node.planning.dates import DAY, format_date
 from atoll.node.planning.planner import PlanOptions, plan_for_host
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import Phase
 from tests.support import tiny_models
 
 DEMO = ["--preset", "demo", "--gpu", "cpu", "--skip-check"]
@@ -31,9 +32,31 @@ def test_a_run_by_date_tunes_itself_within_four_epochs_and_keeps_what_was_given(
     assert (permission().server, permission().keep) == (folder().peer_id(), ("codec.name",))
     assert permission().max_tokens > 0
     assert permission().expires == pytest.approx(folder().load().until + 3600, abs=2)
-    assert "The server tunes the run by itself, and ends it at" in done.out
+    is_short_of_data = "so the run ends before" in done.out + done.err
+    assert ("The server tunes the run by itself, and ends it at" in done.out) != is_short_of_data
     assert (done.server.dates.duration, done.server.may_tune) == (pytest.approx(120), True)
     assert folder().guest_invitation.stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.slow_after(3)
+def test_no_date_is_promised_if_the_data_ends_the_run_sooner(host):
+    tiny_models.write_corpus(Path("corpus"))
+    for done in (host(*DEMO, "--data", "corpus", "--days", "14"), host()):
+        assert "The data allows no larger budget" in done.out
+        assert "ends it at" not in done.out
+
+
+@pytest.mark.slow_after(3)
+def test_the_date_that_was_signed_or_given_last_holds(host, monkeypatch):
+    started = host(*PRIVATE, "--days", "2")
+    assert "The server tunes the run by itself, and ends it at" in started.out
+    signed = round(time.time() + 9 * DAY)
+    extended = Phase.first_of(Manifest.load(folder().manifest).replace(tuning={"until": signed}))
+    assert started.server.dates_in(extended).until == signed
+    monkeypatch.setattr(HostFolder, "newest_phase", lambda self: extended)
+    assert host("--days", "2").server.dates.until == signed
+    for done in (host("--days", "3"), host()):
+        assert done.server.dates_in(extended).until == pytest.approx(time.time() + 3 * DAY, abs=120)
 
 
 @pytest.mark.slow_after(3)

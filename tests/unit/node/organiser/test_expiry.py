@@ -2,12 +2,14 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from atoll.node.organiser import expiry
 from atoll.node.organiser.expiry import DAY, Expiry, Pace, pace_of, ticket_lifetime
 from atoll.node.organiser.steering.extension import describe_expiring, seconds_left
+from atoll.protocol.watch.attendance.outlook import Outlook
 
 
 def commits(*rows):
@@ -20,8 +22,16 @@ def test_the_pace_leaves_out_the_commits_with_which_a_node_caught_up():
     assert pace_of([]) is None
 
 
-@pytest.mark.parametrize(("pace", "days"), [(Pace(100, DAY / 10), 2 * 90 + 30), (Pace(1000, DAY), 30), (None, 365)])
-def test_a_ticket_outlasts_the_predicted_end(monkeypatch, pace, days):
+@pytest.mark.parametrize(
+    ("pace", "outlook", "days"),
+    [
+        (Pace(100, DAY / 10), None, 2 * 90 + 30),
+        (Pace(100, DAY / 10), Outlook(0, DAY, end=301 * DAY), 2 * 300 + 30),
+        (Pace(1000, DAY), None, 30),
+        (None, None, 365),
+    ],
+)
+def test_a_ticket_outlasts_the_predicted_end(monkeypatch, pace, outlook, days):
     async def measure(client, phase):
         return pace
 
@@ -29,7 +39,8 @@ def test_a_ticket_outlasts_the_predicted_end(monkeypatch, pace, days):
         return SimpleNamespace(newest=SimpleNamespace(manifest=SimpleNamespace(outer_steps=1000)))
 
     monkeypatch.setattr(expiry, "measure_pace", measure)
-    assert asyncio.run(ticket_lifetime(SimpleNamespace(phases=phases), 1.0)) == days * DAY
+    monkeypatch.setattr(expiry, "ask_outlook", AsyncMock(return_value=outlook))
+    assert asyncio.run(ticket_lifetime(SimpleNamespace(phases=phases, transport=None, bootstrap=[]), 1.0)) == days * DAY
 
 
 @pytest.mark.parametrize(

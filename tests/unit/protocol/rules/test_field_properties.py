@@ -52,6 +52,7 @@ def test_the_omitted_values():
         ("tuning", "changes"): 0,
         ("tuning", "max_tokens"): 0,
         ("tuning", "keep"): (),
+        ("tuning", "until"): 0,
     }
 
 
@@ -93,6 +94,7 @@ def test_the_first_versions():
         Feature(8, "data", "mix_mb", is_any_value=True),
         Feature(8, "round", "minority"),
         Feature(8, "state", "selective"),
+        Feature(8, "tuning", "until"),
         Feature(7, "round", "reclaim"),
         Feature(7, "state", "exact"),
         *(Feature(7, "tuning", key) for key in ("server", "expires", "changes", "max_tokens", "keep")),
