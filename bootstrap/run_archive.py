@@ -180,7 +180,8 @@ class RunArchive:
         chain = archive.peer.manifest
         if chain.phase:
             read = cast("Callable[[], GlobalState]", await self._follower.prepare(chain, archive.store))
-            await self._transport.offload(archive.history.take_base, read)
+            if archive.store.has_start:
+                await self._transport.offload(archive.history.take_base, read)
         async with self._follower.attending(archive.peer):
             await archive.run()
 

@@ -247,6 +247,10 @@ async def _state_at(outer_step: int, chain: Session, peer: Peer) -> StageState:
         if await offload(stored) is None:
             with contextlib.suppress(TransportError):
                 await _fetch_from(outer_step, peer)
+        if await offload(stored) is None and chain.steering is not None and not store.has_start:
+            await chain.steering.follower.fetch_start(peer)  # That step precedes the phase's checkpoints.
+            with contextlib.suppress(TransportError):
+                await _fetch_from(outer_step, peer)
         earlier = await offload(stored)
         if earlier is None or (rebuilt := await offload(replay, store, chain.manifest, earlier.head, initial)) is None:
             raise NetworkError(

@@ -492,6 +492,7 @@ class Peer:
         """Join no round before fetching a commit, because other peers report that the chain has finished."""
         self._context.has_ended = True
         self._head_tracker.owe(LOST)
+        self._head_tracker.waits_at = self.store.best()  # This may be a checkpoint that was only downloaded.
 
     def leave_chain(self) -> None:
         """Like :meth:`stop`, for a process that goes on running and so has time to save its progress."""

@@ -6,10 +6,7 @@ and is served with the sync protocol whether or not a chain is running.
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from collections.abc import Callable, Collection, Mapping
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,6 +19,7 @@ from atoll.protocol.pipeline.network import ScopedTransport
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.checkpoints import blank_state, digest_of
+from atoll.protocol.storage.partial_checkpoints import remove_up_to
 from atoll.protocol.storage.store import Store
 from atoll.protocol.sync.client import ask
 from atoll.protocol.sync.fetcher import Fetcher, Start
@@ -67,6 +65,8 @@ class Bases:
             warn=self._warn,
             admits=lambda peer: gossip.log.admits(peer, self._transport.passes) or peer == chain.owner,
         )
+        self.size = 8 * chain.layout.parameters
+        """The bytes of one state."""
         self._told_at = float("-inf")
         self._verified: set[bytes] = set()
 
@@ -84,7 +84,7 @@ class Bases:
         """Return whether a state is stored intact. One that an earlier process wrote is read once to find out."""
         if self.has(digest) and digest not in self._verified:
             self._verified.add(digest)
-            return all(self._store.checkpoint_blob(digest, index) for index in range(2 * self._chain.layout.count))
+            return self._store.verify_checkpoint(digest)
         return self.has(digest)
 
     def save(self, digest: bytes, state: GlobalState) -> bool:
@@ -106,51 +106,44 @@ class Bases:
         """Remove all other states."""
         self._store.checkpoints.keep(digests)
 
-    async def download(self, digest: bytes, peers: Sequence[PeerId], patience: float) -> None:
-        """Download a state from those of ``peers`` that have it. Raises TransportError; the next call resumes."""
-        found = await download_plan(self._transport, self._chain, digest, peers, patience)
+    def remove(self, digest: bytes) -> None:
+        self.keep({held.id for held in self._store.checkpoints.all()} - {digest})
+
+    def bytes_missing(self, digest: bytes) -> int:
+        """Return how many bytes a download of this state would still fetch."""
+        return self._store.bytes_missing(digest)
+
+    def end_download(self) -> None:
+        """Remove what has arrived of an unfinished download."""
+        remove_up_to(self._store.disk, 0)
+
+    async def hashes_from(self, peer: PeerId, digest: bytes, patience: float) -> bytes | None:
+        """Return the verified blob hashes of a state, or None if the peer does not send them."""
+        layout = self._chain.layout
+        try:
+            found = await ask(
+                self._transport, peer, GetHashes(digest), Data, limit=64 * layout.count, patience=patience
+            )
+        except TransportError:
+            return None
+        return found.data if digest_of(layout, found.data) == digest else None
+
+    async def download(self, digest: bytes, hashes: Mapping[PeerId, bytes]) -> None:
+        """Download a state from the peers that have sent its hashes. Raises TransportError; the next call resumes."""
+        if not hashes:
+            raise TransportError("no peer that answers has it")
         chain = self._chain
         fetcher = Fetcher(
-            self._transport, chain, chain.layout, self._signer, report=self._events.refuse, progress=self._on_progress
+            self._transport, chain, chain.layout, self._signer, report=self._events.refuse, progress=self.on_progress
         )
-        await fetcher.download(found, self._store)
+        await fetcher.download(Start(_position(digest), digest, next(iter(hashes.values())), list(hashes)), self._store)
 
-    def _on_progress(self, done: int, total: int) -> None:
+    def on_progress(self, done: int, total: int) -> None:
+        """Report the bytes of a large download, about once a second."""
         now = self._transport.now()
         if total > 1 << 20 and (now - self._told_at > 1.0 or done >= total):
             self._told_at = now
             self._events("transfer", done=done, total=total)
-
-
-async def download_plan(
-    transport: ScopedTransport, chain: Manifest, digest: bytes, peers: Sequence[PeerId], patience: float
-) -> Start:
-    """Ask peers for the blob hashes of a base. Raises :class:`TransportError` if none has it."""
-    found: dict[PeerId, bytes] = {}
-    is_found = asyncio.Event()
-
-    async def ask_one(peer: PeerId) -> None:
-        with contextlib.suppress(TransportError):
-            answer = await ask(
-                transport, peer, GetHashes(digest), Data, limit=64 * chain.layout.count, patience=patience
-            )
-            if digest_of(chain.layout, answer.data) == digest:
-                found[peer] = answer.data
-                is_found.set()
-
-    asking = asyncio.gather(*map(ask_one, peers))
-    first = asyncio.ensure_future(is_found.wait())
-    try:
-        either: list[asyncio.Future[Any]] = [asking, first]
-        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-        await asyncio.wait([asking], timeout=patience / 10)  # Peers that are gone must not delay the download.
-    finally:
-        asking.cancel()
-        first.cancel()
-        await asyncio.gather(asking, first, return_exceptions=True)
-    if not found:
-        raise TransportError("no peer that answers has it")
-    return Start(_position(digest), digest, next(iter(found.values())), list(found))
 
 
 def replay(store: Store, chain: Manifest, head: Head, initial: Callable[[], GlobalState]) -> GlobalState | None:

@@ -46,8 +46,10 @@ from .bases import Floats
 from .consenting import Consenter
 from .disks import Disks
 from .gossip import PhaseGossip
-from .handover import Handover
+from .handover import Handover, chain_transport
+from .late_start import LateStart
 from .offers import OfferServer
+from .state_search import StateSearch
 
 
 class Superseded(Exception):
@@ -84,6 +86,8 @@ class PhaseFollower:
         self._name, self._version = name, version
         self._is_node = not (is_archive or is_observer)
         self._handovers: list[Handover] = []
+        self._prepared: dict[int, LateStart] = {}
+        """The chains of the current phase of which this peer has a state, by index."""
         self._offers = OfferServer(gossip.transport, gossip.log, self._has_base)
         self._peers: dict[Peer, None] = {}
         self._consenter = Consenter(gossip, signer, self._offers, lambda: self._peers)
@@ -158,6 +162,7 @@ class PhaseFollower:
             raise phase.error
         if phase.transition is None:
             return
+        self._prepared = {}
         self._events("phase", **phase.event_fields)
         await self._open_handovers()
         for handover in self._handovers:
@@ -178,7 +183,7 @@ class PhaseFollower:
     async def _tidy(self, promised: Collection[bytes]) -> None:
         """Remove the old stores and bases of all stages, unless this peer holds no newer state yet."""
         held = zip(self._handovers, self.phase.bases, strict=False)  # The first phase has no bases.
-        if any(handover.bases.has(base.digest) for handover, base in held):
+        if self._prepared or any(handover.bases.has(base.digest) for handover, base in held):
             for handover in self._handovers:
                 await handover.tidy(self.phase, promised)
 
@@ -230,12 +235,16 @@ class PhaseFollower:
                 await asyncio.sleep(phase.manifest.round.silence)
                 return
             if self._is_archive or len(phase.bases) == 1:
-                await asyncio.gather(*(handover.obtain(phase) for handover in self._handovers))
+                await asyncio.gather(*(self._obtain(handover) for handover in self._handovers))
             await self._tidy(self._offers.promised())
             await showing
         finally:
             showing.cancel()
             await asyncio.gather(showing, return_exceptions=True)
+
+    async def _obtain(self, handover: Handover, late_start: LateStart | None = None) -> None:
+        search = StateSearch(self.gossip, self._signer, handover, self.phase, late_start, prefers_base=self._is_archive)
+        await search.run()
 
     async def _show(self, phase: Phase) -> None:
         transport = self._transport
@@ -255,22 +264,33 @@ class PhaseFollower:
     # --- what run_phase calls
 
     async def prepare(self, chain: Manifest, store: Store) -> Callable[[], Floats | GlobalState]:
-        """Obtain the base of a chain of the current phase, and return the ``theta0`` argument of its :class:`Peer`.
+        """Obtain a state of a chain of the current phase, and return the ``theta0`` argument of its :class:`Peer`.
 
-        It waits for as long as no peer has the base. If this peer's uncommitted work started from the base, that work
-        is moved into ``store``, where the peer finds it like that of an earlier process.
+        That state is the base, or else a later checkpoint in ``store``, whose ``has_start`` is then false. It waits for
+        as long as no peer has either. If this peer's uncommitted work started from the base, that work is moved into
+        ``store``, where the peer finds it like that of an earlier process.
         """
         if not chain.phase:
             return partial(self._initial, chain)
-        store.start, handover = chain.start, self._handovers[chain.index]
-        await handover.obtain(self.phase)
+        store.start = chain.start
+        handover = self._handovers[chain.index]
+        transport = chain_transport(self._transport, chain)
+        late_start = LateStart(self.gossip, self._signer, transport, chain, store, handover.bases.on_progress)
+        await self._obtain(handover, late_start)
+        self._prepared[chain.index] = late_start
+        store.has_start = self._has_base(chain)
         await handover.begin(self.phase, store)
         await self._tidy(self._offers.promised())
         return partial(handover.bases.read, chain.bases[chain.index].digest, store)
 
+    async def fetch_start(self, peer: Peer) -> None:
+        """Try once to download the base for a peer that has started without it."""
+        await self._handovers[peer.manifest.index].download(self.phase)
+        peer.store.has_start = self._has_base(peer.manifest)
+
     async def base(self, index: int = 0) -> GlobalState:
         """Return the state from which a chain of the current phase starts, waiting until some peer has it."""
-        await self._handovers[index].obtain(self.phase)
+        await self._obtain(self._handovers[index])
         return await self._transport.offload(self._handovers[index].bases.read, self.phase.bases[index].digest)
 
     @contextlib.asynccontextmanager
@@ -281,6 +301,9 @@ class PhaseFollower:
             return
         if self.is_superseded:
             raise Superseded
+        if peer.manifest.index in self._prepared:
+            peer.store.has_start = self._has_base(peer.manifest)
+            peer.fetcher.inherit(self._prepared[peer.manifest.index].fetcher)
         if self._log.has_ended(peer.manifest) and not peer.store.seen.height and self.phase is not self._witnessed:
             message = (
                 "peers report that the run has finished, so this one waits for the final state. To train on, the "
@@ -309,6 +332,9 @@ class PhaseFollower:
 
     async def _watch(self, peer: Peer) -> None:
         while not await self._tell_ending(peer):
+            if peer.fetcher.needs_start and not (peer.store.has_start or self._is_archive):
+                await self.fetch_start(peer)
+                peer.fetcher.needs_start = False
             await self._wake.wait(peer.manifest.round.silence)
 
     async def _tell_ending(self, peer: Peer) -> bool:

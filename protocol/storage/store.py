@@ -100,6 +100,8 @@ class Store:
         start: Position = START,
     ) -> None:
         self.start = start
+        self.has_start = True
+        """Whether the state at :attr:`start` is at hand. A peer that entered a phase at a checkpoint lacks it."""
         self.disk = disk
         self.run_id = run_id
         self.layout = layout
@@ -301,7 +303,8 @@ class Store:
         bases: list[tuple[Head, dict[bytes, LogEntry], Checkpoint | None]] = [
             (checkpoint.head, self.log.above([checkpoint.id]), checkpoint) for checkpoint in held
         ]
-        bases.append((self.start.head, self.log.above([NO_DIGEST]), None))
+        if self.has_start:
+            bases.append((self.start.head, self.log.above([NO_DIGEST]), None))
         return bases
 
     def best(self) -> Head:
@@ -328,7 +331,7 @@ class Store:
         return best == self.start.head or any(entry.parent == NO_DIGEST for entry in self.log.chain(best.id)[:1])
 
     def restorable(self) -> dict[bytes, Head]:
-        """Return all heads that :meth:`load` can restore unless it finds damage, by id. Genesis is included."""
+        """Return all heads that :meth:`load` can restore unless it finds damage, by id, including a held start."""
         found = {}
         for head, above, _ in self._bases():
             found[head.id] = head
@@ -481,6 +484,10 @@ class Store:
             reason = str(error)
         self.checkpoints.drop(held, reason)
         return None
+
+    def verify_checkpoint(self, commit_id: bytes) -> bool:
+        """Read a whole checkpoint, and return whether it is intact. A damaged one is set aside."""
+        return all(self.checkpoint_blob(commit_id, index) for index in range(2 * self.layout.count))
 
     def load(self, target: bytes | None = None, *, is_temporary: bool = False) -> Loaded | None:
         """Load the newest intact checkpoint on the chain to a head, and list the commits to replay on it.

@@ -88,6 +88,8 @@ class Planner:
         """Peers that, during the last plan, did not answer the request for their head."""
         self.shown: dict[PeerId, Head] = {}
         """Each peer's head, if it has an outer step and its commits were verified while the caller had no state."""
+        self.needs_start = False
+        """Set when a better head could be reached only from the chain's start, which the caller lacks."""
         self._has_genuine_log = False
         self._reader = LogReader(transport, manifest, layout, signer)
 
@@ -241,6 +243,12 @@ class Planner:
                 return True
         return False
 
+    def inherit(self, earlier: Planner) -> None:
+        """Take over the proven progress that another planner of this chain was shown."""
+        if earlier.is_progress_proven:
+            self.shown |= earlier.shown
+            self._has_genuine_log = True
+
     def refuted(self, head: Head) -> None:
         """Remove a head from :attr:`shown`, because its chain has a false commit and no peer can have its state."""
         self.shown = {peer: other for peer, other in self.shown.items() if other != head}
@@ -326,6 +334,7 @@ class Planner:
                 shown = _shown(anchor, below, steps, base)
                 return Plan(head, base, start, steps[at:], donors, *shown, path, leapt=steps[:at])
         if mine is None:
+            self.needs_start |= ids[0] == NO_DIGEST
             raise Declined(f"nobody offers a state from which {peer}'s head can be reached")
         base = self._parent_of(steps[mine].commit.body)
         return Plan(head, base, None, steps[mine:], donors, *_shown(anchor, below, steps, base), path)
@@ -342,7 +351,8 @@ class Planner:
         A checkpoint qualifies if it and the averages after it take fewer bytes than replaying from step ``mine``. The
         cheapest comes first, and the newest wins a tie.
         """
-        above = list(accumulate((self._cost([step]) for step in reversed(steps)), initial=0))[:0:-1]
+        sizes = [self.averages_size([step.commit.body]) for step in reversed(steps)]
+        above = list(accumulate(sizes, initial=0))[:0:-1]
         ids = [step.commit.body.parent for step in steps]
         places = [
             at for at in reversed(range(len(ids)))
@@ -390,15 +400,14 @@ class Planner:
     def _parent_of(self, body: Body) -> Head:
         return parent_of(body, self._manifest, self._layout)
 
-    def _cost(self, steps: Sequence[Step]) -> int:
-        """Estimate the bytes of averaged chunks that replaying these steps would fetch."""
+    def averages_size(self, bodies: Sequence[Body]) -> int:
+        """Estimate the bytes of averaged chunks that replaying these commits would fetch."""
         kind = averages_codec(self._codec.name)
         longest = [self._layout.wire(f).longest(kind) for f in range(self._layout.fragments)]
 
         def chunk_bytes(body: Body) -> int:
             return max(codec.average_size(size, len(body.seal.members)) for codec, size in longest[body.fragment])
 
-        bodies = [step.commit.body for step in steps]
         return sum(chunk_bytes(body) * len(body.chunks) for body in bodies)
 
     async def _start(self, child: Body, donors: Sequence[PeerId], spent: dict[PeerId, float]) -> Start | None:

@@ -37,6 +37,8 @@ class HeadTracker:
         the peer has had its early retry since it last answered."""
         self.owed = GENESIS
         """The best head that this peer has ever had. It joins no round while its head is worse."""
+        self.waits_at: Head | None = None
+        """A head at which this peer joins no round, because the chain is reported to have finished beyond it."""
         self._gives_up_at = math.inf
         """The time at which this peer stops waiting for the state of a log that may be fabricated."""
         self._has_given_up = False
@@ -149,6 +151,8 @@ class HeadTracker:
         case any outer step will do, and the wait is bounded unless that step is proven to be no stranger's invention.
         """
         if self.owed != GENESIS and self._context.store.prefers(self.owed, self._context.head):
+            return True
+        if self._context.head == self.waits_at:
             return True
         if not self._lacks_shown_state():
             return False

@@ -1,0 +1,38 @@
+"""Asks several peers the same question, without waiting long for those that are gone."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
+
+from atoll.protocol.base.errors import TransportError
+
+Asked = TypeVar("Asked")
+Answer = TypeVar("Answer")
+
+
+async def poll(
+    peers: Sequence[Asked], ask: Callable[[Asked], Awaitable[Answer | None]], patience: float
+) -> dict[Asked, Answer]:
+    """Return the answers that are not None, in the order of their arrival.
+
+    The first has ``patience`` seconds, and the others a tenth of that more. A peer whose request fails is left out.
+    """
+    answers: dict[Asked, Answer] = {}
+
+    async def ask_one(peer: Asked) -> None:
+        with contextlib.suppress(TransportError):
+            answer = await ask(peer)
+            if answer is None:
+                return
+            if not answers and not timeout.expired():
+                timeout.reschedule(asyncio.get_running_loop().time() + patience / 10)
+            answers[peer] = answer
+
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(patience) as timeout, asyncio.TaskGroup() as group:
+            for peer in peers:
+                group.create_task(ask_one(peer))
+    return answers
