@@ -1,7 +1,6 @@
 """A short run of real nodes tunes itself, survives a restart of its server, and ends on time."""
 
 import json
-import os
 import signal
 import sys
 import time
@@ -18,6 +17,7 @@ from tests.support.receiver import receiver
 
 from ..harness import LEAVE, MODEL, START, Process, place
 from .owner_commands import atoll
+from .paced_steps import pace_steps
 
 pytestmark = [
     pytest.mark.real,
@@ -26,21 +26,6 @@ pytestmark = [
 ]
 
 SECONDS = 240
-PACED = """
-import pathlib, sys, time
-
-if "atoll.node.islands.trainer.child" in sys.orig_argv:
-    from atoll.node.training.learner import Learner
-
-    def step(learner, *arguments, step=Learner.step):
-        due = time.monotonic() + float(pathlib.Path(PACE).read_text() or 0)
-        loss = step(learner, *arguments)
-        time.sleep(max(due - time.monotonic(), 0))
-        return loss
-
-    Learner.step = step
-"""
-"""Makes a step take the seconds in the file ``PACE``, so that the nodes' speed depends little on the machine."""
 
 
 @pytest.mark.timeout(900)
@@ -54,11 +39,7 @@ def test_a_short_run_tunes_itself_survives_a_restart_and_ends_on_time(tmp_path, 
         return [message for message in hook.messages if message["title"].endswith("has tuned the run")]
 
     folder = HostFolder(tmp_path / "server")
-    pace = tmp_path / "pace"
-    pace.write_text("0.12")  # That is half of the planned speed.
-    (tmp_path / "site").mkdir()
-    (tmp_path / "site" / "sitecustomize.py").write_text(f"PACE = {str(pace)!r}\n{PACED}")
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path / "site"), os.environ.get("PYTHONPATH", "")]))
+    pace = pace_steps(tmp_path, monkeypatch, 0.12)  # That is half of the planned speed.
     with receiver() as hook, place(tmp_path) as here:
         words = ["host", "--preset", "demo", "--gpu", "cpu", "--nodes", "2", "--batch", "4", "--tokenizer", "bytes"]
         words += [f"--set=model.{name}={value}" for name, value in MODEL.items()]
