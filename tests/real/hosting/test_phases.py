@@ -222,6 +222,43 @@ def test_a_loop_follows(lab):  # noqa: F811
 
 
 @pytest.mark.long
+def test_a_late_loop_with_frozen_weights_starts_from_a_checkpoint_without_the_base(lab):  # noqa: F811
+    def partly_frozen():
+        model = counter()
+        model[3].requires_grad_(False)
+        return model
+
+    settings = EXACT | {"state": {"checkpoint_every": 3}}
+    address = lab.start(partly_frozen(), codec="float32", settings=settings, rounds=1000, quorum=1, inner_steps=100)
+    weights = {"early": {}, "late": {}}
+
+    def loop(name):
+        model = partly_frozen()
+        with lab.join(address, model, name) as run:
+
+            @run.on_commit
+            def note(commit):
+                with run.global_weights():
+                    weights[name][run.outer_step] = floats(model)
+
+            while len(weights["late"].keys() & weights["early"].keys()) < 3:
+                count_up(model[:3], run)
+
+    def change_and_join():
+        wait_until("two rounds", lambda: max(weights["early"], default=0) >= 2, START)
+        base = steer(lab.here, address, "set", "budget.rounds=2000")["outer_step"]
+        wait_until("a checkpoint", lambda: max(weights["early"]) > base + 6, START)
+        loop("late")
+
+    lab.together(lambda: loop("early"), change_and_join)
+    last = max(weights["late"].keys() & weights["early"].keys())
+    assert weights["late"][last] == weights["early"][last]
+    bases = {name: len(list((lab.folder / name).glob("phases/bases-0/*/*.safetensors"))) for name in weights}
+    assert bases == {"early": 1, "late": 0}
+    assert answer(lab.here, "export", lab.folder / "late", "-o", lab.folder / "model")["outer_step"] >= last
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_trainer_keeps_its_optimizer_state_unless_the_run_is_rewound(ranks, tmp_path):
     first = small_manifest(text_folder(tmp_path / "text"), budget={"rounds": 10})
