@@ -37,6 +37,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.sync.files import FileServer, files_beside
+from atoll.protocol.watch.compute.server_traffic import count_traffic
 from atoll.protocol.watch.options import WatchOptions
 from atoll.protocol.watch.service import Watch
 from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
@@ -281,6 +282,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         duties: list[Awaitable[object]] = [serving, _progress(transport, log), later.watch.run(), stop.wait()]
         duties.append(disk.run())
         duties += [_follow_address(gossip, own, address, options, log), _report_lost(transport, phases, own, log)]
+        relay = None
         if options.relay_rate is not None:
             from .relay import Relay
 
@@ -290,6 +292,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
                 is_guest=lambda peer: has_tickets and admission.allows(peer, "sync/1"),
             )  # fmt: skip
             duties.append(relay.run())
+        duties.append(count_traffic(run.folder, transport, lambda: 0 if relay is None else relay.bytes_relayed))
         async with running(*duties) as tasks:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         log.write("exit", code=ending().code, reason=ending().reason, finished=False)

@@ -336,6 +336,7 @@ def plan(
             "optimizer": job.optimizer,
             "learning_rates": planned.learning_rates,
             "server_disk": planned.server.to_json(),
+            "server_traffic": planned.traffic and planned.traffic.to_json(),
             "preset": options.given.model.preset,
             "presets": recommendation.to_json() if recommendation else [],
             "until": options.deadline and round(options.deadline.at),

@@ -34,6 +34,18 @@ _SAMPLE = 1 << 20
 
 
 @dataclass(frozen=True)
+class ServerBytes:
+    """What the server moves while one group averages one fragment."""
+
+    sent: float = 0.0
+    """The helper's averages, and the contributions with which members check it."""
+    received: float = 0.0
+    """The contributions to the helper, and the other reducers' averages for the archive."""
+    relayed: float = 0.0
+    """What the relay both receives and sends."""
+
+
+@dataclass(frozen=True)
 class Round:
     """The cost of averaging one fragment in one group."""
 
@@ -61,6 +73,7 @@ class Round:
     """The share of the fragment that the helper reduces."""
     server: float = 0.0
     """The seconds for which this group alone keeps the relay and the helper busy. All groups share them."""
+    server_bytes: ServerBytes = ServerBytes()
 
     @property
     def seconds(self) -> float:
@@ -192,6 +205,17 @@ def predict_round(
             server = max(server, helper_seconds + fetched / max(relay, helper))
     busy = max(busy, max(shared.values()) * len(roster) / len(awaited))
 
+    # Unlike the times above, the bytes include the slow members.
+    mean_contribution = contribution * (other_contributions + 1) / members
+    returned = average + sample * contribution
+    hidden_share = sum(share for reducer, share in shares.items() if reducer in hidden)
+    for_each_peer = hidden_share * (mean_contribution + returned) + len(hidden) * control / max(members - 1, 1)
+    server_bytes = ServerBytes(
+        sent=members * helped * returned,
+        received=members * helped * mean_contribution + (1 - helped) * average,
+        relayed=routes.relayed(range(len(roster))) * for_each_peer,
+    )
+
     transfer, limit = max(limits)
     if any(portion < 1 for portion in portions.values()):  # The round stays open for slow members as long as it may.
         transfer = max(transfer, MARGIN * (pacing.seconds + pacing.spare))
@@ -210,6 +234,7 @@ def predict_round(
         is_relayed=shared[RELAY] > 0,
         helped=helped,
         server=server,
+        server_bytes=server_bytes,
     )
 
 

@@ -37,6 +37,7 @@ from .models import can_be_cut, planned_shape, resolved
 from .prediction import MFU, Job, Prediction, predict
 from .search import fits_in
 from .server import ServerPlan, model_files, planned_size
+from .traffic import TrafficPlan
 
 HOME_UP = 6.25e6
 """The fastest uplink that counts as a home's, in bytes per second: 50 Mbit/s."""
@@ -167,13 +168,23 @@ class Plan:
         files = model_files(job.shape, self.found.settings.stages, is_pretrained=job.is_pretrained)
         return ServerPlan(planned_size(self.found, self.options.given), wanted_budget(job.shape.trained), *files)
 
+    @property
+    def traffic(self) -> TrafficPlan | None:
+        """The server's traffic, or None if the run cannot finish or has no server."""
+        has_server = self.options.server is not None or self.found.round.is_relayed or self.found.job.helper > 0
+        if not has_server or not self.found.fits or math.isinf(self.found.finish):
+            return None
+        return TrafficPlan(self.found, self.options.given, self.options.hours)
+
     def lines(self, server: ServerPlan | None = None) -> list[str]:
         """Return the report, by default for :attr:`server`. A draft states the epochs itself."""
         epochs: list[str] = []
         if self.epoch is not None and not self.is_written:
             epochs, _ = describe_epochs(self.found.job.tokens, self.epoch)
         tokenizer = self.options.tokenizer_notes or Notes()
-        text = report.to_text(self.found, self.learning_rates, server or self.server, self.remedy, waits=self.waits)
+        text = report.to_text(
+            self.found, self.learning_rates, server or self.server, self.remedy, waits=self.waits, traffic=self.traffic
+        )
         return [*tokenizer.lines, *self.budget_lines, *text, *self._hours_lines(), *epochs, *self._short_run_lines()]
 
     @property

@@ -16,10 +16,8 @@ from .learning import planned_loss
 from .models import resolved
 from .planner import PlanOptions, as_hosted, budgets_for, check_options
 from .prediction import Prediction
-from .units import count
+from .units import BYTES_PER_SUBWORD, count
 
-BYTES_PER_SUBWORD = 4
-"""The assumed bytes of text in a token of a subword vocabulary."""
 LEAST_TOKENS_PER_PARAMETER = 5
 """A preset needs this many to be a candidate. With fewer, the scaling law would prefer any larger model."""
 

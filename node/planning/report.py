@@ -20,6 +20,7 @@ from .machines import Machine
 from .prediction import Job, Needs, Prediction, predict, reachable_mfu
 from .search import TARGET, bottleneck, curve, fits_in, utilisation_as_planned
 from .server import ServerPlan
+from .traffic import TrafficPlan
 from .units import count, duration
 
 REMEDY = "raise --tokens"
@@ -233,6 +234,7 @@ def to_text(
     remedy: str = REMEDY,
     *,
     waits: bool = False,
+    traffic: TrafficPlan | None = None,
 ) -> list[str]:
     """Return the lines of the report. ``rates`` are the run's peak learning rates, by their keys in ``[inner]``.
 
@@ -257,7 +259,7 @@ def to_text(
         hints = [f"However, {hint}." for hint in _four_bits(found)]
         return [*lines, "", f"The model does not fit{cut}: {limit[1]}.", *hints]
 
-    lines += ["", *(f"{name:<16}{text}" for name, text in _rows(found, rates, server).items()), ""]
+    lines += ["", *(f"{name:<16}{text}" for name, text in _rows(found, rates, server, traffic).items()), ""]
     if waits:
         lines.append("The data is the limit, so the nodes wait for each average instead of training through it.")
     else:
@@ -267,6 +269,8 @@ def to_text(
         lines.append(f"{shortfall}The bottleneck is {limit[0]}: {limit[1]}.")
     if found.stretch * TARGET > 1:
         lines.append(f"Rounds hold {found.stretch:.1f} times their planned tokens, so each token teaches less.")
+    if traffic is not None and (advice := traffic.advice()):
+        lines.append(advice)
     lines += [f"Warning: {note}." for note in warnings(found, remedy)]
     return [*lines, f"These figures are calculated, and assume {_describe_speed(job)}."]
 
@@ -282,7 +286,9 @@ def _chart(prediction: Prediction) -> list[str]:
     return [f"Utilisation of these settings{length} against the slowest upload rate{awaited}:", *_bars(points)]
 
 
-def _rows(prediction: Prediction, rates: Mapping[str, float] | None, server: ServerPlan | None) -> dict[str, str]:
+def _rows(
+    prediction: Prediction, rates: Mapping[str, float] | None, server: ServerPlan | None, traffic: TrafficPlan | None
+) -> dict[str, str]:
     """Return the table in the middle of the report, by the title of each row."""
     job = prediction.job
     settings = prediction.settings
@@ -316,6 +322,8 @@ def _rows(prediction: Prediction, rates: Mapping[str, float] | None, server: Ser
     unit = " GPUs" if settings.stages > 1 else ""
     rows["more nodes"] = f"help up to {_useful(prediction)}{unit}; further ones {further}"
 
+    if traffic is not None:
+        rows["server traffic"] = traffic.describe()
     if server is not None:
         rows["server's disk"] = server.describe()
         if math.isfinite(prediction.finish):

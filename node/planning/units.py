@@ -11,6 +11,8 @@ __all__ = ["BYTES", "RATES", "SECONDS", "count", "duration", "read_bytes", "read
 
 RATES = (125.0, 1.25e12)
 """The lowest and highest link rates in bytes per second: 1 kbit/s and 10 Tbit/s."""
+BYTES_PER_SUBWORD = 4
+"""The assumed bytes of text in a token of a subword vocabulary."""
 
 
 def read_rate(text: str, field: str) -> float:

@@ -29,7 +29,7 @@ IRREPLACEABLE = ("identity.key", "manifest.toml", "port", "stage", "tickets-*", 
 """The small files of a state folder that a running process writes again if they disappear."""
 REPLACED = (
     "about.json", "advice.json", "alerts.json", "credits.json", "names.json", "notes.json",
-    "published.json", "events.jsonl", "events.jsonl.1", "history.sqlite", "monitor.log",
+    "published.json", "events.jsonl", "events.jsonl.1", "history.sqlite", "monitor.log", "server-traffic.json",
     "optimizer.state", "notify", "traffic", "data/cursor", "data/index", "data/paths", "data/recipe", "data/shared",
     "data/shards/*", "store/*", "history/*", "proofs/*.proof", "publish/model", "publish/weights",
     "on-checkpoint/model", "on-checkpoint/weights",

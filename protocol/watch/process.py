@@ -28,6 +28,7 @@ from .alerts.tracker import Alerts
 from .attendance.recorder import Recorder
 from .board import Board
 from .compute.advice import read_advice, read_notes
+from .compute.server_traffic import read_traffic
 from .credits import SavedCredits
 from .history import History
 from .loggers import Loggers, Notify
@@ -89,7 +90,7 @@ async def serve(notify: Notify) -> None:
         news = describe_news(update.phases, read_notes(folder), view.run.name, view.updated)
         messages += [news[key] for key in alerts.take_news(news)]
         if alerts.take_summary(view.updated):
-            messages.append(describe_day(view))
+            messages.append(describe_day(view, read_traffic(folder)))
         for message in messages:
             for outbox in outboxes:
                 outbox.put(message)

@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple
 
 from atoll.protocol.base.units import format_count, format_duration
 
+from ..compute.server_traffic import TrafficTotal
 from ..results.commands import STATE_FOLDER
 from ..updates import PhaseRow
 from ..view.judgements import remaining_seconds, state_of
@@ -78,9 +79,11 @@ def describe_news(phases: Sequence[PhaseRow], notes: Mapping[str, str], name: st
     return news
 
 
-def describe_day(view: MonitorView) -> Message:
+def describe_day(view: MonitorView, traffic: TrafficTotal | None = None) -> Message:
     """Return the daily summary."""
     lines = [_progress(view), *_figures(view)]
+    if traffic is not None:
+        lines.append(traffic.describe())
     lines += [f"Still open: {row.title}. {row.text}" for row in view.alerts]
     return Message(_title(view.run.name, "Daily summary"), "\n".join(lines))
 

@@ -1,0 +1,166 @@
+"""Predicts the bytes that a run's server moves until the end of the run, for which its provider may charge."""
+
+from __future__ import annotations
+
+import math
+import os
+from dataclasses import asdict, astuple, dataclass, replace
+from typing import Any
+
+from atoll.node.organiser.drafts.run_settings import NAMED_DATA, RunSettings
+from atoll.protocol.base.units import human_bytes
+from atoll.protocol.watch.attendance.hours import ALWAYS, SLOT, WEEK_SLOTS, Hours
+
+from . import flaws
+from .dates import DAY
+from .lanes import stage_of
+from .needs import ACTIVATION_BYTES
+from .prediction import Prediction, predict
+from .search import MAX_INNER_STEPS
+from .units import BYTES_PER_SUBWORD
+
+MONTH = 30 * DAY
+LARGE = 1e12
+"""The outbound bytes in a month from which a plan says how to lower them."""
+WORTH_NAMING = 0.8
+"""A remedy must leave at most this share of the traffic."""
+LARGEST_BYTE_VOCABULARY = 512
+"""A vocabulary of up to this size holds bytes and a few markers."""
+
+
+@dataclass(frozen=True)
+class Outbound:
+    """The bytes that a server sends in a whole run, by their purpose."""
+
+    helper: int
+    relay: int
+    joins: int
+    files: int
+
+    @property
+    def total(self) -> int:
+        return sum(astuple(self))
+
+
+@dataclass(frozen=True)
+class TrafficPlan:
+    """The traffic of a run that finishes. It assumes that all downloads of states and files pass through the server."""
+
+    found: Prediction
+    given: RunSettings
+    hours: Hours = ALWAYS
+
+    @property
+    def outbound(self) -> Outbound:
+        each = self.found.round.server_bytes
+        return Outbound(
+            helper=round(self._averages * each.sent),
+            relay=round(self._averages * each.relayed + self._activation_bytes()),
+            joins=round(self._join_bytes()),
+            files=round(self._file_bytes()),
+        )
+
+    @property
+    def inbound(self) -> int:
+        return round(self._averages * self.found.round.server_bytes.received) + self.outbound.relay
+
+    @property
+    def monthly(self) -> int:
+        """The outbound bytes in 30 days, or in the whole run if that is shorter."""
+        attended = MONTH * len(self.hours.slots) / WEEK_SLOTS
+        return round(self.outbound.total * min(attended / self.found.finish, 1))
+
+    def describe(self) -> str:
+        total = self.outbound.total
+        text = f"about {human_bytes(total)} out and {human_bytes(self.inbound)} in for the whole run"
+        return f"{text}; {human_bytes(self.monthly)} out a month" if self.monthly < 0.95 * total else text
+
+    def advice(self) -> str | None:
+        """Say how to lower the traffic, if it is large."""
+        if self.monthly < LARGE:
+            return None
+        remedies = []
+        for options, prediction in self._alternatives().items():
+            total = replace(self, found=prediction).outbound.total
+            if total <= WORTH_NAMING * self.outbound.total:
+                remedies.append(f"{human_bytes(total)} with {options}")
+        sentences = ["Check what the server's traffic costs."]
+        if remedies:
+            sentences.append(f"It would send {', or '.join(remedies)}.")
+        if self.outbound.files > (1 - WORTH_NAMING) * self.outbound.total:
+            sentences.append(f"Moving your files to the Hub saves {human_bytes(self.outbound.files)}.")
+        sentences.append("`atoll host --max-upload` sets a limit: 10Mbit allows 3.2 TB a month.")
+        return " ".join(sentences)
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "outbound": self.outbound.total,
+            "inbound": self.inbound,
+            "outbound_per_month": self.monthly,
+            "parts": asdict(self.outbound),
+            "advice": self.advice(),
+        }
+
+    def _alternatives(self) -> dict[str, Prediction]:
+        """Return the same run with less traffic, by the options that ask for it."""
+        job = self.found.job
+        settings = self.found.settings
+        alternatives = {}
+        if settings.codec in ("float32", "float16", "int8"):
+            alternatives["--codec int4"] = predict(job, replace(settings, codec="int4"))
+        steps = 2 * settings.inner_steps
+        longer = predict(job, replace(settings, inner_steps=steps, overlap=2 * settings.overlap))
+        if steps <= MAX_INNER_STEPS and longer.actual_rounds >= flaws.needed_rounds(longer):
+            alternatives[f"--inner-steps {steps}"] = longer
+        reachable = tuple(replace(machine, is_behind_nat=False) for machine in job.machines)
+        direct = predict(replace(job, machines=reachable, helper=0.0), settings)
+        alternatives["open ports on all nodes and --set round.helpers=false"] = direct
+        return {options: found for options, found in alternatives.items() if math.isfinite(found.finish)}
+
+    @property
+    def _averages(self) -> float:
+        """How often a group averages a fragment, in units of a fragment of the largest stage."""
+        found = self.found
+        shape = found.job.shape
+        stages = shape.trained / stage_of(shape, found.settings.stages).trained
+        # Rounds are due by tokens, so absent nodes make them rarer and smaller, and not more.
+        return found.actual_rounds * found.uptime * found.groups * found.settings.fragments * stages
+
+    def _activation_bytes(self) -> float:
+        """Return the relayed bytes between stages. Each cut carries activations one way, and gradients the other."""
+        job = self.found.job
+        cuts = math.ceil(job.machines_in_lane(self.found.settings.stages)) - 1
+        hidden_share = sum(machine.count for machine in job.machines if machine.is_behind_nat) / job.nodes
+        relayed_cuts = cuts * job.relayed * hidden_share**2
+        return 2 * relayed_cuts * job.tokens * job.shape.width * ACTIVATION_BYTES
+
+    def _join_bytes(self) -> float:
+        """Return a state for each node and period of attendance, and the averages that failed nodes have missed."""
+        found = self.found
+        job = found.job
+        state = 8 * job.shape.trained  # The weights and the outer momentum, in float32.
+        slots = self.hours.slots
+        weekly_periods = sum((slot - 1) % WEEK_SLOTS not in slots for slot in slots)
+        weeks = found.finish / (len(slots) * SLOT)
+        periods = max(weeks * weekly_periods, 1)
+
+        away = job.downtime + job.startup
+        failures = found.finish / (job.mtbf + away)
+        missed = self._averages * found.round.average * away / found.finish
+        return found.replicas * (periods * state + failures * min(missed, state))
+
+    def _file_bytes(self) -> float:
+        """Return the bytes of the organiser's own data and frozen weights. Nodes fetch the rest from the Hub."""
+        job = self.found.job
+        total = 0.0
+        if any(map(_is_local, self.given.values.get("data.path", ()))):
+            token_bytes = BYTES_PER_SUBWORD if job.shape.vocab > LARGEST_BYTE_VOCABULARY else 1
+            total += job.tokens * job.shape.fill * token_bytes
+        choice = self.given.model
+        if choice.init_from is not None or os.path.isdir(choice.model or ""):
+            total += 2 * job.shape.frozen * self.found.replicas
+        return total
+
+
+def _is_local(path: str) -> bool:
+    return path not in NAMED_DATA and "://" not in path

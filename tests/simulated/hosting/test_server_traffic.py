@@ -1,0 +1,53 @@
+"""The planner's bytes of a server agree with those that the simulated network delivers."""
+
+from collections import Counter
+
+import pytest
+
+from atoll.node.planning.live.swarm import CARD
+from atoll.node.planning.machines import Machine
+from atoll.node.planning.network import predict_round
+
+from ..support.home_links import PARAMETERS, UPLINK, homes, rounds
+
+PEERS = 6
+SETTLED = 6
+"""The outer step by which the helper has its whole share."""
+COUNTED = 6
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("helps", "ports", "rate"), [(True, 0, 50), (True, 0, 4), (False, 0, 50), (False, 2, 50), (True, 6, 50)]
+)
+def test_the_plan_predicts_the_bytes_of_a_round(helps, ports, rate, monkeypatch):
+    swarm = homes(PEERS, ports, relay=rate, helps=helps)
+    counted = Counter()
+    deliver = swarm.network.delivered
+
+    committed = set()
+
+    def note_commit(name, event, fields):
+        if event == "commit" and fields["averaged"]:
+            committed.add(fields["outer_step"])
+
+    def count(wire, source, target, frame):
+        deliver(wire, source, target, frame)
+        if SETTLED <= len(committed) < SETTLED + COUNTED:
+            for direction, end in (("out", source), ("in", target)):
+                if wire.relay is not None or end.nic.host.name == "bootstrap":
+                    counted[direction] += len(frame) / COUNTED
+
+    swarm.hooks.append(note_commit)
+    monkeypatch.setattr(swarm.network, "delivered", count)
+    rounds(swarm, SETTLED + COUNTED)
+
+    kinds = [(PEERS - ports, True), (ports, False)]
+    machines = [Machine(nodes, CARD, 1, UPLINK, 5 * UPLINK, None, is_hidden) for nodes, is_hidden in kinds if nodes]
+    helper = rate * UPLINK if helps else 0.0
+    planned = predict_round(
+        machines, PARAMETERS, "float32", PEERS, 1, 0.1, relay=rate * UPLINK, helper=helper, is_checked=True
+    ).server_bytes
+    ratios = [(planned.sent + planned.relayed) / counted["out"], (planned.received + planned.relayed) / counted["in"]]
+    print("planned over counted, out and in:", ratios)
+    assert ratios == pytest.approx([1, 1], abs=0.15)

@@ -1,0 +1,56 @@
+"""A plan states its server's traffic for the whole run."""
+
+from dataclasses import replace
+
+import pytest
+
+from atoll.node.planning.planner import PlanOptions, make_plan, plan_for_host
+from atoll.protocol.base.units import human_bytes
+
+
+def plan(**options):
+    return plan_for_host(PlanOptions.read({"preset": "150m", "nodes": 8, "tokens": 4 * 10**11} | options))
+
+
+@pytest.mark.parametrize("fragments", [1, 4])
+def test_the_helper_sends_each_node_every_average_and_a_relay_carries_more(fragments):
+    helped = plan(fragments=fragments)
+    averages = 8 * helped.found.rounds * helped.found.job.shape.trained
+    assert averages < helped.traffic.inbound < helped.traffic.outbound.total < 1.25 * averages
+    relayed = plan(fragments=fragments, settings=["round.helpers=false"]).traffic.outbound
+    assert relayed.helper == 0
+    assert relayed.relay > 1.75 * averages
+
+
+def test_only_large_traffic_gets_advice_and_its_figures_hold():
+    text = "\n".join(plan().lines())
+    assert f"{human_bytes(plan(codec='int4').traffic.outbound.total)} with --codec int4" in text
+    assert f"{human_bytes(plan(inner_steps=200).traffic.outbound.total)} with --inner-steps 200" in text
+    (line,) = (line for line in plan(tokens=3 * 10**9).lines() if "traffic" in line)
+    assert line.endswith("for the whole run")
+
+
+@pytest.mark.parametrize("options", [{}, {"settings": ["round.helpers=false"]}, {"stages": 2}])
+def test_a_full_server_sends_what_its_rate_allows(options):
+    planned = plan(relay_rate="1Mbit", codec="int8", inner_steps=100, **options)
+    sent = planned.traffic.outbound
+    assert 0.6 < (sent.helper + sent.relay) / (planned.found.finish * 1e6 / 8) <= 1
+
+
+def test_evenings_spread_the_traffic_and_each_return_costs_a_state():
+    always = plan().traffic
+    evenings = plan(expected_hours="18-24").traffic
+    assert evenings.outbound.helper == always.outbound.helper
+    assert evenings.monthly < always.monthly / 2
+    assert evenings.outbound.joins == pytest.approx(always.outbound.joins * always.found.finish / (6 * 3600))
+    assert plan(mtbf="6h", downtime="1h").traffic.outbound.joins > 10 * always.outbound.joins
+
+
+@pytest.mark.parametrize(("data", "size"), [("corpus", 4e11), ("hf://owner/name", 0), ("private", 0)])
+def test_only_the_organisers_own_data_comes_from_the_server(data, size):
+    traffic = replace(plan().traffic, given=PlanOptions.read({"data": [data]}).given)
+    assert traffic.to_json()["parts"]["files"] == size
+
+
+def test_a_plan_without_a_server_has_no_traffic():
+    assert make_plan(PlanOptions.read({"parameters": 10**8})).traffic is None
