@@ -27,7 +27,6 @@ from tests.simulated.support.surveyed import ledger_shares, serving_reports, sna
 from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.steering.changes import revise, with_same_budget
 from atoll.node.planning.live import report
-from atoll.node.planning.live.ending import TimeLeft
 from atoll.node.planning.live.tuning import Tuning, tune
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.rates import Caps
@@ -119,7 +118,7 @@ def for_any_codec(manifest: Manifest) -> Manifest:
     return manifest.replace(state=state.model_dump())
 
 
-def tune_at_real_scale(survey: Survey, world: World, recent: list[Manifest], time: TimeLeft | None = None) -> Tuning:
+def tune_at_real_scale(survey: Survey, world: World, recent: list[Manifest]) -> Tuning:
     """Tune a run whose peers know only the small model, and so state rates that are as much smaller."""
     parameters = real_parameters(world)
     factor = parameters / world.manifest.state.parameters
@@ -133,7 +132,7 @@ def tune_at_real_scale(survey: Survey, world: World, recent: list[Manifest], tim
     )
     shape = ModelShape.from_parameters(parameters, context=int(manifest.model["context"]))
     with patch.object(ModelShape, "from_parameters", lambda *_, **__: shape):
-        return tune(real, recent, lambda: 10**12, time=time)
+        return tune(real, recent, lambda: 10**12)
 
 
 def measure(case: str, options: argparse.Namespace) -> Row:

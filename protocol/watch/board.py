@@ -220,7 +220,14 @@ class Board:
     def _record_tokens(self) -> None:
         last = self._last_step
         is_running = self._halt is None and last.outer_step < self.run.outer_steps
-        self._recorder.note(self._updated, last.tokens, last.time if self._pace else None, is_running=is_running)
+        nodes = sum(peer.state in LIVE and not peer.is_observer for peer in self._peers)
+        self._recorder.note(
+            self._updated,
+            last.tokens,
+            last.time if self._pace else None,
+            is_running=is_running,
+            has_quorum=nodes >= self.run.quorum,
+        )
 
     def _outlook(self, pace: Pace | None) -> Outlook:
         """Return the outlook of the run's server, which alone knows the date and the hours, or else this peer's."""

@@ -92,9 +92,7 @@ TINY = {
     "volunteers.crowd": ("--tokens 15000 --cases 3 attacked", ""),
     "volunteers.goodput": ("--nodes 3 --mbit 40 --tokens 1000000 --seconds 45", ""),
     "volunteers.real_tuning": ("--seconds 90", ""),
-    "volunteers.self_tuning": (
-        "gigabit --days 1 --planned 2 --volunteers 12", "bench.LOOKS = 8; bench.CROWDS_A_DAY = 1"
-    ),
+    "volunteers.attendance": ("weekends", ""),
     "volunteers.simulated_tuning": ("full-relay --rounds 5", ""),
     "volunteers.speeds": ("--factor 2 --rounds 1", "bench.SETTLING = 1"),
     "volunteers.rehearsal": (

@@ -23,6 +23,8 @@ from atoll.protocol.base.errors import AtollError, NetworkError, UsageError
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.watch.attendance.forecast import Attendance
+from atoll.protocol.watch.attendance.hours import DAY
 from atoll.protocol.watch.compute.window import Window
 from atoll.protocol.watch.compute.witnesses import FEWEST_ROUNDS
 from atoll.protocol.watch.recruiting import has_own_loop
@@ -30,8 +32,10 @@ from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import load_identity
 
 from . import report
-from .ending import TimeLeft
+from .decay import decay_start
 from .goal import BUDGET, NO_GOAL, Goal
+from .swarm import Swarm
+from .time_left import TimeLeft, is_in_lull
 from .tuning import Tuning, tune
 
 SETTLING_ROUNDS = 4
@@ -41,7 +45,7 @@ FEWEST_WITNESSES = 2
 OVERDUE_ROUNDS = 3
 OVERDUE_SECONDS = 60.0
 """A run stands still if it has had no commit for so many rounds, and for so many seconds."""
-RECENT = 86400.0
+RECENT = DAY
 """The seconds for which a change counts as recent."""
 RECENT_SHARE = 0.125
 """The same as a share of a run by date, if that is less. A run of two days has to follow its crowd within hours."""
@@ -112,11 +116,33 @@ async def examine(
         line = f"Nothing can be advised now, because {error}."
         return Verdict(phase, [line], report.no_advice(line)), None
     epoch_tokens = await _epoch_reader(client, survey, folder, goal)
-    time = time_left(phase, goal, survey)
-    recent = recent_settings(phase, client.wall(), time)
-    tuning = await aside(partial(tune, survey, recent, epoch_tokens, time=time, kept=goal.kept))
+    window = survey.testimony.window
+    newest = window.commits[-1]
+    # The record has the tokens that the commits credit, which can be more than reach the model.
+    speed = max(newest.tokens - window.start.tokens, 0) / window.seconds or survey.use.merged_speed
+    attendance = _attendance(goal, snapshot, speed)
+    swarm = Swarm.of(survey)
+    present_speed = min(speed, swarm.speed(swarm.seated))  # The measured rounds may have a crowd that has just left.
+    choose = partial(
+        tune,
+        survey,
+        recent_settings(phase, client.wall(), goal.until),
+        epoch_tokens,
+        time=None if goal.until is None else TimeLeft.of(attendance, speed, newest.time, goal.until, window.seconds),
+        kept=goal.kept,
+        decay=decay_start([earlier.manifest for earlier in phase.line], newest.outer_step, newest.tokens),
+        is_lull=is_in_lull(attendance, present_speed, newest.time),
+    )
+    tuning = await aside(choose)
     lines = [*report.describe_measurement(tuning), "", *report.describe_advice(tuning)]
     return Verdict(phase, lines, report.to_json(tuning), report.warnings(tuning)), tuning
+
+
+def _attendance(goal: Goal, snapshot: Snapshot, speed: float) -> Attendance:
+    """Without a record or hours, the server's mean over a week stands for all times, or else the present speed."""
+    if goal.record is None and not goal.hours.text and snapshot.outlook is not None:
+        speed = snapshot.outlook.mean_speed or speed
+    return Attendance(goal.record, goal.hours, speed)
 
 
 def _check(manifest: Manifest) -> None:
@@ -166,8 +192,7 @@ def _is_standstill(seconds: float, round_seconds: float) -> bool:
 def _after_standstill(survey: Survey) -> Survey:
     """Return the survey of the rounds since the run last stood still. Raises :class:`TooEarly` if they are too few.
 
-    A night without nodes among six rounds would make the run seem hundreds of times slower than it is. A budget for
-    that pace would be used up before the next change could correct it.
+    The settings are judged by the speed while the run trains. The forecast of the attendance has the standstills.
     """
     height = statistics.median_high(map(_resumed_at, survey.testimony.windows))
     later = survey.since(height) if height else survey
@@ -183,22 +208,13 @@ def _resumed_at(window: Window) -> int:
     return max((row.height for row, seconds in waits if _is_standstill(seconds, round_seconds)), default=0)
 
 
-def time_left(phase: Phase, goal: Goal, survey: Survey) -> TimeLeft | None:
-    """Return where a run stood in its time at the newest measured commit, if it has a date."""
-    if goal.until is None:
-        return None
-    newest = survey.testimony.window.commits[-1]
-    # Only transitions say how long a run has lasted.
-    changed_at = [later.transition.time for later in phase.line if later.transition is not None]
-    if not changed_at or newest.time <= changed_at[-1]:
-        return TimeLeft(goal.until - newest.time)
-    mean_speed = (newest.tokens - phase.manifest.start.tokens) / (newest.time - changed_at[-1])
-    return TimeLeft(goal.until - newest.time, newest.time - min(changed_at), mean_speed)
-
-
-def recent_settings(phase: Phase, now: float, time: TimeLeft | None = None) -> list[Manifest]:
+def recent_settings(phase: Phase, now: float, until: float | None = None) -> list[Manifest]:
     """Return the settings that recent transitions have replaced, oldest first."""
-    seconds = RECENT if time is None else min(RECENT, RECENT_SHARE * time.duration)
+    seconds = RECENT
+    if until is not None:
+        # Only transitions say how long a run has lasted.
+        since = min((later.transition.time for later in phase.line if later.transition is not None), default=now)
+        seconds = min(RECENT, RECENT_SHARE * (max(until, now) - since))
     return [
         before.manifest
         for before, after in pairwise(phase.line)

@@ -4,43 +4,36 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.models.config import InnerConfig
 from atoll.node.organiser.drafts.scaling import SMALL, is_pretraining
 from atoll.node.training.schedule import WSD_DECAY, schedule_progress
+from atoll.protocol.watch.attendance.outlook import LEAST_DECAY
 
 from ..learning import loss_at_date
+from .decay import DecayStart, decay_step
 from .forecast import Forecast, Forecaster
+from .time_left import SOON, TimeLeft
 
 DRIFT = 0.1
 """The share of the time to the date by which the end may be off. Measurements vary, and there is time to correct it."""
-PRECISION = 0.025
-"""The share of the run's past time by which the end may always be off. That is half of the promised 5 %."""
+MARGIN = 0.015
+MARGIN_OF_PERIOD = 0.25
+"""A run aims to end early by the first share of its tokens, and at most by the second of its last attendance."""
+MARGIN_ROUNDS = 3
+"""The least margin in rounds, if one round too many would cost a night."""
+PRECISION = 0.75
+"""The share of the margin by which the end may always be off."""
 PRECISION_ROUNDS = 1.5
 """The same in rounds. A change loses one, and the budget counts whole ones."""
+LONG_DECAY = 0.35
+"""A decay that is stretched to this share of the tokens is pointed out."""
+STEEPEST_DECAY = 0.05
+"""However long the decay has been, its rest falls no faster than a whole one with this share of the tokens."""
 DECAY_ROUNDS = 3
-"""The fewest rounds to which the rest is cut, so that the learning rate still decays when the date is upon a run."""
-LULL = 1.25
-"""A run is in a lull if it has trained this many times as fast as it does now, on average since its last change."""
-USUAL_INTERVAL = 6 * 3600.0
-"""The seconds for which a change that is not urgent may have to wait."""
-
-
-@dataclass(frozen=True)
-class TimeLeft:
-    """Where a run stands in its time, in seconds."""
-
-    seconds: float
-    """The time to the date, which is negative once that has passed."""
-    elapsed: float = 0.0
-    """The time for which the run has lasted at least."""
-    mean_speed: float = 0.0
-    """The tokens per second since the last change, or 0 if that is unknown."""
-
-    @property
-    def duration(self) -> float:
-        return self.elapsed + max(self.seconds, 0.0)
+"""The fewest rounds to which the rest is cut."""
 
 
 @dataclass(frozen=True)
@@ -51,6 +44,7 @@ class Ending:
     time: TimeLeft
     epoch: float | None
     """The tokens of one pass over the data. It is infinite if the nodes bring their own, and None if it is unknown."""
+    decay: DecayStart | None = None
 
     @property
     def max_tokens(self) -> float:
@@ -64,8 +58,8 @@ class Ending:
     def fit(self, forecast: Forecast) -> Forecast:
         """Return a forecast with the budget that ends on the date, or earlier if the data is used up."""
         round_seconds = forecast.seconds_left / forecast.rounds_left
-        usable = self.time.seconds - self.forecaster.round_seconds  # A change loses the round in flight.
-        shortest = min(DECAY_ROUNDS * round_seconds, forecast.seconds_left)
+        usable = self.time.seconds - self._margin - self.forecaster.round_seconds  # A change loses the round in flight.
+        shortest = min(max(self._decay_tokens / forecast.speed, DECAY_ROUNDS * round_seconds), forecast.seconds_left)
         seconds = min(max(usable, shortest), self.max_tokens / forecast.speed)
         factor = seconds / forecast.seconds_left
         fitted = replace(
@@ -84,12 +78,18 @@ class Ending:
         """Whether the present settings and budget end the run too far from where they should."""
         current = self.forecaster.current
         wanted = self.fit(current).seconds_left
-        tolerance = max(DRIFT * wanted, PRECISION * self.time.elapsed, PRECISION_ROUNDS * self.forecaster.round_seconds)
+        tolerance = max(DRIFT * wanted, PRECISION * self._margin, PRECISION_ROUNDS * self.forecaster.round_seconds)
         return abs(current.seconds_left - wanted) > tolerance
 
-    @property
-    def is_in_lull(self) -> bool:
-        return self.time.mean_speed > LULL * self.forecaster.current.speed
+    def is_late(self, forecast: Forecast) -> bool:
+        """Return whether a choice ends after the date even with its shortest decay."""
+        return self.fit(forecast).seconds_left > max(self.time.seconds, DECAY_ROUNDS * self.forecaster.round_seconds)
+
+    def stretches_decay(self, forecast: Forecast) -> bool:
+        """Return whether a forecast adds so much to a decay that has begun, that it is better to take that back."""
+        if self.decay is None or forecast.budget_factor <= 1:
+            return False
+        return self.decay.tokens < (1 - LONG_DECAY) * (self.forecaster.tokens_done + forecast.tokens_left)
 
     @property
     def is_urgent(self) -> bool:
@@ -97,17 +97,37 @@ class Ending:
         if not self.is_off:
             return False
         if self.fit(self.forecaster.current).budget_factor > 1:
-            return self._seconds_to_decay() < USUAL_INTERVAL
-        return self.time.seconds - USUAL_INTERVAL < WSD_DECAY * self.time.duration
+            return self._seconds_to_decay() < max(self.time.soon, SOON)
+        return self.time.seconds - self._margin - self.time.soon < WSD_DECAY * self._duration
 
-    def _seconds_to_decay(self) -> float:
-        """Return the time until the schedule reaches its last fifth, with the present budget and pace."""
+    @property
+    def _duration(self) -> float:
+        """The seconds that the whole run would take at the present speed."""
+        return self.forecaster.tokens_done / self.forecaster.current.speed + max(self.time.seconds, 0.0)
+
+    @property
+    def _margin(self) -> float:
+        margin = min(MARGIN * self._duration, MARGIN_OF_PERIOD * self.time.last_period)
+        if self.time.is_followed_by_rest:
+            return max(margin, min(MARGIN_ROUNDS * self.forecaster.round_seconds, self.time.last_period / 2))
+        return margin
+
+    @cached_property
+    def _decay_tokens(self) -> float:
+        """The fewest tokens that the decay still needs."""
+        done = self.forecaster.tokens_done
+        if self.decay is None:
+            return done / (1 - LEAST_DECAY) - done
         manifest = self.forecaster.manifest
         progress = 1 - self.forecaster.planned_rounds_left * manifest.round.fragments / manifest.regular_steps
-        schedule_left = 1 - schedule_progress(InnerConfig.from_table(manifest.inner), progress)
-        if schedule_left <= WSD_DECAY:
-            return 0.0
-        return self.forecaster.current.seconds_left * (1 - WSD_DECAY / schedule_left)
+        share_left = (1 - schedule_progress(InnerConfig.from_table(manifest.inner), progress)) / WSD_DECAY
+        return max(self.decay.tokens / (1 - LEAST_DECAY) - done, STEEPEST_DECAY * share_left * done)
+
+    def _seconds_to_decay(self) -> float:
+        """Return the time until the decay begins with the present budget and pace, which is negative if it has."""
+        manifest = self.forecaster.manifest
+        decay_rounds = (manifest.regular_steps - decay_step(manifest)) / manifest.round.fragments
+        return self.forecaster.current.seconds_left * (1 - decay_rounds / self.forecaster.planned_rounds_left)
 
     def _loss_cost(self, forecast: Forecast) -> float:
         """Return the share by which the loss at the date exceeds that of one process, had the run always been so."""

@@ -8,10 +8,12 @@ from collections.abc import Sequence
 from typing import Any
 
 from atoll.node.data.schedule import MANY_EPOCHS
+from atoll.node.models.config import InnerConfig
 from atoll.node.monitor.compute_bar import compute_bar
 from atoll.node.monitor.console import several
 from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.drafts.scaling import TESTED_GROUP
+from atoll.node.training.schedule import rate
 from atoll.protocol.base.units import format_rate
 from atoll.protocol.rules.pace import acceptable
 from atoll.protocol.watch.compute.witnesses import WITNESSES
@@ -29,6 +31,8 @@ NOTABLE = 0.05
 """The smallest share of the compute that is named as a cause."""
 LEAST_LOSS = 0.005
 """Links that lose a smaller share of the compute are not called too slow. The bar shows them as 0 %."""
+LOW_RATE = 0.6
+"""A decay that is stretched below this share of the peak learning rate is pointed out."""
 STRETCHED = 1.25
 """Rounds that hold this multiple of their planned tokens are pointed out."""
 
@@ -55,7 +59,8 @@ def describe_measurement(tuning: Tuning) -> list[str]:
     load = _server_load(current)
     if forecaster.server.relay and load:
         rows["server"] = f"about {load:.0%} of its {format_rate(forecaster.server.relay)} are in use"
-    rows["time to finish"] = f"{duration(current.seconds_left)} ({count(current.speed)} {unit}/s reach the model)"
+    finish = duration(tuning.on_calendar(current.seconds_left))
+    rows["time to finish"] = f"{finish} ({count(current.speed)} {unit}/s reach the model)"
     return [*compute_bar(survey.use).plain.splitlines(), "", *(f"{name:<16}{text}" for name, text in rows.items())]
 
 
@@ -113,15 +118,22 @@ def reason(tuning: Tuning) -> str:
     assert tuning.ending is not None
     tokens = count(tuning.forecaster.tokens_done + tuning.best.tokens_left)
     budget = f"{tokens} {unit_of(tuning.forecaster.manifest)}"
-    lateness = tuning.current.seconds_left - tuning.ending.time.seconds
+    lateness = tuning.ending.time.lateness(tuning.current.seconds_left)
     if tuning.best.budget_factor > 1:
         return f"With {present}, the run would end {duration(abs(lateness))} early, so its budget grows to {budget}."
-    return f"With {present}, the run would end {duration(abs(lateness))} late, so its budget shrinks to {budget}."
+    if lateness < 0:
+        return f"With {present}, the run would have no time to spare, so its budget shrinks to {budget}."
+    return f"With {present}, the run would end {duration(lateness)} late, so its budget shrinks to {budget}."
 
 
 def notes(tuning: Tuning) -> list[dict[str, str]]:
-    """Return what only the organiser can mend, with at most one note of the kind ``data`` and one of ``link``."""
-    texts = {"data": _data_shortage(tuning), "link": [*_remedy(tuning), *_stream_shortage(tuning)]}
+    """Return what only the organiser can mend, with at most one note of each kind."""
+    texts = {
+        "data": _data_shortage(tuning),
+        "link": [*_remedy(tuning), *_stream_shortage(tuning)],
+        "late": _late_end(tuning),
+        "decay": _long_decay(tuning),
+    }
     return [{"kind": kind, "text": " ".join(sentences)} for kind, sentences in texts.items() if sentences]
 
 
@@ -175,17 +187,17 @@ def to_json(tuning: Tuning) -> dict[str, Any]:
     }
     return {
         "measured": measured,
-        "current": _outlook(tuning.current, tuning.current.seconds_left),
-        "tuned": _outlook(tuning.best, tuning.seconds_left),
+        "current": _outlook(tuning, tuning.current, tuning.current.seconds_left),
+        "tuned": _outlook(tuning, tuning.best, tuning.seconds_left),
         "advice": advice,
     }
 
 
-def _outlook(forecast: Forecast, seconds_left: float) -> dict[str, float]:
+def _outlook(tuning: Tuning, forecast: Forecast, seconds_left: float) -> dict[str, float]:
     return {
         "tokens_per_second": round(forecast.speed, 1),
         "merged_share": round(forecast.merged_share, 4),
-        "seconds_to_finish": round(seconds_left, 1),
+        "seconds_to_finish": round(tuning.on_calendar(seconds_left), 1),
         "tokens_left": round(forecast.speed * seconds_left),
     }
 
@@ -233,11 +245,9 @@ def _gains(tuning: Tuning) -> list[str]:
     tokens = f"with {count(after)} {unit} in all"
     if count(after) != count(before):
         tokens += f" instead of {count(before)}"
-    finish = f"in {duration(tuning.seconds_left)}"
-    if duration(tuning.seconds_left) == duration(current.seconds_left):
-        finish += " as before"
-    else:
-        finish += f" instead of {duration(current.seconds_left)}"
+    new_time = duration(tuning.on_calendar(tuning.seconds_left))
+    old_time = duration(tuning.on_calendar(current.seconds_left))
+    finish = f"in {new_time} as before" if new_time == old_time else f"in {new_time} instead of {old_time}"
     lines = [
         f"Then {best.merged_share:.0%} of the compute reaches the model instead of {current.merged_share:.0%}, and the "
         f"run finishes {finish}, {tokens}.",
@@ -383,6 +393,34 @@ def _stream_shortage(tuning: Tuning) -> list[str]:
     return [
         f"The relay's {RELAY_STREAMS:,} streams connect only {connected:.0f} of these {len(swarm.nodes)} nodes in a "
         "round. Volunteers who open a port need none."
+    ]
+
+
+def _late_end(tuning: Tuning) -> list[str]:
+    ending = tuning.ending
+    if ending is None or not ending.is_late(tuning.best):
+        return []
+    lateness = duration(ending.time.lateness(ending.fit(tuning.best).seconds_left))
+    return [
+        f"The run will end about {lateness} after its date, because a shorter decay of the learning rate would leave "
+        "the model unfinished. More nodes or more hours bring the end forward."
+    ]
+
+
+def _long_decay(tuning: Tuning) -> list[str]:
+    ending = tuning.ending
+    if ending is None or ending.decay is None or not ending.stretches_decay(tuning.best):
+        return []
+    manifest = tuning.forecaster.manifest
+    outer_step = tuning.forecaster.survey.testimony.window.commits[-1].outer_step
+    factor = rate(InnerConfig.from_table(manifest.inner), outer_step / manifest.regular_steps)
+    if factor > LOW_RATE or manifest.inner.get("decay") != "wsd":
+        return []
+    return [
+        f"The learning rate has already decayed to {factor:.0%} of its peak, and stays below that for the remaining "
+        f"{duration(tuning.on_calendar(tuning.seconds_left))}. To use that time at the full rate, go back to before "
+        f"the decay with `atoll run rewind ADDRESS --key owner.key --to {ending.decay.outer_step}`, or to the nearest "
+        "earlier step that it offers."
     ]
 
 

@@ -18,16 +18,20 @@ from atoll.protocol.watch.recruiting import has_own_loop
 
 from ..search import MIN_ROUNDS
 from .choices import Choice, choices
-from .ending import Ending, TimeLeft
+from .decay import DecayStart
+from .ending import Ending
 from .forecast import Forecast, Forecaster, Server
 from .goal import BUDGET
 from .seats import Seats, after_desertion, seat_choices
 from .swarm import Swarm
+from .time_left import TimeLeft
 
 WORTH = 0.05
 """The least gain for which a change is proposed."""
 WORTH_REVERSING = 0.3
 """The same if it undoes a recent change. Measurements vary, and a run must not flip back and forth with them."""
+WORTH_UNSEATING = 0.15
+"""The same for taking seats away, which sends volunteers home."""
 WORTH_A_RESTART = 0.1
 """The same for a change to the server, which also costs its traffic."""
 WORTH_A_SETTING = 0.01
@@ -100,6 +104,10 @@ class Tuning:
         """The time to the end of the run with the proposed settings and budget."""
         return self.best.seconds_left + self.added_tokens / self.best.speed
 
+    def on_calendar(self, seconds: float) -> float:
+        """Return the real time that so many seconds at the present attendance take."""
+        return seconds if self.ending is None else self.ending.time.on_calendar(seconds)
+
 
 def tune(
     survey: Survey,
@@ -108,6 +116,8 @@ def tune(
     *,
     time: TimeLeft | None = None,
     kept: Collection[str] = (),
+    decay: DecayStart | None = None,
+    is_lull: bool = False,
 ) -> Tuning:
     """Return the best change for a surveyed run, which must have a node with a seat and rounds left.
 
@@ -117,17 +127,22 @@ def tune(
         epoch_tokens: Returns the tokens in one pass over the data. With None, the budget does not grow.
         time: The time to the run's date, if the budget is to follow one.
         kept: See :attr:`.goal.Goal.kept`. A budget that is kept follows no date.
+        decay: Where the decay of the learning rate has begun, if it has.
+        is_lull: Whether most tokens are trained by a clearly faster crowd, which the settings should go on suiting.
     """
     manifest = survey.manifest
     forecaster = Forecaster(survey, Swarm.of(survey))
-    ending = None if time is None or BUDGET in kept else Ending(forecaster, time, epoch_tokens())
-    # A night is no reason to shrink a run. Its crowd has left only after a day without changes and without the crowd.
-    may_return = bool(recent) or (ending is not None and ending.is_in_lull)
-    shrunk = None if may_return else after_desertion(manifest, forecaster.swarm)
+    ending = None if time is None or BUDGET in kept else Ending(forecaster, time, epoch_tokens(), decay)
+    shrunk = None if recent or is_lull else after_desertion(manifest, forecaster.swarm)
     ranking = _Ranking(forecaster, ending, kept, shrunk)
     history = [*map(Choice.of, recent), forecaster.current.choice]
 
-    worthwhile = [forecast for forecast in ranking.forecasts if ranking.gain(forecast) >= WORTH]
+    def least_gain(forecast: Forecast) -> float:
+        if forecast.choice.max_group < manifest.round.max_group:
+            return math.inf if is_lull else WORTH_UNSEATING
+        return WORTH_REVERSING if is_lull else WORTH
+
+    worthwhile = [forecast for forecast in ranking.forecasts if ranking.gain(forecast) >= least_gain(forecast)]
     steady = [
         forecast
         for forecast in worthwhile
@@ -143,7 +158,7 @@ def tune(
     added = 0.0 if ending or BUDGET in kept else _added_tokens(best, forecaster, epoch_tokens)
     remedy = _remedy(best, ranking)
     is_budget_off = ending is not None and ending.is_off
-    # Each change loses a round, and the budget does not matter before the decay. So it need not follow day and night.
+    # Each change loses a round, and the budget does not matter before the decay.
     may_budget_wait = ending is not None and bool(recent) and not ending.is_urgent
     if is_unchanged and (may_budget_wait or not is_budget_off):
         best = replace(forecaster.current, loss_cost=best.loss_cost)
@@ -202,7 +217,15 @@ class _Ranking:
 
     def worth(self, forecast: Forecast) -> float:
         """Return what the run learns by its date, or without a date how fast it learns."""
-        return forecast.learning_speed * (1.0 if self.ending is None else forecast.seconds_left)
+        if self.ending is None:
+            return forecast.learning_speed
+        # Tokens are valued halfway between the two budgets. At the present one's value, 42 seats would seem better
+        # than 12 to a run with 12, and worse once it has them.
+        done = self.forecaster.tokens_done
+        present = self.unchanged.tokens_left
+        halfway = math.sqrt((done + present) * (done + forecast.tokens_left)) - done
+        value = self.forecaster.loss_exponent(halfway) / forecast.loss_exponent
+        return forecast.learning_speed * forecast.seconds_left * math.pow(forecast.tokens_left / present, value - 1)
 
     def gain(self, forecast: Forecast) -> float:
         """Return by how much a change shortens the time to the loss at which the run would end without it."""

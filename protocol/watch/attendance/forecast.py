@@ -6,10 +6,12 @@ import math
 import statistics
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
+from datetime import tzinfo
+from functools import lru_cache
 from itertools import accumulate
 
 from .hours import ALWAYS, DAY, DAY_SLOTS, SLOT, WEEK_SLOTS, Hours
-from .record import TokenRecord
+from .record import KEPT_SLOTS, TokenRecord
 
 DAYS = 7
 """The most days from which a time of day is forecast."""
@@ -71,8 +73,10 @@ class Attendance:
     """
 
     def __init__(self, record: TokenRecord | None = None, hours: Hours = ALWAYS, speed: float | None = None) -> None:
+        record = record or TokenRecord()
         self.hours = hours
-        past = _by_local_slot(record or TokenRecord(), hours)
+        self._round_seconds = record.interval
+        past = _by_local_slot(record, hours)
         samples = _samples(past, hours)
         # The last day with training says how large the crowd is now, and the earlier ones when it comes.
         trained = [slot for slot, tokens in past.items() if tokens]
@@ -113,7 +117,8 @@ class Attendance:
     def is_ordinary(self, since: float, now: float) -> bool:
         """Return whether a standstill that began at ``since`` is a usual one. One that has missed an evening is not."""
         rest = now + EARLY - since - self.usual_seconds(since, now + EARLY)
-        return rest > SLOT / 2 and self.usual_seconds(since, now) <= MISSED and now - since < 7 * DAY
+        missed = self.usual_seconds(since, now) - self._round_seconds  # The nodes may have left during a long round.
+        return rest > SLOT / 2 and missed <= MISSED and now - since < 7 * DAY
 
     def last_period(self, date: float) -> tuple[float, float]:
         """Return the start and the end of the last usual attendance before a date. It is cut to a day."""
@@ -137,21 +142,24 @@ class Attendance:
 def _by_local_slot(record: TokenRecord, hours: Hours) -> dict[int, float]:
     """Return the tokens of the slots that are complete, oldest first."""
     complete = sorted(slot for slot in record.slots if 0 <= slot < record.committed_at // SLOT)
-    return {round(hours.position(slot * SLOT)): record.slots[slot] for slot in complete}
+    return {_local_slot(slot, hours.zone): record.slots[slot] for slot in complete}
+
+
+@lru_cache(maxsize=2 * KEPT_SLOTS)
+def _local_slot(slot: int, zone: tzinfo | None) -> int:
+    return round(Hours(zone=zone).position(slot * SLOT))
 
 
 def _samples(past: Mapping[int, float], hours: Hours) -> list[list[float]]:
     """Return for each slot of the week the tokens of the past slots that are like it."""
-
-    def kind_of(slot: int) -> tuple[int, bool]:
-        return slot % DAY_SLOTS, slot % WEEK_SLOTS in hours.slots
-
+    kinds = [(slot % DAY_SLOTS, slot in hours.slots) for slot in range(WEEK_SLOTS)]
     by_kind: dict[tuple[int, bool], list[float]] = {}
     weekly: list[list[float]] = [[] for _ in range(WEEK_SLOTS)]
     for slot, tokens in past.items():
-        by_kind.setdefault(kind_of(slot), []).append(tokens)
+        by_kind.setdefault(kinds[slot % WEEK_SLOTS], []).append(tokens)
         weekly[slot % WEEK_SLOTS].append(tokens)
-    daily = [by_kind.get(kind_of(slot), [])[-DAYS:] for slot in range(WEEK_SLOTS)]
+    recent = {kind: tokens[-DAYS:] for kind, tokens in by_kind.items()}
+    daily = [recent.get(kind, []) for kind in kinds]
     if not _is_weekly(past, daily):
         return daily
     return [same_weekday or any_day for same_weekday, any_day in zip(weekly, daily, strict=True)]

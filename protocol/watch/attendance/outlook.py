@@ -10,7 +10,7 @@ import msgspec
 from .forecast import MISSED, Attendance
 from .hours import DAY
 
-LEAST_DECAY = 0.12
+LEAST_DECAY = 0.13
 """The share of a run's tokens that its server leaves to the decay of the learning rate, even if it then ends late."""
 LATEST = 2**35
 WEEK = 7 * DAY

@@ -18,6 +18,7 @@ RECORD_FILE = "attendance.json"
 DATE_FILE = "date.json"
 MAX_BYTES = 1 << 17
 KEPT_SLOTS = 3 * WEEK_SLOTS
+KEPT_SPANS = 64
 UNWATCHED = max(2 * SLOT, 60.0)
 """After so many seconds without a note, the server was down."""
 
@@ -53,11 +54,13 @@ class TokenRecord(msgspec.Struct):
     """The run's tokens and the Unix time at its newest commit."""
     interval: _Time = 0.0
     """The seconds in which the tokens of that commit were trained."""
+    attended: list[tuple[_Time, _Time]] = []
+    """The spans since that commit in which a quorum was present."""
     noted_at: _Time = 0.0
     watched_since: _Time = 0.0
     """The Unix time since which the run has been running and watched without a break."""
 
-    def note(self, now: float, tokens: int, committed_at: float | None, *, is_running: bool = True) -> bool:
+    def note(self, now: float, tokens: int, committed_at: float | None, *, is_running: bool, has_quorum: bool) -> bool:
         """Note the newest commit, also if it is the same as before. Return whether it is time to save the record.
 
         Args:
@@ -65,10 +68,15 @@ class TokenRecord(msgspec.Struct):
             tokens: The run's tokens in all.
             committed_at: The Unix time of the commit, if there is one.
             is_running: False while the run is paused, stopped or finished.
+            has_quorum: Whether enough nodes for a round are present.
         """
         is_new_slot = now // SLOT != self.noted_at // SLOT
         if not is_running or abs(now - self.noted_at) > UNWATCHED:
             self.watched_since = now
+        elif has_quorum:
+            is_continued = bool(self.attended) and self.attended[-1][1] == self.noted_at
+            start = self.attended.pop()[0] if is_continued else self.noted_at
+            self.attended = [*self.attended, (start, now)][-KEPT_SPANS:]
         self.noted_at = now
         if committed_at is not None and tokens != self.tokens:
             committed_at = min(max(committed_at, self.committed_at), now)
@@ -77,20 +85,21 @@ class TokenRecord(msgspec.Struct):
             self._add(max(tokens - self.tokens, 0), committed_at)  # A rewind takes tokens back.
             self.tokens = tokens
             self.committed_at = committed_at
-        if is_new_slot:
-            self.slots = {slot: held for slot, held in self.slots.items() if 0 <= now / SLOT - slot < KEPT_SLOTS}
+        while len(self.slots) > KEPT_SLOTS:
+            del self.slots[next(iter(self.slots))]
         return is_new_slot
 
     def _add(self, tokens: int, end: float) -> None:
         """Spread a commit's tokens over the time in which they were trained, and record a standstill before that."""
-        elapsed = end - self.committed_at
-        self.interval = max(min(elapsed, max(2 * self.interval, SLOT)), 1e-3)
-        if self.committed_at < self.watched_since:
-            tokens = 0  # They may be those of days.
+        spans = [(start, min(stop, end)) for start, stop in self.attended if start < min(stop, end)] or [(end - 1, end)]
+        self.attended = [(max(start, end), stop) for start, stop in self.attended if stop > end]
+        self.interval = sum(stop - start for start, stop in spans)
         first = max(int(self.committed_at // SLOT), math.ceil(self.watched_since / SLOT))
         for slot in range(first, int(end // SLOT) + 1)[-KEPT_SLOTS:]:
-            seconds = min(end, (slot + 1) * SLOT) - max(end - self.interval, slot * SLOT)
-            self.slots[slot] = self.slots.get(slot, 0.0) + tokens * max(seconds, 0.0) / self.interval
+            seconds = sum(max(min(stop, (slot + 1) * SLOT) - max(start, slot * SLOT), 0.0) for start, stop in spans)
+            if seconds and self.committed_at < self.watched_since:
+                continue  # The tokens may be those of days.
+            self.slots[slot] = self.slots.get(slot, 0.0) + tokens * seconds / self.interval
 
 
 def has_attendance(folder: Path) -> bool:

@@ -20,9 +20,10 @@ class Recorder:
         self._attendance: Attendance | None = None
         self._made_from: object = None
 
-    def note(self, now: float, tokens: int, committed_at: float | None, *, is_running: bool) -> None:
+    def note(self, now: float, tokens: int, committed_at: float | None, *, is_running: bool, has_quorum: bool) -> None:
         """Do :meth:`.TokenRecord.note`, and save the record when that is due."""
-        if self._record.note(now, tokens, committed_at, is_running=is_running) and self._folder is not None:
+        is_due = self._record.note(now, tokens, committed_at, is_running=is_running, has_quorum=has_quorum)
+        if is_due and self._folder is not None:
             write_record(self._folder, self._record)
 
     def attendance(self, hours: str, speed: float | None) -> Attendance:

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from atoll.node.planning.live.commands import TooEarly, trusted_survey
-from atoll.node.planning.live.ending import TimeLeft
+from atoll.node.planning.live.time_left import TimeLeft
 from atoll.node.planning.live.tuning import tune
 from atoll.protocol.watch.compute import witnesses
 from atoll.protocol.watch.compute.use import compute_use

@@ -12,10 +12,11 @@ from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.models.config import InnerConfig
 from atoll.node.organiser.steering.changes import revise, with_same_budget
 from atoll.node.planning.live import report
-from atoll.node.planning.live.ending import DECAY_ROUNDS, TimeLeft
+from atoll.node.planning.live.ending import DECAY_ROUNDS
 from atoll.node.planning.live.goal import Goal
 from atoll.node.planning.live.seats import connected_seats, seat_choices
 from atoll.node.planning.live.swarm import Swarm
+from atoll.node.planning.live.time_left import TimeLeft
 from atoll.node.planning.live.tuning import tune
 from atoll.node.planning.relay_streams import RELAY_STREAMS
 from atoll.node.training.schedule import continue_schedule, rate
@@ -42,20 +43,20 @@ def tuned(
     seconds,
     *,
     server=1000,
-    elapsed=0.0,
     epoch=math.inf,
     kept=FIXED,
     recent=(),
     step=None,
-    mean_speed=0.0,
+    is_lull=False,
 ):
-    survey = survey_of(manifest, homes, server)
+    trained = None if step is None else int(step * manifest.round_tokens / manifest.round.fragments)
+    survey = survey_of(manifest, homes, server, trained=trained)
     if step is not None:
         window = survey.testimony.window
         last = msgspec.structs.replace(window.commits[-1], outer_step=step)
         window = replace(window, commits=[*window.commits[:-1], last])
         survey = replace(survey, testimony=replace(survey.testimony, window=window))
-    return tune(survey, recent, lambda: epoch, time=TimeLeft(seconds, elapsed, mean_speed), kept=kept)
+    return tune(survey, recent, lambda: epoch, time=TimeLeft(seconds), kept=kept, is_lull=is_lull)
 
 
 def applied(tuning):
@@ -91,7 +92,7 @@ def test_the_budget_follows_the_date(days, word):
     assert not tuning.is_urgent
     after = tuned(applied(tuning)[0], EIGHT, days * DAY)
     assert after.values == {}
-    assert after.current.seconds_left == pytest.approx(days * DAY, rel=0.01)
+    assert after.current.seconds_left == pytest.approx(days * DAY - min(0.015 * days, 0.25) * DAY, rel=0.01)
 
 
 def test_the_seats_follow_a_crowd_up_and_down_but_not_through_a_night(monkeypatch):
@@ -107,7 +108,7 @@ def test_the_seats_follow_a_crowd_up_and_down_but_not_through_a_night(monkeypatc
     waiting = tuned(crowded, EIGHT, 14 * DAY, recent=[first])
     assert (waiting.values, "can wait" in report.describe_advice(waiting)[0]) == ({}, True)
     assert list(tuned(crowded, EIGHT, 0.2 * DAY, recent=[first]).values) == ["budget.rounds"]
-    assert list(tuned(crowded, EIGHT, 14 * DAY, mean_speed=20 * SPEED).values) == ["budget.rounds"]
+    assert list(tuned(crowded, EIGHT, 14 * DAY, is_lull=True).values) == ["budget.rounds"]
     down = tuned(crowded, EIGHT, 14 * DAY)
     back = applied(down)[0]
     assert (back.round.nodes, back.round.max_group) == (first.round.nodes, first.round.max_group)
@@ -167,7 +168,7 @@ def test_kept_keys_stay():
 def test_a_change_is_urgent_if_the_decay_is_near(progress, days, is_urgent):
     first = long_run()
     step = round(progress * first.regular_steps)
-    tuning = tuned(first, EIGHT, days * DAY, elapsed=progress * 14 * DAY, step=step)
+    tuning = tuned(first, EIGHT, days * DAY, step=step)
     assert tuning.values
     assert tuning.is_urgent == is_urgent
 

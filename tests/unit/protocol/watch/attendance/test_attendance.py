@@ -26,7 +26,7 @@ def recorded(days, speed_at, is_watched=lambda day: True, is_running=lambda day:
             tokens += 900 * speed_at(day)
             committed_at = now
         if is_watched(day):
-            record.note(now, tokens, committed_at, is_running=is_running(day))
+            record.note(now, tokens, committed_at, is_running=is_running(day), has_quorum=bool(speed_at(day)))
     return record
 
 

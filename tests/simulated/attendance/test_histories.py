@@ -1,0 +1,51 @@
+"""A run by date ends in its last attendance with a whole decay, or says beforehand that it will not."""
+
+from dataclasses import replace
+
+import pytest
+
+from .histories import CASES, REGULAR, Case
+from .server import follow
+
+
+@pytest.mark.slow
+def test_evenings_that_nobody_has_stated_are_learnt(tmp_path):
+    assert follow(replace(CASES["evenings"], days=5), tmp_path).misses() == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", [name for name, case in REGULAR.items() if case.days <= 30])
+def test_a_regular_history_meets_its_targets(tmp_path, name):
+    outcome = follow(REGULAR[name], tmp_path)
+    assert outcome.misses() == []
+    assert not outcome.days_saying("after its date")
+
+
+@pytest.mark.slow
+def test_a_smaller_crowd_at_night_takes_no_seats_away(tmp_path):
+    outcome = follow(replace(CASES["crowd-by-day"], days=4), tmp_path)
+    assert outcome.seats == sorted(outcome.seats)
+    assert outcome.seats[-1] > outcome.seats[0]
+
+
+@pytest.mark.long
+def test_the_seats_for_a_crowd_are_not_taken_back_while_it_stays(tmp_path):
+    outcome = follow(Case(lambda day: 80), tmp_path)
+    assert len(set(outcome.seats)) == 2
+
+
+@pytest.mark.slow
+def test_after_a_pause_over_the_date_the_run_ends_late_with_its_decay_and_says_so(tmp_path):
+    outcome = follow(Case(days=2, owner={1.5: ("pause",), 2.25: ("resume",)}), tmp_path)
+    assert 0.12 <= outcome.decay_share < 0.15
+    (told,) = outcome.days_saying("after its date")
+    assert told < outcome.end - 0.1
+
+
+@pytest.mark.slow
+def test_a_later_date_during_the_decay_names_the_step_from_which_the_rate_is_full_again(tmp_path):
+    outcome = follow(Case(days=2, owner={1.875: ("date", 3)}), tmp_path)
+    (note,) = [text for _, text in outcome.said if "atoll run rewind" in text]
+    step = int(note.partition("--to ")[2].partition("`")[0])
+    assert step == pytest.approx(max(commit.outer_step for commit in outcome.swarm.commits if commit.rate == 1), abs=2)
+    assert outcome.is_on_time
