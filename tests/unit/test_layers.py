@@ -110,7 +110,7 @@ MACHINE_ACCESS = {
         "libp2p/", "base/disk", "base/event_log", "wire/identity", "watch/board", "watch/loggers", "watch/web",
         "watch/alerts/receivers",
     ),
-    "datetime": ("base/validation_errors", "wire/ticket"),
+    "datetime": ("base/validation_errors", "wire/ticket", "watch/attendance/hours", "watch/attendance/forecast"),
     "random": ("libp2p/", "sim/", "wire/transport"),
     "secrets": ("libp2p/", "base/file_lock", "wire/identity", "wire/ticket"),
     "uuid": (),

@@ -49,8 +49,8 @@ class Hours:
         return offset.total_seconds() if offset else 0.0
 
     def describe(self) -> str:
-        """Return words such as ``sat,sun (48 hours a week, in this machine's time zone, CET)``."""
-        zone = "" if self.zone else f", in this machine's time zone, {datetime.now().astimezone().tzname()}"
+        """Return words such as ``sat,sun (48 hours a week, in this machine's time zone)``."""
+        zone = "" if self.zone else ", in this machine's time zone"
         return f"{self.text} ({24 * len(self.slots) / DAY_SLOTS:g} hours a week{zone})"
 
 

@@ -134,7 +134,8 @@ def test_no_more_nodes_are_seated_than_the_relay_has_streams_for():
     seats = max(seats for _, seats in seat_choices(first, swarm, has_date=True))
     assert seats == connected_seats(swarm) < 64
     assert seats * (seats - 1) + 400 <= RELAY_STREAMS
-    assert "4,096 streams" in report.notes(tuned(first, [Home()] * 400, 14 * DAY, server=10_000))[0]["text"]
+    # In a longer run of this model, further tokens are not worth so many seats.
+    assert "4,096 streams" in report.notes(tuned(first, [Home()] * 400, DAY, server=10_000))[0]["text"]
 
 
 def test_the_budget_stays_within_four_epochs_and_more_data_is_asked_for():
