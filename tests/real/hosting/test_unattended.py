@@ -73,7 +73,7 @@ def test_no_fault_ends_a_node_and_each_gives_two_messages(tmp_path, monkeypatch)
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "sitecustomize.py").write_text(f"FULL = {str(full)!r}\n{HURRY}")
     with UploadHub() as hub, receiver() as hook, place(tmp_path) as here:
-        hub.files = {f"{n:04}.txt": f"Part {n} of the reef has {n * 7919} corals. ".encode() * 30 for n in range(1920)}
+        hub.files = {f"{n:04}.txt": f"Part {n} of the reef has {n * 7919} corals. ".encode() * 15 for n in range(3840)}
         variables = {"HF_ENDPOINT": hub.endpoint, "HF_HOME": str(tmp_path / "hf"), "HF_TOKEN": TOKEN}
         variables["PYTHONPATH"] = os.pathsep.join([str(tmp_path / "site"), os.environ.get("PYTHONPATH", "")])
         for name, value in (variables | {"NO_PROXY": "127.0.0.1", "HF_HUB_DISABLE_XET": "1"}).items():
