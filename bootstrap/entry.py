@@ -37,7 +37,6 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.sync.files import FileServer, files_beside
-from atoll.protocol.watch.compute.server_traffic import count_traffic
 from atoll.protocol.watch.options import WatchOptions
 from atoll.protocol.watch.service import Watch
 from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
@@ -49,6 +48,7 @@ from .anchors import EXPIRES_IN as EXPIRES_IN
 from .anchors import PUBLISH_EVERY as PUBLISH_EVERY
 from .archive import ArchiveOptions, archive_events, check_archive, check_folder, keep_manifest, permission_expiry
 from .sharing import PhaseFiles, SharedRange, missing_files, shared_data, unshared_data
+from .traffic import count_traffic
 from .watch import monitor_events
 
 if TYPE_CHECKING:

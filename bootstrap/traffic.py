@@ -1,0 +1,44 @@
+"""Adds up the bytes that a server has moved for its run, over all its starts."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from atoll.protocol.base.disk import replace_file
+from atoll.protocol.watch.compute.server_traffic import TRAFFIC_FILE, TrafficTotal, read_traffic
+
+if TYPE_CHECKING:
+    from atoll.protocol.libp2p.transport import HivemindTransport
+
+SAVE_EVERY = 60.0
+"""A server that is killed forgets the traffic of at most so many seconds."""
+
+
+async def count_traffic(folder: Path, transport: HivemindTransport, relayed: Callable[[], int]) -> None:
+    """Keep the total up to date until cancelled. The transport's counters leave out the ``relayed`` bytes."""
+    earlier = read_traffic(folder) or TrafficTotal(since=time.strftime("%Y-%m-%d"))
+
+    def save() -> None:
+        forwarded = relayed()
+        total = TrafficTotal(
+            since=earlier.since,
+            sent=earlier.sent + transport.bytes_sent + forwarded,
+            received=earlier.received + transport.bytes_received + forwarded,
+            relayed=earlier.relayed + forwarded,
+        )
+        with contextlib.suppress(OSError):  # The next total includes these bytes.
+            replace_file(folder / TRAFFIC_FILE, msgspec.json.encode(total))
+
+    try:
+        while True:
+            await asyncio.sleep(SAVE_EVERY)
+            await transport.offload_writing(save)
+    finally:
+        save()
