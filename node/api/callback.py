@@ -22,7 +22,7 @@ class RunCallback:
     """Holds a trainer's membership in a run. As a context manager, it leaves the run at the end of the block.
 
     Args:
-        address: The run address, or ``@FILE``.
+        address: The URL of the run's page, the run address, or ``@FILE``.
         follow_schedule: Fit the learning-rate schedules to the run.
         reseed: Add :attr:`Run.seed` to the seeds of the data order and of the global random generators.
         **options: The keyword arguments of :func:`atoll.join`.

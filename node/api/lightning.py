@@ -49,7 +49,7 @@ class LightningCallback(RunCallback, _Callback):  # type: ignore[misc]
         trainer.fit(module, loader)
 
     Args:
-        address: The run address, or ``@FILE``.
+        address: The URL of the run's page, the run address, or ``@FILE``.
         follow_schedule: Fit the learning-rate schedulers to the run, whatever length they were made for. A warm-up in
             steps stays in steps, and the rest follows :attr:`Run.progress`.
         reseed: Add :attr:`Run.seed` to the seeds of the data order and of the global random generators.

@@ -34,7 +34,7 @@ def load(
     The caller takes no part in the run. A peer that trains or an archive has to be online to send the weights.
 
     Args:
-        address: The run address, or ``@FILE``.
+        address: The URL of the run's page, the run address, or ``@FILE``.
         model: A module with the run's tensors, which need not require gradients.
         timeout: The time without progress after which the download is given up.
         log: As for :func:`atoll.join`.

@@ -26,7 +26,7 @@ from atoll.node.islands.loop_channel import Attach, Draw, Drawn, Note, Open, Ope
 from atoll.node.islands.shared_memory import Counters
 from atoll.node.models.config import InnerConfig
 from atoll.node.monitor.console import LogStyle
-from atoll.node.runtime.joining import read_address, run_state, where_to_listen
+from atoll.node.runtime.joining import address_to_join, run_state, where_to_listen
 from atoll.node.training.schedule import schedule_progress
 from atoll.protocol.base.errors import StateLocked, UsageError
 from atoll.protocol.base.units import parse_duration
@@ -114,7 +114,7 @@ def join(
                 run.step(samples=len(batch))
 
     Args:
-        address: The run address that ``atoll bootstrap`` printed, or ``@FILE`` for a file that holds it.
+        address: The URL of the run's page, the run address, or ``@FILE`` for a file that holds either.
         model: A module with the same tensors as the run's, on any device and in any floating-point type. It may be
             compiled, or wrapped in DDP or FSDP2.
         state: The state folder, which only one peer may use at a time. The default is one folder per run in
@@ -146,8 +146,9 @@ def join(
     tensors = ModuleTensors(model)
 
     def request() -> Open:
-        resolved = read_address(address)
-        folder = run_state(resolved, Path(state).expanduser() if state is not None else None)
+        given_state = Path(state).expanduser() if state is not None else None
+        resolved = address_to_join(address, given_state, seconds)
+        folder = run_state(resolved, given_state)
         return Open(
             inventory=tensors.inventory(), address=resolved, state=str(folder.absolute()),
             name=check_name(name) if name is not None else None,

@@ -39,7 +39,7 @@ class TrainerCallback(RunCallback, transformers.TrainerCallback):  # type: ignor
         trainer.train()
 
     Args:
-        address: The run address, or ``@FILE``.
+        address: The URL of the run's page, the run address, or ``@FILE``.
         follow_schedule: Fit the Trainer's learning-rate schedule to the run, as if ``max_steps`` were the run's length.
             A warm-up in steps stays in steps, and the rest follows :attr:`Run.progress`.
         reseed: Add :attr:`Run.seed` to the seeds of the data order and of the global random generators.

@@ -58,7 +58,7 @@ def anchor(
     from atoll.node.organiser.anchor import anchor_run
     from atoll.protocol.base.disk import temporary_folder
 
-    address = read_address(address)
+    address = read_address(address, is_signing=True)
     with temporary_folder("atoll-anchor-") as folder:
         return run_to_end(anchor_run(address, folder, key, commit, as_json=json, timeout=timeout))
 
@@ -95,7 +95,7 @@ def delegate(
     """
     from atoll.node.organiser.anchor import delegate_anchoring, save_delegation
 
-    made = delegate_anchoring(read_address(address), key, days, to, pausing=pause_on_divergence)
+    made = delegate_anchoring(read_address(address, is_signing=True), key, days, to, pausing=pause_on_divergence)
     if output is not None:
         save_delegation(output, made["delegation"])
     if json:

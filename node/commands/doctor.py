@@ -90,7 +90,7 @@ def doctor(
         device_memory=device_memory,
         stage=stage,
     )
-    options = checked_options(flags)
+    options = checked_options(flags, is_joining=False)
     from atoll.protocol.base.disk import temporary_folder
     from atoll.protocol.base.state_folder import state_home
 

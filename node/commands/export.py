@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json as json_module
-import os
 import time
 from functools import partial
 from pathlib import Path
@@ -15,7 +14,7 @@ import typer
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.monitor.console import describe
 from atoll.node.monitor.transfers import DOWNLOADS, Downloads
-from atoll.node.runtime.joining import read_address
+from atoll.node.runtime.joining import names_run, read_address
 from atoll.options import JsonOption, option
 from atoll.protocol.base.disk import temporary_folder
 from atoll.protocol.base.errors import ConfigError, UsageError
@@ -36,7 +35,7 @@ def export(
         str,
         typer.Argument(
             metavar="SOURCE",
-            help="A run address (or @FILE), a node's state folder, a swarm's output folder or a checkpoint.",
+            help="A URL, address or @FILE, a node's state folder, a swarm's output folder or a checkpoint.",
         ),
     ],
     output: Annotated[
@@ -169,10 +168,9 @@ def read_source(
 ) -> Checkpoint:
     """Return the weights at a run address or a path. Raises :class:`AtollError`."""
     from atoll.node.organiser.exports.past_weights import read_wanted
-    from atoll.protocol.wire.address import trim_address
 
-    if not os.path.isdir(source) and ("atoll:" in source or trim_address(source).startswith("@")):
-        return _download(read_address(source), state, timeout, wanted)
+    if names_run(source):
+        return _download(read_address(source, state), state, timeout, wanted)
     if ctx is not None:
         warn_unused(ctx, "unless SOURCE is a run address", "state", "timeout")
     return read_wanted(Path(source), wanted)

@@ -34,7 +34,7 @@ def generate(
         str,
         typer.Argument(
             metavar="SOURCE",
-            help="A run address (or @FILE), a checkpoint, a node's state folder or a swarm's output folder.",
+            help="A URL, address or @FILE, a checkpoint, a node's state folder or a swarm's output folder.",
         ),
     ],
     prompt: Annotated[

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from atoll.node.monitor.console import LogStyle
-from atoll.node.runtime.joining import read_address, run_state, where_to_listen
+from atoll.node.runtime.joining import address_to_join, run_state, where_to_listen
 from atoll.node.runtime.options import ObserverOptions
 from atoll.options import AnnounceOption, ListenOption, MaxDownloadOption, MaxUploadOption, StateOption, option
 from atoll.protocol.base.shutdown import run_to_end
@@ -42,7 +42,7 @@ def helper(
     from atoll.protocol.wire.address import announce_addresses
     from atoll.protocol.wire.peer_records import check_name
 
-    address = read_address(address)
+    address = address_to_join(address, state, timeout)
     folder = ctx.obj["state"] = run_state(address, state, "helper-", None)
     options = ObserverOptions(
         address=address,

@@ -129,7 +129,7 @@ def node(
 
     Examples:
 
-      atoll node atoll:4f1c...@/ip4/203.0.113.7/tcp/31337/p2p/12D3KooW...
+      atoll node http://run.example.org:8080
 
       atoll node ADDRESS --device cuda --name reef --state /var/lib/atoll
 

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from atoll.node.monitor.console import LogStyle
-from atoll.node.runtime.joining import read_address, run_state, where_to_listen
+from atoll.node.runtime.joining import address_to_join, run_state, where_to_listen
 from atoll.node.runtime.options import ObserverOptions
 from atoll.options import HttpOption, ListenOption, MaxDownloadOption, MaxUploadOption, StateOption, option
 from atoll.protocol.base.errors import UsageError
@@ -180,7 +180,7 @@ def observe(
         raise UsageError("--on-checkpoint-timeout must be above 0; give a time such as 30m or 6h")
     else:
         command = CommandOptions(split_command(on_checkpoint), on_checkpoint_every, 60 * on_checkpoint_timeout)
-    address = read_address(address)
+    address = address_to_join(address, state, timeout, data)
     folder = run_state(address, state, "observer-", data)
     ctx.obj["state"] = folder
     if prompts is not None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import typer
 
-from atoll.node.runtime.joining import read_address, run_state
+from atoll.node.runtime.joining import joined_state
 from atoll.node.runtime.owner_limits import BY_OWNER, PAUSE_FILE
 from atoll.options import JsonOption, StateOption
 from atoll.protocol.base.errors import StateError
@@ -52,7 +52,7 @@ def _switch(address: str | None, state: Path | None, json: bool, *, is_paused: b
     from atoll.protocol.base.state_folder import state_home
 
     if state is None and address:
-        state = run_state(read_address(address), None)
+        state = joined_state(address)
     try:
         candidates = [state] if state else local_nodes()
         for folder in candidates:

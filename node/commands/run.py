@@ -81,7 +81,7 @@ def _steer(options: _SteerOptions, propose: Callable[[Steering], Awaitable[Outco
     from atoll.node.organiser.steering.proposal import Verdict
     from atoll.protocol.base.disk import temporary_folder
 
-    address = read_address(options.address)
+    address = read_address(options.address, is_signing=True)
     as_json = options.json
 
     def say(line: str) -> None:

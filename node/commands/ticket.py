@@ -49,7 +49,7 @@ def _as_owner(
     from atoll.node.organiser.tickets import open_office
     from atoll.protocol.base.disk import temporary_folder
 
-    address, results = read_address(address), []
+    address, results = read_address(address, is_signing=True), []
 
     async def connect(folder: Path) -> int:
         async with open_office(address, key, folder, timeout, quiet=quiet, with_names=with_names) as office:

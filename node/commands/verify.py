@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from atoll.node.runtime.joining import read_address
+from atoll.node.runtime.joining import names_run, read_address
 from atoll.options import JsonOption, option
 from atoll.protocol.base.shutdown import run_to_end
 
@@ -19,7 +18,7 @@ def verify(
     ctx: typer.Context,
     source: Annotated[
         str,
-        typer.Argument(metavar="SOURCE", help="A run address (or @FILE), or the state folder of an archive or a node."),
+        typer.Argument(metavar="SOURCE", help="A URL, address or @FILE, or the state folder of an archive or a node."),
     ],
     no_replay: Annotated[
         bool, option("--no-replay", "Check only the commits, and read no averages or checkpoints.")
@@ -46,16 +45,15 @@ def verify(
     """
     from atoll.node.organiser import verify as verifying
     from atoll.protocol.base.disk import temporary_folder
-    from atoll.protocol.wire.address import trim_address
 
-    is_address = not os.path.isdir(source) and ("atoll:" in source or trim_address(source).startswith("@"))
+    address = read_address(source, state) if names_run(source) else None
 
     async def run() -> int:
         on_progress = verifying.progress_printer()
-        if is_address:
+        if address is not None:
             with temporary_folder("atoll-verify-") as folder:
                 verified = await verifying.verify_address(
-                    read_address(source), state or folder, replay=not no_replay, timeout=timeout,
+                    address, state or folder, replay=not no_replay, timeout=timeout,
                     on_progress=on_progress,
                 )  # fmt: skip
         else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from atoll.protocol.libp2p.daemon.ports import ALL_INTERFACES
@@ -28,11 +29,56 @@ def where_to_listen(address: str, listen: list[str] | None, client: bool = False
     return LOCAL_LISTEN if local else DEFAULT_LISTEN
 
 
-def read_address(text: str) -> str:
-    """Call :func:`atoll.protocol.wire.address.read_address`, whose module is too slow to import for ``--help``."""
+def read_address(text: str, state: Path | None = None, *, is_signing: bool = False) -> str:
+    """Return the run address that a user means, for a command that does not join the run.
+
+    Args:
+        text: The URL of the run's page, a run address, an invitation, or ``@FILE`` with one of them.
+        state: The folder of a peer that may remember the URL.
+        is_signing: Whether the command uses the owner's key.
+    """
+    from atoll.protocol.wire import address  # It is too slow to import for --help.
+
+    given = address.read_address(text)
+    if not address.is_page_url(given):
+        return given
+    from atoll.node.lookup import resolver
+
+    return resolver.look_up(given, state, is_signing=is_signing).with_secret()
+
+
+def address_to_join(text: str, state: Path | None, timeout: float = 0.0, data: Path | list[Path] | None = None) -> str:
+    """Do :func:`read_address` for a peer, which remembers the run that it finds at a URL and refuses any other."""
     from atoll.protocol.wire import address
 
-    return address.read_address(text)
+    given = address.read_address(text)
+    if not address.is_page_url(given):
+        return given
+    from atoll.node.lookup import resolver
+
+    if state is not None:
+        _check_outside(data, state)
+    return resolver.join(given, state, timeout).with_secret()
+
+
+def joined_state(text: str) -> Path:
+    """Return the default state folder of the node that was started with ``text``, whatever a page shows by now."""
+    from atoll.protocol.wire import address
+
+    given = address.read_address(text)
+    if address.is_page_url(given):
+        from atoll.node.lookup import resolver
+
+        given = str(resolver.remembered(given, None) or read_address(given))
+    return run_state(given, None)
+
+
+def names_run(source: str) -> bool:
+    """Return whether an argument that may also be a path is meant for :func:`read_address`."""
+    from atoll.protocol.wire.address import is_page_url, trim_address
+
+    trimmed = trim_address(source)
+    return not os.path.isdir(source) and ("atoll:" in source or trimmed.startswith("@") or is_page_url(trimmed))
 
 
 def run_state(address: str, state: Path | None, prefix: str = "", data: Path | list[Path] | None = None) -> Path:
@@ -45,8 +91,12 @@ def run_state(address: str, state: Path | None, prefix: str = "", data: Path | l
 
     parsed = RunAddress.parse(address)
     folder = state if state is not None else default_state(parsed.run_id, prefix)
+    _check_outside(data, folder)
+    return folder
+
+
+def _check_outside(data: Path | list[Path] | None, folder: Path) -> None:
     for path in [data] if isinstance(data, Path) else data or ():
         from atoll.node.data.apart import check_apart
 
         check_apart(path, folder, "--state", folder=True)
-    return folder

@@ -178,6 +178,8 @@ class Watch:
             )
             return msgspec.structs.replace(
                 info,
+                # The owner and the members of a closed run can use its server's page too.
+                address=info.address or (str(current_address()) if feed is None else None),
                 is_shut_out=admission.is_shut_out,
                 has_changed_data=has_changed_data(),
                 epoch_tokens=read_epoch(folder, poller.manifest),
@@ -414,6 +416,8 @@ def describe_run(
         restart=restart_of(manifest),
         rounds=manifest.budget.rounds,
         round_tokens=manifest.round_tokens,
+        address=address if admits else None,
+        admit=manifest.access.admit,
     )
 
 

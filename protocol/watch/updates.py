@@ -88,6 +88,9 @@ class RunInfo(msgspec.Struct, frozen=True):
     """The tokens of a round, or 0 if they depend on the nodes."""
     epoch_tokens: int = 0
     """The tokens of one pass over the data, or 0 if this peer does not know them."""
+    address: str | None = None
+    """The address for commands that are given the page's URL."""
+    admit: str = "open"
 
 
 class Settings(msgspec.Struct, frozen=True):

@@ -18,6 +18,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from atoll.protocol.wire.address import PageAddress
+
 from .board import LEADERS, Board
 from .metrics import RunCollector
 
@@ -59,6 +61,9 @@ def create_app(board: Board) -> Starlette:
         page = {"peers": peers[offset : offset + limit], "peer_count": len(peers), "time": round(time.time(), 1)}
         return _json(view | page | {"leaderboard": board.leaderboard(_number(request, "leaders", LEADERS))})
 
+    async def address(request: Request) -> Response:
+        return _json(PageAddress(board.run.address, board.run.admit))
+
     async def metric_curves(request: Request) -> Response:
         return _json(board.metric_curves())
 
@@ -81,13 +86,13 @@ def create_app(board: Board) -> Starlette:
         return response
 
     routes = [Route("/api/run", run), Route("/api/curve", curve), Route("/api/losses", losses)]
-    routes += [Route("/api/metrics", metric_curves)]
+    routes += [Route("/api/metrics", metric_curves), Route("/api/address", address)]
     routes += [Route("/metrics", metrics), *(file_route(path, *entry) for path, entry in FILES.items())]
     compression = Middleware(GZipMiddleware, compresslevel=6)
     return Starlette(routes=routes, middleware=[compression], exception_handlers={HTTPException: on_error})
 
 
-def _json(value: dict[str, Any], status: int = 200) -> Response:
+def _json(value: dict[str, Any] | PageAddress, status: int = 200) -> Response:
     return Response(msgspec.json.encode(value), status, HEADERS, "application/json")
 
 

@@ -18,6 +18,8 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 
+import msgspec
+
 from atoll.protocol.base.errors import AddressError, UsageError, why_unreadable
 from atoll.protocol.base.printable import repair_text
 
@@ -228,10 +230,12 @@ class RunAddress:
             raise AddressError(
                 f"run address: {text[:60]!r} is a multiaddress; expected {form}, as atoll bootstrap prints it"
             )
+        if is_page_url(text):
+            raise AddressError(f"run address: expected {form} or an invitation here, found a URL")
         if not text.startswith(SCHEME):
             raise AddressError(
-                f"run address: expected it to begin with {SCHEME!r}, found {text[:40]!r}; use the address that "
-                "atoll bootstrap prints, or @FILE to read it from a file"
+                f"run address: expected it to begin with {SCHEME!r}, found {text[:40]!r}; use the URL of the "
+                "run's page with its http:// or https://, the address that atoll bootstrap prints, or @FILE"
             )
         run, at, rest = text[len(SCHEME) :].partition("@")
         if not at:
@@ -259,6 +263,20 @@ class RunAddress:
         """The ids of the bootstrap peers, without duplicates."""
         ids = (Multiaddr.parse(text).peer for text in self.peers)
         return tuple(dict.fromkeys(peer for peer in ids if peer is not None))
+
+
+class PageAddress(msgspec.Struct, frozen=True):
+    """The answer of a web page to ``/api/address``."""
+
+    address: str | None
+    """The run address, with any valid invitation that the organiser publishes. A member of a closed run gives none."""
+    admit: str
+    """The run's ``access.admit``."""
+
+
+def is_page_url(text: str) -> bool:
+    """Return whether a trimmed address is the URL of a web page."""
+    return text.lower().startswith(("http://", "https://"))
 
 
 def peer_of(text: str) -> PeerId:
@@ -338,6 +356,8 @@ def read_address_file(path: Path) -> str:
 
 def read_address(text: str) -> str:
     """Return the run address in ``text``, or in the file that ``@FILE`` names, without surrounding punctuation.
+
+    A URL is returned as it is. :mod:`atoll.node.runtime.joining` resolves it.
 
     Raises:
         UsageError: The file is unreadable or holds no single address, or ``text`` is a file name without ``@``.

@@ -73,7 +73,7 @@ def _root(
 ) -> None:
     """Train one neural network on unreliable machines that join and leave.
 
-    New here? `atoll swarm` runs a whole swarm on this machine. To join a run, use `atoll node ADDRESS`. To start one,
+    New here? `atoll swarm` runs a whole swarm on this machine. To join a run, use `atoll node URL`. To start one,
     use `atoll host`.
     """
     if ctx.invoked_subcommand is None:

@@ -35,6 +35,7 @@ ORDER = {
         "training",
         "islands",
         "monitor",
+        "lookup",
         "runtime",
         "organiser",
         "planning",

@@ -21,7 +21,7 @@ device_option = partial(option, env=True, group="Device and memory")
 data_option = partial(option, env=True, group="Data")
 
 _ADDRESS = typer.Argument(
-    metavar="ADDRESS", envvar="ATOLL_ADDRESS", help="The run address, an invitation, or @FILE with either."
+    metavar="ADDRESS", envvar="ATOLL_ADDRESS", help="The run's URL or address, an invitation, or @FILE."
 )
 AddressArgument = Annotated[str, _ADDRESS]
 OptionalAddressArgument = Annotated[str | None, _ADDRESS]

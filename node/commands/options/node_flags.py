@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from atoll.node.islands.ranks.world_options import Endpoint, WorldOptions, read_nnodes
 from atoll.node.monitor.console import LogStyle
-from atoll.node.runtime.joining import DEFAULT_LISTEN, read_address, run_state, where_to_listen
+from atoll.node.runtime.joining import DEFAULT_LISTEN, address_to_join, read_address, run_state, where_to_listen
 from atoll.node.runtime.options import Encode, Finish, NodeOptions, Offload
 from atoll.node.runtime.owner_limits import minutes_of
 from atoll.protocol.base.errors import UsageError
@@ -69,7 +69,7 @@ class NodeFlags:
         return cls(**{field.name: arguments[field.name] for field in fields(cls)})
 
 
-def checked_options(given: NodeFlags) -> NodeOptions:
+def checked_options(given: NodeFlags, *, is_joining: bool = True) -> NodeOptions:
     """Return the options of a node. Raises :class:`UsageError` for flags that are invalid or contradict each other."""
     from atoll.protocol.wire.address import announce_addresses, listen_addresses
     from atoll.protocol.wire.peer_records import check_name
@@ -86,7 +86,6 @@ def checked_options(given: NodeFlags) -> NodeOptions:
         given.rdzv_timeout,
         min_machines,
     )
-    address = "" if given.address is None else read_address(given.address)
     data = given.data
     world.check(given.device, given.encode)
     if given.hours:
@@ -100,9 +99,14 @@ def checked_options(given: NodeFlags) -> NodeOptions:
                 "them out"
             )
     if given.address is None:
+        address = ""
         folder = given.state
         listen = listen_addresses(given.listen or DEFAULT_LISTEN)
     else:
+        if is_joining:
+            address = address_to_join(given.address, given.state, given.timeout, data)
+        else:
+            address = read_address(given.address, given.state)
         folder = None if world.is_member else run_state(address, given.state, data=data)
         listen = where_to_listen(address, given.listen, given.client)
     return NodeOptions(

@@ -9,6 +9,7 @@ from pathlib import Path
 from atoll.node.models.files import looking_in
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.command_warnings import print_warning
+from atoll.node.runtime.joining import address_to_join
 from atoll.protocol.base.disk import temporary_folder
 from atoll.protocol.membership.names import NameBook
 from atoll.protocol.rules.manifest import Manifest
@@ -16,7 +17,7 @@ from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.watch.recruiting import Recruiting, install_command
-from atoll.protocol.wire.address import Multiaddr, RunAddress, read_address
+from atoll.protocol.wire.address import Multiaddr, RunAddress
 
 from .. import needs
 from .context import Host
@@ -35,7 +36,7 @@ def create_run(host: Host, public: Multiaddr) -> None:
     if call.manifest is not None:
         _copy_manifest(host, Path(call.manifest))
     elif call.join is not None:
-        _join(host, RunAddress.parse(read_address(call.join)), public)
+        _join(host, RunAddress.parse(address_to_join(call.join, folder.path)), public)
     else:
         from .planned_run import plan_and_sign  # A server that resumes does not load the planner.
 

@@ -6,9 +6,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+from atoll.node.runtime.joining import address_to_join
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.signed_manifest import load_signed
-from atoll.protocol.wire.address import RunAddress, read_address
+from atoll.protocol.wire.address import RunAddress
 
 from ..folder import HostFolder, Settings
 from ..options import CallOptions, HostOptions, RunOptions
@@ -19,7 +20,7 @@ def check_run(folder: HostFolder, given: HostOptions, flag_of: Callable[[str], s
     stored = folder.load()
     source = _source_flag(given, flag_of)
     held = folder.held_run(stored)
-    wanted = _named_run(given.call)
+    wanted = _named_run(folder, given.call)
 
     if held is None:
         if wanted is None and given.run.is_empty:
@@ -55,12 +56,12 @@ def _source_flag(given: HostOptions, flag_of: Callable[[str], str]) -> str | Non
     return sources[0]
 
 
-def _named_run(call: CallOptions) -> str | None:
+def _named_run(folder: HostFolder, call: CallOptions) -> str | None:
     """Return the id of the run of ``--manifest`` or ``--join``."""
     if call.manifest is not None:
         return load_signed(Path(call.manifest)).run_id.hex()
     if call.join is not None:
-        return RunAddress.parse(read_address(call.join)).run_id.hex()
+        return RunAddress.parse(address_to_join(call.join, folder.path)).run_id.hex()
     return None
 
 

@@ -10,6 +10,7 @@ from typing import Any
 from atoll.node.data.pinning import absolute
 from atoll.node.models.data_config import SHARDED
 from atoll.node.models.module_config import is_module
+from atoll.node.runtime.joining import read_address
 from atoll.protocol.base.errors import DataError, ManifestError, UsageError
 from atoll.protocol.rules.field_marks import BelongsTo, marked
 from atoll.protocol.rules.manifest import OPTIONAL, Manifest
@@ -17,7 +18,7 @@ from atoll.protocol.rules.phases import FIXED, check_change
 from atoll.protocol.rules.tables.tuning_section import TUNED_KEYS
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.watch.phase_rows import settings_of
-from atoll.protocol.wire.address import RunAddress, trim_address
+from atoll.protocol.wire.address import RunAddress, is_page_url, trim_address
 
 from ..drafts.manifest_defaults import CHOSEN, PINNED, ROUNDS, Tables, complete, complete_rules, prepare, without
 from ..drafts.manifest_draft import reads_bytes
@@ -62,7 +63,8 @@ class Change:
     ) -> Change:
         """Check as much as is possible without the run. Raises :class:`UsageError` or :class:`AddressError`."""
         read_settings(word for word in words or () if "every" not in word.lower())  # Its unit depends on the run.
-        found = [trim_address(part) for text in peers or () for part in text.rpartition("@")[2].split(",")]
+        named = [read_address(text, is_signing=True) if is_page_url(text) else text for text in peers or ()]
+        found = [trim_address(part) for text in named for part in text.rpartition("@")[2].split(",")]
         flags = {"data": data, "val_data": val_data, "text_field": text_field}
         return cls(
             tuple(words or ()),

@@ -135,6 +135,14 @@ function contactOf(text) {
   return /^[\w.+-]+@[\w-]+(\.[\w-]+)+$/.test(text) ? html("a", { href: `mailto:${text}` }, text) : text;
 }
 
+// Only the browser knows under which URL a reverse proxy serves the page.
+function withPageUrl(command) {
+  const url = (location.origin + location.pathname).replace(/\/+$/, "");
+  if (!/^[\w.:/%~[\]-]+$/.test(url)) return command; // A shell or Python could interpret other characters.
+  const needsQuotes = url.includes("[") && command.startsWith("atoll ");
+  return command.replace(/'?atoll:[^\s'"]+'?/, needsQuotes ? `'${url}'` : url);
+}
+
 function drawJoining(run) {
   const { about } = run;
   setText("description", about.description ?? "");
@@ -154,7 +162,8 @@ function drawJoining(run) {
   setText("install", about.install_tested ?? "");
   $("install").hidden = $("copy-install").hidden = !about.install;
   setText("join-step", about.own_loop ? "2. Run that script with this run's address. It joins with:" : "2. Start a node:");
-  setText("join", run.join ?? "");
+  setText("join", withPageUrl(run.join ?? ""));
+  setText("join-in-full", run.join ?? "");
   $("commands").hidden = isOver(run) || !run.join;
   $("seats").hidden = !run.seats_taken;
   $("closed").hidden = isOver(run) || Boolean(run.join);

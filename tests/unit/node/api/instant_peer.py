@@ -90,7 +90,7 @@ def start(tmp_path, monkeypatch):
         monkeypatch.setattr(run_module, "PeerLink", lambda *arguments: peer)
         return peer
 
-    monkeypatch.setattr(run_module, "read_address", str)
+    monkeypatch.setattr(run_module, "address_to_join", lambda text, *_: text)
     monkeypatch.setattr(run_module, "run_state", lambda *arguments: tmp_path / "state")
     monkeypatch.setattr(run_module, "where_to_listen", lambda *arguments: ())
     threads = torch.get_num_threads()

@@ -109,14 +109,15 @@ def test_pasted_addresses_reach_every_command(form, command, monkeypatch):
     class Reached(KeyboardInterrupt):
         pass
 
-    def stop(text):
+    def stop(text, *_, **__):
         found.append(read_address(text))
         raise Reached
 
     found = []
     Path("address").write_text(ADDRESS + "\r\n", "utf-8-sig")
     module = "options.node_flags" if command == "node" else command.split()[0]
-    monkeypatch.setattr(f"atoll.node.commands.{module}.read_address", stop)
+    reader = "address_to_join" if command in ("node", "observe") else "read_address"
+    monkeypatch.setattr(f"atoll.node.commands.{module}.{reader}", stop)
     for text in (ADDRESS, "@address"):
         run([*command.split(), form.format(text)])
     assert found == [ADDRESS, ADDRESS]

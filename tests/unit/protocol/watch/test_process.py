@@ -177,7 +177,8 @@ def test_the_page_keeps_text_as_text_on_a_phone_and_works_by_keyboard(tmp_path):
             page.wait_for_selector("#shown:has-text('16–20 of 20')")
             names += page.locator("#peers td:first-child").all_text_contents()
             assert set(NAMES[:-1]) <= set(names)
-            assert (page.inner_text("#name"), page.inner_text("#join")) == (MARKUP, RUN.join)
+            assert (page.inner_text("#name"), page.text_content("#join-in-full")) == (MARKUP, RUN.join)
+            assert page.inner_text("#join") == f"atoll node {monitor.url.rstrip('/')}"
             assert page.locator("#metrics figcaption").all_text_contents() == [MARKUP, "__proto__"]
             assert page.inner_text("#tokens") == "64K"
             assert page.inner_text("#pace").startswith(f"The link of {MARKUP} sets the pace")

@@ -1,0 +1,99 @@
+"""Asks a run's web page for the run's address. The answer is only parsed, so it can name no file and no other page."""
+
+from __future__ import annotations
+
+import re
+import time
+from dataclasses import dataclass
+from typing import TypeVar
+
+import httpx2
+import msgspec
+
+from atoll.protocol.base.errors import AddressError, AtollError
+from atoll.protocol.wire.address import MAX_ADDRESS, PageAddress, RunAddress
+from atoll.protocol.wire.ticket import without_secrets
+
+from .download import download, is_loopback
+
+ANSWER_WITHIN = 10.0
+"""Seconds for all requests to a page together."""
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True)
+class ShownRun:
+    """What a page says about its run."""
+
+    address: RunAddress
+    """It includes the invitation that the page publishes, if there is one."""
+    has_tickets: bool = False
+
+
+class _OlderPage(msgspec.Struct):
+    """The part of ``/api/run`` that has the address. Before 0.7.0, a page had no ``/api/address``."""
+
+    run_id: str
+    join: str | None
+
+
+def page_url(text: str) -> str:
+    """Return the one spelling of a URL under which it is asked and remembered. Raises :class:`AddressError`."""
+    if "@" in text or without_secrets(text) != text:
+        raise AddressError("the URL of a page can hold no password or invitation; give the full address (atoll:…)")
+    malformed = AddressError(f"{text[:80]!r} is not a valid URL; expected one such as http://run.example.org:8080")
+    try:
+        url = httpx2.URL(text).copy_with(query=None, fragment=None)
+        has_host = bool(url.host)
+    except (httpx2.InvalidURL, ValueError):
+        raise malformed from None
+    has_valid_port = url.port is None or 0 < url.port < 65536
+    if not has_host or not has_valid_port or " " in text or len(text) > MAX_ADDRESS:
+        raise malformed
+    return str(url).rstrip("/")
+
+
+def is_protected(page: str) -> bool:
+    """Return whether nobody on the network can change what a page answers."""
+    url = httpx2.URL(page)
+    return url.scheme == "https" or is_loopback(url)
+
+
+def ask(page: str) -> ShownRun:
+    """Return the run of a result of :func:`page_url`. Raises :class:`NetworkError`."""
+    deadline = time.monotonic() + ANSWER_WITHIN
+    answer = _decoded(download(page, "api/address", deadline), PageAddress)
+    if answer is None:
+        return _ask_older(page, deadline)
+    if answer.address is None:
+        raise AddressError(
+            f"{page} is a member's page of a closed run; ask the organiser for an invitation, or for the server's URL"
+        )
+    return ShownRun(_parsed(page, answer.address), has_tickets=answer.admit == "ticket")
+
+
+def _ask_older(page: str, deadline: float) -> ShownRun:
+    answer = _decoded(download(page, "api/run?limit=0&leaders=0", deadline), _OlderPage)
+    if answer is None:
+        raise AddressError(f"{page} is not the page of an atoll run; open it in a browser, and check its port and path")
+    found = re.search(r"""atoll:[^\s'"]+""", answer.join or "")
+    if found is None:
+        raise AddressError(
+            f"{page} is served by an older atoll, and does not show its run's address; ask the organiser for the "
+            "address or an invitation"
+        )
+    return ShownRun(_parsed(page, found[0]))
+
+
+def _decoded(body: bytes | None, kind: type[_T]) -> _T | None:
+    try:
+        return msgspec.json.decode(body or b"", type=kind)
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return None
+
+
+def _parsed(page: str, text: str) -> RunAddress:
+    try:
+        return RunAddress.parse(text)
+    except AtollError:
+        raise AddressError(f"{page} answers with an invalid run address; ask the organiser for the address") from None

@@ -1,0 +1,300 @@
+"""The URL of a page in place of a run address, against local web servers."""
+
+import asyncio
+import gzip
+import json
+import re
+import shutil
+import ssl
+import subprocess
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from types import SimpleNamespace
+
+import httpx2
+import pytest
+
+from atoll.__main__ import run
+from atoll.node.lookup import download, resolver
+from atoll.node.lookup import page as page_module
+from atoll.node.monitor.command_warnings import begin_command
+from atoll.node.runtime.joining import address_to_join, joined_state, read_address
+from atoll.protocol.base.errors import AddressError, NetworkError, StateError, TicketRefused, UsageError
+from atoll.protocol.base.state_folder import StateFolder
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.watch.service import describe_run
+from atoll.protocol.watch.web import create_app
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.identity import Ed25519Signer
+from atoll.protocol.wire.ticket import LATEST, Invitation
+
+OWNER = Ed25519Signer.generate()
+PEERS = [f"/ip4/127.0.0.1/tcp/1/p2p/{OWNER.peer_id}"]
+ADDRESS = str(RunAddress(b"\xaa" * 32, PEERS))
+OTHER = str(RunAddress(b"\xbb" * 32, PEERS))
+TICKET = Invitation.issue(b"\xaa" * 32, OWNER, [OWNER.peer_id], uses=5, expires=LATEST)
+INVITATION = RunAddress(b"\xaa" * 32, PEERS, TICKET).with_secret()
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.server.asked.append(self.path)
+        status, headers, body = self.server.routes.get(self.path.partition("?")[0], (404, {}, b""))
+        self.send_response(status)
+        for name, value in headers.items():
+            self.send_header(name, value)
+        self.flush_headers()
+        while body is None and not self.server.closing.wait(0.02):
+            self.wfile.write(b"x")  # A header that never ends.
+        self.end_headers()
+        self.wfile.write(body or b"")
+
+    def log_message(self, *_):
+        pass
+
+
+class Page(ThreadingHTTPServer):
+    def __init__(self):
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.routes = {}
+        self.asked = []
+        self.closing = threading.Event()
+        self.show(ADDRESS)
+        threading.Thread(target=self.serve_forever, args=(0.01,)).start()
+
+    def show(self, address, admit="open", path=""):
+        self.routes[f"{path}/api/address"] = 200, {}, json.dumps({"address": address, "admit": admit}).encode()
+
+    def stop(self):
+        self.closing.set()
+        self.shutdown()
+        self.server_close()
+
+    def handle_error(self, *_):
+        pass  # A client hangs up on an answer that is too long.
+
+
+@pytest.fixture
+def page(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
+    monkeypatch.delenv("SSL_CERT_FILE", raising=False)  # Loading it would take most of the time.
+    begin_command()
+    server = Page()
+    yield server
+    server.stop()
+
+
+@pytest.mark.parametrize("admit", ["open", "ticket"])
+@pytest.mark.parametrize("state", ["valid", "revoked"])
+def test_the_real_page_publishes_only_a_valid_invitation(page, admit, state):
+    async def fetch():
+        transport = httpx2.ASGITransport(create_app(SimpleNamespace(run=info)))
+        async with httpx2.AsyncClient(transport=transport) as client:
+            return (await client.get(f"{page.url}/api/address")).content
+
+    manifest = Manifest.make("reef", parameters=1000, theta0="0" * 64, access={"admit": admit})
+    address = ADDRESS if admit == "open" else INVITATION
+    info = describe_run(manifest, address, invitation=state)
+    page.routes["/api/address"] = 200, {}, asyncio.run(fetch())
+    if (admit, state) == ("ticket", "revoked"):
+        with pytest.raises(AddressError, match="closed run"):
+            read_address(page.url)
+    else:
+        assert read_address(page.url) == address
+
+
+def test_every_spelling_of_a_url_is_one_page(page):
+    page.show(OTHER, path="/runs/reef")
+    Path("file").write_text(f"{page.url}/\r\n", "utf-16")
+    for text in (page.url, f"<{page.url}/>.", f"{page.url}/?from=chat#join", page.url.upper(), "@file"):
+        assert address_to_join(text, None) == ADDRESS
+    assert set(page.asked) == {"/api/address"}
+    assert len(list(Path("home").rglob("*.address"))) == 1
+    assert address_to_join(f"{page.url}/runs/reef/", None) == OTHER
+
+
+@pytest.mark.slow_after(10)
+@pytest.mark.parametrize(
+    "command",
+    [
+        "node", "observe", "helper", "status", "doctor", "pause", "resume", "plan", "verify", "generate",
+        "export -o out", "anchor --key k", "anchor delegate --key k", "ticket list", "run pause", "run history",
+        "host --join", "run set @address --peer",
+    ],
+)  # fmt: skip
+def test_every_command_asks_the_page(page, command, capsys):
+    page.routes.clear()
+    assert run([*command.split(), page.url]) == (2 if command == "plan" else 4)
+    assert "is not the page of an atoll run" in capsys.readouterr().err
+
+
+def test_a_service_keeps_the_url_and_can_start_without_the_page(page, monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setenv("ATOLL_ADDRESS", page.url)
+    assert run(["node", "--service", "systemd"]) == 0
+    assert page.url in Path(f"systemd/user/atoll-node-{'a' * 12}.service").read_text()
+    page.stop()
+    assert address_to_join(page.url, None) == ADDRESS
+
+
+@pytest.mark.parametrize("state", [None, Path("state")])
+def test_a_peer_restarts_while_the_page_is_down(page, state, capsys):
+    assert read_address(page.url, state) == ADDRESS
+    assert not list(Path().rglob("*.address")), "only a peer stores anything"
+    address_to_join(page.url, state)
+    StateFolder(Path("state")).close()
+    page.routes["/api/address"] = 200, {}, b"<html>Log in to the hotel's network"
+    assert address_to_join(page.url, state) == ADDRESS
+    page.stop()
+    assert address_to_join(page.url, state) == read_address(page.url, state) == ADDRESS
+    assert "as before" in capsys.readouterr().err
+    with pytest.raises(NetworkError, match="does not answer"):
+        address_to_join(page.url, Path("fresh"))
+
+
+def test_a_first_start_waits_for_the_page(page, monkeypatch):
+    page.routes["/api/address"] = 502, {}, b""
+    monkeypatch.setattr(resolver, "RETRY_EVERY", 0.01)
+    monkeypatch.setattr(resolver, "print_warning", lambda _: page.show(ADDRESS))
+    assert address_to_join(page.url, None, 60) == ADDRESS
+
+
+def test_another_run_is_never_followed_silently(page, capsys):
+    address_to_join(page.url, None)
+    page.show(OTHER)
+    assert read_address(page.url) == OTHER
+    assert "now shows run bbbb" in capsys.readouterr().err
+    assert joined_state(page.url).name == "a" * 12
+    with pytest.raises(UsageError, match="now shows run bbbb") as refusal:
+        address_to_join(page.url, None)
+    file = Path(re.search(r"`rm (\S+)`", str(refusal.value))[1])
+    assert address_to_join(f"@{file}", None) == ADDRESS
+    file.write_text("damaged")
+    with pytest.raises(StateError, match="delete it"):
+        address_to_join(page.url, None)
+    file.unlink()
+    assert address_to_join(page.url, None) == OTHER
+
+
+def test_a_new_server_is_reported_and_remembered(page, capsys):
+    address_to_join(page.url, None)
+    second = Ed25519Signer.generate().peer_id
+    page.show(f"{ADDRESS},/ip4/127.0.0.1/tcp/2/p2p/{second}")
+    address_to_join(page.url, None)
+    assert second in capsys.readouterr().err
+    page.stop()
+    assert second in address_to_join(page.url, None)
+
+
+def test_tickets(page, capsys):
+    page.show(ADDRESS, "ticket")
+    with pytest.raises(TicketRefused, match="ask the organiser for an invitation"):
+        address_to_join(page.url, None)
+    Path("invited").mkdir()
+    Path("invited/tickets-aaaa").touch()
+    assert address_to_join(page.url, Path("invited")) == ADDRESS
+    page.show(INVITATION, "ticket")
+    assert read_address(page.url, is_signing=True) == ADDRESS
+    assert address_to_join(page.url, None) == INVITATION
+    assert next(Path("home").rglob("*.address")).stat().st_mode & 0o077 == 0
+    page.show(ADDRESS, "ticket")  # The invitation is used up.
+    assert address_to_join(page.url, None) == INVITATION
+    page.show(OTHER, "ticket")
+    assert read_address(page.url) == OTHER
+    for url in (f"{page.url}/{INVITATION}", page.url.replace("//", f"//ada:{TICKET.token()}@")):
+        with pytest.raises(AddressError, match="no password or invitation"):
+            read_address(url)
+    assert TICKET.token() not in f"{capsys.readouterr()} {page.asked}"
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_the_owner_is_warned_of_plain_http(page, scheme, monkeypatch, capsys):
+    monkeypatch.setattr(resolver, "ask", lambda _: page_module.ShownRun(RunAddress.parse(ADDRESS)))
+    read_address(f"{scheme}://run.example.org", is_signing=True)
+    assert ("plain http" in capsys.readouterr().err) == (scheme == "http")
+
+
+@pytest.mark.parametrize(
+    "answer", ["@secret", "secret", "{url}", "\x1b[2J", ADDRESS.replace("ip4", "unix")], ids=range(5)
+)
+def test_an_answer_can_name_no_file_or_page(page, answer):
+    Path("secret").write_text(INVITATION)
+    page.show(answer.format(url=page.url))
+    with pytest.raises(AddressError, match="answers with an invalid run address"):
+        read_address(page.url)
+
+
+def test_answers_that_are_malformed_or_too_long(page):
+    valid = page.routes["/api/address"][2]
+    nested = b'{"more":' + b"[" * 100_000
+    for body in (b"", b"[]", b'{"address":"\xff"}', nested, valid + b" " * download.MAX_BYTES, gzip.compress(valid)):
+        page.routes["/api/address"] = 200, {"Content-Encoding": "gzip"}, body
+        with pytest.raises(AddressError, match="not the page of an atoll run"):
+            read_address(page.url)
+    page.routes["/api/address"] = 401, {}, b""
+    with pytest.raises(AddressError, match="denies access"):
+        read_address(page.url)
+
+
+def test_an_endless_answer_is_given_up(page, monkeypatch):
+    monkeypatch.setattr(page_module, "ANSWER_WITHIN", 0.3)
+    page.routes["/api/address"] = 200, {}, None
+    with pytest.raises(NetworkError, match="in time"):
+        read_address(page.url)
+
+
+@pytest.mark.parametrize(
+    "text", ["http://", "http://a:port", "http://a:70000", "http://[::1", "http://a b", "http://\0"]
+)
+def test_malformed_urls(text):
+    with pytest.raises(AddressError, match="not a valid URL"):
+        page_module.page_url(text)
+
+
+def test_the_page_of_an_older_release(page):
+    def show(join):
+        page.routes = {"/api/run": (200, {}, json.dumps({"run_id": "aa" * 32, "join": join}).encode())}
+
+    for join in (f"atoll node {ADDRESS} --data PATH", f'atoll.join("{ADDRESS}", model)'):
+        show(join)
+        assert read_address(page.url) == ADDRESS
+    show(None)
+    with pytest.raises(AddressError, match="older atoll"):
+        read_address(page.url)
+
+
+def test_redirects_stay_on_the_host(page):
+    def redirected(target):
+        page.routes["/old/api/address"] = 301, {"Location": f"{target}/api/address"}, b""
+        return read_address(f"{page.url}/old")
+
+    assert redirected("") == ADDRESS
+    with pytest.raises(AddressError, match="more than 5 times"):
+        redirected("/old")
+    for target in (f"http://localhost:{page.server_port}", f"file://127.0.0.1{Path.cwd()}"):
+        with pytest.raises(AddressError, match=f"redirects to {target};"):
+            redirected(target)
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
+def test_https(page, monkeypatch):
+    def accept():
+        connection, client = page.socket.accept()
+        return context.wrap_socket(connection, server_side=True), client
+
+    words = "openssl req -x509 -newkey ed25519 -nodes -keyout key -out cert -subj /CN=test -addext"
+    subprocess.run([*words.split(), "subjectAltName=IP:127.0.0.1"], check=True, capture_output=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain("cert", "key")
+    page.get_request = accept
+    url = page.url.replace("http", "https")
+    with pytest.raises(AddressError, match="is not trusted"):
+        read_address(url)
+    monkeypatch.setenv("SSL_CERT_FILE", "cert")
+    assert read_address(url) == ADDRESS
+    page.routes["/api/address"] = 302, {"Location": f"{page.url}/api/address"}, b""
+    with pytest.raises(AddressError, match="redirects to http:"):
+        read_address(url)
