@@ -15,6 +15,7 @@ from .record import KEPT_SLOTS, TokenRecord
 
 DAYS = 7
 """The most days from which a time of day is forecast."""
+HABIT_DAYS = 3
 EARLY = DAY / 24
 """The seconds by which nodes may come or leave earlier or later than usual."""
 MISSED = DAY / 12
@@ -86,6 +87,8 @@ class Attendance:
         if speed is None:
             speed = statistics.median([past[slot] for slot in lately] or [0.0]) / SLOT
 
+        # A time that several days have left out is one at which the server is always off, or the run always paused.
+        is_unseen_expected = bool(hours.text) or len({slot // DAY_SLOTS for slot in past}) < HABIT_DAYS
         amounts = []
         presence = []
         for slot, seen in enumerate(samples):
@@ -93,7 +96,7 @@ class Attendance:
                 is_usual = 2 * seen.count(0.0) < len(seen)
                 amounts.append(growth * _mean(seen))
             else:
-                is_usual = slot in hours.slots
+                is_usual = is_unseen_expected and slot in hours.slots
                 amounts.append(speed * SLOT if is_usual else 0.0)
             presence.append(SLOT if is_usual else 0.0)
         self._tokens = _Week(amounts, hours)

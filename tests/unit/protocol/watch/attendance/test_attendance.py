@@ -107,6 +107,10 @@ def test_outages_and_pauses_say_nothing_about_the_volunteers(condition):
     assert hours_on(Attendance(record), 5) == pytest.approx(24, rel=0.02)
 
 
+def test_a_server_that_is_off_each_night_expects_nothing_then():
+    assert 4 < hours_on(Attendance(recorded(4, evenings, is_watched=evenings)), 5) <= 5
+
+
 def test_the_record_is_bounded_and_survives_a_restart_and_damage(tmp_path):
     record = recorded(23, lambda day: 10**9)
     assert len(record.slots) == KEPT_SLOTS
