@@ -191,7 +191,7 @@ class Roles:
     async def _describe(self, archive: RunArchive, options: ArchiveOptions) -> None:
         await archive.is_serving.wait()
         phase = self.gossip.log.newest
-        note = f"the run is {phase.state} at outer step {phase.outer_step}, and the archive waits for its next phase"
+        note = f"the run is {phase.state} at outer step {phase.outer_step}, and the archive waits until it continues"
         if archive.archives:
             note = describe_archive(min(archive.archives, key=lambda one: one.head.outer_step), options, self.folder)
         self._announce(note)

@@ -14,6 +14,7 @@ from atoll.options import AnnounceOption, ListenOption, MaxDownloadOption, MaxUp
 from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.libp2p.streams.rate_options import read_caps
 
+from .options.watch_options import DetailsOption
 from .options.arguments import AddressArgument, LogOption, TimeoutOption
 
 
@@ -28,6 +29,7 @@ def helper(
     max_download: MaxDownloadOption = None,
     timeout: TimeoutOption = 60.0,
     log: LogOption = LogStyle.auto,
+    verbose: DetailsOption = False,
 ) -> int:
     """Average the updates of a run's nodes on this server, which makes their rounds faster.
 
@@ -52,6 +54,7 @@ def helper(
         timeout=timeout,
         every=0,
         log=log,
+        is_verbose=verbose,
         caps=replace(read_caps(max_upload, max_download), is_helper=True),
         announce=announce_addresses(announce or ()),
         name=check_name(name),

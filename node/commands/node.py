@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Annotated, Any, Literal
 
 import typer
@@ -24,6 +25,7 @@ from atoll.protocol.base.host_limits import require_threads
 from atoll.protocol.base.shutdown import run_to_end
 
 from .data import ValDataOption
+from .options.watch_options import DetailsOption
 from .options.arguments import (
     AddressArgument,
     ClientOption,
@@ -119,6 +121,7 @@ def node(
         Literal["systemd"] | None, option("--service", "Write a user unit that runs this command after every boot.")
     ] = None,
     precision: PrecisionOption = "auto",
+    verbose: DetailsOption = False,
 ) -> int:
     """Join a run and train on this machine.
 
@@ -181,7 +184,7 @@ def node(
         max_traffic=max_traffic,
         precision=precision,
     )
-    options = checked_options(flags)
+    options = replace(checked_options(flags), is_verbose=verbose)
     ctx.obj["state"] = options.state
     if service is not None:
         from atoll.node.hosting.service import write_user_unit

@@ -18,6 +18,7 @@ from atoll.protocol.watch.options import OFF, WatchOptions
 from atoll.protocol.watch.results.publication import EVERY_MINUTES
 
 from .data import ValDataOption
+from .options.watch_options import DetailsOption
 from .options.arguments import (
     AddressArgument,
     DataCacheOption,
@@ -145,6 +146,7 @@ def observe(
     publish_private: PublishPrivateOption = None,
     license: LicenseOption = None,
     prompts: PromptsOption = None,
+    verbose: DetailsOption = False,
 ) -> int:
     """Follow a run without training, and evaluate its global weights on the validation data.
 
@@ -198,6 +200,7 @@ def observe(
         timeout=timeout,
         every=every,
         log=log,
+        is_verbose=verbose,
         max_tokens=max_tokens,
         watch=WatchOptions(http, tensorboard, wandb),
         caps=read_caps(max_upload, max_download),

@@ -541,7 +541,7 @@ def prompts(
 
 @run_app.command()
 def history(address: AddressArgument, json: JsonOption = False, timeout: QueryTimeoutOption = 20.0) -> int:
-    """List the phases of a run, and what each one changed. This needs no key.
+    """List the changes of a run. This needs no key.
 
     Examples:
 

@@ -7,9 +7,8 @@ import contextlib
 import json
 import sys
 import time
-from typing import Any
 
-from atoll.node.monitor.event_lines import describe
+from atoll.node.monitor.wording.lines import Wording
 from atoll.protocol.base.errors import Lack
 from atoll.protocol.base.printable import printable
 
@@ -23,7 +22,7 @@ class ObserverLines:
     """Words the output of ``atoll observe --log json``."""
 
     def __init__(self) -> None:
-        self._outer_steps: Any = None
+        self._wording = Wording()
 
     def line(self, output: bytes) -> str | None:
         """Return the text for one line of output, or None if the organiser does not need it."""
@@ -34,12 +33,11 @@ class ObserverLines:
         if not isinstance(event, dict) or "event" not in event:  # An error, or the output of a library.
             return _marked(text.removeprefix("atoll: "))
         kind = event["event"]
-        if kind in ("start", "phase"):
-            self._outer_steps = event.get("rounds")
+        self._wording.note(event)
         is_blocked = kind == "rest" and event.get("step") == "asked" and event.get("state") in tuple(Lack)
         if kind in RESULTS:
-            return describe(event, self._outer_steps)
-        return _marked(describe(event, self._outer_steps)) if kind in MARKED or is_blocked else None
+            return self._wording.line(event)
+        return _marked(self._wording.line(event)) if kind in MARKED or is_blocked else None
 
 
 def _marked(text: str | None) -> str | None:

@@ -246,7 +246,7 @@ class Tuner:
         for phase in self._newest().line:
             if phase.is_tuned and phase.id not in self._told_phases:
                 self._told_phases.add(phase.id)
-                self._say(f"Phase {phase.number}: {phase_row(phase).summary}")
+                self._say(f"Change {phase.number}: {phase_row(phase).summary}")
 
     def _tell_end_of_permission(self) -> None:
         phase = self._newest()

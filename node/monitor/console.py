@@ -1,6 +1,6 @@
 """Prints a node's events, and keeps one live progress line on a terminal.
 
-This module decides which events get a line, and :mod:`.event_lines` words them.
+This module decides which events get a line, and :mod:`.wording` words them.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +19,7 @@ import msgspec
 
 import atoll
 from atoll.protocol.base.errors import Lack
-from atoll.protocol.base.printable import printable
+from atoll.protocol.base.printable import harmless, printable
 from atoll.protocol.base.units import human_bytes
 
 from .event_lines import (
@@ -46,6 +46,7 @@ from .event_lines import (
 )
 from .transfers import DOWNLOADS, Downloads, LinkLines
 from .waits import Waits
+from .wording.lines import Wording
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -127,14 +128,15 @@ class ConsoleEcho:
         console: Console | None = None,
         clock: Callable[[], float] = time.monotonic,
         unit: str = "tokens",
+        is_verbose: bool = False,
     ) -> None:
         self._clock = clock
-        self._unit = unit
+        self._wording = Wording(unit, is_verbose=is_verbose)
+        self._is_verbose = is_verbose
         self._json = style is LogStyle.json
         self._quiet = style is LogStyle.quiet
         self._next_progress = 0.0
-        self._of: Any = None
-        """The run's total number of outer steps, from the newest ``start`` or ``phase`` event."""
+        self._next_catch_up = 0.0
         self._state_line = ""
         """The last line about the node's state, which is not repeated."""
         self._rest = ""
@@ -176,6 +178,19 @@ class ConsoleEcho:
             if not self._quiet:
                 self._write_safely(lambda: self._show(event))
 
+    @property
+    def is_for_people(self) -> bool:
+        """Whether lines of text are printed, as opposed to JSON or nothing."""
+        return not self._json and not self._quiet
+
+    def finish_with(self, lines: Iterable[str]) -> None:
+        """Close, and print the last lines. They get no time and are not wrapped, so that a command can be copied."""
+        self.close()
+        console = self._console
+        if console is not None and self.is_for_people:
+            text = "\n".join(["", *(harmless(line, keep="") for line in lines)])
+            self._write_safely(lambda: console.print(text, markup=False, soft_wrap=True))
+
     def tell_waits(self, task: str = "") -> None:
         """Say what every long wait is for, until :meth:`close`. A thread does it, as the event loop may be held up too.
 
@@ -184,7 +199,7 @@ class ConsoleEcho:
         """
         with self._lock:
             self._waits = Waits(self._clock(), task)
-        if self._teller is None and not self._json and not self._quiet:
+        if self._teller is None and self.is_for_people:
             teller = threading.Thread(target=self._keep_telling, name="atoll-waits", daemon=True)
             with contextlib.suppress(RuntimeError):  # The node reports a shortage of threads where it matters.
                 teller.start()
@@ -197,7 +212,7 @@ class ConsoleEcho:
     def tell_wait(self) -> None:
         """Print the line about the present wait, if one is due. A caller without threads uses this while it blocks."""
         with self._lock:
-            if not self._quiet and not self._json:
+            if self.is_for_people:
                 self._write_safely(self._show_wait)
 
     def _show_wait(self) -> None:
@@ -233,6 +248,7 @@ class ConsoleEcho:
         if node := event.get("node"):
             self._show_node(node, event, is_news)
             return
+        self._wording.note(event)
         self._track(event)
         self._waits.note(event, self._clock())
         if event["event"] == "progress":
@@ -248,7 +264,6 @@ class ConsoleEcho:
         if kind == "box":
             self._box_size = len(event["nodes"])
         elif kind in ("start", "phase"):
-            self._of = event.get("rounds")
             self._lone = False
             self._is_offline = False
         elif kind == "rest":
@@ -281,7 +296,7 @@ class ConsoleEcho:
             remarks.append(self._missing)
         if self._lone:
             remarks.append("the last commit was made by a single peer")
-        text = "; ".join([describe_progress(event, self._of, self._unit), *remarks])
+        text = "; ".join([self._wording.progress_line(event), *remarks])
         self._progress(text, event.get("state"))
 
     def _is_news(self, event: dict[str, Any]) -> bool:
@@ -298,16 +313,16 @@ class ConsoleEcho:
     def _show_node(self, node: int, event: dict[str, Any], is_news: bool) -> None:
         if event["event"] == "progress":
             self._nodes[node] = event
-        elif is_news and (text := describe(event, self._of)) is not None:
+        elif is_news and (text := self._wording.line(event)) is not None:
             self._print(f"node {node}: {text}", self._style(event))
 
     def _line(self, event: dict[str, Any], is_news: bool) -> str | None:
-        if _is_routine(event):
+        if _is_routine(event) or self._is_one_of_many(event):
             return None
         if event["event"] == "void":
             self._aborts += 1
             if self._aborts >= ABORTS:
-                return f"{describe(event)}. That is {self._aborts} in a row"
+                return f"{self._wording.line(event)}. That is {self._aborts} in a row"
         if event["event"] == "link":
             return None if self._rest else self._link.note(event, self._clock())
         if event["event"] in DOWNLOADS:
@@ -321,13 +336,22 @@ class ConsoleEcho:
             if self._knows_of_nat:
                 return "peers cannot open connections to this node" if is_news else None
             self._knows_of_nat = True
-        return describe(event, self._of)
+        return self._wording.line(event)
+
+    def _is_one_of_many(self, event: dict[str, Any]) -> bool:
+        """Return whether an event needs no line because a node catches up, maybe with hundreds of commits."""
+        if self._is_verbose or event["event"] != "commit" or event.get("took_part", True):
+            return False
+        if self._clock() < self._next_catch_up:
+            return True
+        self._next_catch_up = self._clock() + PROGRESS_EVERY
+        return False
 
     def _state_change(self, event: dict[str, Any]) -> str | None:
         """Return the line for a ``state`` event, unless it is only the next stage of a round, or says nothing new."""
         state = event.get("state")
         before = self._state_line
-        line = describe(event, self._of)
+        line = describe(event)
         if below_quorum(event):
             if self._is_offline:
                 line = f"now {state}: {OFFLINE}"

@@ -118,7 +118,7 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
         which = "taken an outer step" if follows else "averaged this node's work"
         text += f", but no commit has {which} " + ("yet" if step_age is None else f"for {step_age:.0f} s")
     if is_new and not over:
-        text += f"; phase {phase.get('phase')} began {max(0.0, now - _time_of(phase)):.0f} s ago"
+        text += f"; the run was changed {max(0.0, now - _time_of(phase)):.0f} s ago"
     if divergence:
         text += f"; {printable(describe_divergence(divergence))}"
     if alone.commits:

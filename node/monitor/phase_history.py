@@ -7,10 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.units import format_progress
 from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.phase_rows import changes_of, describe_action, describe_change
+from atoll.protocol.watch.recruiting import unit_of
 from atoll.protocol.wire.address import RunAddress
 
 from .event_lines import describe_announcement
@@ -63,6 +65,7 @@ def history_of(log: PhaseLog) -> dict[str, Any]:
     return {
         "run_id": log.first.run_id.hex(),
         "name": log.first.name,
+        "unit": unit_of(log.first),
         "steerable": log.first.access.steerable,
         "status": log.newest.state,
         "phases": [_phase(phase) for phase in log.phases],
@@ -84,6 +87,7 @@ def _phase(phase: Phase) -> dict[str, Any]:
         "outer_step": phase.outer_step,
         "outer_steps": phase.manifest.outer_steps,
         "tokens": phase.bases[0].tokens if transition else 0,
+        "done": phase.done,
         "signer": phase.delegate or phase.first.owner,
         "delegated": bool(phase.delegate),
         "reason": transition.reason or None if transition else None,
@@ -94,15 +98,14 @@ def _phase(phase: Phase) -> dict[str, Any]:
 
 def describe_history(fields: dict[str, Any]) -> list[str]:
     """Return the result of :func:`history_of` as lines of text."""
-    lines = [
-        f"run {fields['run_id'][:12]} ({fields['name']}), planned for {fields['phases'][0]['outer_steps']} outer steps"
-    ]
+    lines = [f"run {fields['run_id'][:12]} ({fields['name']})"]
     for phase in fields["phases"][1:]:
         why = f": {printable(phase['reason'])}" if phase["reason"] else ""
+        progress = format_progress(phase["done"], phase["tokens"], unit=fields["unit"])
         did = describe_action(phase["action"], phase["outer_step"], is_delegated=phase["delegated"])
-        lines.append(f"{_moment(phase['time'])}  phase {phase['number']}: {did}{why}")
+        lines.append(f"{_moment(phase['time'])}  change {phase['number']} ({progress}): {did}{why}")
         if phase["changes"] is None:
-            lines.append("    upgrade atoll to read the settings of this phase")
+            lines.append("    upgrade atoll to read the settings of this change")
         lines += [f"    {describe_change(key, pair)}" for key, pair in (phase["changes"] or {}).items()]
     if not fields["steerable"]:
         lines.append("it was signed without access.steerable, which needs protocol 4, so it cannot be changed")

@@ -291,7 +291,7 @@ class RunClient:
             archives = self.bootstrap if snapshot.is_steerable else ()
             snapshot = replace(snapshot, restorable=await ask_ranges(self._transport, archives, POLL_TIMEOUT))
         elif manifest is not None:
-            print_warning("no peer told whether the run has been changed, so this shows its first phase")
+            print_warning("no peer told whether the run has been changed, so this may be out of date")
         if census is None:
             return await self._with_last_vote(snapshot)
         found = zip(self._stages, census.records, census.refused, strict=True)
@@ -405,7 +405,7 @@ class RunClient:
 
         if (manifest := self._manifest) is None:
             if not self._told:
-                print_warning(f"the run's quorum is not known, and no anchor can be checked: {self._missing}")
+                print_warning(f"the run's quorum is not known, nor how far it is: {self._missing}")
             self._told = True
             return snapshot
         transport: Transport = self._transport
@@ -415,6 +415,7 @@ class RunClient:
             manifest = phase.manifest
             if phase.state != "running":
                 start = msgspec.structs.replace(GENESIS, outer_step=phase.outer_step)
+                snapshot = replace(snapshot, tokens=phase.bases[0].tokens)
                 return replace(snapshot, quorum=manifest.round.quorum, start=start, over=phase.state == "stopped")
             transport = transport if manifest.stage_manifests else chain_transports(transport, manifest)[0]
         if self._follower is None or self._followed != manifest.run_id:
@@ -440,6 +441,7 @@ class RunClient:
             lone=await follower.lone_commits(best, snapshot.records, timeout),
             offenders=await follower.offenders(best, snapshot.records, timeout),
             riders=follower.free_riders(),
+            tokens=await follower.tokens(best, snapshot.records, POLL_TIMEOUT),
         )
 
     def _newest(self, records: Sequence[Record], manifest: Manifest) -> tuple[Anchor | None, bytes]:

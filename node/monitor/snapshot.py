@@ -107,6 +107,8 @@ class Snapshot:
     """The Unix time at which the peers were asked."""
     outlook: Outlook | None = None
     """What the run's server expects of the newest phase."""
+    tokens: int | None = None
+    """The tokens of the whole run up to the best head, if a peer has sent that commit."""
 
     def view(self, now: float | None = None) -> RunView:
         """Return the view on which the run is judged at the Unix time ``now``, by default when it was read."""
@@ -292,6 +294,7 @@ def with_stages(whole: Snapshot, stages: tuple[Snapshot, ...], census: Census) -
         whole,
         stages=stages,
         census=census,
+        tokens=min(stages, key=lambda stage: stage.best.outer_step).tokens,
         over=all(stage.over for stage in stages),
         refused=whole.refused + sum(census.refused),
         anchor=min(anchors, key=lambda anchor: anchor.head.outer_step) if len(anchors) == len(stages) else None,

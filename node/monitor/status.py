@@ -22,7 +22,7 @@ from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
 from atoll.protocol.base.file_lock import is_locked
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.state_folder import LOCK_FILE
-from atoll.protocol.base.units import format_duration, format_rate
+from atoll.protocol.base.units import format_progress, format_rate
 from atoll.protocol.watch.phase_rows import phase_row
 from atoll.protocol.watch.suspects import describe_suspects
 from atoll.protocol.watch.view.judgements import date_status, has_diverged, is_paused_by_server, remaining_seconds
@@ -30,7 +30,7 @@ from atoll.protocol.watch.view.model import RunView
 from atoll.protocol.watch.view.sentences import describe_date, describe_return
 from atoll.protocol.watch.view.vote import Vote
 from atoll.protocol.wire.address import RunAddress
-from atoll.protocol.wire.peer_records import is_helper
+from atoll.protocol.wire.peer_records import Record, is_helper
 
 from .command_warnings import with_warnings
 from .compute_bar import compute_bar
@@ -39,9 +39,7 @@ from .event_lines import (
     ALONE,
     BELOW_QUORUM,
     below_quorum,
-    describe,
     describe_announcement,
-    describe_progress,
     describe_use,
     is_outdated,
     outer_step,
@@ -53,8 +51,9 @@ from .health import divergence_of, event_log_of, in_a_row
 from .local_nodes import local_nodes
 from .run_client import OVERDUE, TRAINERS, RunClient, Snapshot, print_warning
 from .standby import STANDING_BY
-from .terminal import Columns
+from .terminal import Columns, OneScreen
 from .transfers import describe_link
+from .wording.lines import Wording
 
 BEGINS = "the run begins when enough have joined; a node takes up to a minute to start"
 """Explains a missing quorum in a run that has no commit yet."""
@@ -72,13 +71,16 @@ COLUMNS: Mapping[str, Literal["left", "right"]] = {
 }  # fmt: skip
 NARROW = ("version", "tokens since start", "step time", "down", "up", "seen", "connection")
 """The columns that are dropped on a narrow terminal, in order."""
+BRIEF_COLUMNS = ("name", "peer", "state", "step time", "up", "down", "connection", "seen")
 LOCAL_EVENTS = (
     "looking", "unreached", "start", "state", "progress", "commit", "digest", "exit", "unreachable", "phase",
     "announcement", "link", "offline", "rest",
 )  # fmt: skip
 
 
-async def show_status(text: str, folder: Path, *, as_json: bool, watch: bool, every: float, timeout: float) -> int:
+async def show_status(
+    text: str, folder: Path, *, as_json: bool, watch: bool, every: float, timeout: float, is_verbose: bool = False
+) -> int:
     """Show the status of the run at the address ``text``. ``folder`` holds a temporary identity.
 
     Raises:
@@ -91,7 +93,7 @@ async def show_status(text: str, folder: Path, *, as_json: bool, watch: bool, ev
         with _display(watch and not as_json) as show:
             while True:
                 if not as_json:
-                    show(_with_warning(render(snapshot, session.wall()), silent))
+                    show(_with_warning(render(snapshot, session.wall(), is_verbose=is_verbose), silent))
                 elif silent:
                     print_warning(silent)
                 else:
@@ -125,30 +127,82 @@ def _with_warning(view: RenderableType, silent: str) -> RenderableType:
     return Group(view, Text(printable(silent), "yellow")) if silent else view
 
 
-def render(snapshot: Snapshot, now: float) -> RenderableType:
-    """Render a summary of the run, its warnings and a table of its peers. Each stage gets a table of its own."""
-    notices = [Text(printable(line), "cyan") for line in steering_notices(snapshot)]
-    notices += _ending(snapshot.view(now))
+def render(snapshot: Snapshot, now: float, *, is_verbose: bool = False) -> RenderableType:
+    """Render the run's progress, its warnings and a table of its peers, by default on one screen."""
+    if not is_verbose:
+        return _render_briefly(snapshot, now)
+    notices = _progress(snapshot, now) + _styled(steering_notices(snapshot), "cyan")
     warnings = [*describe_suspects(snapshot.suspects), *snapshot.full_disks]
-    below = [Text(printable(line), "yellow") for line in warnings]
-    view = _render_run(snapshot, now)
-    return Group(*notices, view, *below) if notices or below else view
+    return Group(*notices, _render_run(snapshot, now), *_styled(warnings, "yellow"))
 
 
-def _ending(view: RunView) -> list[Text]:
-    """Return the line about the run's date and its time left, if either is known."""
-    remaining = remaining_seconds(view)
-    left = None if remaining is None else f"The run should finish in {format_duration(remaining)}."
-    line = " ".join(filter(None, [describe_date(view), left]))
-    return [Text(line, "yellow" if date_status(view) == "late" else "cyan")] if line else []
+def _styled(lines: Sequence[str], style: str) -> list[Text]:
+    return [Text(printable(line), style) for line in lines]
+
+
+def _progress(snapshot: Snapshot, now: float) -> list[Text]:
+    """Return the line about the run's progress, and that about its date if it has one."""
+    view = snapshot.view(now)
+    step = snapshot.best.outer_step
+    progress = f"outer step {step}"  # Without the manifest, the run's length is unknown.
+    if snapshot.phase is not None:
+        progress = format_progress(
+            snapshot.phase.done_at(step), snapshot.tokens, remaining_seconds(view), snapshot.unit
+        )
+    if snapshot.state != "running":
+        progress += f": the run is {snapshot.state}"
+    lines = [Text(progress, "bold")]
+    if date := describe_date(view):
+        lines.append(Text(date, "yellow" if date_status(view) == "late" else "cyan"))
+    return lines
+
+
+def _render_briefly(snapshot: Snapshot, now: float) -> RenderableType:
+    name = snapshot.address.run_id.hex()[:12] if snapshot.phase is None else snapshot.phase.manifest.name
+    chains = snapshot.stages or (snapshot,)
+    title = f"run {name}: {_count_nodes(chains, now)}"
+    warnings = list(snapshot.full_disks)
+    columns: tuple[str, ...] = BRIEF_COLUMNS
+    if snapshot.census is not None:
+        title += f", in {several(snapshot.census.lanes, 'lane')} of {len(chains)} stages"
+        warnings += snapshot.census.problems()
+        columns += ("stage",)
+    summary = [*_progress(snapshot, now), Text(printable(title))]
+    if snapshot.survey is not None:
+        summary.append(compute_bar(snapshot.survey.use))
+
+    links = []
+    for number, chain in enumerate(chains):
+        label = f"stage {number}: " if snapshot.stages else ""
+        warnings += [label + line for line in _problems(chain, now)]
+        links += _describe_links(chain)
+    warnings += [*describe_offenders(snapshot.offenders or ()), *describe_suspects(snapshot.suspects)]
+    notes = _styled(warnings, "yellow") + _styled(steering_notices(snapshot), "cyan") + _styled(links, "yellow")
+
+    rows = []
+    for number, stage in enumerate(snapshot.stages):
+        rows += [_cells(stage, record, now) | {"stage": str(number)} for record in stage.records]
+    rows += [_cells(snapshot, record, now) for record in snapshot.records]
+    return OneScreen(summary, notes, lambda count: _fitted_table(rows[:count], columns, snapshot.unit), len(rows))
+
+
+def _count_nodes(chains: Sequence[Snapshot], now: float) -> str:
+    nodes = 0
+    training = 0
+    for chain in chains:
+        heard = [record for record in chain.records if now - record.issued <= OVERDUE]
+        heard = [record for record in heard if record.peer not in chain.observers]
+        nodes += sum(record.state in TRAINERS and record.state != "leaving" for record in heard)
+        training_states = ("training", "averaging") if chain.trains_through else ("training",)
+        training += sum(record.state in training_states for record in heard)
+    return f"{several(nodes, 'node')}, {training} of them training now"
 
 
 def steering_notices(snapshot: Snapshot) -> list[str]:
     """Return the lines about the newest phase and the announcement, if the run has either."""
     lines = []
     if snapshot.phase is not None and snapshot.phase.number:
-        state = f"the run is {snapshot.state}; " if snapshot.is_halted else ""
-        lines.append(f"{state}phase {snapshot.phase.number}: {phase_row(snapshot.phase).summary}")
+        lines.append(f"change {snapshot.phase.number}: {phase_row(snapshot.phase).summary}")
     if snapshot.restorable and snapshot.best.outer_step:
         lines.append(f"the archive can rewind the run to outer steps {describe_ranges(snapshot.restorable)}")
     if (told := snapshot.announcement) is not None:
@@ -176,11 +230,6 @@ def _render_run(snapshot: Snapshot, now: float) -> RenderableType:
 
 def _render_chain(snapshot: Snapshot, now: float, label: str) -> RenderableType:
     best, table = snapshot.best, _table(snapshot, now)
-    heard = [record for record in snapshot.records if now - record.issued <= OVERDUE]
-    heard = [record for record in heard if record.peer not in snapshot.observers]
-    nodes = sum(record.state in TRAINERS and record.state != "leaving" for record in heard)
-    training_states = ("training", "averaging") if snapshot.trains_through else ("training",)
-    training = sum(record.state in training_states for record in heard)
     head = f"best head {best.id.hex()[:12]}, outer step {best.outer_step} (round {best.round})"
     if snapshot.state != "running":
         head = f"{snapshot.state} at outer step {best.outer_step}"
@@ -198,7 +247,7 @@ def _render_chain(snapshot: Snapshot, now: float, label: str) -> RenderableType:
             f"\nanchor: commit {anchor.head.id.hex()[:12]}, outer step {anchor.head.outer_step} (round "
             f"{anchor.head.round}), in the chains of {held} of {of} peers"
         )
-    title = Text(f"{label}: {several(nodes, 'node')}, {training} of them training now, {head}")
+    title = Text(f"{label}: {_count_nodes([snapshot], now)}, {head}")
     clipped = (Text(printable(line), "yellow") for line in describe_offenders(snapshot.offenders or ()))
     bar = [] if snapshot.survey is None else [compute_bar(snapshot.survey.use)]
     problems = (Text(printable(line), "yellow") for line in shortcomings(snapshot, now))
@@ -206,42 +255,52 @@ def _render_chain(snapshot: Snapshot, now: float, label: str) -> RenderableType:
 
 
 def _table(snapshot: Snapshot, now: float) -> RenderableType:
-    return Columns(lambda columns: _peers(snapshot, now, columns), tuple(COLUMNS), NARROW)
+    return _fitted_table([_cells(snapshot, record, now) for record in snapshot.records], tuple(COLUMNS), snapshot.unit)
 
 
-def _peers(snapshot: Snapshot, now: float, columns: Sequence[str]) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="dim")
-    for name in columns:
-        table.add_column(name.replace("tokens", snapshot.unit), justify=COLUMNS[name], no_wrap=True)
-    for record in snapshot.records:
-        behind = snapshot.best.height - record.head.height
-        link = snapshot.link_of(record)
-        bound = "" if link["slow"] else "≥ "  # Rounds do not show how much faster a link could be.
-        row: tuple[RenderableType, ...] = (
-            Text(record.name or "-"),
-            short(record.peer),
-            "helping" if is_helper(record) and not snapshot.over else snapshot.rests.get(record.peer, record.state),
-            str(max(record.head.outer_step, snapshot.start.outer_step))
-            if record.head.height or (record.state in TRAINERS and record.peer not in snapshot.rests)
-            else "-",
-            Text(record.head.id.hex()[:8] if record.head.height else "none", "" if not behind else "yellow"),
-            f"{record.step_time * 1000:.0f} ms" if record.step_time else "-",
-            f"{record.tokens:,}",
-            *(
-                Text(bound + format_rate(link[way]) if link[way] else "-", "yellow" if link["slow"] else "")
-                for way in ("upload", "download")
-            ),
-            snapshot.connection_of(record),
-            Text(record.version),
-            Text(f"{(age := max(0.0, now - record.issued)):.0f} s ago", "red" if age > OVERDUE else ""),
-        )
-        cells = dict(zip(COLUMNS, row, strict=True))
-        table.add_row(*(cells[name] for name in columns))
-    return table
+def _fitted_table(rows: Sequence[Mapping[str, RenderableType]], columns: Sequence[str], unit: str) -> RenderableType:
+    def build(shown: Sequence[str]) -> Table:
+        table = Table(box=None, pad_edge=False, header_style="dim")
+        for name in shown:
+            table.add_column(name.replace("tokens", unit), justify=COLUMNS.get(name, "right"), no_wrap=True)
+        for cells in rows:
+            table.add_row(*(cells.get(name, "-") for name in shown))
+        return table
+
+    return Columns(build, columns, NARROW)
+
+
+def _cells(snapshot: Snapshot, record: Record, now: float) -> dict[str, RenderableType]:
+    behind = snapshot.best.height - record.head.height
+    link = snapshot.link_of(record)
+    bound = "" if link["slow"] else "≥ "  # Rounds do not show how much faster a link could be.
+    row: tuple[RenderableType, ...] = (
+        Text(record.name or "-"),
+        short(record.peer),
+        "helping" if is_helper(record) and not snapshot.over else snapshot.rests.get(record.peer, record.state),
+        str(max(record.head.outer_step, snapshot.start.outer_step))
+        if record.head.height or (record.state in TRAINERS and record.peer not in snapshot.rests)
+        else "-",
+        Text(record.head.id.hex()[:8] if record.head.height else "none", "" if not behind else "yellow"),
+        f"{record.step_time * 1000:.0f} ms" if record.step_time else "-",
+        f"{record.tokens:,}",
+        *(
+            Text(bound + format_rate(link[way]) if link[way] else "-", "yellow" if link["slow"] else "")
+            for way in ("upload", "download")
+        ),
+        snapshot.connection_of(record),
+        Text(record.version),
+        Text(f"{(age := max(0.0, now - record.issued)):.0f} s ago", "red" if age > OVERDUE else ""),
+    )
+    return dict(zip(COLUMNS, row, strict=True))
 
 
 def shortcomings(snapshot: Snapshot, now: float) -> list[str]:
     """Return one line of explanation for each problem of the run."""
+    return _problems(snapshot, now) + _describe_links(snapshot)
+
+
+def _problems(snapshot: Snapshot, now: float) -> list[str]:
     lines = _describe_divergence(snapshot.view())
     names = {record.peer: record.name or short(record.peer) for record in snapshot.records}
     for lack in (*Lack, STANDING_BY):
@@ -260,13 +319,19 @@ def shortcomings(snapshot: Snapshot, now: float) -> list[str]:
         lines.append(f"{missing(snapshot.live(now), snapshot.quorum)}: {means}")
     if snapshot.capacity is not None and not snapshot.over and snapshot.live(now) > snapshot.capacity:
         lines.append(f"{snapshot.live(now)} peers train in a run sized for {snapshot.capacity}: {CROWDED}")
-    pacer = snapshot.pace_setter
-    for peer, name in names.items():
-        link = snapshot.links.get(peer)
-        fields = {} if link is None else msgspec.structs.asdict(link)
-        lines += filter(None, [describe_link(fields | {"peer": peer, "pacer": pacer}, name)])
     if snapshot.lone:
         lines.append(f"{in_a_row(snapshot.lone)} made by a single peer: {ALONE}")
+    return lines
+
+
+def _describe_links(snapshot: Snapshot) -> list[str]:
+    pacer = snapshot.pace_setter
+    lines: list[str] = []
+    for record in snapshot.records:
+        link = snapshot.links.get(record.peer)
+        fields = {} if link is None else msgspec.structs.asdict(link)
+        name = record.name or short(record.peer)
+        lines += filter(None, [describe_link(fields | {"peer": record.peer, "pacer": pacer}, name)])
     return lines
 
 
@@ -298,7 +363,7 @@ def describe_offenders(rows: Sequence[dict[str, Any]]) -> list[str]:
     return [heading, *lines] if lines else []
 
 
-def show_local(state: Path, *, as_json: bool, watch: bool = False, every: float = 5.0) -> int:
+def show_local(state: Path, *, as_json: bool, watch: bool = False, every: float = 5.0, is_verbose: bool = False) -> int:
     """Show the latest events of a local node. With ``watch``, repeat this at intervals of ``every`` seconds."""
     path = event_log_of(state)
     if not path.exists():
@@ -309,13 +374,13 @@ def show_local(state: Path, *, as_json: bool, watch: bool = False, every: float 
             if as_json:
                 print(json.dumps(fields), flush=True)
             else:
-                show(Text("\n".join(_local_lines(fields, time.time()))))
+                show(Text("\n".join(_local_lines(fields, time.time(), is_verbose=is_verbose))))
             if not watch:
                 return 0
             time.sleep(every)
 
 
-def show_local_nodes(*, as_json: bool, watch: bool, every: float) -> int:
+def show_local_nodes(*, as_json: bool, watch: bool, every: float, is_verbose: bool = False) -> int:
     """Do :func:`show_local` for each node in a default state folder. Raises :class:`UsageError` if there is none."""
     try:
         folders = local_nodes()
@@ -332,7 +397,7 @@ def show_local_nodes(*, as_json: bool, watch: bool, every: float) -> int:
                 fields = _local_fields(event_log_of(folder))
                 nodes[str(folder)] = {"running": is_running, "finished": _has_finished(fields), **fields}
                 lines.append(printable(f"{folder}: {'running' if is_running else 'not running'}"))
-                lines += _local_lines(fields, time.time())
+                lines += _local_lines(fields, time.time(), is_verbose=is_verbose)
             if as_json:
                 print(json.dumps({"nodes": nodes}), flush=True)
             else:
@@ -354,10 +419,12 @@ def _has_finished(fields: Mapping[str, dict[str, Any] | None]) -> bool:
     return bool(newest.get("finished")) or newest.get("state") in ("finished", "stopped")
 
 
-def _local_lines(fields: dict[str, dict[str, Any] | None], now: float) -> Sequence[str]:
-    lines = []
+def _local_lines(fields: dict[str, dict[str, Any] | None], now: float, *, is_verbose: bool = False) -> Sequence[str]:
+    lines: list[str] = []
     totals = [event for event in (fields.get("start"), fields.get("phase")) if event]
-    of = max(totals, key=lambda event: float(event.get("t") or 0), default={}).get("rounds")
+    wording = Wording(is_verbose=is_verbose)
+    for total in sorted(totals, key=lambda event: float(event.get("t") or 0)):
+        wording.note(total)
     looked, started = (float((fields.get(kind) or {}).get("t") or 0) for kind in ("looking", "start"))
     committed = float((fields.get("commit") or {}).get("t") or 0)
     hidden_before = {"looking": started, "unreached": max(looked, started), "exit": max(looked, started)}
@@ -379,14 +446,15 @@ def _local_lines(fields: dict[str, dict[str, Any] | None], now: float) -> Sequen
             continue
         if is_offline and below_quorum(event):
             event = event | {"reason": None}
-        text = describe_progress(event, of) if kind == "progress" else describe(event, of)
-        if kind == "progress" and (use := describe_use(event)):
+        text = wording.line(event)
+        if is_verbose and kind == "progress" and (use := describe_use(event)):
             text = f"{text}; {use}"
-        if kind == "digest":
-            text = f"state digest {str(event.get('digest'))[:16]}… after {outer_step(event, of)}"
+        if is_verbose and kind == "digest":
+            text = f"state digest {str(event.get('digest'))[:16]}… after {outer_step(event)}"
         if text is None:
             continue
-        lines.append(f"{max(0.0, now - float(event.get('t') or now)):6.0f} s ago  {printable(str(text))}")
+        line = f"{max(0.0, now - float(event.get('t') or now)):6.0f} s ago  {printable(str(text))}"
+        lines.insert(0 if kind == "progress" else len(lines), line)
     if _has_finished(fields):
         lines.append("the run has finished")
     return lines

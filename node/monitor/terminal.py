@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from rich.cells import cell_len
-from rich.console import Console, ConsoleOptions, RenderResult
+from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
 from rich.measure import Measurement
 from rich.table import Table
+from rich.text import Text
+
+from atoll.protocol.base.units import several
+
+SCREEN_LINES = 23
+"""The lines of a standard terminal, less one for the prompt."""
+FEWEST_ROWS = 3
 
 
 def wrap(line: str, width: int, indent: int = 0) -> str:
@@ -45,6 +53,39 @@ class Columns:
             if Measurement.get(console, unbounded, table).maximum <= options.max_width:
                 break
         yield table
+
+
+@dataclass(frozen=True)
+class OneScreen:
+    """A summary, notes and a table. The table and then the notes are cut to fit, and a last line says so."""
+
+    summary: Sequence[Text]
+    notes: Sequence[Text]
+    """The most important come first."""
+    table: Callable[[int], RenderableType]
+    """Builds the table with so many of its rows."""
+    rows: int
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        def height(text: Text) -> int:
+            return len(text.wrap(console, options.max_width))
+
+        lines = max(console.height - 1, SCREEN_LINES) if console.is_terminal else SCREEN_LINES
+        free = lines - sum(map(height, self.summary)) - 2  # The table's header, and the last line.
+        yield from self.summary
+        left_out = []
+        for index, note in enumerate(self.notes):
+            if height(note) > free - min(self.rows, FEWEST_ROWS):
+                left_out.append(several(len(self.notes) - index, "more message"))
+                break
+            free -= height(note)
+            yield note
+        shown = max(free, FEWEST_ROWS)
+        yield self.table(shown)
+        if shown < self.rows:
+            left_out.append(several(self.rows - shown, "more peer"))
+        if left_out:
+            yield Text(f"--verbose shows {' and '.join(left_out)}")
 
 
 class LastingConsole(Console):

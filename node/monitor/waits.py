@@ -22,7 +22,7 @@ TASKS = {
     "devices": "this machine's devices are being checked",
     "machine": "this machine's memory, disk and device are being checked against the run's needs",
     "model": "the model's files are being fetched and checked",
-    "base": "the weights with which this phase of the run begins are being fetched",
+    "base": "the weights from which the run continues are being fetched",
     "data": "the data is being fetched and checked",
     "stage": "this node is choosing its stage",
     "trainer": "the trainer is loading PyTorch and the model, which takes minutes on a busy machine",

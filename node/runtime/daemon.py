@@ -9,7 +9,7 @@ import os
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager, AsyncExitStack, closing, nullcontext
+from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, closing, nullcontext
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any
@@ -64,6 +64,7 @@ from .session import (
     log_exit,
     open_chains,
     open_session,
+    saying_farewell,
     started,
     telling_failure,
 )
@@ -76,7 +77,7 @@ __all__ = [
 
 async def run_node(options: NodeOptions) -> int:
     """Take part in a run until it ends or a signal arrives, and return the exit code. Raises AtollError."""
-    with closing(ConsoleEcho(options.log)) as echo:
+    with closing(ConsoleEcho(options.log, is_verbose=options.is_verbose)) as echo, ExitStack() as at_exit:
         echo.tell_waits("devices")
         offered, left_out = await offered_devices(options.device, options.world)
         is_undecided = is_open(options) and len(offered) + left_out > 1
@@ -100,6 +101,7 @@ async def run_node(options: NodeOptions) -> int:
             return await check_resources(checked, manifest, store, log, processes=processes, machines=machines, **more)
 
         async def train(session: Session, name: str) -> None:
+            at_exit.enter_context(saying_farewell(session, options.address, echo))
             is_box = session.manifest.has_boxes and machines == 1
             if is_box and left_out:
                 message = f"this box leaves out {several(left_out, 'GPU')} with less memory or another precision"
@@ -178,7 +180,7 @@ async def run_observer(
         on_checkpoint: A command to run on exports of the model.
         publish: Where to upload the model.
     """
-    with closing(ConsoleEcho(options.log)) as echo:
+    with closing(ConsoleEcho(options.log, is_verbose=options.is_verbose)) as echo:
         echo.tell_waits()
         watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None, is_observer=True)
         async with (

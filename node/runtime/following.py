@@ -91,7 +91,10 @@ async def _show_pauses(session: Session) -> None:
     while True:
         await asyncio.sleep(ALIVE_EVERY)
         if (phase := session.phase).state == "paused":
-            show_alive(session, "paused", phase.bases[0].head, phase=phase.number, outer_step=phase.outer_step)
+            base = phase.bases[0]
+            show_alive(
+                session, "paused", base.head, phase=phase.number, outer_step=phase.outer_step, run_tokens=base.tokens
+            )
 
 
 def show_alive(session: Session, state: str, head: Head, **fields: int) -> None:

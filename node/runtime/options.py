@@ -113,6 +113,8 @@ class NodeOptions:
     """For a node of a box, the bytes of RAM that it may plan for."""
     precision: Precision | None = None
     """The precision to train in. None means the fastest one that is safe on the device."""
+    is_verbose: bool = False
+    """Whether the console shows round numbers, outer steps and the traffic."""
 
 
 @dataclass(frozen=True)
@@ -146,3 +148,5 @@ class ObserverOptions:
     """New prompts to answer. With None, those in the state folder stay."""
     read_prompts: Callable[[Manifest], list[Prompt]] | None = None
     """Reads new prompts with the run's columns. They replace ``prompts``."""
+    is_verbose: bool = False
+    """Whether the console shows round numbers, outer steps and the traffic."""

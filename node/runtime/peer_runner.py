@@ -198,7 +198,7 @@ async def run_peer(
         beside = (*beside, report_unreachable(session, peer), _watch_divergence(peer, divergence))
         beside = (*beside, report_dropped_packets(session, peer))
     beside = (*beside, identity.run(peer))
-    tasks = [asyncio.create_task(work) for work in (reporter.run(peers), *beside)]
+    tasks = [asyncio.create_task(work) for work in (reporter.run(peers), reporter.follow_forecast(), *beside)]
     for task in tasks:
         task.add_done_callback(ended)
     try:

@@ -14,6 +14,8 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.libp2p.peers.peer_cache import PeerBook
 from atoll.protocol.membership.names import NameBook
+from atoll.protocol.watch.attendance.outlook import Outlook
+from atoll.protocol.watch.attendance.serving import ask_outlook
 from atoll.protocol.watch.board import PACE_STEPS
 from atoll.protocol.watch.credits import read_tallies
 from atoll.protocol.wire.connection import is_circuit
@@ -26,6 +28,8 @@ IDLE = "waiting", "finished", "leaving"
 """The states in which the node does not train, and therefore reports a speed of zero."""
 CREDITS_WITHIN = 5.0
 """Seconds after a commit within which the state folder's credits include it."""
+FORECAST_EVERY = 60.0
+"""Seconds between two requests for the server's forecast."""
 RELAY_FULL = (
     "the run's relay is full, so other nodes behind NAT cannot reach this one; it keeps asking for a place. Forward a "
     "port (--listen 31337), or ask the organiser to add a server with `atoll host --join`"
@@ -63,6 +67,8 @@ class ProgressReporter:
         self._was_relay_full = False
         self._credit: dict[str, float] = {}
         self._changed_at = session.transport.now()
+        self._outlook: Outlook | None = None
+        self._outlook_at = 0.0
 
     def on_event(self, event: str, fields: Mapping[str, Any]) -> None:
         """Take note of an event of the first peer."""
@@ -102,6 +108,18 @@ class ProgressReporter:
                 await self._read_credit()
             await asyncio.sleep(PROGRESS_EVERY)
 
+    async def follow_forecast(self) -> None:
+        """Keep asking the run's server for its forecast, which knows the nights and the date, until cancelled."""
+        session = self._session
+        if session.steering is None:
+            return
+        gossip = session.steering.follower.gossip
+        while True:
+            outlook = await ask_outlook(gossip.transport, gossip.bootstrap)
+            self._outlook = outlook if outlook is not None and outlook.phase == session.manifest.phase else None
+            self._outlook_at = session.transport.now()
+            await asyncio.sleep(FORECAST_EVERY)
+
     async def _read_credit(self) -> None:
         """Read the tokens of this node or its box as on the leaderboard, where a token counts once for each stage."""
         session = self._session
@@ -112,8 +130,16 @@ class ProgressReporter:
         self._credit = {"credited": own, "share": round(own / max(total, own, 1), 6)}
 
     def _eta(self, peer: Peer) -> float | None:
-        """Estimate the seconds until the run's last outer step from the recent ones."""
-        if len(self._steps) < 2 or peer.finished:
+        """Estimate the seconds until the run's last outer step, by the server's forecast or else the recent steps."""
+        if peer.finished:
+            return None
+        outlook = self._outlook
+        if outlook is not None and outlook.end is not None:
+            is_stalled = self._lacks_quorum and outlook.resumes_at is None
+            left = outlook.end - outlook.time - (peer.transport.now() - self._outlook_at)
+            if left > 0 and not is_stalled:
+                return round(left, 1)
+        if len(self._steps) < 2:
             return None
         (began, first), (ended, last) = self._steps[0], self._steps[-1]
         seconds = (ended - began) / max(last - first, 1)
@@ -124,6 +150,8 @@ class ProgressReporter:
         session, peer = self._session, min(peers, key=lambda peer: peer.head.outer_step)
         progress, head = peer.progress, peer.head
         ratio = {name: value for name, value in progress.fields.items() if name == "tokens_per_sample"}
+        replica = getattr(peer, "replica", None)  # A peer has none until it has loaded or downloaded a state.
+        position = peer.manifest.start if replica is None else replica.position
         session.event(
             "progress", state=peer.state, round=head.round, outer_step=head.outer_step, steps=progress.steps,
             tokens=progress.tokens, contributed=peer.contributed, loss=progress.loss,
@@ -131,5 +159,5 @@ class ProgressReporter:
             step_time=progress.step_time, skipped=progress.fields.get("skipped", 0), leased=progress.leased,
             bytes_sent=session.transport.bytes_sent, bytes_received=session.transport.bytes_received,
             peers=peer.company, eta=self._eta(peer), **self._credit, **ratio, **self.use.of(peer),
-            **peer.manifest.event_fields,
+            run_tokens=position.tokens, **peer.manifest.event_fields,
         )  # fmt: skip

@@ -22,7 +22,7 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig, read_model_table, to_toml
 from atoll.node.models.files import served_digests, stored
 from atoll.node.models.module_config import require_known_model
-from atoll.node.monitor.console import human_bytes
+from atoll.node.monitor.console import ConsoleEcho, human_bytes
 from atoll.node.monitor.join_diagnostics import tell_reasons
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import (
@@ -514,6 +514,27 @@ def log_exit(session: Session) -> None:
     reason = "the run is over, because its organiser has stopped it" if is_stopped else ending().reason
     is_finished = ending().signal is None
     session.event("exit", code=ending().code, reason=reason, finished=is_finished, last_phase=session.phase.number)
+
+
+@contextlib.contextmanager
+def saying_farewell(session: Session, address: str, echo: ConsoleEcho) -> Iterator[None]:
+    """Print the last lines after the block, which must outlast the session. After a failure, the error comes last."""
+    from atoll.node.monitor.wording.farewell import farewell
+
+    def say(*, is_interrupted: bool) -> None:
+        if not echo.is_for_people:
+            return
+        contributor = session.signer.peer_id  # A box is credited under the id of its first node, which is this one.
+        run = RunAddress.parse(address)
+        with contextlib.suppress(OSError):  # An unreadable folder must not change the exit code.
+            echo.finish_with(farewell(session.folder, session.phase, contributor, run, is_interrupted=is_interrupted))
+
+    try:
+        yield
+    except asyncio.CancelledError:  # A signal ends a node in this way while it rests or starts.
+        say(is_interrupted=True)
+        raise
+    say(is_interrupted=ending().signal is not None)
 
 
 @contextlib.contextmanager

@@ -214,7 +214,7 @@ class Checker:
         state = self._state
         if digests and not self._excessive:
             message = (
-                f"this peer does not vote in round {state.seal.round}: an average is over {EXCESSIVE:.0f} times as "
+                f"this peer does not vote in this round: an average is over {EXCESSIVE:.0f} times as "
                 "large as its own update. Either most contributors have diverged or are dishonest, or its learning "
                 "rate is far below theirs"
             )

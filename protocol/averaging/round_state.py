@@ -213,6 +213,6 @@ class RoundState:
         """Log that the round goes on without a member. A ``LOCAL`` fault is this peer's own, and blames nobody."""
         peer = self.peers[member]
         if fault is Fault.LOCAL:
-            self.around.events("warning", message=f"round {self.seal.round} goes on without {peer}: {reason}")
+            self.around.events("warning", message=f"the round goes on without {peer}: {reason}")
         else:
             self.around.events("refused", peer=peer, reason=reason, fault=fault.value, round=self.seal.round)

@@ -143,6 +143,34 @@ def format_count(value: float) -> str:
     return f"{value:.0f}"
 
 
+def share_done(step: int, steps: int, changed_at: int = 0, done_then: float | None = None) -> float:
+    """Return the share of a run that is done at one of its outer steps, from 0 to 1.
+
+    A change can make the outer steps longer or shorter, so they count from the last one. ``changed_at`` is its outer
+    step, and ``done_then`` the share at that point, if it is known.
+    """
+    if step >= steps:
+        return 1.0
+    if done_then is None:
+        return step / steps
+    if step < changed_at:
+        return done_then * step / changed_at
+    return done_then + (1 - done_then) * (step - changed_at) / (steps - changed_at)
+
+
+def format_progress(
+    done: float, tokens: float | None = None, seconds_left: float | None = None, unit: str = "tokens"
+) -> str:
+    """Word a run's progress, such as ``42.5 % done, 1.2B tokens, 3.5 days left``. What is unknown is left out."""
+    permille = math.floor(round(1000 * done, 6))  # Only a finished run shows 100 %.
+    parts = ["100 % done" if permille >= 1000 else f"{permille / 10:.1f} % done"]
+    if tokens is not None:
+        parts.append(f"{format_count(tokens)} {unit}")
+    if seconds_left is not None and done < 1:
+        parts.append(f"{format_duration(max(round(seconds_left), 1))} left")
+    return ", ".join(parts)
+
+
 def human_count(count: float) -> str:
     """Format a count for a table, with one decimal, such as ``532`` or ``1.0M``."""
     return "".join(_scaled(count))

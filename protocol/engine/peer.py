@@ -530,7 +530,7 @@ class Peer:
 
     def _on_stall(self, seconds: float) -> None:
         """Recover from a process stall: reset the failure timers, and report to other peers to learn their heads."""
-        self._events("warning", message=f"this process was held up for {seconds:.1f} s; asking for the current head")
+        self._events("warning", message=f"this process was held up for {seconds:.1f} s; asking how far the run is")
         self.messenger.forgive()
         self._context.base_since = self.transport.now()
         self._trigger.held_up()

@@ -14,6 +14,7 @@ from pydantic import PrivateAttr
 
 from atoll.protocol.base.errors import AddressError, Banned, ManifestError, VersionError
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.units import share_done
 from atoll.protocol.wire.address import RunAddress, peer_of
 from atoll.protocol.wire.cursor import Cursor, leased_at
 from atoll.protocol.wire.messages import NO_DIGEST, Head
@@ -146,6 +147,28 @@ class Phase:
         """The outer step at which the phase starts."""
         return min((base.head.outer_step for base in self.bases), default=0)
 
+    @cached_property
+    def done(self) -> float:
+        """The share of the run's budget that lies before this phase. It is only shown, and no rule depends on it.
+
+        After 50 of 100 outer steps, rounds of twice the length leave 25. The run is still half done.
+        """
+        step = self.outer_step
+        before = 0.0  # In outer steps of this phase's length.
+        for earlier in reversed(self.line[:-1]):
+            if earlier.outer_step < step:  # Otherwise it has trained nothing, or a rewind has abandoned it.
+                length = 1.0
+                if earlier.manifest.round_tokens and self.manifest.round_tokens:
+                    length = earlier.manifest.round_tokens / self.manifest.round_tokens
+                before += (step - earlier.outer_step) * length
+                step = earlier.outer_step
+        left = max(self.manifest.outer_steps - self.outer_step, 0)
+        return before / (before + left) if before else 0.0
+
+    def done_at(self, outer_step: int) -> float:
+        """Return the share of the run that is done at an outer step."""
+        return share_done(outer_step, self.manifest.outer_steps, self.outer_step, self.done)
+
     @property
     def bootstrap(self) -> tuple[str, ...]:
         """The multiaddresses of the bootstrap peers that the owner has added to those of the run address."""
@@ -211,6 +234,7 @@ class Phase:
             "state": self.state,
             "outer_step": self.outer_step,
             "rounds": self.manifest.outer_steps,
+            "done": self.done,
             "delegate": self.delegate,
             "reason": self.reason,
         }

@@ -123,6 +123,12 @@ class Follower:
             return None
         return offenders(standings(row.clipped for row in self.commits), {one.peer: one.name for one in records})
 
+    async def tokens(self, best: Head, records: Sequence[Record], patience: float) -> int | None:
+        """Return the tokens of the whole run up to ``best``, or None if no peer serves its log."""
+        if not best.height:
+            return self._manifest.start.tokens
+        return self.commits[-1].tokens if await self._reach(best, records, patience) else None
+
     def free_riders(self) -> dict[str, Riding]:
         """Return the free riders in the recent commits, by peer id."""
         return free_riders((contributors_in(row.credits, row.idle), row.idle) for row in self.commits)

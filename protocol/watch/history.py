@@ -143,6 +143,7 @@ class History:
         pairs = zip(self.phases, phases, strict=False)
         known = next((n for n, (old, new) in enumerate(pairs) if old.id != new.id), min(len(self.phases), len(phases)))
         if known == len(phases):
+            self.phases[:known] = phases  # The rows of an older version lack some fields.
             return False
         # A stored phase that has lost against another with its number is abandoned too.
         step, first = min(one.outer_step for one in (*self.phases[known:], *phases[known:])), phases[known].number

@@ -159,6 +159,7 @@ def phase_row(phase: Phase) -> PhaseRow:
         has_new_data="data.files" in changes or "data.weights" in changes,
         is_delegated=bool(phase.delegate) and not phase.is_tuned,
         is_tuned=phase.is_tuned,
+        done=phase.done,
     )
 
 

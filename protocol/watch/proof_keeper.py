@@ -128,7 +128,7 @@ class ProofKeeper:
         if lie in kept:
             self._news.set()
             if self._is_bootstrap:
-                message = f"{lie.peer} has signed a false average in round {lie.round}; `atoll status` says what to do"
+                message = f"{lie.peer} has signed a false average; `atoll status` says what to do"
                 self._gossip.events("warning", message=message)
         elif not self._is_bootstrap:
             message = f"there is no room for the proof against {lie.peer}; tell the organiser that this peer has lied"

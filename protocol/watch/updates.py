@@ -239,6 +239,8 @@ class PhaseRow(msgspec.Struct, frozen=True):
     """Whether it is a pause that the archive has signed, because the run had diverged."""
     is_tuned: bool = False
     """Whether the server has chosen its settings."""
+    done: float | None = None
+    """The share of the run that lies before it. The rows that 0.6.0 has stored lack it."""
 
 
 class Expiry(msgspec.Struct, frozen=True):

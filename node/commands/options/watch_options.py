@@ -13,6 +13,7 @@ SwarmHttpOption = Annotated[
         "--http", "Where to serve the web page, or 'off'.", "[HOST:]PORT", default="a free port on 127.0.0.1"
     ),
 ]
+DetailsOption = Annotated[bool, monitoring_option("--verbose", "Also show the details of rounds and peers.")]
 TensorboardOption = Annotated[
     Path | None, monitoring_option("--tensorboard", "Write losses and throughput here for TensorBoard.", "DIR")
 ]

@@ -434,7 +434,7 @@ class Steering:
         # An archive that was started a moment ago offers the start of the first phase too.
         is_vouched = self._finder.has_archive and phase.number > 0
         if is_start and not (is_young or is_vouched or await self._is_unstarted()):
-            return "where this phase began, and nodes that are offline may be further"
+            return "where the run was last changed or began, and nodes that are offline may be further"
         return ""
 
     # --- signing
@@ -460,7 +460,7 @@ class Steering:
         if isinstance(proposal, Withdrawal) and phase.owners is proposal.phase.owners:
             proposal = await self._renewed(proposal, say)
         if phase is not proposal.phase:
-            raise UsageError(f"the run has entered phase {phase.number} meanwhile, so nothing was signed; try again")
+            raise UsageError("the run has been changed meanwhile, so nothing was signed; try again")
         now = self._transport.wall()
         nodes = self._nodes([r for r in records if now - r.issued <= OVERDUE] for records in await self._present(phase))
         if not isinstance(proposal, Withdrawal):
@@ -478,7 +478,7 @@ class Steering:
         given = await self._publish()
         if self._log.newest.owners is not phase:
             raise UsageError("another change was signed at the same time, and has won; see `atoll run history`")
-        say(f"signed phase {phase.number} at outer step {phase.outer_step}; {several(len(given), 'peer')} took it")
+        say(f"signed change {phase.number} at outer step {phase.outer_step}; {several(len(given), 'peer')} took it")
         nodes = frozenset(peer for peer in nodes if phase.manifest.admits(peer, self._transport.passes))
         observers = {record.peer for record in self.records if record.state == "observing"}  # They join a phase too.
         followed = await self._wait_for(nodes, phase, wait) - observers

@@ -121,7 +121,7 @@ async def tune_as_server(
     """
     phase = await steering.look()
     if phase.number != number:
-        raise NetworkError(f"the run has entered phase {phase.number} meanwhile")
+        raise NetworkError("the run has been changed meanwhile")
     current = phase.manifest
     known = settings_of(current)
     # These would otherwise follow the new values.

@@ -211,7 +211,7 @@ class CommitApplier:
         know."""
         for number, times in outsized_in(body, averages).items():
             reason = (
-                f"round {body.round}: the norm of a tensor in its contribution is {times:.3g} times the largest of "
+                f"the norm of a tensor in its contribution is {times:.3g} times the largest of "
                 f"the others, and is capped at {TIMES:.0f} times. Unless this is an attack, its training has diverged"
             )
             peer = PeerId(body.seal.members[number].peer)
@@ -294,7 +294,7 @@ class CommitApplier:
         except (TransportError, TimeoutError) as error:
             # Any peer at that head has the chunks, so ordinary catching up will get them.
             reason = str(error) or "the download took too long"
-            self._events("warning", message=f"round {body.round}: could not fetch a chunk of the commit: {reason}")
+            self._events("warning", message=f"could not fetch a chunk of a commit: {reason}")
             were_busy = isinstance(error, Declined) and error.retry
             if fault_of(error) is not Fault.LOCAL and not were_busy:
                 self._inbox.miss(commit_id, commit)

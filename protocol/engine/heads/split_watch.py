@@ -63,7 +63,7 @@ class SplitWatch:
         if is_new_split:
             context.events(
                 "warning",
-                message=f"the run has split: a better chain is at round {plan.head.round}, but none of its nodes is "
+                message="the run has split: there is a better chain, but none of its nodes is "
                 "within reach. This node stays on its own chain, whose work is lost when the two sides meet; check "
                 "the network between them",
             )

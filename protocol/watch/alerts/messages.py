@@ -15,7 +15,7 @@ from ..results.commands import STATE_FOLDER
 from ..updates import PhaseRow
 from ..view.judgements import remaining_seconds, state_of
 from ..view.model import MonitorView
-from ..view.sentences import describe_date
+from ..view.sentences import describe_date, describe_run_progress
 from .conditions import CONDITIONS, DAY, Finding, inert
 from .tracker import Change
 
@@ -39,7 +39,7 @@ def describe_change(change: Change, view: MonitorView, address: str, folder: str
     if finding is None:
         return Message(_title(view.run.name, condition.ending.rstrip(".")), _progress(view), "success")
     if change.kind == "finished":
-        lines = [describe_end(finding, view.run.export, address, folder), "", *_figures(view)]
+        lines = [describe_end(finding, view.run.export, address, folder), "", _progress(view), *_figures(view)]
         return Message(_title(view.run.name, condition.title), "\n".join(lines), "success")
     return Message(
         _title(view.run.name, condition.title), _with_command(finding.text, finding.command, address), "warning"
@@ -72,7 +72,7 @@ def describe_news(phases: Sequence[PhaseRow], notes: Mapping[str, str], name: st
     for phase in phases:
         if phase.is_tuned and now - phase.time < DAY:
             summary = inert(phase.summary, 500)  # A stolen server chooses the reason.
-            news[phase.id] = Message(_title(name, "The server has tuned the run"), f"Phase {phase.number}: {summary}.")
+            news[phase.id] = Message(_title(name, "The server has tuned the run"), f"It was {summary}.")
     for kind, text in notes.items():
         title = _NOTE_TITLES.get(kind.partition(" ")[0], "A note from the server")
         news[f"note {kind}"] = Message(_title(name, title), text)
@@ -93,11 +93,7 @@ def _title(name: str, text: str) -> str:
 
 
 def _progress(view: MonitorView) -> str:
-    step, steps = view.outer_step, view.run.outer_steps
-    text = f"The run is {state_of(view)} at outer step {step:,} of {steps:,} ({100 * step // max(steps, 1)} %)"
-    remaining = remaining_seconds(view)
-    if remaining is not None:
-        text += f", and should finish in {format_duration(remaining)}"
+    text = f"{describe_run_progress(view)}: the run is {state_of(view)}"
     return " ".join(filter(None, [f"{text}.", describe_date(view)]))
 
 
@@ -106,7 +102,6 @@ def _figures(view: MonitorView) -> list[str]:
     for name, loss in (("Validation", view.validation_loss), ("Training", view.train_loss)):
         if loss is not None:
             lines.append(f"{name} loss: {loss.value:.4g} (lowest: {loss.lowest:.4g})")
-    lines.append(f"Trained: {format_count(view.tokens)} {view.run.unit}")
     lines.append(f"Volunteers' nodes: {len(view.live):,} present, and {len(view.contributors):,} have contributed")
     published = view.publication
     if published is not None and published.url is not None:

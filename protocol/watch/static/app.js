@@ -39,14 +39,14 @@ function setAmount(id, value, run) {
 }
 
 function drawSummary(run) {
-  const done = Math.floor((100 * run.outer_step) / run.outer_steps);
+  const done = Math.floor(100 * run.done + 1e-9);
   document.title = `${done}% · ${run.name} · atoll`;
   setText("name", run.name);
   setText("state", run.state);
   $("state").dataset.state = run.state;
   setText("about", `run ${run.run_id.slice(0, 12)} · ${count(run.parameters)} trained parameters`);
-  setText("steps", `Outer step ${whole(run.outer_step)} of ${whole(run.outer_steps)} (${done}%)`);
-  Object.assign($("progress"), { max: run.outer_steps, value: run.outer_step });
+  setText("steps", run.progress);
+  Object.assign($("progress"), { max: 1, value: run.done });
   const ending = run.state === "stopped" ? "The organiser has stopped the run." : "The run has finished.";
   setText("next-round", run.next_round ?? ending);
   setText("validation-loss", loss(run.validation_loss));
@@ -195,7 +195,7 @@ function drawOperations(run) {
     html("span", { class: "clip" }, html("bdi", {}, version), ` on ${plural(peers, "peer")}`));
   setRows("operations", facts([
     ["Relay", load ? html("div", {}, ...load.filter(Boolean).map((line) => html("div", {}, line))) : "None on this peer"],
-    ["Anchor", run.anchored_step == null ? "None yet" : `Outer step ${whole(run.anchored_step)} (${whole(behind)} behind)`],
+    ["Confirmed", run.anchored_step == null ? "None yet" : `Outer step ${whole(run.anchored_step)} (${whole(behind)} behind)`],
     ["Rewind", run.restorable.length && describeRewind(run)],
     ["Versions", versions.length && html("div", {}, ...versions)],
   ]));
@@ -307,7 +307,7 @@ function drawRounds(run) {
   const rows = run.rounds.map((round) =>
     html("li", { class: round.outcome },
       html("time", { class: "muted" }, `${duration(run.time - round.time)} ago`),
-      `Round ${whole(round.round)} ${round.outcome}`,
+      `Round ${round.outcome}`,
       html("bdi", { class: "muted" }, describeRound(round, run.unit))));
   setRows("rounds", rows.length ? rows : [empty("No round has been recorded yet.")]);
 }

@@ -7,6 +7,7 @@ from typing import Literal
 
 from .. import links
 from ..curves import is_rising
+from atoll.protocol.base.units import share_done
 from .model import MonitorView, RunView
 from .vote import Vote
 
@@ -116,6 +117,13 @@ def date_status(view: RunView) -> DateStatus | None:
 
 
 # --- what only a monitor can tell
+
+
+def done_share(view: MonitorView) -> float:
+    """Return the share of the run that is done, from 0 to 1."""
+    if view.phase is None:
+        return share_done(view.outer_step, view.run.outer_steps)
+    return share_done(view.outer_step, view.run.outer_steps, view.phase.outer_step, view.phase.done)
 
 
 def has_loss_risen(view: MonitorView) -> bool:

@@ -20,7 +20,7 @@ from ..results.publication import shown_publication
 from ..updates import PeerRow, PhaseRow
 from . import judgements
 from .model import LIVE, AbortedRound, CommittedRound, Leader, Loss, MonitorView, RunView
-from .sentences import describe_date, describe_next_round, describe_protection
+from .sentences import describe_date, describe_next_round, describe_protection, describe_run_progress
 
 VERSIONS = 10
 PHASES = 50
@@ -76,6 +76,8 @@ def _run(view: MonitorView) -> Json:
 
 def _progress(view: MonitorView) -> Json:
     return {
+        "progress": describe_run_progress(view),
+        "done": judgements.done_share(view),
         "outer_step": view.outer_step,
         "outer_steps": view.run.outer_steps,
         "tokens": view.tokens,

@@ -6,14 +6,18 @@ import statistics
 from collections import Counter
 
 from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
-from atoll.protocol.base.units import format_duration
+from atoll.protocol.base.units import format_duration, format_progress
 from atoll.protocol.wire.ticket import format_time
 
-from .judgements import date_status, expected_end, is_below_quorum, is_resting, nodes_for_round, state_of
+from .judgements import done_share, remaining_seconds, date_status, expected_end, is_below_quorum, is_resting, nodes_for_round, state_of
 from .model import AbortedRound, MonitorView, RunView
 
 ABORTS = 3
 """The aborted rounds in a row after which the page says so in place of the next round."""
+
+
+def describe_run_progress(view: MonitorView) -> str:
+    return format_progress(done_share(view), view.tokens, remaining_seconds(view), view.run.unit)
 
 
 def describe_next_round(view: MonitorView) -> str:

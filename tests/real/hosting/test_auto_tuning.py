@@ -63,7 +63,7 @@ def test_a_short_run_tunes_itself_survives_a_restart_and_ends_on_time(tmp_path, 
         nodes = [Process(here, name, [*joining, str(tmp_path / name)]) for name in "ab"]
 
         host.wait("the first change", changes_told, SECONDS)
-        host.wait("its line", lambda: "Phase 1: tuned" in host.err.read_text())
+        host.wait("its line", lambda: "Change 1: tuned" in host.err.read_text())
         host.signal(signal.SIGTERM)
         assert host.ended(LEAVE) == 0
         restarted_at = time.time()

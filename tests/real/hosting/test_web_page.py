@@ -105,7 +105,7 @@ def test_a_run_with_an_access_list_is_watched_from_start_to_finish(tmp_path: Pat
             page, problems = open_page(browser, url)
             page.wait_for_selector("#chart polyline.validation")
             assert set(page.locator("#leaderboard bdi").all_text_contents()) == set(NAMES)
-            assert page.inner_text("#steps") == f"Outer step {ROUNDS} of {ROUNDS} (100%)"
+            assert page.inner_text("#steps").startswith("100 % done, ")
             assert page.inner_text("#join-title") == "About this run", "nobody is invited to a finished run"
             assert not page.is_visible("#join")
             assert problems == []

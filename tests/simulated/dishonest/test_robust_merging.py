@@ -81,7 +81,7 @@ def test_status_names_an_offender_from_the_commit_log():
     assert [[row["peer"] for row in rows] for rows in found] == [[], ["sim-p2"]]
     snapshot = Snapshot(RunAddress(swarm.manifest.run_id, (SEED,)), (), 0, offenders=found[1])
     assert snapshot.to_json(0.0)["offenders"] == found[1]
-    assert "sim-p2: heavily in " in render(snapshot, 0.0).renderables[-1].plain
+    assert "sim-p2: heavily in " in render(snapshot, 0.0).notes[-1].plain
 
 
 @pytest.mark.long

@@ -543,7 +543,7 @@ def test_a_run_that_is_watched_may_be_silent_for_a_while(
 
     monkeypatch.setattr(status.RunClient, "open", opened)
     assert command_line.run(["status", ADDRESS, "--watch", "--every", "0.5"]) == 130
-    assert capsys.readouterr().out.count("nothing committed yet") == 3
+    assert capsys.readouterr().out.count("0 nodes, 0 of them training") == 3
     assert command_line.run(["status", ADDRESS, "--watch", "--every", "0.5", "--json"]) == 130
     out, err = capsys.readouterr()
     assert (out.count('"run_id"'), err) == (2, "atoll: warning: nobody answers\n")

@@ -80,7 +80,7 @@ def test_a_long_run_changes_every_six_hours_and_is_told_each_thing_once_across_r
         run.serve(4 * HOUR)
     assert len(run.times) == 4
     assert all(6 * HOUR <= later - earlier < 6.5 * HOUR for earlier, later in pairwise(run.times))
-    assert [line[:9] for line in run.said] == ["More data", "Phase 1: ", "Phase 2: ", "Phase 3: ", "Phase 4: "]
+    assert [line[:9] for line in run.said] == ["More data", "Change 1:", "Change 2:", "Change 3:", "Change 4:"]
     assert read_advice(tmp_path) is None
     assert datetime.fromisoformat(run.options[0].removeprefix("--until=")).timestamp() == run.dates.until
 

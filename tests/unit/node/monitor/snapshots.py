@@ -31,8 +31,8 @@ def snapshot() -> Snapshot:
     return Snapshot(RunAddress(bytes(32), [f"/ip4/127.0.0.1/tcp/9/p2p/{OTHER}"]), records, 1)
 
 
-def told(shown: Snapshot, now: float = 103.0) -> tuple[str, dict[str, Any]]:
+def told(shown: Snapshot, now: float = 103.0, *, is_verbose: bool = False) -> tuple[str, dict[str, Any]]:
     """The table, and the JSON."""
     out = io.StringIO()
-    Console(file=out, width=200).print(render(shown, now))
+    Console(file=out, width=200).print(render(shown, now, is_verbose=is_verbose))
     return out.getvalue(), json.loads(json.dumps(shown.to_json(now)))

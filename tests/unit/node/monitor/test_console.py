@@ -136,11 +136,11 @@ def test_a_nodes_progress_says_so_as_long_as_it_is_true() -> None:
     assert "single peer" not in said()
     assert str(MISSING["reason"]) not in said()
     echo(MISSING)
-    assert said().endswith(f"peers; {missing(1, 2)}\n")
+    assert said().endswith(f"training; {missing(1, 2)}\n")
     echo({"event": "state", "state": "training"})
     assert str(MISSING["reason"]) not in said()
     echo(lone)
-    assert said().endswith("peers; the last commit was made by a single peer\n")
+    assert said().endswith("training; the last commit was made by a single peer\n")
     echo(lone | {"members": [PEER, OTHER], "lone": False})
     assert "single peer" not in said()
 
@@ -199,12 +199,12 @@ def test_what_is_in_the_way_of_the_run_in_words() -> None:
     assert describe({"event": "unreached", "reasons": {}}) == "a peer of the run answers"
 
 
-def test_progress_tells_how_many_outer_steps_the_run_has() -> None:
+def test_progress_tells_how_far_the_run_is() -> None:
     out = io.StringIO()
     echo = ConsoleEcho(LogStyle.plain, console=Console(file=out, width=200))
     echo({"event": "start", "peer": PEER, "rounds": 24})
     echo({"event": "progress", "state": "training", "outer_step": 3})
-    assert "training: outer step 3/24" in out.getvalue()
+    assert "12.5 % done: training" in out.getvalue()
 
 
 def test_plain_style_prints_progress_now_and_then() -> None:
@@ -263,7 +263,7 @@ def test_a_node_goes_on_when_nobody_can_read_what_it_prints(style: str, where: s
 
 def test_status_shows_the_best_head_and_who_has_it() -> None:
     out = io.StringIO()
-    Console(file=out, width=160).print(render(snapshot(), 103.0))
+    Console(file=out, width=160).print(render(snapshot(), 103.0, is_verbose=True))
     text = out.getvalue()
     for word in (
         "1 node, 1 of them training",
@@ -284,7 +284,7 @@ def test_status_in_a_narrow_terminal_cuts_nothing_short() -> None:
     for name, width, there in (("reef", 80, "seen"), ("n" * 32, 80, "head"), ("n" * 32, 160, "version")):
         out = io.StringIO()
         records = (msgspec.structs.replace(longest, name=name), shown.records[1])
-        Console(file=out, width=width).print(render(replace(shown, records=records), 103.0))
+        Console(file=out, width=width).print(render(replace(shown, records=records), 103.0, is_verbose=True))
         header, first, *_ = out.getvalue().splitlines()[-3:]
         assert there in header
         assert first.split()[:5] == [name, f"…{PEER[-6:]}", "averaging", "4", "07070707"]
@@ -294,9 +294,9 @@ def test_status_counts_whom_it_has_heard_lately() -> None:
     shown = snapshot()
     assert "1 node, 1 of them training" in told(shown, 103.0)[0]
     assert "0 nodes, 0 of them training" in told(shown, 130.0)[0]
-    assert "9,000 tokens averaged together" in told(shown)[0]
+    assert "9,000 tokens averaged together" in told(shown, is_verbose=True)[0]
     alone = msgspec.structs.replace(shown.records[0], head=Head(bytes([7] * 32), 5, 0, 6, 4))
-    assert "tokens averaged" not in told(replace(shown, records=(alone,)))[0], "commits of one peer weigh nothing"
+    assert "tokens averaged" not in told(replace(shown, records=(alone,)), is_verbose=True)[0], "commits of one peer weigh nothing"
 
 
 def test_status_says_that_the_run_is_below_its_quorum() -> None:
@@ -364,7 +364,7 @@ def test_status_shows_the_anchor_and_who_says_to_have_it() -> None:
     records.append(msgspec.structs.replace(shown.records[0], anchor=b"older", anchored=True))
     anchored = Snapshot(shown.address, tuple(records), 0, anchor, b"sealed")
     out = io.StringIO()
-    Console(file=out, width=160).print(render(anchored, 103.0))
+    Console(file=out, width=160).print(render(anchored, 103.0, is_verbose=True))
     assert "anchor: commit 070707070707, outer step 4 (round 6), in the chains of 1 of 2" in out.getvalue()
     found = json.loads(json.dumps(anchored.to_json(103.0)))
     assert found["anchor"] == {"number": 17, "head": found["best"]}
@@ -406,7 +406,7 @@ def test_a_round_gets_one_line() -> None:
         {"event": "commit", "round": 2, "outer_step": 1, "members": [PEER]},
     ]
     lines = lines_of(*one_round, *one_round, MISSING, one_round[0])
-    assert [line.split(":")[0] for line in lines] == ["now training", "round 2", "round 2", *["now training"] * 2]
+    assert [line.split(":")[0] for line in lines] == ["now training", *["outer step 1"] * 2, *["now training"] * 2]
 
 
 def test_every_abort_gives_its_reason() -> None:

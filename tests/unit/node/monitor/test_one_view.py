@@ -96,7 +96,7 @@ def pause(monkeypatch, run, **fields):
     run.change("paused", "pause", **fields)
     monkeypatch.setattr(phase_rows, "phase_row", lambda phase: run.phases[-1])
     monkeypatch.setattr("atoll.node.monitor.status.phase_row", phase_rows.phase_row)
-    return SimpleNamespace(number=1, state="paused", manifest=manifest())
+    return SimpleNamespace(number=1, state="paused", manifest=manifest(), done_at=lambda step: 0.5)
 
 
 @pytest.mark.parametrize(("kinds", "event", "state", "nodes", "is_diverged"), STATES)

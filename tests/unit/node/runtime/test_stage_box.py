@@ -135,7 +135,7 @@ def test_a_box_holds_no_more_lanes_than_its_allowance(run_box):
 
 def test_the_console_shows_one_status_line_for_a_box():
     out = io.StringIO()
-    echo = ConsoleEcho(LogStyle.plain, console=Console(file=out, width=300))
+    echo = ConsoleEcho(LogStyle.plain, is_verbose=True, console=Console(file=out, width=300))
     usual = {"event": "progress", "t": 100.0, "state": "training", "outer_step": 5, "tokens_per_s": 100.0}
     usual |= {"bytes_sent": 1000, "credited": 2000, "share": 0.25, "stage": 0}
     echo({"event": "box", "nodes": list("abcd"), "stages": [0, 1, 0, 1], "devices": ["cpu"] * 4})
@@ -166,7 +166,7 @@ def test_the_console_does_not_hide_a_box_behind_its_first_node():
     closed, apart, status = (line[9:] for line in out.getvalue().splitlines()[3:])
     assert closed.startswith("node 1: ")
     assert apart == "node 2: not in a lane: open the port"
-    assert status.startswith("training: outer step 5, step 0, loss 2.500")
+    assert status.startswith("outer step 5: training, loss 2.500")
 
 
 @pytest.fixture

@@ -1,0 +1,128 @@
+"""Words a peer's events for its user. :mod:`..event_lines` has the detailed lines, which ``--verbose`` shows.
+
+Round numbers, inner steps and the traffic begin again after a change or a restart, so these lines leave them out.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from atoll.protocol.base.units import format_count, format_progress, several, share_done
+
+from ..event_lines import ALONE, describe, describe_progress, outer_step, short
+
+Event = dict[str, Any]
+
+OF_A_STEP = ("evaluation", "metrics", "published")
+"""The results by which an organiser picks an outer step to export or to rewind to. Their lines name it."""
+NUMBERED = ("helped", "void", "lie", "phase", "resync", "recovered")
+"""The events whose detailed line begins with a counter and a colon."""
+
+
+class Wording:
+    """Follows the events of one peer, and describes them with the run's progress.
+
+    Args:
+        unit: What the run counts.
+        is_verbose: Whether to return the detailed lines.
+    """
+
+    def __init__(self, unit: str = "tokens", *, is_verbose: bool = False) -> None:
+        self._unit = unit
+        self._is_verbose = is_verbose
+        self._outer_steps: int | None = None
+        self._phase: Event = {}
+        self._seconds_left: float | None = None
+
+    def note(self, event: Event) -> None:
+        """Remember what later lines need to know of an event."""
+        kind = event["event"]
+        if kind in ("start", "phase"):
+            self._outer_steps = event.get("rounds")
+            self._seconds_left = None
+        if kind == "phase":
+            self._phase = event
+        elif kind == "progress":
+            self._seconds_left = event.get("eta")
+
+    def line(self, event: Event) -> str | None:
+        """Return the line for an event, or None if it has none."""
+        kind = event["event"]
+        if kind == "progress":
+            return self.progress_line(event)
+        detailed = describe(event, self._outer_steps)
+        if self._is_verbose or detailed is None:
+            return detailed
+        if kind == "commit":
+            return self._commit(event)
+        if kind == "looking":
+            return f"looking for run {short(event.get('run'))}"
+        if kind == "start":
+            run = event.get("run_name") or short(event.get("run"))
+            return f"{event.get('name') or 'this node'} joins the run {run} on {event.get('device', '?')}"
+        if kind == "resumed":
+            return f"resuming from the state folder at {self._position(event)}"
+        if kind == "anchor":
+            return None
+        if kind == "exit" and event.get("finished"):
+            return "this peer has left the run"
+        news = detailed.partition(": ")[2]
+        if kind in OF_A_STEP and self._outer_steps:
+            position = self._position(event, event.get("tokens"), self._seconds_left)
+            return f"{position}: {news} (outer step {event.get('outer_step')})"
+        if kind == "void":
+            return f"a round was {news}"
+        if kind == "phase":
+            return news.replace(outer_step(event, event.get("rounds")), self._position(event), 1)
+        return news if kind in NUMBERED else detailed
+
+    def progress_line(self, event: Event) -> str:
+        """Describe a ``progress`` event."""
+        if self._is_verbose:
+            return describe_progress(event, self._outer_steps, self._unit)
+        parts = [str(event.get("state", "?"))]
+        if event.get("loss") is not None:
+            parts.append(f"loss {event['loss']:.3f}")
+        if event.get("tokens_per_s"):
+            parts.append(f"{event['tokens_per_s']:,.0f} {self._unit}/s")
+        if event.get("skipped"):
+            parts.append(f"{event['skipped']} steps skipped (gradient not finite)")
+        line = f"{self._position(event, event.get('run_tokens'), event.get('eta'))}: {', '.join(parts)}"
+        if event.get("credited"):
+            line += f"; contributed {describe_credit(event['credited'], event.get('share'), self._unit)}"
+        return line
+
+    def _position(self, event: Event, tokens: int | None = None, seconds_left: float | None = None) -> str:
+        if not self._outer_steps:  # A node that rests from its start has not said how long the run is.
+            return outer_step(event)
+        step = event.get("outer_step") or 0
+        done = share_done(step, self._outer_steps, self._phase.get("outer_step", 0), self._phase.get("done"))
+        return format_progress(done, tokens, seconds_left, self._unit)
+
+    def _commit(self, event: Event) -> str | None:
+        from atoll.protocol.rules.shares import LIMITS, NEARLY_ALL
+
+        if not event.get("averaged", event.get("outer_step") != 0):
+            return None
+        nodes = several(len(event.get("members") or []), "node")
+        line = f"{self._position(event, event.get('tokens'), self._seconds_left)}: averaged by {nodes}"
+        if not event.get("took_part", True):
+            line += " without this one"
+        if event.get("lone"):
+            line += f"; {ALONE}"
+        counted = event.get("counted")
+        if counted is not None and counted < NEARLY_ALL:
+            line += f"; {100 * counted:.0f} % of this node's work counts"
+            limit = LIMITS.get(str(event.get("limit")))
+            if limit:
+                line += f" ({limit})"
+        return line
+
+
+def describe_credit(tokens: int, share: float | None, unit: str = "tokens") -> str:
+    """Describe a volunteer's total, such as ``1.2M tokens (25 % of all)``."""
+    text = f"{format_count(tokens)} {unit}"
+    if not share:
+        return text
+    decimals = 0 if share >= 0.1 else 2
+    return f"{text} ({100 * share:.{decimals}f} % of all)"

@@ -1,0 +1,122 @@
+"""The default output: the progress, one screen of status, and a volunteer's last lines."""
+
+import asyncio
+import contextlib
+import io
+import json
+import shlex
+from dataclasses import replace
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+from rich.console import Console
+
+from atoll.node.monitor.console import ConsoleEcho, LogStyle
+from atoll.node.monitor.status import render
+from atoll.node.monitor.wording.farewell import farewell
+from atoll.node.runtime import daemon
+from atoll.node.runtime.options import NodeOptions
+from atoll.protocol.base.errors import StateError
+from atoll.protocol.base.units import format_progress
+from atoll.protocol.rules.phases import Phase
+from atoll.protocol.watch.credits import CREDITS_FILE, Place, Tally
+from atoll.protocol.watch.links import Link
+from atoll.protocol.wire.messages import GENESIS
+from tests.simulated.steered import steerable
+from tests.simulated.swarm import manifest
+
+from .snapshots import OTHER, PEER, snapshot
+
+ADDRESS = snapshot().address
+
+
+def phase_of(**access):
+    return Phase.first_of(steerable(manifest(budget={"rounds": 10}), **access))
+
+
+def store(folder, outer_step, tokens=4000, stage=0):
+    folder.mkdir(exist_ok=True)
+    tally = Tally(Place.of(bytes(32), GENESIS), outer_step, tokens, {PEER: (1000, 3), OTHER: (3000, 9)})
+    (folder / CREDITS_FILE).write_bytes(msgspec.json.encode({stage: tally}))
+    (folder / "events.jsonl").write_text(json.dumps({"event": "digest", "outer_step": outer_step}) + "\n")
+
+
+@pytest.mark.parametrize(
+    ("figures", "text"),
+    [
+        ((0.29, 1.2e9, 302_400), "29.0 % done, 1.2B tokens, 3.5 days left"),
+        ((0.99999, None, 0), "99.9 % done, 1 s left"),
+        ((1, 5000, 3, "samples"), "100 % done, 5k samples"),
+    ],
+)
+def test_progress_in_words(figures, text):
+    assert format_progress(*figures) == text
+
+
+@pytest.mark.parametrize(("is_verbose", "lines"), [(False, 1), (True, 99)])
+def test_catching_up_does_not_fill_the_screen(is_verbose, lines):
+    out = io.StringIO()
+    echo = ConsoleEcho(LogStyle.plain, console=Console(file=out), clock=lambda: 0.0, is_verbose=is_verbose)
+    for step in range(1, 100):
+        echo({"event": "commit", "round": step, "outer_step": step, "took_part": False})
+    assert len(out.getvalue().splitlines()) == lines
+
+
+def test_the_status_of_a_crowd_with_slow_links_fits_a_screen_and_keeps_the_rewind():
+    records = tuple(msgspec.structs.replace(snapshot().records[0], peer=f"p{number}") for number in range(60))
+    links = {record.peer: Link(share=0.4, slow=True) for record in records}
+    shown = replace(snapshot(), records=records, links=links, phase=phase_of(), tokens=9000, restorable=[(0, 4)])
+    out = io.StringIO()
+    Console(file=out, width=80).print(render(shown, 103.0))
+    lines = out.getvalue().splitlines()
+    assert len(lines) < 24
+    assert lines[0] == "40.0 % done, 9k tokens"
+    assert "the archive can rewind the run to outer steps 0 to 4" in lines
+    assert "more messages and 57 more peers" in lines[-1]
+
+
+@pytest.mark.parametrize(
+    ("access", "held", "source"),
+    [
+        ({}, 10, ["{folder}"]),
+        ({}, 4, [str(ADDRESS)]),
+        ({"admit": "ticket"}, 4, ["INVITATION"]),
+        ({"admit": "list", "peers": [PEER, OTHER]}, 4, [str(ADDRESS), "--state", "{folder}"]),
+    ],
+)
+def test_the_model_is_exported_from_the_folder_only_if_that_has_the_last_weights(tmp_path, access, held, source):
+    folder = tmp_path / "my  node"
+    store(folder, held)
+    total, _, command = farewell(folder, phase_of(**access), PEER, ADDRESS, is_interrupted=False)
+    assert ("1k tokens" in total, "25 % of all" in total) == (True, held == 10)
+    assert shlex.split(command) == ["atoll", "export", *(word.format(folder=folder) for word in source), "-o", "my-model"]
+
+
+def test_the_total_includes_the_nodes_of_a_box_and_admits_gaps(tmp_path):
+    assert "export" not in str(farewell(tmp_path, phase_of(), PEER, ADDRESS, is_interrupted=True))
+    store(tmp_path, 4)
+    store(tmp_path / "node-1", 4)
+    store(tmp_path / "node-2", 4, tokens=5000, stage=1)
+    assert "at least 2k tokens" in farewell(tmp_path, phase_of(), PEER, ADDRESS, is_interrupted=True)[0]
+
+
+@pytest.mark.parametrize("error", [None, asyncio.CancelledError, StateError])
+def test_a_node_says_farewell_after_its_session_has_closed_unless_it_fails(tmp_path, monkeypatch, capsys, error):
+    phase = phase_of()
+    folder = tmp_path / "my  node"
+    session = SimpleNamespace(manifest=phase.manifest, phase=phase, folder=folder, signer=SimpleNamespace(peer_id=PEER))
+
+    async def take_part(options, echo, train, check):
+        await train(session, "reef")
+        store(folder, 4 if error else 10)
+        if error:
+            raise error("the end")
+
+    monkeypatch.setattr(daemon, "take_part", take_part)
+    monkeypatch.setattr(daemon, "_train", lambda *_, **__: asyncio.sleep(0))
+    with pytest.raises(error) if error else contextlib.nullcontext():
+        asyncio.run(daemon.run_node(NodeOptions(str(ADDRESS), device="cpu", log=LogStyle.plain)))
+    said = capsys.readouterr().out
+    assert said.endswith(f"\n  atoll export '{folder}' -o my-model\n") == (error is not StateError)
+    assert ("joins the run again" in said) == (error is asyncio.CancelledError)
