@@ -14,8 +14,8 @@ from atoll.options import AnnounceOption, ListenOption, MaxDownloadOption, MaxUp
 from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.libp2p.streams.rate_options import read_caps
 
-from .options.watch_options import DetailsOption
 from .options.arguments import AddressArgument, LogOption, TimeoutOption
+from .options.watch_options import DetailsOption
 
 
 def helper(

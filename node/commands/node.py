@@ -25,7 +25,6 @@ from atoll.protocol.base.host_limits import require_threads
 from atoll.protocol.base.shutdown import run_to_end
 
 from .data import ValDataOption
-from .options.watch_options import DetailsOption
 from .options.arguments import (
     AddressArgument,
     ClientOption,
@@ -44,7 +43,7 @@ from .options.device_options import CompileOption, DeviceMemoryOption, Precision
 from .options.inherited import as_words, defaults_of
 from .options.node_flags import NodeFlags, checked_options
 from .options.stage_options import StageOption
-from .options.watch_options import TensorboardOption, WandbOption
+from .options.watch_options import DetailsOption, TensorboardOption, WandbOption
 from .options.world_options import (
     GpusOption,
     NnodesOption,

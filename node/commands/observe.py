@@ -18,7 +18,6 @@ from atoll.protocol.watch.options import OFF, WatchOptions
 from atoll.protocol.watch.results.publication import EVERY_MINUTES
 
 from .data import ValDataOption
-from .options.watch_options import DetailsOption
 from .options.arguments import (
     AddressArgument,
     DataCacheOption,
@@ -31,7 +30,7 @@ from .options.arguments import (
     warn_unused,
 )
 from .options.counts import parse_count
-from .options.watch_options import TensorboardOption, WandbOption
+from .options.watch_options import DetailsOption, TensorboardOption, WandbOption
 
 OnCheckpointOption = Annotated[
     str | None,

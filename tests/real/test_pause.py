@@ -161,7 +161,10 @@ def test_a_paused_node_follows_the_run_in_silence_and_exits_at_its_end(tmp_path)
         assert other.all("state", state="finished")
         assert node.all("progress")[-1]["outer_step"] == 25
         shown = node.out.read_text().partition("takes no part in rounds")[2].splitlines()[1:]
-        assert [line[9:] for line in shown[:2]] == ["the run has finished without this node", "this peer has left the run"]
+        assert [line[9:] for line in shown[:2]] == [
+            "the run has finished without this node",
+            "this peer has left the run",
+        ]
         assert shown[3].startswith("You have contributed ")
         assert shown[4:] == ["To get the model:", f"  atoll export {swarm.address} -o my-model"]
         states = {one["name"]: one["state"] for one in command(here, "status", swarm.address)["peers"]}

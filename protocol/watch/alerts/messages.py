@@ -8,12 +8,10 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from atoll.protocol.base.units import format_count, format_duration
-
 from ..compute.server_traffic import TrafficTotal
 from ..results.commands import STATE_FOLDER
 from ..updates import PhaseRow
-from ..view.judgements import remaining_seconds, state_of
+from ..view.judgements import state_of
 from ..view.model import MonitorView
 from ..view.sentences import describe_date, describe_run_progress
 from .conditions import CONDITIONS, DAY, Finding, inert

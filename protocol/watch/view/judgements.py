@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from typing import Literal
 
+from atoll.protocol.base.units import share_done
+
 from .. import links
 from ..curves import is_rising
-from atoll.protocol.base.units import share_done
 from .model import MonitorView, RunView
 from .vote import Vote
 

@@ -9,7 +9,16 @@ from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
 from atoll.protocol.base.units import format_duration, format_progress
 from atoll.protocol.wire.ticket import format_time
 
-from .judgements import done_share, remaining_seconds, date_status, expected_end, is_below_quorum, is_resting, nodes_for_round, state_of
+from .judgements import (
+    date_status,
+    done_share,
+    expected_end,
+    is_below_quorum,
+    is_resting,
+    nodes_for_round,
+    remaining_seconds,
+    state_of,
+)
 from .model import AbortedRound, MonitorView, RunView
 
 ABORTS = 3

@@ -64,7 +64,7 @@ def test_shorter_rounds_do_not_set_the_progress_back():
         with contextlib.closing(board.history):
             assert board.view()["progress"] == paused.partition(":")[0]
 
-    play(manifest(round={"by": "tokens", "every": 4000}, budget={"rounds": 40}), scenario)
+    play(manifest(round={"by": "tokens", "every": 4000, "grace": 0}, budget={"rounds": 40}), scenario)
 
 
 def test_a_node_takes_the_time_left_from_the_servers_forecast_of_its_phase():

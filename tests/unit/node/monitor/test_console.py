@@ -296,7 +296,9 @@ def test_status_counts_whom_it_has_heard_lately() -> None:
     assert "0 nodes, 0 of them training" in told(shown, 130.0)[0]
     assert "9,000 tokens averaged together" in told(shown, is_verbose=True)[0]
     alone = msgspec.structs.replace(shown.records[0], head=Head(bytes([7] * 32), 5, 0, 6, 4))
-    assert "tokens averaged" not in told(replace(shown, records=(alone,)), is_verbose=True)[0], "commits of one peer weigh nothing"
+    assert "tokens averaged" not in told(replace(shown, records=(alone,)), is_verbose=True)[0], (
+        "commits of one peer weigh nothing"
+    )
 
 
 def test_status_says_that_the_run_is_below_its_quorum() -> None:

@@ -90,7 +90,13 @@ def test_the_model_is_exported_from_the_folder_only_if_that_has_the_last_weights
     store(folder, held)
     total, _, command = farewell(folder, phase_of(**access), PEER, ADDRESS, is_interrupted=False)
     assert ("1k tokens" in total, "25 % of all" in total) == (True, held == 10)
-    assert shlex.split(command) == ["atoll", "export", *(word.format(folder=folder) for word in source), "-o", "my-model"]
+    assert shlex.split(command) == [
+        "atoll",
+        "export",
+        *(word.format(folder=folder) for word in source),
+        "-o",
+        "my-model",
+    ]
 
 
 def test_the_total_includes_the_nodes_of_a_box_and_admits_gaps(tmp_path):

@@ -36,7 +36,9 @@ def test_a_healthy_run_gives_only_its_summaries_and_its_end():
     assert run.go(2 * HOUR, advances=False, peers=NODES[:1], tick=HOUR) == []  # The volunteers have yet to come.
     assert run.go(50 * HOUR, tick=30 * MINUTE) == ["Daily summary"] * 2
     summary = run.messages[0].body
-    assert all(part in summary for part in (" % done, ", " left: the run is training", "Validation loss: 2 ", "4 present"))
+    assert all(
+        part in summary for part in (" % done, ", " left: the run is training", "Validation loss: 2 ", "4 present")
+    )
     assert run.go(3 * DAY, advances=False, peers=[], tick=HOUR) == ["The run has ended"]
     assert f"atoll export {ADDRESS} -o my-model" in run.messages[-1].body
     run.history.close()
