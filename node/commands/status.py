@@ -13,6 +13,7 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 
 from .options.arguments import OptionalAddressArgument, QueryTimeoutOption, warn_unused
+from .options.watch_options import DetailsOption
 
 
 def status(
@@ -34,6 +35,7 @@ def status(
             min=0,
         ),
     ] = None,
+    verbose: DetailsOption = False,
 ) -> int:
     """Show a run's peers and progress, or check one node's health.
 
@@ -73,13 +75,15 @@ def status(
         address = None  # An explicit --state overrides the ATOLL_ADDRESS that a container sets.
     if address is None and state is not None:
         warn_unused(ctx, "with --state", "timeout")
-        return status_module.show_local(state, as_json=json, watch=watch, every=every)
+        return status_module.show_local(state, as_json=json, watch=watch, every=every, is_verbose=verbose)
     if address is None:
         warn_unused(ctx, "without a run address", "timeout")
-        return status_module.show_local_nodes(as_json=json, watch=watch, every=every)
+        return status_module.show_local_nodes(as_json=json, watch=watch, every=every, is_verbose=verbose)
     warn_unused(ctx, "with a run address", "state")
     address = read_address(address)
     with temporary_folder("atoll-status-") as folder:
         return run_to_end(
-            status_module.show_status(address, folder, as_json=json, watch=watch, every=every, timeout=timeout)
+            status_module.show_status(
+                address, folder, as_json=json, watch=watch, every=every, timeout=timeout, is_verbose=verbose
+            )
         )

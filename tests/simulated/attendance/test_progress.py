@@ -23,6 +23,8 @@ from ..support.terminal import nothing_aside, play  # noqa: F401
 from ..support.threads import no_threads  # noqa: F401
 from ..swarm import manifest
 
+pytestmark = pytest.mark.slow
+
 JARGON = re.compile(r"\b(phase|head|anchor|fragment|round \d+|(round|inner|outer|budget)\.\w+)\b")
 
 
@@ -52,7 +54,6 @@ def test_shorter_rounds_do_not_set_the_progress_back():
         await terminal.do("pause")
         paused = (await terminal.status())[1]
         lines = console_of(terminal.run, "p0")
-        print(*lines, running, paused, *terminal.lines, sep="\n")
         rounds = [line.partition(":")[0] for line in lines if "averaged by" in line]
         percentages = [float(line.split()[0]) for line in rounds]
         assert all(0 < after - before <= 2.5 for before, after in pairwise(percentages))
