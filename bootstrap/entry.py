@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 import atoll
 from atoll.protocol.base.disk import replace_file
-from atoll.protocol.base.errors import DataError, ResourceError, WrongRun
+from atoll.protocol.base.errors import DataChanged, DataError, ResourceError, WrongRun
 from atoll.protocol.base.event_log import EVENT_FILE, EventLog
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.rates import UNCAPPED, Caps
@@ -147,13 +147,18 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
     is_first_data = phases.newest.manifest.data == first.data
     is_waiting = first.access.steerable and first.data.get("source") not in (*LOCAL_SOURCES, "private")
     shared: list[SharedRange] = []
+    changed_file = None
     verified_since = time.time_ns()
     if paths is not None and is_first_data and not is_waiting:
         try:
             shared = await aside(lambda: shared_data(first, run.files, paths, _say))
-        except DataError:
+        except DataError as error:
             if paths or not is_further_server:  # Otherwise the data comes from the other bootstrap peers.
-                raise
+                # The owner can give new data only to a live run, so a peer that has served it before starts anyway.
+                can_be_changed = first.access.steerable and (run.folder / ADDRESS_FILE).exists()
+                if not (isinstance(error, DataChanged) and can_be_changed):
+                    raise
+                changed_file = error.file
     stop = asyncio.Event()
     async with contextlib.AsyncExitStack() as stack:
         locked = stack.enter_context(StateFolder(run.folder, kept=(*IRREPLACEABLE, *HOST_FILES)))
@@ -216,6 +221,8 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         await later.watch.add(shared, first.data, verified_since)
         roles = Roles(gossip, signer, run.folder, run.files, options.archive, later, log, book, warn)
         later.served |= {first.data.get("files")} if shared else set()
+        if changed_file is not None:
+            later.report_changed(first.data, changed_file)
         if first.access.steerable:
             await later.start(signer, first)
         else:
@@ -256,7 +263,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             is_data_shared=options.share_data is not None,
             phases=phases,
             restorable=roles.restorable,
-            has_changed_data=lambda: later.watch.has_changed(phases.newest.manifest.data),
+            has_changed_data=lambda: later.has_changed(phases.newest.manifest.data),
             disk_forecast=lambda: disk.forecast,
             permission=partial(permission_expiry, run.folder, options.archive, first, signer),
         )

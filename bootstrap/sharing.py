@@ -123,10 +123,24 @@ class PhaseFiles:
         self._pinned = pinned
         self._paths = paths
         self._say = say
-        self.watch = DataWatch(transport, server, warn or say)
+        self._warn = warn or say
+        self._changed_at_start: set[object] = set()
+        self.watch = DataWatch(transport, server, self._warn)
         """Serves the data that is in the operator's own files. The caller runs it."""
         self.served: set[object] = set()
         """The ``data.files`` of the tables whose data is served."""
+
+    def report_changed(self, data: Table, file: str) -> None:
+        """Note that the data of a table is not served, because a file had changed before this peer started."""
+        self._changed_at_start.add(data.get("files"))
+        self._warn(
+            f"this peer serves no data until `atoll run set ADDRESS --data PATH`, because {file} is missing or differs "
+            "from the signed file; if you restore it, restart this peer"
+        )
+
+    def has_changed(self, data: Table) -> bool:
+        """Return whether some data of a table is not served because its files have changed."""
+        return data.get("files") in self._changed_at_start - self.served or self.watch.has_changed(data)
 
     def serve_stored(self) -> None:
         """Serve the files that have arrived before."""

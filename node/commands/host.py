@@ -96,9 +96,21 @@ def host(
 
       atoll host --model HuggingFaceTB/SmolLM2-135M --lora 8 --data corpus/ --public-name run.example.org
 
-      atoll host --days 14 --nodes 12 --data corpus/ --public-name run.example.org
+      atoll host --days 14 --nodes 12 --gpu rtx3060 --up 20Mbit --admit ticket --data corpus/ --public-name example.org
 
-      atoll host --manifest run.toml --public-name run.example.org --service systemd
+      atoll host --service systemd
+
+      atoll host --description Sailing --contact me@example.org --prompts prompts.jsonl --install URL
+
+      atoll host --notify @webhook.txt --notify-test
+
+      atoll host --publish USER/my-model --license apache-2.0 --invitation @public
+
+      atoll host --preset demo --gpu cpu --tokens 3M --lr 0.01 --public-name 127.0.0.1 --listen 4001 --http 8000
+
+      atoll host --init-from first-run --data chats.jsonl --epochs 1 --set round.quorum=3 --public-name example.org
+
+      atoll host --manifest run.toml --until 2030-03-01 --public-name run.example.org
 
       atoll host --join ADDRESS --public-name second.example.org --state /srv/atoll
     """

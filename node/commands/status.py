@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -40,7 +41,8 @@ def status(
     """Show a run's peers and progress, or check one node's health.
 
     With an address, the command queries the run's DHT and neither stores nor trains anything. The exit code is 4 if
-    no peer answers. Without an address or --state, it shows the nodes in this machine's default state folders.
+    no peer answers. Without an address or --state, it shows the nodes in this machine's default state folders, or
+    else the run that `atoll host` serves from its default one.
 
     With --state and --max-age, it is a health check for containers and reads only that node's event log. The exit
     code is 0 if a commit has averaged the node's work within that time, and otherwise 1. It is also 1 if its
@@ -77,6 +79,8 @@ def status(
         warn_unused(ctx, "with --state", "timeout")
         return status_module.show_local(state, as_json=json, watch=watch, every=every, is_verbose=verbose)
     if address is None:
+        address = _hosted_run()
+    if address is None:
         warn_unused(ctx, "without a run address", "timeout")
         return status_module.show_local_nodes(as_json=json, watch=watch, every=every, is_verbose=verbose)
     warn_unused(ctx, "with a run address", "state")
@@ -87,3 +91,25 @@ def status(
                 address, folder, as_json=json, watch=watch, every=every, timeout=timeout, is_verbose=verbose
             )
         )
+
+
+def _hosted_run() -> str | None:
+    """Return the address of the run that this machine hosts, unless it has nodes to show."""
+    from atoll.node.monitor.local_nodes import local_nodes
+    from atoll.protocol.base.state_folder import folder_error, state_home
+
+    path = state_home() / "host"
+    try:
+        if not (path / "address").exists():
+            return None
+        has_nodes = bool(local_nodes())
+    except OSError as error:
+        raise folder_error(path, error) from None
+    if has_nodes:
+        argument = shlex.quote(f"@{path}/address")
+        typer.echo(f"atoll: for the run that this machine hosts, use `atoll status {argument}`", err=True)
+        return None
+    from atoll.node.hosting.folder import HostFolder
+    from atoll.node.hosting.local_server import hosted_address
+
+    return hosted_address(HostFolder(path))

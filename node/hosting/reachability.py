@@ -9,6 +9,7 @@ import re
 import secrets
 import socket
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 from atoll.protocol.base.errors import AddressError, NetworkError, ResourceError, UsageError
@@ -92,3 +93,9 @@ async def check_public(public: Multiaddr, listen: Sequence[Multiaddr]) -> None:
         f"--public-name {public.name}{at} is not this machine, and its TCP port {public.port} does not lead here; "
         "correct the name, or open and forward the port. If that works only from outside, add --skip-check"
     )
+
+
+def from_here(listening: Multiaddr) -> Multiaddr:
+    """Return where this machine reaches an address on which it listens."""
+    loopback_of = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+    return replace(listening, name=loopback_of.get(listening.name, listening.name))

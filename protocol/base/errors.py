@@ -203,6 +203,14 @@ class DataError(AtollError):
     exit_code = 5
 
 
+class DataChanged(DataError):
+    """The local ``file`` is missing, or is not the one that the manifest pins."""
+
+    def __init__(self, message: str, file: str = "") -> None:
+        super().__init__(message)
+        self.file = file
+
+
 class DataUnavailable(DataError):
     """The Hub does not have the data or does not give it to this user, or no peer shares it."""
 

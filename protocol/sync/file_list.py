@@ -17,7 +17,7 @@ from typing import Annotated
 import msgspec
 from blake3 import blake3
 
-from atoll.protocol.base.errors import DataError, why_unreadable
+from atoll.protocol.base.errors import DataChanged, DataError, why_unreadable
 from atoll.protocol.base.filesystem import check_visible
 from atoll.protocol.base.printable import printable
 from atoll.protocol.wire.messages import Natural
@@ -218,4 +218,7 @@ def locate_text(digests: dict[str, str], roots: Sequence[Path]) -> dict[str, Pat
 def _mismatch(name: str, path: Path | None, roots: Sequence[Path]) -> DataError:
     where = ", ".join(map(str, roots))
     what = f"{path} has other content" if path is not None else f"{printable(name)} is missing from {where}"
-    return DataError(f"the training data differs from the run's: {what}; get the organiser's copy of that file")
+    return DataChanged(
+        f"the training data differs from the run's: {what}; use that file as it was when the organiser signed the run",
+        printable(name) if path is None else str(path),
+    )

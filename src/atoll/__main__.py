@@ -30,6 +30,7 @@ import typer
 
 from . import __version__, hub_code
 from .bootstrap import cli as bootstrap_cli
+from .completion import completion
 from .env import env_app
 from .node.commands import app as node_cli
 from .node.commands import host as host_cli
@@ -83,6 +84,7 @@ def _root(
 node_cli.register(app)
 bootstrap_cli.register(app)
 host_cli.register(app, bootstrap_cli.bootstrap)
+app.command(short_help="Print a shell's completion script.", rich_help_panel=MORE)(completion)
 app.add_typer(env_app, name="env", rich_help_panel=MORE)
 
 

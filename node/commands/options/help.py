@@ -1,7 +1,8 @@
 """Renders the help of every command as plain text: one screen for ``-h``, and everything for ``--help``.
 
 Both follow from a command's declaration. ``--help`` groups the options by their ``rich_help_panel``. ``-h`` has room
-for :data:`COMMON` options, and prefers those in the docstring's examples, then those without a group.
+for :data:`COMMON` options, and prefers those in the docstring's examples, then those without a group. If the examples
+have more, it only names the later ones.
 """
 
 from __future__ import annotations
@@ -43,7 +44,9 @@ def render(ctx: Any, *, is_short: bool) -> str:
         usage.append("COMMAND")
 
     words = " ".join(examples).split()
-    ranked = sorted(options, key=lambda option: (not set(option.opts) & set(words), bool(option.rich_help_panel)))
+    in_examples = list(dict.fromkeys(option for word in words for option in options if word in option.opts))
+    others = [option for option in options if option not in in_examples]
+    ranked = in_examples + sorted(others, key=lambda option: bool(option.rich_help_panel))
     shown = [option for option in options if option in ranked[: 0 if children else COMMON]] if is_short else options
     groups: dict[str, list[tuple[str, str]]] = {}
     for name, child in children.items():
@@ -58,7 +61,10 @@ def render(ctx: Any, *, is_short: bool) -> str:
     if is_short:
         more = f"all {len(options)} options" if 0 < len(shown) < len(options) else "details"
         last = [f"Use `{ctx.command_path} --help` for {more}{' and examples' if examples else ''}."]
-        if names := [name for name, _ in groups.pop(MORE, [])]:
+        further = [option.opts[0] for option in in_examples[COMMON:]]
+        if further:
+            last = [_fill(f"More options: {', '.join(further)}.", width) + f"\n{last[0]}"]
+        if names := [name for name, _ in groups.pop(MORE, []) if " " not in name]:
             last = [_fill(f"{MORE}: {', '.join(names)}.", width) + f"\n{last[0]}"]
     else:
         groups["Options"].append(("-h, --help", "Show the short help, or this one."))
@@ -85,13 +91,19 @@ def usage_of(command: Any, parameter: Any) -> str:
         return names
     if parameter.metavar:
         value = QUANTITIES[parameter.metavar].kind if parameter.metavar in QUANTITIES else parameter.metavar
-    elif get_origin(kind) is Literal:
-        value = "|".join(map(str, get_args(kind)))
-    elif issubclass(kind, Enum):
-        value = "|".join(choice.value for choice in kind)
     else:
-        value = {int: "N", float: "NUMBER", str: "TEXT"}.get(kind, "PATH")
+        value = "|".join(choices_of(command, parameter)) or {int: "N", float: "NUMBER", str: "TEXT"}.get(kind, "PATH")
     return f"{names} {value}"
+
+
+def choices_of(command: Any, parameter: Any) -> list[str]:
+    """Return the values of an argument or option that takes only certain ones."""
+    kind, _ = declaration(command, parameter)
+    if get_origin(kind) is Literal:
+        return list(map(str, get_args(kind)))
+    if inspect.isclass(kind) and issubclass(kind, Enum):
+        return [choice.value for choice in kind]
+    return []
 
 
 def explain(parameter: Any) -> tuple[str, str]:

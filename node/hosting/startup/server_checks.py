@@ -17,9 +17,7 @@ from atoll.protocol.wire.address import Multiaddr, announce_addresses
 from .. import PORT, licensing, publishing
 from ..folder import HostFolder, Settings
 from ..options import HostOptions, ServerOptions
-from ..reachability import check_public, free_ports, public_address
-
-_LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+from ..reachability import check_public, free_ports, from_here, public_address
 
 
 def options_in_force(folder: HostFolder, given: HostOptions, resumed: Settings | None) -> ServerOptions:
@@ -61,8 +59,7 @@ def check_server(options: ServerOptions, before: ServerOptions) -> tuple[Multiad
             print_warning(str(error))  # It has worked before, and the network may not be up yet.
     if public.loopback:
         print_warning(f"only this machine can reach {public.name}; volunteers need another --public-name")
-    place = places[0]
-    return public, replace(place, name=_LOOPBACK_OF.get(place.name, place.name))
+    return public, from_here(places[0])
 
 
 def _check_values(options: ServerOptions) -> None:

@@ -20,6 +20,7 @@ from ..folder import HostFolder, Settings
 from ..options import HostOptions, local_paths
 from ..summary import Summary
 from . import observer_setup, permissions
+from .changed_data import check_data
 from .context import CommandLine, Host
 from .new_run import create_run
 from .server_checks import check_server, options_in_force
@@ -50,6 +51,8 @@ def prepared(folder: HostFolder, given: HostOptions, command_line: CommandLine) 
         public, local = check_server(host.options, before=host.settings.options)
         if host.is_new:
             create_run(host, public)
+        else:
+            check_data(host)
         summary = _set_up(host, public)
         if urls is not None:
             notifying.keep_urls(folder, urls)

@@ -1,10 +1,13 @@
 """The short and the long help of every command."""
 
+import contextlib
+import io
 import os
 import re
 import shlex
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import typer.main
@@ -53,6 +56,41 @@ def test_groups_metavars_and_defaults(show):
     short = show("atoll node", "-h")
     assert "--max-upload" in short
     assert "--rdzv-id" not in short
+
+
+def test_the_short_help_of_host_has_the_options_of_its_guide(show):
+    guide = (Path(__file__).parents[4] / "docs/host.md").read_text("utf-8").replace("\\\n", "")
+    used = re.findall(r"--[a-z-]+", " ".join(re.findall(r"^    atoll host .*", guide, re.MULTILINE)))
+    assert "--gpu" in used
+    assert set(used) <= set(re.findall(r"--[a-z-]+", show("atoll host", "-h")))
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("ho", "host"),
+        ("run ex", "extend"),
+        ("anchor d", "delegate"),
+        ("run set ADDRESS --dry", "--dry-run"),
+        ("host --service ", "systemd compose"),
+        ("host --service = c", "compose"),
+        ("host --data ", ""),  # The shell then offers files.
+        ("anchor --key ", ""),
+    ],
+)
+def test_bash_completes_without_starting_a_program(line, expected, bash_script):
+    words = ["atoll", *line.split(" ")]
+    typing = f"PATH=; COMP_WORDS=({shlex.join(words)}); COMP_CWORD={len(words) - 1}; _atoll atoll '{words[-1]}'"
+    script = f"{bash_script}\n{typing}; echo ${{COMPREPLY[*]}}"
+    done = subprocess.run(["bash"], input=script, capture_output=True, text=True, check=True)
+    assert (done.stdout.strip(), done.stderr) == (expected, "")
+
+
+@pytest.fixture(scope="module")
+def bash_script():
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        assert run(["completion", "bash"]) == 0
+    return output.getvalue()
 
 
 def test_a_wrapped_example_can_be_pasted(show):

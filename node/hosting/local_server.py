@@ -1,0 +1,24 @@
+"""Finds the run that this machine hosts, for a command that is given no address."""
+
+from __future__ import annotations
+
+from atoll.protocol.base.errors import NetworkError
+from atoll.protocol.base.file_lock import is_locked
+from atoll.protocol.base.state_folder import LOCK_FILE
+from atoll.protocol.wire.address import Multiaddr, RunAddress, read_address
+
+from .folder import HostFolder, Settings
+from .reachability import from_here
+
+
+def hosted_address(folder: HostFolder) -> str:
+    """Return the address through which this machine reads its run. Raises :class:`NetworkError` if it is not served."""
+    public = RunAddress.parse(read_address(f"@{folder.address}"))
+    if not is_locked(folder.path / LOCK_FILE):
+        raise NetworkError(f"the server of run {public.run_id.hex()[:12]} is not running; start it with `atoll host`")
+    files = [file for file in (folder.guest_invitation, folder.invitation) if file.exists()]
+    invitation = RunAddress.parse(read_address(f"@{files[0]}")).invitation if files else None
+    # The router may not loop the public address back.
+    options = (folder.load() or Settings()).options
+    local = from_here(Multiaddr.parse(options.listen_addresses[0], listen=True)).at(folder.peer_id())
+    return RunAddress(public.run_id, [str(local)], invitation).with_peers(public.peers).with_secret()

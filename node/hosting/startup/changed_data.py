@@ -1,0 +1,125 @@
+"""Notices that the organiser has changed a run's data, and names the ways to train on it."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shlex
+import time
+from dataclasses import replace
+from pathlib import Path
+
+from atoll.node.monitor.command_warnings import print_warning
+from atoll.protocol.base.errors import DataChanged, DataError
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.data_pieces import LOCAL_SOURCES, locate_pieces, read_list
+from atoll.protocol.sync.file_list import local_paths, walk
+
+from ..options import RunOptions, ServerOptions
+from .context import Host
+
+_OF_THE_RUN = ("publish", "invitation", "delegation", "peer", "tensorboard")
+"""How the names begin of the server's options that do not carry over to another run."""
+
+
+def check_data(host: Host) -> None:
+    """Compare the files with those that the run has pinned. Raises :class:`DataError` if the server must not start."""
+    planned = host.settings.planned
+    if planned is None or host.settings.needs_data_copy:
+        return
+    phase = host.folder.newest_phase()
+    data = phase.manifest.data
+    if data.get("source") not in LOCAL_SOURCES or data.get("path") != phase.first.data.get("path"):
+        return
+    # Only a live run can get other data, so its server has to start without the old files.
+    can_be_changed = phase.first.access.steerable and host.folder.address.exists()
+    wants_new_data = host.given.run.data is not None
+    try:
+        added = _added_file(host, phase.manifest)
+    except DataChanged as error:
+        finding = f"{error.file} has changed since the run was signed"
+        is_refused = data == phase.first.data and (wants_new_data or not can_be_changed)
+    except (DataError, OSError):
+        return  # The bootstrap peer reports what it cannot find.
+    else:
+        if added is None:
+            return
+        finding = f"{added} is newer than the run, which does not train on it"
+        is_refused = False
+
+    if not is_refused:
+        print_warning(finding)
+    lines = _changing_the_run(host, planned, is_starting=not is_refused) if can_be_changed else []
+    if is_refused or wants_new_data:
+        lines += _new_runs(host, planned)
+    for line in lines:
+        host.command_line.say(line)
+    if is_refused:
+        raise DataError(f"{finding}; choose one of the ways above, or restore the file")
+
+
+def _added_file(host: Host, manifest: Manifest) -> Path | None:
+    """Return a new file of the same kind as the pinned ones. Raises :class:`DataChanged` if one of those differs."""
+    data = manifest.data
+    name = Path(str(data.get("files"))).name
+    folder = host.folder.files if (host.folder.files / name).exists() else host.folder.uploads
+    pinned_at = (folder / name).stat().st_mtime_ns
+    files = [path for root in local_paths(data.get("path"), data.get("val_path")) for _, path in walk(root)]
+    written = [path for path in files if path.exists() and path.stat().st_ctime_ns >= pinned_at]
+    if not written:  # Hashing a large corpus takes minutes.
+        return None
+    pinned = {piece.path for piece in locate_pieces(data, read_list(data, folder), ())}
+    suffixes = {path.suffix for path in pinned}
+    return next((path for path in written if path not in pinned and path.suffix in suffixes), None)
+
+
+def _changing_the_run(host: Host, planned: RunOptions, *, is_starting: bool) -> list[str]:
+    key = host.key_file if host.key_file.exists() else "owner.key"
+    words = [f"@{host.folder.address}", f"--key={key}", *(f"--data={source}" for source in planned.data or ())]
+    if is_starting:
+        lines = ["To give this run the new data, in another terminal:"]
+    else:
+        lines = [
+            "To give this run the new data, start its server, and change the run in another terminal:",
+            _command("host", f"--state={host.folder.path}"),
+        ]
+    return [
+        *lines,
+        _command("run", "set", *words),
+        "If the run has finished, replace the last command with:",
+        _command("run", "extend", *words, "--epochs=1", "inner.schedule_done=0.5"),
+    ]
+
+
+def _new_runs(host: Host, planned: RunOptions) -> list[str]:
+    """Return the commands for another run. They repeat the options, so that a private run stays private."""
+    folders = (f"{host.folder.path}-{number}" for number in itertools.count(2))
+    server = {name: value for name, value in host.given.server.by_name().items() if not name.startswith(_OF_THE_RUN)}
+    server["public_name"] = host.options.public_name
+    if host.options.http != ServerOptions().http_or_default:
+        server["http"] = host.options.http
+    if host.options.listen != ServerOptions().listen_or_default:
+        server["listen"] = host.options.listen
+    server["state"] = next(folder for folder in folders if not os.path.lexists(folder))
+    if (host.settings.until or 0) < time.time():
+        planned = replace(planned, until=None)
+    continued = replace(
+        planned,
+        init_from=str(host.folder.path),
+        preset=None,
+        model=None,
+        from_scratch=None,
+        lora=None,
+        tokenizer=None,
+        settings=[word for word in planned.settings or () if not word.startswith("model.")],
+    )
+    return [
+        "To continue from its trained model in a new run, while this server is stopped:",
+        _command("host", *host.command_line.words("host", continued.by_name() | server)),
+        "To start anew instead:",
+        _command("host", *host.command_line.words("host", planned.by_name() | server)),
+    ]
+
+
+def _command(*words: str) -> str:
+    return f"    atoll {shlex.join(words)}"

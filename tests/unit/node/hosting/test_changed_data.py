@@ -1,0 +1,112 @@
+"""What an organiser gets who changes the data and repeats ``atoll host``, or asks a server for its status."""
+
+import json
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from atoll.__main__ import run
+from atoll.node.monitor import status
+from atoll.protocol.base.state_folder import StateFolder
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.address import RunAddress
+from tests.support.hosting import SMALL, corpus
+
+pytestmark = pytest.mark.slow
+WORDS = [*SMALL, "--data", "corpus", "--admit", "ticket"]
+
+
+def served_once(host, state="server"):
+    corpus(Path("corpus"))
+    folder = host(*WORDS, state=state).server.folder
+    address = RunAddress(Manifest.load(folder.manifest).run_id, [f"/ip4/127.0.0.1/tcp/1/p2p/{folder.peer_id()}"])
+    folder.address.write_text(str(address))
+    return folder
+
+
+def add_row(path):
+    with Path(path).open("a") as file:
+        file.write('\n{"text": "a new row"}')
+
+
+def commands_in(output):
+    return [shlex.split(line)[1:] for line in output.splitlines() if line.startswith("    atoll")]
+
+
+def test_the_ways_forward(host):
+    folder = served_once(host)
+    Path("corpus/rows.jsonl").touch()
+    assert "new data" not in host(*WORDS).out
+
+    Path("corpus/more.jsonl").write_text('{"text": "a new file"}')
+    added = host(*WORDS)
+    assert added.code == 0
+    assert "more.jsonl is newer than the run" in added.err
+
+    add_row("corpus/rows.jsonl")
+    refused = host(*WORDS)
+    assert (refused.code, refused.server) == (5, None)
+    assert "rows.jsonl has changed" in refused.errors[0]
+    resume, change, extend, continued, anew = commands_in(refused.out)
+    assert (change[1], extend[1]) == ("set", "extend")
+    assert {f"--init-from={folder.path}", "--admit=ticket"} <= set(continued)
+    assert run(resume) == 0
+    assert run(anew) == 0
+    second = Manifest.load(Path("server-2/run.toml"))
+    assert second.access.admit == "ticket"
+    assert second.data["files"] != Manifest.load(folder.manifest).data["files"]
+
+
+def test_a_new_run_continues_from_the_trained_model(host):
+    released = Path(__file__).parents[3] / "fixtures/v7"
+    shutil.copytree(released / "host", "server")
+    add_row(shutil.copy(released / "words.jsonl", "."))
+    continued = commands_in(host("--data", "/proc/self/cwd/words.jsonl").out)[3]
+    assert run(continued) == 0
+    assert Manifest.load(Path("server-2/run.toml")).model["init_from"] == str(Path("server").absolute())
+
+
+@pytest.mark.long
+def test_the_server_starts_without_its_data_and_takes_the_new_rows(host, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    served_once(host, "atoll/host")
+    add_row("corpus/rows.jsonl")
+    _, change, extend, *_ = commands_in(host(*WORDS, state="atoll/host").out)
+    words = host(state="atoll/host", is_first=False).server.bootstrap
+    with subprocess.Popen(
+        [sys.executable, "-m", "atoll", "bootstrap", "--json", *words], stdout=subprocess.PIPE
+    ) as peer:
+        try:
+            url = json.loads(peer.stdout.readline())["url"]
+            assert run(["status"]) == 0
+            assert run([*extend, "--dry-run"]) == 0
+            assert run([*change, "--yes", "--wait", "0"]) == 0
+            assert "shares the new data" in capsys.readouterr().out
+            assert run(["ticket", "list", url, "--key", "atoll/host/owner.key"]) == 0
+            assert run(["node", url]) == 4
+            assert "ask the organiser for an invitation" in capsys.readouterr().err
+        finally:
+            peer.terminate()
+    repeated = host(*WORDS, state="atoll/host")
+    assert (repeated.code, "new data" in repeated.out) == (0, False)
+
+
+def test_a_bare_status_shows_the_hosted_run(host, tmp_path, monkeypatch, capsys):
+    async def show_status(text, *_, **__):
+        asked.append(RunAddress.parse(text))
+        return 0
+
+    asked = []
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(status, "show_status", show_status)
+    folder = served_once(host, "atoll/host")
+    assert run(["status"]) == 4
+    assert "start it with `atoll host`" in capsys.readouterr().err
+    with StateFolder(folder.path):
+        assert run(["status"]) == 0
+    assert f"/tcp/{host.port}/" in asked[0].peers[0]
+    assert asked[0].invitation.ticket.uses == 0
