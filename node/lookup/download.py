@@ -10,17 +10,13 @@ from concurrent.futures import Future
 import httpx2
 
 from atoll.node.models.proxy import accept_socks, proxy_error
-from atoll.protocol.base.errors import AddressError, NetworkError
+from atoll.protocol.base.errors import AddressError, NetworkError, PageDown
 from atoll.protocol.base.printable import printable
 from atoll.protocol.wire.ticket import without_secrets
 
 MAX_BYTES = 1 << 20
 MAX_REDIRECTS = 5
 _HEADERS = {"Accept": "application/json", "Accept-Encoding": "identity"}
-
-
-class PageDown(NetworkError):
-    """The page does not answer now, but may do so later."""
 
 
 def is_loopback(url: httpx2.URL) -> bool:

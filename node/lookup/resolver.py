@@ -7,11 +7,10 @@ import time
 from pathlib import Path
 
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.protocol.base.errors import NetworkError, StateError, TicketRefused, UsageError
+from atoll.protocol.base.errors import NetworkError, PageDown, StateError, TicketRefused, UsageError
 from atoll.protocol.base.state_folder import default_state, state_home
 from atoll.protocol.wire.address import RunAddress
 
-from .download import PageDown
 from .memory import PageMemory
 from .page import ShownRun, ask, is_protected, page_url
 

@@ -142,6 +142,10 @@ class AddressError(NetworkError):
     """A run address or multiaddress cannot be parsed."""
 
 
+class PageDown(NetworkError):
+    """A run's web page does not answer now, but may do so later."""
+
+
 class WrongRun(NetworkError):
     """The remote peer serves a different run from the one requested."""
 

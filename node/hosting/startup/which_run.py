@@ -14,6 +14,9 @@ from atoll.protocol.wire.address import RunAddress
 from ..folder import HostFolder, Settings
 from ..options import CallOptions, HostOptions, RunOptions
 
+PAGE_TIMEOUT = 60.0
+"""Seconds for which a first ``--join URL`` waits for the page."""
+
 
 def check_run(folder: HostFolder, given: HostOptions, flag_of: Callable[[str], str]) -> Settings | None:
     """Return the settings of the run that resumes, or None if the run is new to ``atoll host``."""
@@ -61,7 +64,7 @@ def _named_run(folder: HostFolder, call: CallOptions) -> str | None:
     if call.manifest is not None:
         return load_signed(Path(call.manifest)).run_id.hex()
     if call.join is not None:
-        return RunAddress.parse(address_to_join(call.join, folder.path)).run_id.hex()
+        return RunAddress.parse(address_to_join(call.join, folder.path, PAGE_TIMEOUT)).run_id.hex()
     return None
 
 

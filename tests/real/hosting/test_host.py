@@ -25,6 +25,7 @@ pytestmark = [
 
 @pytest.mark.early
 def test_volunteers_behind_nat_train_after_one_command_and_outlive_either_server(tmp_path, monkeypatch):
+    monkeypatch.setenv("no_proxy", "*")  # The pages exist only in these namespaces.
     try:
         with Internet(["public"] * 2 + ["symmetric"] * 3) as internet, place(tmp_path) as here:
             scenario(tmp_path, internet, here, monkeypatch.chdir)
@@ -37,15 +38,23 @@ def scenario(tmp_path, internet, here, chdir):
         chdir(tmp_path if name == "first" else "/")  # Only the first server finds the data under the manifest's path.
         return Process(here, name, [*words, "--state", str(tmp_path / name)], network=internet.names[host])
 
-    def volunteer(host, name, server):
-        return start(host, name, *printed(server, "atoll node")[1:], "--device", "cpu", "--threads", "1")
+    def url_of(server):
+        return f"http://{internet.addresses[0 if server.name == 'first' else 1]}:8080"
+
+    def address_of(server):
+        printed(server, "atoll node")
+        file = server.state / "address"
+        return server.wait("its address", lambda: file.exists() and file.read_text().strip())
+
+    def volunteer(host, name, entry):
+        return start(host, name, "node", entry, "--device", "cpu", "--threads", "1")
 
     def inside(host, *words):
         entering, env = partial(enter, internet.names[host]), here.environment()
         return subprocess.run(words, capture_output=True, text=True, env=env, preexec_fn=entering, timeout=START)
 
     def page(server, route):
-        return json.loads(inside(2, sys.executable, "-c", FETCH, printed(server, "http://")[0] + route).stdout or "{}")
+        return json.loads(inside(2, sys.executable, "-c", FETCH, f"{url_of(server)}/{route}").stdout or "{}")
 
     def link(host, state):
         subprocess.run(["ip", "-n", internet.names[host], "link", "set", "eth0", state], check=True)
@@ -53,10 +62,10 @@ def scenario(tmp_path, internet, here, chdir):
     corpus(tmp_path / "corpus")
     began = time.time()
     first = start(0, "first", "host", *SMALL, "--data", "/proc/self/cwd/corpus", "--public-name", internet.addresses[0])
-    address = printed(first, "atoll node")[2]
-    nodes = [volunteer(host, f"node{host}", first) for host in (2, 3, 4)]
+    address = address_of(first)
+    nodes = [volunteer(host, f"node{host}", url_of(first)) for host in (2, 3, 4)]
 
-    joining = "host", "--join", address, "--public-name", internet.addresses[1], "--no-observer"
+    joining = "host", "--join", url_of(first), "--public-name", internet.addresses[1], "--no-observer"
     firewall = ["ip", "netns", "exec", internet.names[1], "iptables"]
     rule = ["INPUT", "-i", "eth0", "-p", "tcp", "--syn", "--dport", "31337", "-j", "DROP"]
     subprocess.run([*firewall, "-A", *rule], check=True)
@@ -81,18 +90,19 @@ def scenario(tmp_path, internet, here, chdir):
     first.signal(signal.SIGKILL)
     print(f"a commit {commit_together(nodes):.0f} s after the first server was lost")
     nodes[2].signal(signal.SIGTERM)
-    nodes.append(volunteer(4, "newcomer", second))
+    nodes.append(volunteer(4, "newcomer", url_of(second)))
     print(f"a newcomer's commit after {commit_together([*nodes[:2], nodes[3]]):.0f} s")
 
     link(0, "up")
     first = start(0, "first", "host", "--no-observer")
-    assert printed(first, "atoll node")[2].startswith(f"{address},")
-    assert "address was" not in first.err.read_text()
+    printed(first, "atoll node")
     first.wait("the nodes' reservations", lambda: any(one["reservations"] >= 3 for one in first.all("relay")))
+    assert address_of(first).startswith(f"{address},")
+    assert "address was" not in first.err.read_text()
     second.signal(signal.SIGTERM)
     assert second.ended(LEAVE) == 0
     nodes[3].signal(signal.SIGTERM)
-    nodes.append(volunteer(4, "latecomer", second))
+    nodes.append(volunteer(4, "latecomer", address_of(second)))
     print(f"a newcomer's commit {commit_together([*nodes[:2], nodes[4]]):.0f} s after the second server was stopped")
     for node in nodes[:2]:  # Rounds start again in each phase.
         node.events = node.all("digest", phase=1)
