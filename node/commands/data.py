@@ -196,16 +196,32 @@ def reporting() -> Iterator[list[Survey]]:
     from atoll.node.data.shortcuts.memory import remembering
 
     surveys: list[Survey] = []
+    is_terminal = sys.stderr.isatty()  # There, each report replaces the previous one.
     due = time.monotonic() + REPORT_EVERY
 
     def on_progress(done: int, total: int) -> None:
         nonlocal due
-        if time.monotonic() >= due:
+        if done >= total and is_terminal:
+            erase()
+        elif time.monotonic() >= due:
             due = time.monotonic() + REPORT_EVERY
-            print(f"reading the data: {human_bytes(done)} of {human_bytes(total)}", file=sys.stderr, flush=True)
+            erase()
+            line = f"reading the data: {human_bytes(done)} of {human_bytes(total)}"
+            print(line, end="\r" if is_terminal else "\n", file=sys.stderr, flush=True)
 
-    with watching(on_progress, surveys.append), remembering():
-        yield surveys
+    def erase() -> None:
+        if is_terminal:
+            print("\x1b[K", end="", file=sys.stderr, flush=True)
+
+    def on_survey(survey: Survey) -> None:
+        erase()
+        surveys.append(survey)
+
+    try:
+        with watching(on_progress, on_survey), remembering():
+            yield surveys
+    finally:
+        erase()
 
 
 def _as_json(survey: Survey) -> dict[str, Any]:

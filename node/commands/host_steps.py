@@ -99,8 +99,9 @@ def _serve(ready: ReadyHost, terminal: _Terminal) -> int:
     def on_serving(served: dict[str, Any]) -> None:
         ready.host.remember()  # Only options that have worked are remembered.
         fields = ready.summary.fields(served)
-        lines = [] if ready.host.given.call.json else ready.summary.lines(fields)
-        terminal.show_result(fields, [*lines, ""])
+        call = ready.host.given.call
+        describe = ready.summary.lines if call.verbose else ready.summary.overview
+        terminal.show_result(fields, [] if call.json else describe(fields))
 
     warning = expiry_warning()
     if warning:
@@ -121,7 +122,8 @@ def _write_service(ready: ReadyHost, terminal: _Terminal) -> None:
     }
     blocks = []
     if summary.tuning is not None:  # Nobody may read the service's log, which also says this.
-        blocks += summary.tuning.blocks("ADDRESS", shlex.quote(str(ready.host.key_file)))
+        key = shlex.quote(str(ready.host.key_file))
+        blocks += summary.tuning.blocks("ADDRESS", key, is_brief=not ready.host.given.call.verbose)
     blocks.append([f"Wrote {written.file}. To start the server:", written.start])
     blocks.append(["It then prints the page's URL and the volunteers' commands:", written.logs])
     terminal.show_result(fields, paragraphs(blocks))

@@ -9,7 +9,7 @@ from atoll.options import option
 from atoll.protocol.base.printable import repair_text
 
 from .data import ChatTemplateOption, ColumnsOption, LossOnOption, TextFieldOption, ValDataOption, reporting
-from .manifest_output import print_draft
+from .manifest_output import VerboseOption, loading_model, print_draft
 from .options.model_options import (
     BaseDtypeOption,
     ContextOption,
@@ -123,6 +123,7 @@ def new(
     columns: ColumnsOption = None,
     chat_template: ChatTemplateOption = None,
     loss_on: LossOnOption = None,
+    verbose: VerboseOption = False,
 ) -> int:
     """Write a draft manifest with a comment on every field.
 
@@ -183,8 +184,10 @@ def new(
         settings=settings,
     )
     given = flags.run_settings()
-    with reporting():
+    with reporting(), loading_model(model):
         draft = write_draft(output, DraftOptions(given, tokens, peers, epochs))
     draft.notes.lines.extend(bytes_notes(given))
+    if not verbose:
+        draft = draft._replace(notes=draft.notes.without_details())
     print_draft(draft, output)
     return 0

@@ -2,19 +2,39 @@
 
 from __future__ import annotations
 
+import contextlib
+import gc
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from atoll.node.organiser.drafts.summaries import Notes, data_line, model_lines
+from atoll.options import option
+from atoll.protocol.base.printable import printable
 
 if TYPE_CHECKING:
     from atoll.node.organiser.drafts.manifest_draft import Tables
     from atoll.node.organiser.drafts.new_draft import Draft
     from atoll.protocol.rules.manifest import Manifest
+
+VerboseOption = Annotated[bool, option("--verbose", "Print all details instead of one screen.")]
+
+
+@contextlib.contextmanager
+def loading_model(name: str | None) -> Iterator[None]:
+    """Announce the wait for a Hugging Face model, if one is named, and shorten it within the block."""
+    thresholds = gc.get_threshold()
+    if name is not None:
+        typer.echo(f"loading transformers and the settings of {printable(name)}", err=True)
+        # The imports create a million lasting objects, which the collector would scan again and again.
+        gc.set_threshold(100_000)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
 
 
 def print_notes(notes: Notes, echo: Callable[[str], None] = typer.echo) -> None:

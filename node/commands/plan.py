@@ -16,7 +16,7 @@ from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import AddressError, ResourceError, UsageError
 
 from .data import ChatTemplateOption, ColumnsOption, LossOnOption, ValDataOption, reporting
-from .manifest_output import print_draft, print_notes
+from .manifest_output import VerboseOption, loading_model, print_draft, print_notes
 from .options.arguments import QueryTimeoutOption, print_json, warn_unused
 from .options.counts import parse_count
 from .options.model_options import (
@@ -77,6 +77,7 @@ def _plan_live(
     attendance: Path | None,
     timeout: float,
     as_json: bool,
+    is_verbose: bool,
 ) -> int:
     from atoll.node.planning.live.commands import plan_live
     from atoll.node.planning.live.goal import Goal
@@ -85,9 +86,10 @@ def _plan_live(
     from atoll.protocol.base.shutdown import run_to_end
     from atoll.protocol.wire.address import RunAddress
 
+    allowed = (*LIVE_OPTIONS, "as_json", "verbose", "days", "until", "expected_hours")
     for parameter in ctx.command.params:
         is_given = getattr(ctx.get_parameter_source(parameter.name or ""), "name", "") == "COMMANDLINE"
-        if is_given and parameter.name not in (*LIVE_OPTIONS, "as_json", "days", "until", "expected_hours"):
+        if is_given and parameter.name not in allowed:
             raise UsageError(
                 f"{parameter.opts[0]} describes a new run, but a word without an option is the address of a live "
                 "one, which is measured; leave out one of them"
@@ -103,7 +105,7 @@ def _plan_live(
         ) from None
 
     async def work(folder: Path) -> int:
-        verdict = await plan_live(text, folder, timeout, quiet=as_json, goal=goal, key=key)
+        verdict = await plan_live(text, folder, timeout, quiet=as_json, goal=goal, key=key, is_brief=not is_verbose)
         print_notes(Notes([] if as_json else verdict.lines, verdict.warnings))
         if as_json:
             print_json({"run_id": verdict.phase.first.run_id.hex()} | verdict.fields)
@@ -212,6 +214,8 @@ def plan(
     lr: LrOption = None,
     expected_hours: ExpectedHoursOption = None,
     attendance: AttendanceOption = None,
+    quorum: Annotated[int | None, _fixed("--quorum")] = None,
+    verbose: VerboseOption = False,
 ) -> int:
     """Predict whether a run will work and how long it will take, and choose its settings.
 
@@ -250,11 +254,12 @@ def plan(
             attendance=attendance,
             timeout=timeout,
             as_json=as_json,
+            is_verbose=verbose,
         )
     if ctx is not None:  # A program that calls this function has no command line.
         warn_unused(ctx, "without a run address", "timeout", "keep", "key", "attendance")
     from atoll.node.organiser.drafts.data_checks import source_uses
-    from atoll.node.planning import report
+    from atoll.node.planning import overview, report
     from atoll.node.planning.planner import check_options, make_plan, plan_for_host, write_plan
     from atoll.node.planning.recommendation import recommend
 
@@ -277,6 +282,7 @@ def plan(
         overlap=overlap,
         fragments=fragments,
         max_group=max_group,
+        quorum=quorum,
         optimizer=optimizer,
         batch=batch,
         codec=codec,
@@ -313,18 +319,24 @@ def plan(
         open_ports=open_ports,
         expected_hours=expected_hours,
     )
-    with reporting():
+    with reporting(), loading_model(model):
         recommendation = recommend(flags.plan_options())
         if recommendation:
             flags = replace(flags, preset=recommendation.preset)
-            print_notes(Notes([] if as_json else recommendation.lines()))
+            if not as_json:
+                print_notes(recommendation.notes() if verbose else recommendation.notes().only_cautions())
         options = flags.plan_options()
         check_options(options)  # Choosing the tokenizer may need a download.
         options = options.with_tokenizer(expects_text=True)
         planned = plan_for_host(options) if parameters is None else make_plan(options)
-        print_notes(Notes([] if as_json else planned.lines(), planned.warnings))
+        notes = Notes(warnings=planned.warnings)
+        if not as_json:
+            notes.lines = planned.lines() if verbose else overview.plan_lines(planned)
+        print_notes(notes)
         draft = write_plan(planned)
     if draft is not None and output is not None:
+        if not verbose and not as_json:
+            draft = draft._replace(notes=Notes([f"wrote {output}", *draft.notes.cautions], draft.notes.warnings))
         print_draft(draft, output, partial(typer.echo, err=as_json))
     if as_json:
         job = planned.found.job
@@ -344,5 +356,5 @@ def plan(
             "needs_more_data": planned.needs_more_data,
             **report.expected_json(planned.found, planned.expected),
         }
-        print_json(report.to_json(planned.found, planned.remedy) | further)
+        print_json(report.to_json(planned.found, planned.remedy, waits=planned.waits) | further)
     return 0 if planned.found.fits else ResourceError.exit_code

@@ -116,7 +116,7 @@ class TuningStatus:
             return f". The data allows no larger budget, so the run ends when that is trained, even long before {date}"
         return f", and ends it at {date}, unless its data is used up sooner"
 
-    def blocks(self, address: str, key: str) -> list[list[str]]:
+    def blocks(self, address: str, key: str, *, is_brief: bool = False) -> list[list[str]]:
         """Return paragraphs for the terminal, each a sentence that commands may follow. ``key`` is quoted."""
         permission = self.phase.manifest.tuning
         command = f"atoll run auto-tune {address} --key {key}"
@@ -133,6 +133,8 @@ class TuningStatus:
         aim = self._aim(self.until or 0) if has_date else ""
         kept = f" It keeps your {', '.join(permission.keep)}." if permission.keep else ""
         blocks = [[f"The server tunes the run by itself{aim}.{kept} To withdraw that permission:", f"{command} --off"]]
+        if is_brief:
+            blocks = [[f"The server tunes the run by itself{aim}."]]
         if self.until is not None and not has_date:
             others = ",".join(name for name in permission.keep if name != "budget.rounds")
             release = f"atoll run set {address} --key {key} tuning.keep={others}"

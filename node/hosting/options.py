@@ -68,6 +68,7 @@ class CallOptions(OptionGroup):
     join: str | None = None
     service: str | None = None
     json: bool | None = None
+    verbose: bool | None = None
     notify_test: bool | None = None
     notify: list[str] | None = None
     """The URLs are secret, so they get a private file and stay out of further command lines."""
@@ -137,6 +138,7 @@ class RunOptions(DateOptions):
     overlap: int | None = None
     codec: str | None = None
     max_group: int | None = None
+    quorum: int | None = None
     stages: int | None = None
     admit: str | None = None
     settings: list[str] | None = None

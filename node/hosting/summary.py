@@ -14,9 +14,10 @@ from atoll.node.planning.server import ServerPlan
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import GRANTERS_PROTOCOL
+from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.watch.options import EVERYWHERE, parse_endpoint
 from atoll.protocol.watch.page_texts import PageTexts
-from atoll.protocol.watch.recruiting import Recruiting, has_own_loop, install_command, join_command
+from atoll.protocol.watch.recruiting import Recruiting, describe_model, has_own_loop, install_command, join_command
 from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
 
 from .auto_tuning import TuningStatus
@@ -60,18 +61,84 @@ class Summary:
             "sign": self._signature(RunAddress.parse(address), served["peer"]),
         }
 
+    def overview(self, fields: dict[str, Any]) -> list[str]:
+        """Return the default text for the result of :meth:`fields`. It ends with what the organiser passes on."""
+        shown = PageTexts(self.folder.path, self.manifest, self.options.recruiting).shown
+        blocks = [[self._subject()]]
+        if shown.hardware:
+            blocks.append([f"A volunteer needs: {shown.hardware}"])
+        blocks += self._tasks(fields, is_brief=True)
+        if self.key is not None:
+            blocks.append([f"Move the owner's key, {self.key}, off this server (see --verbose)."])
+        closing = "Keep this terminal open too, or use --service systemd." if os.isatty(0) else "--verbose says more."
+        blocks.append([f"{self._firewall(fields)} {closing}"])
+        page = f" at {fields['url']}" if fields["url"] else ""
+        online = f"The run is online{page} and trains with {self._needed} or more nodes."
+        blocks.append([f"{online} Volunteers run:", _install(fields), self._short_join(fields)])
+        return [line for line in paragraphs(blocks) if line]
+
     def lines(self, fields: dict[str, Any]) -> list[str]:
-        """Return the text for the result of :meth:`fields`."""
-        address, needed = fields["address"], self.manifest.round.quorum * self.manifest.stages.count
-        install = fields["install_tested"] or "pipx install 'atoll[tested] @ git+URL'    # name your URL with --install"
-        ports = [self.public.port] + ([urlsplit(fields["url"]).port] if fields["url"] else [])
+        """Return the text of ``--verbose`` for the result of :meth:`fields`."""
+        run = f"Run {self.manifest.name} ({fields['run_id'][:12]})"
         blocks = [
-            [f"Run {self.manifest.name} ({fields['run_id'][:12]}) is online. It trains with {needed} or more nodes."],
+            [f"{run} is online. It trains with {self._needed} or more nodes."],
+            [self._subject()],
             ["Its web page:", fields["url"]] if fields["url"] else [],
-            ["Volunteers run:", install, fields["join"]],
+            ["Volunteers run:", _install(fields), fields["join"]],
+            *self._tasks(fields, is_brief=False),
+            [self._precautions()],
         ]
+        if self.server is not None:
+            blocks.append([f"Until the end of the run, this server needs {human_bytes(fields['disk'])} of disk space."])
+        if os.isatty(0):
+            service = f"atoll host --state {shlex.quote(str(self.folder.path))} --service systemd"
+            blocks.append(["The server stops when this terminal closes. To keep it running, stop it and run:", service])
+        test = f"{self._firewall(fields)} To test that, on another machine:"
+        blocks += [[test, f"atoll doctor {self._entry(fields['address'])}"], self.key_lines()]
+        return [*paragraphs(blocks), ""]
+
+    def _subject(self) -> str:
+        """Say what is trained on what."""
+        manifest = self.folder.newest_phase().manifest
+        model = describe_model(manifest)
+        if has_own_loop(manifest):
+            return f"Training {model}"
+        source = manifest.data.get("source", "stdlib")
+        paths = split_paths(str(manifest.data.get("path", "")))
+        names = [path if "://" in path else Path(path).name or path for path in paths]
+        if len(names) > 3:
+            names[2:] = [f"and {len(names) - 2} more"]
+        named = {"private": "each volunteer's own files", "stdlib": "Python's standard library"}
+        return f"Training {model}, on {named.get(source) or ', '.join(names)}"
+
+    def _short_join(self, fields: dict[str, Any]) -> str:
+        """Return the command with the page's URL, if volunteers can reach the page and need nothing else."""
+        is_public = bool(fields["url"]) and urlsplit(fields["url"]).hostname == self.public.name.lower()
+        # A router that gives the peers' port another number may do so with the page's too.
+        ports = [Multiaddr.parse(text, listen=True).port for text in self.options.listen_addresses]
+        is_enough = self.manifest.access.admit == "open" or bool(self.options.invitation)
+        if not (is_public and self.public.port in ports and is_enough):
+            return str(fields["join"])
+        return join_command(self.manifest, fields["url"].rstrip("/"), is_data_shared=True)
+
+    def _firewall(self, fields: dict[str, Any]) -> str:
+        if not fields["url"]:
+            return f"Keep TCP port {self.public.port} open."
+        return f"Keep TCP ports {self.public.port} and {urlsplit(fields['url']).port} open."
+
+    @property
+    def _needed(self) -> int:
+        manifest = self.folder.newest_phase().manifest
+        return manifest.round.quorum * manifest.stages.count
+
+    def _tasks(self, fields: dict[str, Any], *, is_brief: bool) -> list[list[str]]:
+        """Return the blocks on what the owner has to sign, and on what the server will and will not do."""
+        address = fields["address"]
+        blocks = []
         if self.manifest.access.admit == "ticket":
-            blocks.append(["To make an invitation:", f"atoll ticket issue {address} --key {self._key}"])
+            is_run_here = is_brief and self.key is not None
+            run = shlex.quote(f"@{self.folder.path / 'address'}") if is_run_here else address
+            blocks.append(["To make an invitation:", f"atoll ticket issue {run} --key {self._key}"])
         if fields["sign"]:
             blocks.append(["For the run to use this server, the owner signs:", fields["sign"]])
             if self.manifest.access.admit == "ticket" and self.manifest.protocol < GRANTERS_PROTOCOL:
@@ -79,16 +146,15 @@ class Summary:
         elif self.options.peer and not self.manifest.access.steerable:
             blocks.append(["This run cannot be steered. A node uses this server once it starts with the new address."])
         if not fields["anchors"]:
-            what = "in place of the other" if self.options.peer else "the run"
+            what = " in place of the other" if self.options.peer else ""
             delegate = f"atoll anchor delegate {address} --key owner.key --to {fields['peer']} --days {DELEGATION_DAYS}"
             if self.options.pause_on_divergence:
                 delegate += " --pause-on-divergence"
-            blocks.append([f"To let this server anchor {what}:", self._piped(delegate, self.folder.delegation)])
+            blocks.append(
+                [f"To let this server sign the run's history{what}:", self._piped(delegate, self.folder.delegation)]
+            )
         if self.tuning is not None:
-            blocks += self.tuning.blocks(address, self._key)
-        blocks.append([self._precautions()])
-        if self.server is not None:
-            blocks.append([f"Until the end of the run, this server needs {human_bytes(fields['disk'])} of disk space."])
+            blocks += self.tuning.blocks(address, self._key, is_brief=is_brief)
         if self.no_observer:
             lost = "no validation loss"
             if self.options.on_checkpoint:
@@ -97,12 +163,7 @@ class Summary:
         elif self.manifest.access.admit == "ticket" and not self.folder.invitation.exists():
             issue = f"atoll ticket issue {address} --key owner.key --label observer --expires 10y"
             blocks.append(["The observer waits for a ticket:", self._piped(issue, self.folder.invitation)])
-        if os.isatty(0):
-            service = f"atoll host --state {shlex.quote(str(self.folder.path))} --service systemd"
-            blocks.append(["The server stops when this terminal closes. To keep it running, stop it and run:", service])
-        test = f"Open TCP port {' and port '.join(map(str, ports))} in any firewall. To test that, on another machine:"
-        blocks += [[test, f"atoll doctor {self._entry(address)}"], self.key_lines()]
-        return paragraphs(blocks)
+        return blocks
 
     @property
     def _pauses(self) -> bool:
@@ -166,6 +227,10 @@ class Summary:
     @property
     def _login(self) -> str:
         return shlex.quote(f"{getpass.getuser()}@{self.public.name}")
+
+
+def _install(fields: dict[str, Any]) -> str:
+    return fields["install_tested"] or "pipx install 'atoll[tested] @ git+URL'    # name your URL with --install"
 
 
 def paragraphs(blocks: list[list[str]]) -> list[str]:

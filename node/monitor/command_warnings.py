@@ -15,12 +15,16 @@ HANDED_OVER = "_ATOLL_WARNINGS"
 
 _untold: deque[str] = deque(maxlen=100)
 """The warnings that no JSON object has had yet. A server that runs for weeks keeps only the newest."""
+_printed_before: set[str] = set()
+"""The warnings of the process that this one has replaced, whose checks it repeats once."""
 
 
 def begin_command() -> None:
     """Start with no warnings but those of :func:`hand_over`."""
     _untold.clear()
     _untold.extend(json.loads(os.environ.pop(HANDED_OVER, "[]")))
+    _printed_before.clear()
+    _printed_before.update(_untold)
 
 
 def hand_over() -> None:
@@ -31,6 +35,9 @@ def hand_over() -> None:
 def print_warning(message: str) -> None:
     """Print a warning on standard error, and remember it."""
     remember_warning(message)
+    if printable(message) in _printed_before:
+        _printed_before.remove(printable(message))
+        return
     print(f"atoll: warning: {printable(message)}", file=sys.stderr, flush=True)
 
 

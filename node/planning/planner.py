@@ -145,6 +145,8 @@ class Plan:
     """The one input to change if the plan has :mod:`.flaws`."""
     expected: Sequence[Machine] = ()
     """The machines that the user has described. Small data is planned for only some of them."""
+    cautions: Sequence[str] = ()
+    """What even the short report says of the tokenizer, the nodes and the data."""
 
     @property
     def is_written(self) -> bool:
@@ -177,7 +179,7 @@ class Plan:
         return TrafficPlan(self.found, self.options.given, self.options.hours)
 
     def lines(self, server: ServerPlan | None = None) -> list[str]:
-        """Return the report, by default for :attr:`server`. A draft states the epochs itself."""
+        """Return the full report, by default for :attr:`server`. A draft states the epochs itself."""
         epochs: list[str] = []
         if self.epoch is not None and not self.is_written:
             epochs, _ = describe_epochs(self.found.job.tokens, self.epoch)
@@ -185,7 +187,7 @@ class Plan:
         text = report.to_text(
             self.found, self.learning_rates, server or self.server, self.remedy, waits=self.waits, traffic=self.traffic
         )
-        return [*tokenizer.lines, *self.budget_lines, *text, *self._hours_lines(), *epochs, *self._short_run_lines()]
+        return [*tokenizer.lines, *self.budget_lines, *text, *self._hours_lines(), *epochs, *self.short_run_lines()]
 
     @property
     def waits(self) -> bool:
@@ -194,28 +196,33 @@ class Plan:
         uses_all_data = job.is_tuned and self.epoch is not None and job.tokens >= self.epoch.tokens
         return (uses_all_data or self.needs_more_data) and not self.found.settings.overlap
 
-    def _hours_lines(self) -> list[str]:
+    @property
+    def end_with_hours(self) -> float | None:
+        """The Unix time at which the run ends, if its nodes train only at certain hours."""
         hours = self.options.hours
         if hours == ALWAYS or not self.found.fits or math.isinf(self.found.finish):
-            return []
+            return None
         deadline = self.options.deadline
         if deadline is None:
-            end = end_of_training(self.found.finish, hours, time.time())
-        else:
-            end = end_of_training(min(self.found.finish, deadline.seconds), hours, deadline.since)
+            return end_of_training(self.found.finish, hours, time.time())
+        return end_of_training(min(self.found.finish, deadline.seconds), hours, deadline.since)
+
+    def _hours_lines(self) -> list[str]:
+        if self.end_with_hours is None:
+            return []
         return [
-            f"Nodes are expected at {hours.describe()}. The time to finish counts only these hours, so the run ends "
-            f"at about {format_date(end)}."
+            f"Nodes are expected at {self.options.hours.describe()}. The time to finish counts only these hours, so "
+            f"the run ends at about {format_date(self.end_with_hours)}."
         ]
 
-    def _short_run_lines(self) -> list[str]:
+    def short_run_lines(self) -> list[str]:
+        """Point out a run that is too short to invite anybody."""
         if self.epoch is None or not self.found.fits or self.found.finish >= JOINING_SECONDS:
             return []
         epochs = min(self.found.job.tokens / self.epoch.tokens, MANY_EPOCHS)
         return [
-            f"On these machines the run ends {units.duration(self.found.finish)} after it starts, before further "
-            f"friends can join. To train it on one machine, give the same model and data to `atoll swarm --nodes 2 "
-            f"--epochs {epochs:.2g} --out run`, with `--device cuda` for a GPU."
+            "The run ends before further friends can join. To train it on one machine, give the same model and data to "
+            f"`atoll swarm --nodes 2 --epochs {epochs:.2g} --out run`, with `--device cuda` for a GPU."
         ]
 
     def draft_options(self) -> DraftOptions:
@@ -269,7 +276,10 @@ def make_plan(options: PlanOptions) -> Plan:
         options, data, budgets = _sized_by_examples(options, given, data, budgets)
     epoch = data.epoch
     prediction, length_lines = _with_length(options, budgets, epoch)
-    budget_lines = [*data.lines, *fine_tuning.standby_lines(budgets.job.nodes, expected.nodes), *length_lines]
+    standby = fine_tuning.standby_notes(budgets.job.nodes, expected.nodes)
+    budget_lines = [*data.lines, *standby.lines, *length_lines]
+    data_advice = length_lines[1:]  # The first line states the budget.
+    cautions = [*(options.tokenizer_notes or Notes()).cautions, *standby.cautions, *data_advice]
     data_warnings = list(data.warnings)
     if options.is_tuned and data.examples is not None and options.output is None:
         step = prediction.settings.batch * prediction.replicas
@@ -294,7 +304,7 @@ def make_plan(options: PlanOptions) -> Plan:
     if epoch is not None and not plan.is_written:
         _, epoch_warnings = describe_epochs(job.tokens, epoch)
         plan.warnings.extend(epoch_warnings)
-    return replace(plan, expected=expected.machines)
+    return replace(plan, expected=expected.machines, cautions=cautions)
 
 
 def _sized_by_examples(

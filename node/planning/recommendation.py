@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
+from atoll.node.organiser.drafts.summaries import Notes
 from atoll.node.organiser.drafts.tokenizer_choice import VOCABULARY, takes_subwords
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import UsageError
@@ -42,6 +43,10 @@ class Recommendation:
     def preset(self) -> str:
         """The best preset, or the smallest if none fits, so that its plan says what is missing."""
         return self.candidates[0].preset if self.candidates else DEFAULT_PRESET
+
+    def notes(self) -> Notes:
+        lines = self.lines()
+        return Notes(lines, cautions=lines[:1])
 
     def lines(self) -> list[str]:
         if not self.candidates:

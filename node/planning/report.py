@@ -25,8 +25,11 @@ from .units import count, duration
 
 REMEDY = "raise --tokens"
 """What mends a plan with :mod:`.flaws`, unless the caller knows better."""
+WAITING = "the data is the limit, so the nodes wait for each average instead of training through it"
 BAR = 40
 """The width of a full bar in characters."""
+LEAST_DIFFERENCE = 0.005
+"""Shares that differ by less are stated once."""
 
 
 def _finite(seconds: float) -> float | None:
@@ -50,11 +53,13 @@ def _useful(prediction: Prediction) -> int:
     return max(prediction.settings.max_group, prediction.replicas) * prediction.settings.stages
 
 
-def to_json(found: Prediction, remedy: str = REMEDY) -> dict[str, Any]:
+def to_json(found: Prediction, remedy: str = REMEDY, *, waits: bool = False) -> dict[str, Any]:
     """Return the report of ``atoll plan --json``. Sizes are in bytes, times in seconds and rates in bit/s."""
     job = found.job
     averaging = found.round
     limit, explanation = bottleneck(found) or (None, None)
+    if waits and found.fits and limit not in (None, "pipeline", "spare nodes"):
+        explanation = WAITING
     settings = asdict(found.settings)
     if found.settings.codec != "sparse":
         del settings["density"]
@@ -199,7 +204,7 @@ def _unequal_speeds(prediction: Prediction) -> list[str]:
         speed = min(math.ceil(without_grant / counted), max_speed)
         return [
             f"only {counted:.0%} of the fastest nodes' work counts, because they are far above the median; grant them "
-            f"more with `atoll ticket issue --speed {speed}`, or raise round.allowance if you trust all nodes"
+            f"more with `atoll ticket issue --speed {speed}`"
         ]
     steps = [kind.step_seconds for kind in prediction.needs]
     if not allowance and max(steps) > 2 * min(steps):
@@ -242,7 +247,6 @@ def to_text(
     """
     job = found.job
     settings = found.settings
-    limit = bottleneck(found)
     frozen = f" and {count(job.shape.frozen)} frozen" if job.shape.frozen else ""
     lines = [
         f"{count(job.shape.trained)} trained{frozen} parameters, context {job.shape.context}, {count(job.tokens)} "
@@ -254,32 +258,44 @@ def to_text(
         if settings.nodes and len(found.needs) > 1:
             sequences = kind.size * settings.batch
             lines.append(f"  takes {sequences:.3g} of the {settings.nodes * settings.batch} sequences of a step")
-    if not found.fits and limit is not None:
-        cut = f" in {settings.stages} stages" if settings.stages > 1 else ""
-        hints = [f"However, {hint}." for hint in _four_bits(found)]
-        return [*lines, "", f"The model does not fit{cut}: {limit[1]}.", *hints]
+    if not found.fits:
+        return [*lines, "", *misfit_lines(found)]
 
     lines += ["", *(f"{name:<16}{text}" for name, text in _rows(found, rates, server, traffic).items()), ""]
     if waits:
-        lines.append("The data is the limit, so the nodes wait for each average instead of training through it.")
+        lines.append(f"{WAITING.capitalize()}.")
     else:
-        lines += [*_chart(found), ""]
-    if limit is not None and not waits:
-        shortfall = f"The run stays below {TARGET:.0%} utilisation. " if found.utilisation < TARGET else ""
-        lines.append(f"{shortfall}The bottleneck is {limit[0]}: {limit[1]}.")
+        lines += [*_chart(found), "", *bottleneck_lines(found)]
     if found.stretch * TARGET > 1:
-        lines.append(f"Rounds hold {found.stretch:.1f} times their planned tokens, so each token teaches less.")
+        lines.append(describe_stretch(found))
     if traffic is not None and (advice := traffic.advice()):
         lines.append(advice)
     lines += [f"Warning: {note}." for note in warnings(found, remedy)]
     return [*lines, f"These figures are calculated, and assume {_describe_speed(job)}."]
 
 
+def misfit_lines(found: Prediction) -> list[str]:
+    """Say what the machines lack for a model that does not fit them."""
+    limit = bottleneck(found)
+    assert limit is not None
+    cut = f" in {found.settings.stages} stages" if found.settings.stages > 1 else ""
+    return [f"The model does not fit{cut}: {limit[1]}.", *(f"However, {hint}." for hint in _four_bits(found))]
+
+
+def bottleneck_lines(found: Prediction) -> list[str]:
+    limit = bottleneck(found)
+    return [] if limit is None else [f"The bottleneck is {limit[0]}: {limit[1]}."]
+
+
+def describe_stretch(found: Prediction) -> str:
+    return f"Rounds hold {found.stretch:.1f} times their planned tokens, so each token teaches less."
+
+
 def _chart(prediction: Prediction) -> list[str]:
     """Return the bars of the utilisation against the nodes' links, or one line if those make no difference."""
     points = curve(prediction)[2:-2:2]
     values = [value for _, value in points]
-    if max(values) < TARGET and max(values) - min(values) < 0.01:
+    if max(values) - min(values) < 0.01:
         return ["Faster links of the nodes would change nothing."]
     awaited = " that rounds wait for" if prediction.round.portions else ""
     length = ", if rounds kept their planned length," if prediction.trains_through else ""
@@ -313,11 +329,14 @@ def _rows(
         rows["utilisation"] = f"{planned:.0%} with rounds of the planned length, and {rows['utilisation']} as they grow"
     if repeated := max(kind.repeated for kind in prediction.needs):
         rows["utilisation"] += f" ({repeated:.0%} of the computation repeats forward passes to save memory)"
-    failures = "no failures are assumed; see --mtbf"
     if math.isfinite(job.mtbf):
-        failures = f"each node fails every {duration(job.mtbf)} and is away for {duration(job.downtime)}"
-    rows["goodput"] = f"{prediction.goodput:.1%} ({failures})"
-    rows["compute used"] = f"{prediction.compute_share:.1%} of all the nodes' compute reaches the model"
+        rows["failures"] = f"each node fails every {duration(job.mtbf)} and is away for {duration(job.downtime)}"
+    else:
+        rows["failures"] = "none are assumed; see --mtbf"
+    if abs(prediction.goodput - prediction.utilisation) >= LEAST_DIFFERENCE:
+        rows["goodput"] = f"{prediction.goodput:.1%} of the nodes' time reaches the model"
+    if abs(prediction.compute_share - prediction.goodput) >= LEAST_DIFFERENCE:
+        rows["compute used"] = f"{prediction.compute_share:.1%} of all the nodes' compute reaches the model"
     further = "stand by" if settings.nodes and settings.stages == 1 else "take turns, which raises the loss"
     unit = " GPUs" if settings.stages > 1 else ""
     rows["more nodes"] = f"help up to {_useful(prediction)}{unit}; further ones {further}"
@@ -374,9 +393,14 @@ def _rewind(prediction: Prediction, server: ServerPlan) -> str:
     return f"to the start, or to {several(len(steps), 'state')} up to {back} back"
 
 
+def describe_gpus(machine: Machine) -> str:
+    return f"{machine.gpus} × {machine.gpu.name}" if machine.gpus > 1 else machine.gpu.name
+
+
 def _machine(kind: Needs) -> list[str]:
-    machine, device = kind.machine, kind.device
-    gpus = f"{machine.gpus} × {machine.gpu.name}" if machine.gpus > 1 else machine.gpu.name
+    machine = kind.machine
+    device = kind.device
+    gpus = describe_gpus(machine)
     offload = " with --offload disk" if kind.offloads else ""
     return [
         f"{several(machine.count, 'node')} with {gpus}, {format_rate(machine.up)} up, {format_rate(machine.down)} "

@@ -263,8 +263,8 @@ def _beyond_links(prediction: Prediction) -> str:
                 "with open ports or a higher --relay-rate too"
             )
     return (
-        f"; faster links help, but {TARGET:.0%} also needs more training between two rounds: raise --tokens or "
-        "--inner-steps, or plan for fewer --nodes"
+        f"; faster links help, but {TARGET:.0%} also needs more training between two rounds: make the run longer, "
+        "raise --inner-steps, or plan for fewer --nodes"
     )
 
 
@@ -342,7 +342,7 @@ def _speed_bottleneck(prediction: Prediction) -> tuple[str, str]:
             return averaging.limit, f"{link} needs {transfer} for each {averaging.limit} of a round{remedy}"
     if averaging.latency >= max(averaging.transfer, host_seconds):
         latency = duration(averaging.latency)
-        return "latency", f"a round needs {latency} for round trips alone; raise --batch or --tokens"
+        return "latency", f"a round needs {latency} for round trips alone; raise --batch, or make the run longer"
     return "host", (
         f"one process per node encodes, sends and applies every update, which takes {duration(averaging.seconds)} a "
         "round; raise --batch or --inner-steps, or divide the model with --stages"

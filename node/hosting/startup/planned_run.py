@@ -11,7 +11,7 @@ from atoll.node.organiser.drafts.new_draft import Draft
 from atoll.node.organiser.drafts.signing import sign_draft
 from atoll.node.organiser.drafts.summaries import Notes
 from atoll.node.organiser.drafts.unused_settings import warn
-from atoll.node.planning import given_settings
+from atoll.node.planning import given_settings, overview
 from atoll.node.planning.models import planned_shape, resolved
 from atoll.node.planning.planner import Plan, PlanOptions, plan_for_host, write_plan
 from atoll.node.planning.recommendation import recommend
@@ -32,7 +32,8 @@ def plan_and_sign(host: Host) -> bool:
         _check_least_room(host, options)  # Planning reads the data, which can take long.
         plan = plan_for_host(options)
         _keep_plan(host, options, plan)
-        _tell(host, Notes(plan.lines(host.room.server_plan(plan.server.run)), plan.warnings))
+        lines = plan.lines(host.room.server_plan(plan.server.run)) if _is_verbose(host) else overview.host_lines(plan)
+        _tell(host, Notes(lines, plan.warnings, cautions=lines))
         draft = write_plan(plan)
         if draft is None:
             return False
@@ -61,7 +62,7 @@ def _complete_options(host: Host) -> PlanOptions:
     recommendation = recommend(_plan_options(host, run))
     if recommendation:
         run = replace(run, preset=recommendation.preset)
-        _tell(host, Notes(recommendation.lines()))
+        _tell(host, recommendation.notes())
 
     given = _plan_options(host, run).given
     models = [source for source in (given.model.preset, given.model.model, given.model.init_from) if source]
@@ -108,13 +109,14 @@ def _keep_plan(host: Host, options: PlanOptions, plan: Plan) -> None:
 def _sign(host: Host, options: PlanOptions, draft: Draft) -> None:
     file = host.folder.manifest
     permit = _permit(host, options, draft.manifest)
-    host.command_line.say("signing the run, which downloads the model and reads the data")
+    if options.is_tuned or options.given.model.model or _is_verbose(host):
+        host.command_line.say("signing the run, which downloads the model and reads the data")
     notes = sign_draft(file, host.key_file, permit).notes
     # Signing repeats much of what the draft has said, some of it after the file's name.
     told = {*draft.notes.warnings, *(f"{file}: {warning}" for warning in draft.notes.warnings)}
     new_lines = [line for line in notes.lines if line not in draft.notes.lines]
     new_warnings = [warning for warning in notes.warnings if warning not in told]
-    _tell(host, Notes(new_lines, new_warnings))
+    _tell(host, Notes(new_lines, new_warnings, cautions=[line for line in new_lines if line in notes.cautions]))
 
 
 def _permit(host: Host, options: PlanOptions, draft: Manifest) -> Callable[[Manifest], Manifest]:
@@ -137,7 +139,11 @@ def _permit(host: Host, options: PlanOptions, draft: Manifest) -> Callable[[Mani
     )
 
 
+def _is_verbose(host: Host) -> bool:
+    return bool(host.given.call.verbose or host.given.call.json)
+
+
 def _tell(host: Host, notes: Notes) -> None:
-    for line in notes.lines:
+    for line in notes.lines if _is_verbose(host) else notes.cautions:
         host.command_line.say(line)
     warn(notes.warnings)

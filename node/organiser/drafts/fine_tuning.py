@@ -122,13 +122,20 @@ def waiting_for_rounds(given: RunSettings) -> RunSettings:
     return given if given.values.keys() & _OWN_ROUNDS else given.with_defaults({"round.overlap": 0})
 
 
-def standby_lines(training: int, nodes: int) -> list[str]:
+def standby_notes(training: int, nodes: int) -> Notes:
     if training >= nodes:
-        return []
-    return [
-        f"nodes: planned for {training} of the {nodes}, because more would leave this data too few steps; the seats "
-        f"and the default quorum follow that number, and --set round.nodes={nodes} plans for all"
-    ]
+        return Notes()
+    notes = Notes.caution(f"nodes: planned for {training} of the {nodes}, because this data is too small for more")
+    notes.add(Notes.detail(f"  the seats and the quorum follow that; --set round.nodes={nodes} plans for all"))
+    return notes
+
+
+def most_nodes(manifest: Manifest, survey: Survey | None) -> int | None:
+    """Return the most nodes that ``--nodes`` can plan for in such a run, if its examples set a limit."""
+    examples = Examples.of(survey)
+    if examples is None or scaling.is_pretraining(manifest.model) or not (manifest.has_seats and manifest.round_tokens):
+        return None
+    return scaling.most_trainers(examples.trained(manifest.round_tokens * manifest.budget.rounds, None))
 
 
 def round_warnings(manifest: Manifest) -> list[str]:

@@ -14,7 +14,7 @@ from atoll.node.models.cuts import parse_cuts
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import repair_text
-from atoll.protocol.base.units import several
+from atoll.protocol.base.units import format_count, several
 from atoll.protocol.rules.manifest import Manifest
 
 from . import fine_tuning
@@ -26,7 +26,7 @@ from .model_turns import new_run
 from .run_settings import NAMED_DATA, RunSettings
 from .scaling import TUNING_EPOCHS, crowding, is_scaled
 from .stage_drafts import untying_notice
-from .summaries import Notes, data_use, model_lines, survey_notes
+from .summaries import Notes, data_use, model_notes, survey_notes
 from .unused_settings import unused_settings
 
 
@@ -68,8 +68,10 @@ def write_draft(output: Path, options: DraftOptions) -> Draft:
         check_apart(folder, output, "-o")
     made = make_draft(options, repair_text(output.stem or "run"))
     write_manifest(output, made.text)
-    rounds = several(made.manifest.budget.rounds, "round")
-    made.notes.lines.insert(0, f"wrote {output}: {made.manifest.state.parameters:,} parameters, {rounds}")
+    rounds = made.manifest.budget.rounds
+    tokens = made.manifest.round_tokens * rounds
+    length = f"{format_count(tokens)} tokens" if tokens else several(rounds, "round")
+    made.notes.lines.insert(0, f"wrote {output}: {made.manifest.state.parameters:,} parameters, {length}")
     return made
 
 
@@ -104,7 +106,7 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
         surveys = [survey_of(DataConfig.from_table(sharded_table(given.data)), None)]
 
     notes = Notes(warnings=[*unused_settings(manifest), *untying_notice(model, manifest), *crowding(manifest)])
-    notes.lines += fine_tuning.standby_lines(training, expected)
+    notes.add(fine_tuning.standby_notes(training, expected))
     if examples is not None and options.tokens is None and options.epochs is None:
         notes.warnings += fine_tuning.round_warnings(manifest)
     quorum = manifest.round.quorum
@@ -114,7 +116,7 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
             manifest, given, lanes, has_effect=sets_quorum, has_budget=bool(tokens or epochs)
         )
     if quorum > 2 and not manifest.stage_manifests:  # The summary of the stages says the same of lanes.
-        notes.lines.append(f"a round needs {quorum} nodes, and fewer commit nothing; round.quorum sets that number")
+        notes.lines.append(f"a round needs {quorum} nodes, and fewer train nothing; --quorum sets that number")
     if manifest.has_seats:
         notes.lines.append(
             f"up to {manifest.round.max_group} nodes divide a batch of {manifest.batch} by speed, and more stand by; "
@@ -125,7 +127,8 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
         notes.add(fine_tuning.manifest_notes(manifest, surveys[-1]))
     tables = Tables.of(manifest.model_dump())
     if protocol_needed(tables) > 1:
-        notes.lines += model_lines(manifest, tables)
+        most_nodes = fine_tuning.most_nodes(manifest, surveys[-1] if surveys else None)
+        notes.add(model_notes(manifest, tables, most_nodes))
     notes.add(data_use(manifest, peers=lanes))
     key = outside(next(iter(options.folders), None), Path("owner.key"))
     return Draft(manifest, draft(manifest, keep=given.further), key, notes)

@@ -13,18 +13,25 @@ def weak_quorum(manifest: Manifest) -> str | None:
     if rules.contributors > 1:
         if 4 * rules.quorum > rules.nodes:  # A dishonest quarter of the planned nodes is no quorum.
             return None
-        return f"with round.quorum = {rules.quorum}, as many dishonest members can commit without the others"
-    return f"with round.quorum = {rules.quorum}, a single dishonest member can spoil the model"
+        return f"with a quorum of {rules.quorum}, as many dishonest members can commit without the others"
+    return f"with a quorum of {rules.quorum}, a single dishonest member can spoil the model"
 
 
-def describe_protection(manifest: Manifest) -> list[str]:
-    """Return a line for each gap in the protection of a run that has not been started, with its remedy."""
+def describe_protection(manifest: Manifest, most_nodes: int | None = None) -> list[str]:
+    """Return a line for each gap in the protection of a run that has not been started, with its remedy.
+
+    ``most_nodes`` is the number of nodes that the run's data can use, if that is limited.
+    """
     lines = []
     if weakness := weak_quorum(manifest):
-        remedy = "For a public run, expect 4 or more nodes with --nodes, or set round.quorum to more than half of them"
         nodes = manifest.round.nodes
         if nodes > 3:
-            remedy = f"Against a quarter of {nodes} nodes, set round.quorum={nodes // 4 + 1}; fewer then commit nothing"
+            quorum = max(nodes // 4 + 1, 3)
+            remedy = f"Against a quarter of {nodes} nodes, give --quorum {quorum}; fewer then train nothing"
+        elif most_nodes is not None and most_nodes < 4:
+            remedy = "This data is too small for enough nodes to outvote one, so invite only people whom you trust"
+        else:
+            remedy = f"For a public run, plan for --nodes {4 * manifest.stages.count} or more"
         lines.append(f"not protected: {weakness}. {remedy}")
     if manifest.round.is_guarded and manifest.access.admit == "open":
         lines.append("not protected: anybody with the address can join, also as a majority; use --admit ticket")

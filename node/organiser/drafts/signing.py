@@ -17,11 +17,12 @@ from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.wire.identity import load_or_create_identity
 
+from .fine_tuning import most_nodes
 from .manifest_draft import ROUNDS, anew, complete, data_here, naming, unusual, verify
 from .manifest_edit import filled_fields, with_values, write_manifest
 from .model_pins import check_step
 from .stage_drafts import untying_notice
-from .summaries import Notes, data_line, data_use, model_lines, survey_notes
+from .summaries import Notes, data_line, data_use, model_notes, survey_notes
 from .unused_settings import unused_settings
 
 
@@ -73,7 +74,8 @@ def sign_draft(file: Path, key: Path, amend: Callable[[Manifest], Manifest] = la
     write_manifest(file, with_values(text.decode(), signed))
     filled = filled_fields(raw, signed)
     notes = Notes([f"filled in {', '.join(filled)}"] if filled else [])
-    notes.lines += [*model_lines(signed, tables), data_line(tables)]
+    notes.add(model_notes(signed, tables, most_nodes(signed, surveys[-1] if surveys else None)))
+    notes.lines.append(data_line(tables))
     if surveys:
         notes.add(survey_notes(surveys[-1]))
     notes.add(data_use(signed, file))

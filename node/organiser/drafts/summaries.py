@@ -23,14 +23,39 @@ class Notes:
 
     lines: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    cautions: list[str] = field(default_factory=list)
+    """The lines that are shown even where the step is only a small part of a command."""
+    details: list[str] = field(default_factory=list)
+    """The lines that a command with ``--verbose`` shows only then."""
+
+    @classmethod
+    def caution(cls, *lines: str) -> Notes:
+        return cls(list(lines), cautions=list(lines))
+
+    @classmethod
+    def detail(cls, *lines: str) -> Notes:
+        return cls(list(lines), details=list(lines))
+
+    def only_cautions(self) -> Notes:
+        return Notes(self.cautions, self.warnings)
+
+    def without_details(self) -> Notes:
+        return Notes([line for line in self.lines if line not in self.details], self.warnings)
 
     def add(self, other: Notes) -> None:
         self.lines += other.lines
         self.warnings += other.warnings
+        self.cautions += other.cautions
+        self.details += other.details
 
 
 def model_lines(manifest: Manifest, tables: Tables) -> list[str]:
-    """Describe the model, its training settings and the gaps in its protection."""
+    """Return the lines of :func:`model_notes`."""
+    return model_notes(manifest, tables).lines
+
+
+def model_notes(manifest: Manifest, tables: Tables, most_nodes: int | None = None) -> Notes:
+    """Describe the model, its training settings and the gaps in its protection. See ``describe_protection``."""
     from atoll.node.models.catalog import spec_of
 
     from .protection import describe_protection
@@ -42,7 +67,8 @@ def model_lines(manifest: Manifest, tables: Tables) -> list[str]:
     size = f"{model.parameters:,} parameters"
     if frozen:
         size = f"{model.parameters:,} trained and {frozen:,} frozen parameters"
-    lines = [printable(f"model: {size}, {model.summary}"), *describe_stages(manifest)]
+    stages = describe_stages(manifest)
+    lines = [printable(f"model: {size}, {model.summary}"), *stages]
     if manifest.model.get("source") == "module":
         lines.append("training: each peer's own loop, which joins with atoll.join(address, model)")
     else:
@@ -50,20 +76,23 @@ def model_lines(manifest: Manifest, tables: Tables) -> list[str]:
         budget = manifest.round.every * manifest.budget.rounds if manifest.round.by == "tokens" else 0
         length = f", about {budget:,.0f} tokens" if budget else ""
         lines.append(f"training: {inner.optimizer} with a peak learning rate of {rate:g}, batch {inner.batch}{length}")
-    return lines + _pause_lines(manifest) + describe_protection(manifest)
+    notes = Notes(lines, details=stages[:-1])  # The last line sums up the stages.
+    notes.add(Notes(_pause_lines(manifest)))
+    notes.add(Notes.caution(*describe_protection(manifest, most_nodes)))
+    return notes
 
 
 def _pause_lines(manifest: Manifest) -> list[str]:
     """Name the setting that keeps nodes from training through long rounds; see ``Manifest.is_elastic``."""
     causes = {
-        "stages.count": manifest.whole.stages.count > 1,
+        "stages": manifest.whole.stages.count > 1,
         "outer.period": manifest.outer.period > 1,
         "codec.window": manifest.codec.window > 0,
     }
     cause = next((name for name, is_set in causes.items() if is_set), None)
     if cause is None or not manifest.round.nodes:
         return []
-    return [f"rounds: with {cause}, they keep their length, so nodes pause whenever one outlasts round.overlap"]
+    return [f"rounds: with {cause}, they keep their length, so nodes pause whenever one outlasts the overlap"]
 
 
 def data_line(tables: Tables) -> str:
@@ -96,16 +125,16 @@ def summary(survey: Survey) -> str:
 
 def survey_notes(survey: Survey) -> Notes:
     """Return a few lines that describe a data set, and warnings about what is lost of it."""
-    lines = _sizes(survey)
+    notes = Notes(_sizes(survey), _losses(survey))
     if skipped := survey.selection.skipped:
         examples = [f"{name} ({reason})" for name, reason in list(skipped.items())[:3]]
         if len(skipped) > 3:
             examples.append("…")
-        lines.append(printable(f"skipped {several(len(skipped), 'file')}: {'; '.join(examples)}"))
+        notes.add(Notes.caution(printable(f"skipped {several(len(skipped), 'file')}: {'; '.join(examples)}")))
     if survey.first is not None:
         ellipsis = "…" if len(survey.first) > 70 else ""
-        lines.append(f"first document: {survey.first[:70]!r}{ellipsis}")
-    return Notes(lines, _losses(survey))
+        notes.lines.append(f"first document: {survey.first[:70]!r}{ellipsis}")
+    return notes
 
 
 def totals(survey: Survey) -> list[str]:

@@ -47,10 +47,11 @@ def with_tokenizer(given: RunSettings) -> tuple[RunSettings, Notes]:
     if not _is_undecided(given):
         return given, Notes()
     if given.data[0] in NAMED_DATA or given.values.get("protocol", FILES_PROTOCOL) < FILES_PROTOCOL:
-        return given, Notes([BYTES_NOTE])
+        return given, Notes.caution(BYTES_NOTE)
     if _is_tokenised(given):
         # Another tokenizer would accept many of the ids, and the export would then decode them to other words.
-        return given, Notes(["tokenizer: none; the data holds token ids, so name their tokenizer with --tokenizer"])
+        note = "tokenizer: none; the data holds token ids, so name their tokenizer with --tokenizer"
+        return given, Notes.caution(note)
     return _with_subwords(given)
 
 

@@ -56,7 +56,14 @@ class TooEarly(Exception):
 
 
 async def plan_live(
-    text: str, folder: Path, timeout: float, *, quiet: bool, goal: Goal = NO_GOAL, key: Path | None = None
+    text: str,
+    folder: Path,
+    timeout: float,
+    *,
+    quiet: bool,
+    goal: Goal = NO_GOAL,
+    key: Path | None = None,
+    is_brief: bool = False,
 ) -> Verdict:
     """Measure the run at the address ``text``, and plan its rest. ``folder`` is for temporary files.
 
@@ -77,6 +84,8 @@ async def plan_live(
         verdict, tuning = await examine(client, folder, timeout, goal=goal)
     finally:
         await client.close()
+    if tuning is not None and is_brief:
+        verdict.lines = report.overview(tuning, verdict.phase)
     if tuning is not None and tuning.values:
         verdict.lines += _how_to_apply(verdict.phase.manifest, goal)
     return verdict

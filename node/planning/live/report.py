@@ -14,8 +14,9 @@ from atoll.node.monitor.console import several
 from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.drafts.scaling import TESTED_GROUP
 from atoll.node.training.schedule import rate
-from atoll.protocol.base.units import format_rate
+from atoll.protocol.base.units import format_progress, format_rate
 from atoll.protocol.rules.pace import acceptable
+from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.compute.witnesses import WITNESSES
 from atoll.protocol.watch.recruiting import unit_of
 
@@ -35,6 +36,21 @@ LOW_RATE = 0.6
 """A decay that is stretched below this share of the peak learning rate is pointed out."""
 STRETCHED = 1.25
 """Rounds that hold this multiple of their planned tokens are pointed out."""
+
+
+def overview(tuning: Tuning, phase: Phase) -> list[str]:
+    """Return the report without the measured rates, and without the settings that were rejected."""
+    forecaster = tuning.forecaster
+    current = tuning.current
+    done = phase.done_at(forecaster.survey.testimony.window.commits[-1].outer_step)
+    seconds_left = tuning.on_calendar(current.seconds_left)
+    known_seconds = seconds_left if math.isfinite(seconds_left) else None
+    nodes = f"{several(forecaster.swarm.seated, 'node')} training and {forecaster.swarm.standing_by} standing by"
+    return [
+        format_progress(done, forecaster.tokens_done, known_seconds, unit_of(forecaster.manifest)),
+        f"{nodes}; {current.merged_share:.0%} of their compute reaches the model (see --verbose)",
+        *describe_advice(tuning, is_brief=True),
+    ]
 
 
 def describe_measurement(tuning: Tuning) -> list[str]:
@@ -64,7 +80,7 @@ def describe_measurement(tuning: Tuning) -> list[str]:
     return [*compute_bar(survey.use).plain.splitlines(), "", *(f"{name:<16}{text}" for name, text in rows.items())]
 
 
-def describe_advice(tuning: Tuning) -> list[str]:
+def describe_advice(tuning: Tuning, *, is_brief: bool = False) -> list[str]:
     """Return the sentences about what to change and what that gains, and about what no setting can mend."""
     if tuning.values and tuning.best.choice == tuning.current.choice:
         lines = [reason(tuning)]
@@ -76,7 +92,10 @@ def describe_advice(tuning: Tuning) -> list[str]:
         lines = ["Nothing is worth changing now: the best change would undo one of the last day, for a small gain."]
     else:
         lines = ["No setting is worth changing."]
-    return [*lines, *_limits(tuning), *(note["text"] for note in notes(tuning)), *_suspects(tuning)]
+    lines += _limits(tuning)
+    if not is_brief:
+        lines += _rejected(tuning)
+    return [*lines, *(note["text"] for note in notes(tuning)), *_suspects(tuning)]
 
 
 def warnings(tuning: Tuning) -> list[str]:
@@ -268,7 +287,6 @@ def _loss_change(change: float) -> str:
 def _limits(tuning: Tuning) -> list[str]:
     """Say why the proposed settings leave much compute unused, or the rounds longer than planned."""
     best = tuning.best
-    fullest = tuning.fullest
     lines = []
     if best.prediction.stretch >= STRETCHED:
         lines.append(
@@ -279,16 +297,23 @@ def _limits(tuning: Tuning) -> list[str]:
         return lines
     if causes := _causes(tuning):
         lines.append(f"Only {best.merged_share:.0%} of the compute reaches the model, because {'; '.join(causes)}.")
-    if tuning.is_held_back:
-        return lines
+    return lines
+
+
+def _rejected(tuning: Tuning) -> list[str]:
+    """Say why the settings that would use most of the compute are not proposed."""
+    best = tuning.best
+    fullest = tuning.fullest
+    if best.merged_share >= ENOUGH or tuning.is_held_back:
+        return []
     if fullest.merged_share < best.merged_share + NOTABLE:
-        return [*lines, "No other setting that suits the rest of the run would bring much more."]
+        return ["No other setting that suits the rest of the run would bring much more."]
     outcome = "leaves too little of" if fullest.learning_speed > best.learning_speed else "outweighs"
     if tuning.wanted_tokens:
-        return lines  # Without more data, more compute gains nothing.
+        return []  # Without more data, more compute gains nothing.
     cost = f"that would {_loss_change(fullest.loss_cost - best.loss_cost)}, which {outcome} the gain"
     change = _changes(fullest, tuning.current) or "nothing"
-    return [*lines, f"Changing {change} would bring {fullest.merged_share:.0%}, but {cost}."]
+    return [f"Changing {change} would bring {fullest.merged_share:.0%}, but {cost}."]
 
 
 def _causes(tuning: Tuning) -> list[str]:

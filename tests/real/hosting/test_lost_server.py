@@ -43,7 +43,7 @@ def scenario(tmp_path, internet, here, chdir):
         return Process(here, name, [*words, "--state", str(tmp_path / name)], network=internet.names[host])
 
     def serve(host, name, *words):
-        return start(host, name, "host", *words, "--public-name", internet.addresses[host])
+        return start(host, name, "host", *words, "--verbose", "--public-name", internet.addresses[host])
 
     def volunteer(host, name, join):
         return start(host, name, *shlex.split(join)[1:], "--name", name, "--device", "cpu", "--threads", "1")

@@ -306,7 +306,7 @@ def test_impossible_input_is_refused_with_its_name(capsys, line, words):
 
 def test_a_plan_imports_no_heavy_library():
     script = (
-        f"import sys; from atoll.__main__ import run; run(['plan', *{HOME!r}.split()]);"
+        f"import sys; from atoll.__main__ import run; run(['plan', '--verbose', *{HOME!r}.split()]);"
         "print(sorted({'torch', 'numba', 'matplotlib', 'transformers', 'hivemind'} & sys.modules.keys()))"
     )
     out = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout

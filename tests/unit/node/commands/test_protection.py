@@ -8,11 +8,11 @@ from atoll.__main__ import run
 @pytest.mark.parametrize(
     ("options", "gaps"),
     [
-        ("", ["round.quorum = 2", "--admit ticket"]),
-        ("--admit ticket --peers 3", ["round.quorum = 2"]),
+        ("", ["quorum of 2", "--admit ticket"]),
+        ("--admit ticket --peers 3", ["--nodes 4"]),
         ("--peers 4", ["--admit ticket"]),
         ("--admit ticket --peers 4", []),
-        ("--admit ticket --nodes 64", ["round.quorum=17"]),
+        ("--admit ticket --nodes 64", ["--quorum 17"]),
         ("--no-robust", []),
     ],
 )
@@ -31,7 +31,7 @@ def test_a_protection_without_robust_merging_gets_a_warning(setting, tmp_path, m
     assert f"{setting.partition('=')[0]} has no effect without round.robust" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("options", "causes"), [("", []), ("--set stages.count=2", ["stages.count"])])
+@pytest.mark.parametrize(("options", "causes"), [("", []), ("--set stages.count=2", ["stages"])])
 def test_new_names_a_setting_that_makes_nodes_pause(options, causes, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert run(["manifest", "new", "--data", "private", "--nodes", "4", *options.split()]) == 0

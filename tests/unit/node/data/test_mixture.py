@@ -259,7 +259,7 @@ def test_every_command_states_the_trained_share_and_the_same_epoch(capsys):
     signing, manifest = "".join(capsys.readouterr()), Manifest.load("run.toml")
     batch = samples_of(manifest).batch(np.arange(100))
     is_chat = (batch.tokens == ord("Q")).any(axis=1)
-    assert run(["plan", *mixed(*sources), "--preset", "demo", "--up", "1Gbit", "--json"]) == 0
+    assert run(["plan", "--verbose", *mixed(*sources), "--preset", "demo", "--up", "1Gbit", "--json"]) == 0
     share = json.loads(capsys.readouterr().out)["sources"][0]["trained_share"]
     assert share == pytest.approx(batch.mask[is_chat].sum() / batch.mask.sum(), abs=0.01)
     assert f"{share:.1%} of the trained tokens" in signing
@@ -268,7 +268,7 @@ def test_every_command_states_the_trained_share_and_the_same_epoch(capsys):
     words += ["--chat-template", "{% for m in messages %}<|{{ m.role }}|>{{ m.content }}<|over|>{% endfor %}"]
     assert run(["data", "show", *sources, *words]) == 0
     shown = capsys.readouterr().out
-    assert run(["plan", *mixed(*sources), "--preset", "demo", "--up", "1Gbit", *words]) == 0
+    assert run(["plan", "--verbose", *mixed(*sources), "--preset", "demo", "--up", "1Gbit", *words]) == 0
     planned = capsys.readouterr().out
     assert re.search(r"one epoch: \D*([\d,]+)", shown)[1] == re.search(r"of ([\d,]+) tokens each", planned)[1]
     pattern = r"[\d.]+% of the trained tokens"

@@ -32,7 +32,7 @@ def test_a_run_by_date_tunes_itself_within_four_epochs_and_keeps_what_was_given(
     assert (permission().server, permission().keep) == (folder().peer_id(), ("codec.name",))
     assert permission().max_tokens > 0
     assert permission().expires == pytest.approx(folder().load().until + 3600, abs=2)
-    is_short_of_data = "so the run ends before" in done.out + done.err
+    is_short_of_data = "so the run ends before" in " ".join(done.out.split())
     assert ("The server tunes the run by itself, and ends it at" in done.out) != is_short_of_data
     assert (done.server.dates.duration, done.server.may_tune) == (pytest.approx(120), True)
     assert folder().guest_invitation.stat().st_mode & 0o077 == 0

@@ -42,7 +42,7 @@ def parsed(name, words):
 
 
 def test_one_command_makes_a_run_with_every_role_and_resumes_it(host, tmp_path):
-    words = [*SMALL, "--data", corpus(Path("corpus")), "--max-upload", "50Mbit", "--max-tokens", "2k"]
+    words = [*SMALL, "--data", corpus(Path("corpus")), "--max-upload", "50Mbit", "--max-tokens", "2k", "--verbose"]
     first = host(*words)
     assert first.code == 0, first.err
     folder, options = tmp_path / "server", parsed("bootstrap", first.server.bootstrap)
@@ -227,7 +227,7 @@ def test_host_and_doctor_take_the_options_of_the_commands_that_they_stand_for():
 
     assert flags("node") <= flags("doctor")
     made_up = {"--parameters", "--params", "--layers", "--width"}
-    of_live_runs = {"--timeout", "--keep"}
+    of_live_runs = {"--timeout", "--keep", "--attendance"}
     assert flags("plan") - flags("host") == {"--output", "-o", "--force", "--helper-rate", *of_live_runs, *made_up}
     assert flags("bootstrap") - flags("host") == {"--archive", "--relay", "--share-data"}
     assert len(flags("host")) == sum(len(one.opts) for one in COMMANDS["host"].params), "two options share a flag"
@@ -262,7 +262,7 @@ def test_plan_and_host_state_the_same_disk_space(host, observer, monkeypatch, ca
     planned = json.loads(capsys.readouterr().out)["server_disk"]
     wanted = planned["with_observer" if observer == "--observer" else "without_observer"]
     assert json.loads(host(*words, observer, "--json").out)["disk"] == pytest.approx(wanted, rel=0.002)
-    assert f"needs {human_bytes(wanted)} of disk space" in host().out
+    assert f"needs {human_bytes(wanted)} of disk space" in host("--verbose").out
 
 
 def test_a_disk_that_holds_the_run_but_not_its_changes_gets_a_warning(host, signed, monkeypatch):

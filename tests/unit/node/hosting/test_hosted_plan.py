@@ -51,7 +51,7 @@ def test_plan_and_host_give_the_same_run_and_state_its_rounds(host, words, capsy
     words = [*words.split(), "--data", "corpus"]
     assert run(["plan", *words, "-o", "planned.toml"]) == 0
     capsys.readouterr()
-    report = host(*words, "--skip-check").out
+    report = host(*words, "--skip-check", "--verbose").out
     planned, served = read_draft("planned.toml", digest=False), Manifest.load("server/run.toml")
     for table in ("protocol", "model", "round", "outer", "codec", "budget", "inner"):
         assert getattr(planned, table) == getattr(served, table)

@@ -64,7 +64,7 @@ def host(words):
 
 @pytest.mark.slow
 def test_host_names_a_tokenizer_and_serves_it_to_a_node_without_the_hub(atoll, llama, move_to, monkeypatch):  # noqa: F811
-    assert f"tokenizer: that of {model_hub.NAME}" in atoll(host("")).out
+    assert f"tokenizer: that of {model_hub.NAME}" in atoll(host("--verbose")).out
     model = read_model_table(Manifest.load("server/run.toml").model)
     original = load_tokenizer(llama)
     assert model.vocab == original.size > 256

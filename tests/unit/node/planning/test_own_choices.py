@@ -17,7 +17,7 @@ SIXTY = "--preset 150m --nodes 60 --gpu rtx3060"
 @pytest.fixture
 def text(capsys):
     def text(line):
-        assert run(["plan", *line.split()]) == 0
+        assert run(["plan", "--verbose", *line.split()]) == 0
         return capsys.readouterr().out
 
     return text

@@ -85,7 +85,7 @@ def test_the_json_of_a_small_run_keeps_every_kind_of_machine(capsys, plan_chats,
 
 
 def test_a_small_run_for_all_nodes_warns_of_its_few_steps(capsys, plan_chats):
-    assert "--set round.nodes=32 plans for all" in plan_chats(200, 44, nodes=32).lines()[0]
+    assert "--set round.nodes=32 plans for all" in plan_chats(200, 44, nodes=32).lines()[1]
     options = ["--parameters", "135M", "--lora", "8", "--context", "1024", "--data", "chats.jsonl"]
     assert run(["plan", *options, "--nodes", "32", "--set", "round.nodes=32"]) == 0
     assert "only 19 steps of 32 examples" in capsys.readouterr().err
@@ -123,7 +123,7 @@ def test_a_plan_by_date_without_data_names_a_corpus_that_is_large_enough(capsys)
 def test_a_draft_by_date_without_data_keeps_to_four_epochs(capsys, tmp_path):
     assert run(["plan", "--preset", "10m", "--days", "14", "-o", str(tmp_path / "run.toml")]) == 0
     said = "".join(capsys.readouterr())
-    assert "epochs: about 4," in said
+    assert "(4 epochs)" in said
     assert "such as --data hf://" in said
 
 

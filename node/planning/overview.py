@@ -1,0 +1,142 @@
+"""The part of a plan that ``atoll plan`` and ``atoll host`` print without ``--verbose``."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+
+from atoll.protocol.base.printable import printable
+from atoll.protocol.base.units import format_rate, human_bytes, several
+from atoll.protocol.rules.pace import acceptable
+
+from . import report
+from .dates import format_date
+from .planner import Plan
+from .prediction import Prediction
+from .search import TARGET
+from .traffic import LARGE
+from .units import count, duration
+
+WIDTH = 100
+TITLE_WIDTH = 16
+
+
+def plan_lines(plan: Plan) -> list[str]:
+    """Return the report of ``atoll plan``, which leaves room on one screen for the warnings."""
+    found = plan.found
+    rows = {"model": _model(plan), "budget": _budget(plan), "nodes": _nodes(found)}
+    if not found.fits:
+        return [*_table(rows), *report.misfit_lines(found)]
+    rows["a node uses"] = _needs(found)
+    rows["time to finish"] = _time(plan)
+    rows["compute used"] = f"{found.compute_share:.0%} reaches the model"
+    if plan.waits:
+        rows["compute used"] += "; the data is the limit, so the nodes wait for each average"
+    if plan.traffic is not None:
+        rows["server traffic"] = plan.traffic.describe()
+        rows["server's disk"] = human_bytes(plan.server.disk(has_observer=True).total)
+    closing = "These figures are calculated. --verbose adds the settings and the assumptions."
+    return [*_table(rows), *_cautions(plan), closing]
+
+
+def host_lines(plan: Plan) -> list[str]:
+    """Return what ``atoll host`` says of its plan. The server names the model and a node's needs at every start."""
+    if not plan.found.fits:
+        return plan_lines(plan)
+    rows = {"plan": f"{_budget(plan)} on {_cards(plan.found)}: {_time(plan)}"}
+    if plan.traffic is not None:
+        rows["server traffic"] = plan.traffic.describe()
+    return [*_table(rows), *_cautions(plan)]
+
+
+def _table(rows: dict[str, str]) -> list[str]:
+    lines = []
+    for title, text in rows.items():
+        row = f"{title:<{TITLE_WIDTH}}{text}"
+        lines += textwrap.wrap(row, WIDTH, subsequent_indent=" " * TITLE_WIDTH, break_on_hyphens=False)
+    return lines
+
+
+def _model(plan: Plan) -> str:
+    shape = plan.found.job.shape
+    choice = plan.options.given.model
+    text = f"{count(shape.trained)} parameters"
+    if shape.frozen:
+        text = f"{count(shape.trained)} trained and {count(shape.frozen)} frozen parameters"
+    if plan.found.settings.stages > 1:
+        text += f" in {plan.found.settings.stages} stages"
+    name = choice.init_from or choice.model or choice.preset
+    return f"{printable(str(name))}, with {text}" if name else text
+
+
+def _budget(plan: Plan) -> str:
+    tokens = plan.found.job.tokens
+    if plan.epoch is None:
+        return f"{count(tokens)} tokens"
+    epochs = tokens / plan.epoch.tokens
+    amount = f"{epochs:,.0f}" if epochs >= 10 else f"{epochs:.2g}"
+    unit = "epoch" if amount == "1" else "epochs"
+    return f"{count(tokens)} tokens ({amount} {unit})"
+
+
+def _cards(found: Prediction) -> str:
+    nodes = several(found.job.nodes, "node")
+    machine, *others = found.job.machines
+    if others:
+        return f"{nodes} of {len(found.job.machines)} kinds"
+    return f"{nodes} with {report.describe_gpus(machine)}"
+
+
+def _nodes(found: Prediction) -> str:
+    machine, *others = found.job.machines
+    if others:
+        return _cards(found)
+    ports = "behind NAT" if machine.is_behind_nat else "with open ports"
+    return f"{_cards(found)}, {format_rate(machine.up)} up and {format_rate(machine.down)} down, {ports}"
+
+
+def _needs(found: Prediction) -> str:
+    device = human_bytes(max(kind.device.memory.total for kind in found.needs))
+    ram = human_bytes(max(kind.ram for kind in found.needs))
+    disk = human_bytes(max(kind.disk for kind in found.needs))
+    offload = " with --offload disk" if any(kind.offloads for kind in found.needs) else ""
+    return f"up to {device} of device memory, {ram} of RAM{offload} and {disk} of disk"
+
+
+def _time(plan: Plan) -> str:
+    if math.isinf(plan.found.finish):
+        return "never"
+    text = f"about {duration(plan.found.finish)}"
+    deadline = plan.options.deadline
+    if plan.end_with_hours is not None:
+        return f"{text} at {plan.options.hours.describe()}, until about {format_date(plan.end_with_hours)}"
+    if deadline is None:
+        return text
+    if plan.needs_more_data:
+        return f"{text}; the data allows no more, so the run ends before {format_date(deadline.at)}"
+    return f"{text}, by {format_date(deadline.at)}"
+
+
+def _cautions(plan: Plan) -> list[str]:
+    """Return what may make the organiser change an option."""
+    found = plan.found
+    lines = [*plan.cautions, *_slow_links(found)]
+    if not plan.waits:
+        lines += report.bottleneck_lines(found)
+    if found.stretch * TARGET > 1:
+        lines.append(report.describe_stretch(found))
+    if plan.traffic is not None and plan.traffic.monthly >= LARGE:
+        lines.append("Check what the server's traffic costs. `atoll plan --verbose` says how to lower it.")
+    lines += [f"Warning: {note}." for note in report.warnings(found, plan.remedy)]
+    return [*lines, *plan.short_run_lines()]
+
+
+def _slow_links(found: Prediction) -> list[str]:
+    slow = [kind for index, kind in enumerate(found.needs) if found.share(index) < 1 or found.is_behind(index)]
+    if not slow:
+        return []
+    nodes = several(sum(kind.machine.count for kind in slow), "node")
+    peers = max(kind.peers for kind in slow)
+    up = format_rate(peers * acceptable(found.round.sufficient_up))
+    down = format_rate(peers * found.advised_down)
+    return [f"Slow links lose work of {nodes}; {up} up and {down} down would carry all of it."]

@@ -1,0 +1,155 @@
+"""The organiser's default outputs fit a screen, warnings included, and need no term of the protocol."""
+
+import json
+import math
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from atoll.__main__ import run
+from atoll.node.commands import host_steps
+from atoll.node.monitor import command_warnings
+from atoll.node.planning.live import report
+from atoll.node.planning.live.tuning import tune
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import Phase
+from tests.support.hosting import corpus
+
+from ..planning.surveys import Home, planned, survey_of
+
+JARGON = re.compile(r"\b(phase|head|anchor|fragment|outer step)s?\b|\b(round|inner|outer|budget|codec|stages)\.[a-z]")
+RUNS = {
+    "preset": "--preset demo --data corpus",
+    "tickets": "--preset demo --data corpus --admit ticket --nodes 64",
+    "stages": "--preset demo --data private --stages 2 --nodes 8",
+    "date": "--data corpus --days 14 --nodes 12 --admit ticket --expected-hours 18-23",
+}
+
+
+def check_screen(text, most_lines=24):
+    text = text.replace(f"{Path.cwd()}/server", "/home/ada/.local/state/atoll/host")
+    lines = [line for line in text.splitlines() if not line.startswith("reading the data")]  # A terminal erases these.
+    assert len(lines) <= most_lines, text
+    assert sum(math.ceil(len(line) / 100) or 1 for line in lines) <= 24, text
+    assert not JARGON.search(re.sub(r"\d+ heads", "", text))  # Those are attention heads.
+
+
+def alarms(text):
+    beginnings = ("atoll: warning", "Warning", "not protected", "The bottleneck", "more data", "skipped", "Rounds hold")
+    return {line for line in text.splitlines() if line.startswith(beginnings)}
+
+
+@pytest.fixture
+def say(host, capsys, monkeypatch):
+    def say(line):
+        if line.startswith("host"):
+            done = host(*line.split()[1:])
+            assert done.code == 0, done.err
+            return done.out + done.err
+        assert run(line.split()) == 0
+        return "".join(capsys.readouterr())
+
+    async def serve(server, on_serving, warn):
+        if server.has_tickets:  # A real server invites its observer before it prints anything.
+            server.folder.invitation.touch()
+        return await recording(server, on_serving, warn)
+
+    recording = host_steps.serve
+    monkeypatch.setattr(host_steps, "serve", serve)
+    monkeypatch.setattr(os, "isatty", lambda descriptor: descriptor == 0)
+    return say
+
+
+def check_commands(say, options):
+    """Check the three commands, and return the output of ``atoll host``."""
+    wanted = alarms(say(f"plan {options} -o full.toml --verbose"))
+    plan = say(f"plan {options} -o short.toml")
+    hosted = say(f"host {options}")
+    check_screen(plan)
+    check_screen(hosted, most_lines=20)
+    assert wanted == alarms(plan)
+    assert wanted <= alarms(hosted)
+    for part in ("tokens", "server traffic", "A volunteer needs", "http://127.0.0.1:8080", "    atoll node "):
+        assert part in hosted
+    if "--days" not in options:
+        check_screen(say(f"manifest new {options}"))
+    return hosted
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", RUNS)
+def test_a_new_run_fits_a_screen_with_all_its_warnings(say, kind):
+    corpus(Path("corpus"))
+    check_commands(say, RUNS[kind])
+
+
+@pytest.mark.slow
+def test_a_small_fine_tune_fits_a_screen_and_gets_no_useless_advice(say):
+    from tests.support.tiny_models import write_model
+
+    write_model(Path("model"))
+    rows = (json.dumps({"prompt": f"house {number}", "completion": f"{number * 7}"}) for number in range(40))
+    Path("facts.jsonl").write_text("\n".join(rows))
+    options = "--model model --lora 2 --data facts.jsonl --nodes 8"
+    hosted = check_commands(say, options)
+    assert "too small for enough nodes" in hosted
+    assert "--nodes 4" not in hosted
+    printed = say(f"plan {options} --json")
+    assert "loading transformers" in printed
+    fields, _ = json.JSONDecoder().raw_decode(printed)
+    assert fields["explanation"].startswith("the data is the limit")
+
+
+def test_many_stages_and_kinds_of_machines_fit_a_screen(say):
+    check_screen(say("manifest new --preset demo --data private --set model.layers=16 --stages 16"))
+    Path("all.toml").write_text(
+        "".join(f'[[machine]]\ncount = 1\ndown = "100Mbit"\nup = "{up}Mbit"\n' for up in (0.1, *range(20, 27)))
+    )
+    text = say("plan --preset 150m --machines all.toml --codec int8 -H 100 --fragments 1")
+    check_screen(text)
+    assert "Slow links lose work of 1 node" in text
+
+
+def test_a_long_run_keeps_its_date_and_the_warning_about_its_traffic(say):
+    text = say("plan --preset 150m --nodes 8 --days 40")
+    check_screen(text)
+    assert re.search(r"by 2\d{3}-.*out a.*traffic costs", text, re.DOTALL)
+
+
+def test_the_full_plan_repeats_no_figure_and_draws_no_equal_bars(say):
+    plan = "plan --preset 150m --up 100Gbit --open-ports --verbose"
+    assert not re.search("goodput|compute used|#", say(plan))
+    assert "goodput" in say(f"{plan} --mtbf 1h")
+
+
+@pytest.mark.parametrize("homes", [[Home()] * 32, [Home()] * 6 + [Home(1, 10)] * 3], ids=["crowd", "slow"])
+def test_the_plan_of_a_live_run_fits_a_screen(homes):
+    tuning = tune(survey_of(planned(), homes))
+    lines = report.overview(tuning, Phase.first_of(tuning.forecaster.manifest))
+    assert re.fullmatch(r"[\d.]+ % done, \S+ tokens, .* left", lines[0])
+    check_screen("\n".join([*lines, *report.warnings(tuning)]))
+    assert all(note["text"] in lines for note in report.notes(tuning))
+
+
+@pytest.mark.parametrize(
+    ("options", "entry"),
+    [("", "http://127.0.0.1:8080 --data"), ("--admit ticket", "INVITATION"), ("--public-name 127.0.0.2", "atoll:")],
+)
+def test_volunteers_get_the_url_only_if_it_lets_them_join(say, options, entry):
+    assert f"atoll node {entry}" in say(f"host --preset demo --data private --skip-check {options}")
+
+
+def test_the_advised_quorum_closes_the_gap(say):
+    assert "not protected" not in say("host --preset demo --data private --admit ticket --nodes 64 --quorum 17")
+    assert Manifest.load("server/run.toml").round.quorum == 17
+
+
+def test_the_process_that_takes_over_does_not_repeat_a_warning(capsys):
+    command_warnings.begin_command()
+    command_warnings.print_warning("the disk is small")
+    command_warnings.hand_over()
+    command_warnings.begin_command()
+    command_warnings.print_warning("the disk is small")
+    assert capsys.readouterr().err.count("disk") == 1
