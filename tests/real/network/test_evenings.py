@@ -46,6 +46,8 @@ class Evenings:
     """A public server, and one node in each home."""
 
     def __init__(self, here, internet):
+        environment = here.environment() | {"ATOLL_TEST_DAY": str(DAY)}
+        here.environment = lambda: environment
         self.here = here
         self.internet = internet
         self.folder = HostFolder(here.folder / "server")
@@ -114,8 +116,6 @@ def internet():
 
 @pytest.mark.timeout(1200)
 def test_nodes_that_leave_every_night_return_cheaply_and_the_run_ends_on_time(tmp_path, monkeypatch, internet):
-    monkeypatch.setenv("ATOLL_TEST_DAY", str(DAY))
-    monkeypatch.setenv("TZ", "UTC")
     pace_steps(tmp_path, monkeypatch, STEP)
     with place(tmp_path) as here:
         run = Evenings(here, internet)
