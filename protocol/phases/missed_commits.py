@@ -62,7 +62,7 @@ class MissedCommits:
         silence = self.chain.round.silence
         asked = [RemoteHistory(self._transport, self.chain, peer, is_archive=False) for peer in peers]
         asked += [RemoteHistory(self._transport, self.chain, peer, is_archive=True) for peer in self._gossip.bootstrap]
-        self._sources = list(await poll(asked, self._base_commit, silence / 2))
+        self._sources = list(await poll(asked, self._base_commit, silence, limit=silence / 2))
         for source in self._sources:
             with contextlib.suppress(TransportError, TimeoutError):
                 while self.size < limit and not self._reaches(held):

@@ -14,11 +14,12 @@ Answer = TypeVar("Answer")
 
 
 async def poll(
-    peers: Sequence[Asked], ask: Callable[[Asked], Awaitable[Answer | None]], patience: float
+    peers: Sequence[Asked], ask: Callable[[Asked], Awaitable[Answer | None]], silence: float, limit: float | None = None
 ) -> dict[Asked, Answer]:
     """Return the answers that are not None, in the order of their arrival.
 
-    The first has ``patience`` seconds, and the others a tenth of that more. A peer whose request fails is left out.
+    The first may take ``limit`` seconds, and the others a tenth of the failure timeout ``silence`` more. A peer whose
+    request fails is left out.
     """
     answers: dict[Asked, Answer] = {}
 
@@ -28,11 +29,11 @@ async def poll(
             if answer is None:
                 return
             if not answers and not timeout.expired():
-                timeout.reschedule(asyncio.get_running_loop().time() + patience / 10)
+                timeout.reschedule(asyncio.get_running_loop().time() + silence / 10)
             answers[peer] = answer
 
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(patience) as timeout, asyncio.TaskGroup() as group:
+        async with asyncio.timeout(limit) as timeout, asyncio.TaskGroup() as group:
             for peer in peers:
                 group.create_task(ask_one(peer))
     return answers

@@ -12,9 +12,10 @@ from atoll.protocol.archive.transfer import GetAverage, HistoryServer
 from atoll.protocol.phases.disks import store_folder
 from atoll.protocol.phases.late_start import LateStart
 from atoll.protocol.storage.partial_checkpoints import Download
-from atoll.protocol.sync.messages import Data, GetBlob, Missing
+from atoll.protocol.sync.messages import Data, GetBlob, Missing, Wait
 from atoll.protocol.sync.server import Donor
 from atoll.protocol.wire.anchor import Anchor, seal_anchor
+from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.transition import seal
 
 from ..lanes import staged_manifest
@@ -264,6 +265,25 @@ def test_the_base_is_taken_if_the_offered_checkpoint_does_not_arrive(monkeypatch
         run.add("new")
         await reach(run, 18, without="bc")
         assert has_base(run, "new")
+
+    play(run, main)
+
+
+def test_a_source_whose_hashes_take_longer_than_the_failure_timeout_is_awaited(monkeypatch):
+    run = steered("ab")
+    send = Donor._send
+
+    async def queued(self, stream, frame):
+        for _ in range(3):
+            await send(self, stream, encode(Wait()))
+            await asyncio.sleep(run.manifest.round.silence / 2)
+        await send(self, stream, frame)
+
+    async def main():
+        await run.change("pause")
+        monkeypatch.setattr(Donor, "_send", queued)
+        run.add("new")
+        assert await run.until(lambda: has_base(run, "new"), 60)
 
     play(run, main)
 
