@@ -110,7 +110,7 @@ def host(
 
       atoll host --init-from first-run --data chats.jsonl --epochs 1 --set round.quorum=3 --public-name example.org
 
-      atoll host --manifest run.toml --until 2030-03-01 --public-name run.example.org
+      atoll host --manifest run.toml --until 2030-03-01 --public-name run.example.org --verbose
 
       atoll host --join ADDRESS --public-name second.example.org --state /srv/atoll
     """

@@ -6,6 +6,7 @@ from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.base.file_lock import is_locked
 from atoll.protocol.base.state_folder import LOCK_FILE
 from atoll.protocol.wire.address import Multiaddr, RunAddress, read_address
+from atoll.protocol.wire.transport import PeerId
 
 from .folder import HostFolder, Settings
 from .reachability import from_here
@@ -20,5 +21,5 @@ def hosted_address(folder: HostFolder) -> str:
     invitation = RunAddress.parse(read_address(f"@{files[0]}")).invitation if files else None
     # The router may not loop the public address back.
     options = (folder.load() or Settings()).options
-    local = from_here(Multiaddr.parse(options.listen_addresses[0], listen=True)).at(folder.peer_id())
+    local = from_here(Multiaddr.parse(options.listen_addresses[0], listen=True)).at(PeerId(folder.peer_id()))
     return RunAddress(public.run_id, [str(local)], invitation).with_peers(public.peers).with_secret()
