@@ -14,11 +14,13 @@ from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
 from atoll.node.models.module_config import is_module
 from atoll.node.training.schedule import continue_schedule, rate
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.units import format_progress
 from atoll.protocol.rules.allotments import epoch_units
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, PhaseState
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.watch.phase_rows import Changes, describe_change, differences, settings_of
+from atoll.protocol.watch.recruiting import unit_of
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.transition import Base, Kind, Transition
 
@@ -207,7 +209,8 @@ class Proposal:
     def describe(self) -> list[str]:
         """Return the lines of the preview."""
         first, step = self.phase.first, self.outer_step
-        where = f"at outer step {step} of {self.phase.manifest.outer_steps}"
+        progress = format_progress(self.phase.done_at(step), self.bases[0].tokens, unit=unit_of(first))
+        where = f"at {progress}, which is outer step {step}"
         if self.kind == "rewind":
             lost = "later ones" if self.reached is None else f"{self.reached - step} after it"
             where = f"to outer step {step}, and abandon the {lost}"

@@ -101,7 +101,7 @@ async def propose_tuning(steering: Steering, *, keeps_budget: bool = False, goal
     proposal = await steering.set(Change(tuple(f"{key}={value}" for key, value in tuning.values.items())))
     assert isinstance(proposal, Proposal)  # Only new data can be a mere upload.
     if proposal.phase is not verdict.phase:
-        raise UsageError(f"the run has entered phase {proposal.phase.number} meanwhile; try again in a few rounds")
+        raise UsageError("the run has been changed meanwhile; try again in a few rounds")
     proposal.notes += ["", *verdict.lines]
     proposal.fields |= verdict.fields
     proposal.warnings += verdict.warnings

@@ -16,12 +16,15 @@ from msgspec.structs import replace
 from atoll.bootstrap.archive import keep_manifest
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
+from atoll.node.monitor.wording.farewell import farewell
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.exports.saved_weights import read_weights
 from atoll.node.runtime import daemon, peer_runner
 from atoll.node.runtime.checkpoint_command import CheckpointCommand, CommandOptions
 from atoll.node.runtime.contributors import whole_checkpoint
 from atoll.node.runtime.options import ObserverOptions
+from atoll.protocol.base.event_log import EVENT_FILE, EventLog
+from atoll.protocol.base.units import format_count
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.membership.names import serve_names
 from atoll.protocol.phases.disks import FolderDisks, store_folder
@@ -84,12 +87,17 @@ class CreditedRun(ServedRun):
                 manifest=chain,
                 store=store,
                 theta0=await follower.prepare(chain, store),
-                events=lambda *_, **__: None,
+                events=partial(self._log_digest, name, chain),
                 island=SimulatedIsland(chain.state.parameters, step_time=0.1),
                 name=name,
                 linger=math.inf,
             )
             await self._attend(name, follower, peer)
+
+    def _log_digest(self, name, chain, event, /, **fields):
+        if event == "digest":
+            with contextlib.closing(EventLog(self.node(name) / EVENT_FILE)) as log:
+                log.write(event, **chain.event_fields, **fields)
 
     def node(self, name):
         return self.folder.with_name("nodes") / name
@@ -214,7 +222,7 @@ def test_on_checkpoint_gets_a_credited_model_after_a_change_and_at_a_stop(make_r
     class Command(CheckpointCommand):
         async def _run_all(self):
             while self._waiting is not None:
-                (whole, phase), self._waiting = self._waiting, None
+                (whole, phase, _), self._waiting = self._waiting, None
                 seen.append((phase.number, await whole_checkpoint(self._session, phase, whole, [run.peer])))
 
     async def observe(session):
@@ -243,6 +251,27 @@ def test_on_checkpoint_gets_a_credited_model_after_a_change_and_at_a_stop(make_r
     assert {number for number, _ in seen} == {0, 1, 2}
     assert (seen[-1][1].metadata, on_card(seen[-1][1])) == (final.metadata, on_card(final))
     assert not any(found.provenance.uncredited for _, found in seen)
+
+
+@pytest.mark.long
+def test_a_farewell_counts_over_a_restart_and_a_change_and_names_a_folder_with_the_model(make_run):
+    run = make_run(1)
+
+    async def main():
+        await run.train(2)
+        await run.leave("p1")
+        await run.set(budget={"rounds": run.outer_step() + 6})
+        run.restart("p1")
+        assert await run.until(lambda: run.outer_step() >= run.log.newest.manifest.outer_steps, 300)
+        await asyncio.sleep(10)
+
+    run.play(main)
+    peer = run.hosts["p1"].peer_id
+    final = read_weights(run.folder)
+    total, _, command = farewell(run.node("p1"), run.log.newest, peer, None, is_interrupted=False)
+    assert f"contributed {format_count(final.provenance.credits[peer])} tokens (" in total
+    assert command == f"  atoll export {run.node('p1')} -o my-model"
+    assert read_weights(run.node("p1")).metadata == final.metadata
 
 
 def test_only_a_bootstrap_peer_can_lower_what_a_peer_has_counted(make_run):

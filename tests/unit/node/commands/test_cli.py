@@ -481,7 +481,9 @@ def test_local_status_tells_the_last_events(tmp_path: Path, capsys: pytest.Captu
     assert command_line.run(["status", "--state", str(tmp_path)]) == 0
     out = capsys.readouterr().out
     assert "outer step 7" in out
-    assert "feedfeed" in out
+    assert "feedfeed" not in out
+    assert command_line.run(["status", "--state", str(tmp_path), "--verbose"]) == 0
+    assert "feedfeed" in capsys.readouterr().out
 
 
 def test_local_status_of_a_node_that_looks_for_its_run(
@@ -504,7 +506,7 @@ def test_local_status_of_a_node_that_looks_for_its_run(
     assert "interrupted" not in out, "of the process before"
     assert "nobody came" in said({"t": now - 1, "event": "exit", "code": 4, "reason": "nobody came"})
     out = said(looking | {"t": now}, {"t": now, "event": "start", "name": "reef"})
-    assert "reef starts" in out
+    assert "reef joins the run" in out
     assert "no answer" not in out
 
     naps: list[float] = []
@@ -515,7 +517,7 @@ def test_local_status_of_a_node_that_looks_for_its_run(
             raise KeyboardInterrupt
 
     monkeypatch.setattr("atoll.node.monitor.status.time.sleep", sleep)
-    assert said(watch=True).count("reef starts") == 3
+    assert said(watch=True).count("reef joins the run") == 3
 
 
 def test_a_run_that_is_watched_may_be_silent_for_a_while(
