@@ -103,7 +103,7 @@ class Summary:
         model = describe_model(manifest)
         if has_own_loop(manifest):
             return f"Training {model}"
-        source = manifest.data.get("source", "stdlib")
+        source = str(manifest.data.get("source", "stdlib"))
         paths = split_paths(str(manifest.data.get("path", "")))
         names = [path if "://" in path else Path(path).name or path for path in paths]
         if len(names) > 3:
