@@ -11,9 +11,9 @@ from atoll.protocol.wire.identity import Ed25519Signer
 from ..harness import Place
 
 
-def atoll(here: Place, *arguments: str) -> subprocess.CompletedProcess[str]:
+def atoll(here: Place, *arguments: str, module: str = "atoll") -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "atoll", *arguments], env=here.environment(), capture_output=True, text=True,
+        [sys.executable, "-m", module, *arguments], env=here.environment(), capture_output=True, text=True,
         stdin=subprocess.DEVNULL, timeout=180,
     )  # fmt: skip
 

@@ -32,7 +32,8 @@ class Lab:
         self.here, self.hub, self.key = here, hub, str(here.folder / "owner.key")
 
     def succeed(self, *arguments):
-        done = atoll(self.here, *arguments)
+        module = "tests.support.impatient" if arguments[0] == "manifest" else "atoll"
+        done = atoll(self.here, *arguments, module=module)
         assert done.returncode == 0, done.stderr
         return done
 
@@ -61,8 +62,7 @@ class Lab:
 
 @pytest.fixture
 def lab(tmp_path, monkeypatch):
-    # A node holds eight shards of 16 files and fetches the next eight, which it must use up to notice a fault.
-    files = {f"{n:04}.txt": f"Part {n} of the reef has {n * 7919} corals. ".encode() * 3 for n in range(3840)}
+    files = {f"{n:03}.txt": f"Part {n} of the reef has {n * 7919} corals. ".encode() * 12 for n in range(960)}
     with MockHub(files) as hub, place(tmp_path) as here:
         monkeypatch.setenv("HF_ENDPOINT", hub.endpoint)
         monkeypatch.setenv("HF_HOME", str(tmp_path / "organiser"))

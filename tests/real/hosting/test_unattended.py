@@ -73,7 +73,7 @@ def test_no_fault_ends_a_node_and_each_gives_two_messages(tmp_path, monkeypatch)
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "sitecustomize.py").write_text(f"FULL = {str(full)!r}\n{HURRY}")
     with UploadHub() as hub, receiver() as hook, place(tmp_path) as here:
-        hub.files = {f"{n:04}.txt": f"Part {n} of the reef has {n * 7919} corals. ".encode() * 15 for n in range(3840)}
+        hub.files = {f"{n:03}.txt": f"Part {n} of the reef has {n * 7919} corals. ".encode() * 60 for n in range(960)}
         variables = {"HF_ENDPOINT": hub.endpoint, "HF_HOME": str(tmp_path / "hf"), "HF_TOKEN": TOKEN}
         variables["PYTHONPATH"] = os.pathsep.join([str(tmp_path / "site"), os.environ.get("PYTHONPATH", "")])
         for name, value in (variables | {"NO_PROXY": "127.0.0.1", "HF_HUB_DISABLE_XET": "1"}).items():
@@ -84,7 +84,8 @@ def test_no_fault_ends_a_node_and_each_gives_two_messages(tmp_path, monkeypatch)
         words += ["--public-name", "127.0.0.1", "--listen", f"127.0.0.1:{free_port()}", "--http", "0", "--observer"]
         words += ["--set=inner.warmup=0"]  # Otherwise a high learning rate would take long to do harm.
         words += ["--every", "20", "--notify", f"@{tmp_path / 'webhook'}", "--publish", REPOSITORY]
-        host = Process(here, "host", [*words, "--publish-every", "60s", "--state", str(tmp_path / "host")])
+        words += ["--publish-every", "60s", "--state", str(tmp_path / "host")]
+        host = Process(here, "host", words, module=("tests.support.impatient",))
         served = json.loads(host.wait("its address", host.out.read_text))
         joining = ["node", served["address"], "--device", "cpu", "--threads", "1", "--state"]
         nodes = [Process(here, n, [*joining, str(tmp_path / n)], module=("tests.support.impatient",)) for n in "ab"]
