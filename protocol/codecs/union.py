@@ -48,7 +48,7 @@ class Union(Codec):
         return _payload_size(n, self._share(contributions))
 
     def expected_size(self, n: int, contributions: int) -> int:
-        # Peers keep nearly independent positions (docs/reference/results.md).
+        # Peers keep nearly independent positions (docs/dev/decisions.md).
         return _payload_size(n, BLOCK * (1 - (1 - self.density / STRETCH) ** contributions))
 
     def _share(self, contributions: int) -> int:

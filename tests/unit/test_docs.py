@@ -3,6 +3,7 @@
 import re
 import shlex
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -113,6 +114,43 @@ def test_the_commands_of_the_guides_and_the_reference_parse():
                 wrong.append(f"{page.relative_to(TREE)}: {line}: {error!r}")
     assert checked > 200
     assert not wrong, "\n".join(wrong)
+
+
+def documented_selections(text):
+    """Return the arguments of each pytest command, also where a code span gives only a marker and a path."""
+    text = text.replace("\\\n", " ")
+    program = r"(?:\S*python3? -m |\S*/)?pytest\s+"
+    lines = re.findall(rf"^ {{4,}}{program}(.+)$", text, re.MULTILINE)
+    lines += re.findall(rf"`{program}([^`]+)`", text)
+    lines += re.findall(r"`(-[mk]\s[^`]*\btests/[^`]*)`", text)
+    return [shlex.split(line.replace("--luck N", "--luck 1"), comments=True) for line in lines]
+
+
+# One process collects for all commands, so that the libraries are imported once.
+COLLECT = """
+import shlex, sys, pytest
+for line in sys.argv[1:]:
+    code = pytest.main(["--collect-only", "-qq", "-p", "no:cacheprovider", *shlex.split(line)])
+    if code != pytest.ExitCode.OK:
+        print("selects nothing:", line)
+"""
+
+
+def is_folder_of_tests(words):
+    """Return whether a command runs a whole folder that has tests, which would take long to collect."""
+    return words[1:] in ([], ["--luck", "1"]) and any((TREE / words[0]).rglob("test_*.py"))
+
+
+@pytest.mark.slow
+def test_every_documented_pytest_command_selects_a_test():
+    pages = [*documents(), *TREE.glob("*/README.md")]
+    commands = [words for page in pages for words in documented_selections(page.read_text("utf-8"))]
+    assert len(commands) > 5
+    planted = ["-m hub tests/unit/test_layout.py", "tests/unit/test_layout.py -k absent", "tests/absent"]
+    commands += documented_selections("    pytest {1}\n`pytest {2}` and `{0}`".format(*planted))
+    lines = [shlex.join(words) for words in commands if not is_folder_of_tests(words)]
+    done = subprocess.run([sys.executable, "-c", COLLECT, *lines], cwd=TREE, capture_output=True, text=True, check=True)
+    assert set(re.findall(r"selects nothing: (.+)", done.stdout)) == set(planted), done.stdout + done.stderr
 
 
 # pipx puts none of these on the PATH, and a bare pip belongs to another environment.

@@ -398,7 +398,7 @@ def test_the_wsd_schedule_is_flat_until_its_last_fifth_and_needs_a_newer_protoco
 
 def test_the_page_of_large_runs_shows_what_the_plan_calculates(plan):
     rows = re.findall(r"\| `(--.*)` \| (\d+) % \| (\d+) % \| (.*) \|", (DOCS / "reference/results.md").read_text())
-    assert len(rows) == 11
+    assert len(rows) == 5
     for line, *shown in rows:
         found = plan(line)
         shares = [f"{100 * found[name]:.0f}" for name in ("utilisation", "goodput")]
