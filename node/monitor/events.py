@@ -29,7 +29,7 @@ unknown events and fields, because newer nodes may write more.
                 run's end: trained (in inner steps), held (paused for rounds, at the overlap limit, or to copy, save or
                 replace weights), waited (without samples or a trainer). Over the whole run: credited (its tokens as on
                 the leaderboard), share (of all tokens, 0 to 1), eta (seconds until the end, or null). A user's own loop
-                counts samples as tokens, and adds tokens_per_sample if it counts both.
+                counts samples as tokens, and adds tokens_per_sample if it counts both. run_tokens counts all peers.
 ``stage``       In a run with stages, the node loads one: stage, stages, parameters. The events about its rounds and
                 progress then have the field stage too, and so do an observer's for each stage.
 ``box``         A box has chosen its stages: nodes (peer ids), devices, stages, each with one entry for each node. Each
@@ -66,6 +66,7 @@ unknown events and fields, because newer nodes may write more.
 ``phase``       The peer follows a phase after the first: phase (its number), id, kind (set, extend, rewind, resume,
                 pause or stop), state (running, paused or stopped), outer_step (where it begins), rounds (the run's new
                 total), delegate (the archive that signed it, if any), reason. Events about its rounds have phase too.
+                done is the share of the run that lies before it.
 ``announcement`` A message from the organiser: text, min_version, at (the Unix time of signing).
 ``ticket``      The ticket that this peer joins with: ticket (its id), expires (Unix time), role (member or guest).
 ``evaluation``  An observer's score: round, outer_step, tokens, bytes, val_loss (nats per token).

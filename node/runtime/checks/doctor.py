@@ -374,7 +374,7 @@ def check_phases(log: PhaseLog) -> list[Finding]:
     if phase.error is not None:
         findings.append(Finding.of_error("phase", phase.error))
     elif phase.number:
-        message = f"the run is in phase {phase.number}: {phase_row(phase).summary}"
+        message = f"change {phase.number} of the run: {phase_row(phase).summary}"
         fixes = {"paused": "a node waits until the run is resumed", "stopped": "the run is over, so a node exits"}
         fix = fixes.get(phase.state, "")
         findings.append(Finding("phase", "warning" if fix else "ok", message, fix))
