@@ -34,9 +34,13 @@ def may_have_gpu() -> bool:
     return is_apple or shutil.which("nvidia-smi") is not None or any(map(os.path.exists, DRIVER_FILES))
 
 
-def survey_devices() -> Survey:
-    """Return the machine's GPUs. This blocks for seconds. Raises :class:`ResourceError` if the process fails."""
-    return _ask(Survey)
+def survey_devices(tested: str | None = None) -> Survey:
+    """Return the machine's GPUs. This blocks for seconds. Raises :class:`ResourceError` if the process fails.
+
+    Args:
+        tested: A value of ``--device``. The GPUs that it allows must also pass a trainer's test step.
+    """
+    return _ask(Survey) if tested is None else _ask(Survey, "--tested", tested)
 
 
 def run_self_test(device: str) -> list[Check]:
@@ -63,6 +67,10 @@ def _look(device: str | None = None, *more: str) -> object:
         from atoll.node.training.device import time_cards
 
         return time_cards(more)
+    if device == "--tested":
+        from atoll.node.training.device import tested_devices
+
+        return tested_devices(*more)
     if device is None:
         from atoll.node.training.device import describe_devices
 

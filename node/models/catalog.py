@@ -27,6 +27,14 @@ def spec_of(config: AnyModelConfig) -> ModelSpec:
     return HFSpec(config) if config.lora_rank is None else LoraSpec(config)
 
 
+def shallow_spec(config: AnyModelConfig, depth: int) -> ModelSpec:
+    """Return a built-in or Hugging Face model with only its first ``depth`` blocks."""
+    spec = spec_of(config)
+    if isinstance(spec, HFSpec):
+        return type(spec)(spec.config, depth=depth)
+    return spec_of(config.model_copy(update={"layers": depth}))
+
+
 def local_initial(chain: Manifest) -> GlobalState | None:
     """Return the state that a chain of the first phase starts from, if this machine has it without a download."""
     try:

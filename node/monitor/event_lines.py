@@ -63,8 +63,7 @@ def _fitted(event: dict[str, Any]) -> str:
     if event.get("optimizer_bits") == 8:
         parts.append("8-bit optimizer state")
     if event.get("compiled"):
-        speedup = _number(event, "compile_speedup", ".2f")
-        parts.append(f"compiled ({speedup} times as fast)" if event.get("compile_speedup") else "compiled")
+        parts.append("compiled")
     if free := event.get("memory_free"):
         parts += [f"about {human_bytes(event.get('memory_needed') or 0)} of {human_bytes(free)}"]
     return ", ".join(parts)
@@ -117,6 +116,10 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         return f"{outer_step(event, of)}: {values}" if values else None
     if kind == "trainer" and (event.get("memory_free") or event.get("compiled")):
         return _fitted(event)
+    if kind == "compiled":
+        return f"the model now trains compiled, and a pass is {_number(event, 'speedup', '.2f')} times as fast"
+    if kind == "compiling" and event.get("background"):
+        return "the model is being compiled in the background while it trains; --no-compile skips that"
     if kind == "compiling":
         return "the trainer is compiling the model, which takes minutes the first time; --no-compile skips that"
     if kind == "reading":

@@ -17,7 +17,8 @@ unknown events and fields, because newer nodes may write more.
                 nothing waits for them yet).
 ``verifying``   The node is hashing its own data files: done, total (bytes).
 ``reading``     The trainer is reading text before it starts, which may take minutes: bytes.
-``compiling``   The trainer is compiling the model before it starts, which may take minutes.
+``compiling``   The model is being compiled, which may take minutes: background (true if it trains meanwhile).
+``compiled``    The trainer has adopted the code from the background: speedup (of a pass).
 ``ended``       A trainer exited and is being replaced: reason, hung (then also silent and limit, in seconds),
                 lost_steps, lost_tokens, lost_units (the samples of the lost steps and of the interrupted one).
 ``state``       state (starting, joining, training, averaging, waiting, paused, finished or leaving), and a reason if

@@ -257,7 +257,6 @@ class TrainingNode:
                 chain.manifest.round.silence,
                 options.precision,
                 chain.manifest.batch > 0,
-                chain.manifest.round.inner_steps * chain.manifest.budget.rounds,
             ),
             log=lambda event, fields: self._chain.event(event, **fields),
         )

@@ -65,16 +65,24 @@ class Blocks:
         if not self._blocks:
             return "the model has no repeated blocks"
         try:
-            with warnings.catch_warnings(action="ignore"):  # The compiler warns about its own internals.
-                self._code = CompiledCode()
-                self._install()
-                limit = torch.compiler.config.patch(recompile_limit=VARIANTS)  # type: ignore[attr-defined]
-                with limit, computing_losses_with(self._code.token_losses):
-                    warm_up()
+            self.use(CompiledCode())
+            with self.compiling():
+                warm_up()
         except Exception as error:  # A missing compiler, an old card and an unusual model each fail in their own way.
             self.discard_compiled()
             return reason_of(error)
         return ""
+
+    def depth_of_all_kinds(self) -> int:
+        """Return how many of the first blocks need all the code that any block needs."""
+        kinds = [_kind_of(block) for block in self._blocks]
+        last_new = max(map(kinds.index, kinds), default=0)
+        return min(max(last_new + 1, 2), len(kinds))  # The input of the first block may have a type of its own.
+
+    def use(self, code: CompiledCode) -> None:
+        """Run with ``code`` from now on."""
+        self._code = code
+        self._install()
 
     def discard_compiled(self) -> None:
         """Run eagerly from now on."""
@@ -82,12 +90,18 @@ class Blocks:
         self._install()
 
     @contextlib.contextmanager
-    def varying(self, sizes: Collection[int]) -> Iterator[None]:
-        """Within a warm-up, compile for any value of the dimensions that have one of these sizes."""
-        assert self._code is not None
-        self._code.varying = sizes
-        yield
-        self._code.varying = ()
+    def compiling(self, varying: Collection[int] = ()) -> Iterator[None]:
+        """Compile what a pass lacks, for any value of the dimensions whose size is in ``varying``."""
+        code = self._code
+        assert code is not None
+        limit = torch.compiler.config.patch(recompile_limit=VARIANTS)  # type: ignore[attr-defined]
+        code.varying = varying
+        try:
+            # The compiler warns about its own internals.
+            with warnings.catch_warnings(action="ignore"), limit, computing_losses_with(code.token_losses):
+                yield
+        finally:
+            code.varying = ()
 
     @contextlib.contextmanager
     def without_compiling(self) -> Iterator[None]:
@@ -95,13 +109,27 @@ class Blocks:
         if self._code is None:
             yield
             return
-        with torch.compiler.set_stance("eager_on_recompile"), computing_losses_with(self._code.token_losses):
+        with (
+            torch.compiler.set_stance("eager_on_recompile"),
+            self._code.watching_guards(),
+            computing_losses_with(self._code.token_losses),
+        ):
             yield
 
     def _install(self) -> None:
         for block, plain in zip(self._blocks, self._plain, strict=True):
             forward = plain if self._code is None else functools.partial(self._code.block, plain)
             block.forward = functools.partial(_checkpointed, forward) if self.is_checkpointed else forward
+
+
+def _kind_of(block: nn.Module) -> list[object]:
+    """Return what sets a block's code apart: its modules, their shapes, and settings such as a sliding window."""
+    kind: list[object] = [parameter.shape for parameter in block.parameters()]
+    for module in block.modules():
+        settings = {name: value for name, value in vars(module).items() if isinstance(value, int | float | str)}
+        settings.pop("layer_idx", None)
+        kind.append((type(module), settings))
+    return kind
 
 
 def reason_of(error: Exception) -> str:

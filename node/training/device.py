@@ -11,6 +11,7 @@ import os
 import re
 import warnings
 from collections.abc import Iterable
+from dataclasses import replace
 
 import torch
 
@@ -234,16 +235,30 @@ def _fails(device: torch.device) -> str:
     return f"{MISCALCULATES}: in a test step against the CPU, {difference}" if difference else ""
 
 
+def tested_devices(name: str) -> Devices:
+    """Return :func:`describe_devices` after a trainer's test step on each GPU that a value of ``--device`` allows."""
+    devices = describe_devices()
+    allowed = devices.usable(name)
+    gpus = (_tested(gpu, devices.driver) if gpu in allowed else gpu for gpu in devices.gpus)
+    return replace(devices, gpus=tuple(gpus))
+
+
+def _tested(gpu: Gpu, driver: str) -> Gpu:
+    problem = gpu.problem or _fails(torch.device(gpu.device))
+    if not problem:
+        return gpu
+    fix = "update macOS" if gpu.device == "mps" else gpu.fix or _fix(problem, driver, None)
+    return replace(gpu, problem=problem, fix=fix)
+
+
 def _first_working(devices: Devices, names: list[str]) -> tuple[torch.device | None, str]:
     """Return the first of the named GPUs that computes, or else None and the reason with its fix, if there is one."""
     why = f"{devices.problem}; {devices.fix}" if devices.problem else ""
     for gpu in (gpu for name in names for gpu in devices.gpus if gpu.device == name):
-        device = torch.device(gpu.device)
-        problem = gpu.problem or _fails(device)
-        if not problem:
-            return device, ""
-        fix = "update macOS" if device.type == "mps" else gpu.fix or _fix(problem, devices.driver, None)
-        why = f"{problem}; {fix}"
+        tested = _tested(gpu, devices.driver)
+        if not tested.problem:
+            return torch.device(gpu.device), ""
+        why = f"{tested.problem}; {tested.fix}"
     return None, why
 
 
@@ -303,7 +318,7 @@ def choose_device(name: str, *, had_gpu: bool = False) -> torch.device:
     if found is not None and found.type == device.type:
         return found
     if why:
-        raise ResourceError(f"device {name!r} cannot be used: {why}; or use --device auto or cpu")
+        raise ResourceError(f"device {name!r} cannot be used: {why}; or use --device cpu")
     count = sum(gpu.device.startswith(device.type) and not gpu.problem for gpu in devices.gpus)
     lacks_build = device.type == "cuda" and not (torch.version.cuda or torch.version.hip)
     raise ResourceError(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -14,9 +13,8 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
-from atoll import __version__
 from atoll.node.data.samples import Batch
-from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.config import AnyModelConfig, InnerConfig, ModelConfig
 from atoll.node.models.isolation import can_isolate
 from atoll.node.models.network import Network, chunk_rows
 from atoll.node.models.spec import ModelSpec
@@ -26,7 +24,7 @@ from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError
 
 from .blocks import Blocks, reason_of
-from .device import device_name, release_cache
+from .device import release_cache
 from .fitting import has_8bit_state
 from .loss_scale import LossScale
 from .optim import InnerOptimizer
@@ -35,12 +33,16 @@ from .options import NOT_COMPILED, DeviceOptions
 from .passes.agreement import Outcome
 from .passes.compiling import CompileTrial
 from .passes.trial_passes import TRIAL_SCALE, TrialPass, random_weights
-from .passes.verdicts import Verdict, key_of
+from .passes.verdicts import Verdict
 
 MOVED_AT_ONCE = 1 << 24
 """The most elements of a shift that are copied to the device at a time."""
 SELF_COMPILING = ("cuda",)
 """The kinds of device that compile unasked. A CPU gains little, and torch's compiler for Apple GPUs is a prototype."""
+IN_LOCKSTEP = (
+    "the other stages or ranks would have to wait for it; --compile does it before training starts, and --no-compile "
+    "hides this line"
+)
 MISSES_GROWTH = 100
 """The factor by which the calls that miss the compiled code must grow before the user is told again."""
 
@@ -66,7 +68,7 @@ class DeviceModel(ABC):
         options: DeviceOptions,
         on_notice: Callable[[str], None],
         apart: bool = False,
-        on_compile: Callable[[str], None] = lambda _: None,
+        on_compile: Callable[[], None] = lambda: None,
     ) -> None:
         self.inner, self.host, self.device = inner, torch.from_numpy(host), device
         self.fit = fit
@@ -82,8 +84,15 @@ class DeviceModel(ABC):
         self.speedup: float | None = None
         """The speed of a compiled pass relative to an eager one, if they were timed."""
         self._told_misses = 0
-        if may_compile(options, spec, device):
-            self._compile(options, on_compile)
+        self.awaits_trial = False
+        """Whether the caller should run a :class:`.passes.background.BackgroundTrial` between the steps."""
+        if options.compile:
+            on_compile()
+            self._compile()
+        elif may_compile(options, spec, device):
+            self.awaits_trial = fit.settings.shards == 1 and not fit.settings.in_flight
+            if not self.awaits_trial:
+                on_notice(NOT_COMPILED.format(IN_LOCKSTEP))
 
     def _build(self, spec: ModelSpec, apart: bool) -> Network:
         """Set ``flat``, and return the model whose trained parameters are views into it."""
@@ -112,35 +121,30 @@ class DeviceModel(ABC):
     def _new_optimizer(self, bits: int) -> InnerOptimizer:
         return InnerOptimizer(self.model, self.inner, bits)
 
-    def _compile(self, options: DeviceOptions, on_compile: Callable[[str], None]) -> None:
+    def _compile(self) -> None:
         """Compile the model if :class:`CompileTrial` approves, and tell the user of any objection."""
         all_lengths = self.lengths
         if not can_isolate(self._spec.config):  # A loop over the tokens is compiled again for each length.
             self.lengths = all_lengths[::-4][::-1]
+        has_own_weights = getattr(self, "flat", None) is not self.host
         try:
-            verdict = self._try_compiling(options, on_compile)
+            with random_weights(self.model.named.values() if has_own_weights else ()):
+                objection = CompileTrial(self).compile_now(is_compared=has_own_weights)
         except Exception as error:  # Memory has run out, for example. The first step deals with that.
             self._abandon_trial(error)
-            verdict = Verdict(f"a trial pass has failed: {reason_of(error)}")
-        self.speedup = verdict.speedup
-        if verdict.objection:
+            objection = f"a trial pass has failed: {reason_of(error)}"
+        if objection:
             self.blocks.discard_compiled()
             self.lengths = all_lengths
+        self.end_trial(Verdict(objection))
+
+    def end_trial(self, verdict: Verdict) -> None:
+        """Free the memory of a trial of compiled code, and tell the user of any objection."""
+        self.awaits_trial = False
+        self.speedup = verdict.speedup
         release_cache(self.device)  # This raises if a kernel has spoilt the process, which is then started again.
         if verdict.objection:
             self._on_notice(NOT_COMPILED.format(verdict.objection))
-
-    def _try_compiling(self, options: DeviceOptions, on_compile: Callable[[str], None]) -> Verdict:
-        settings = self.settings
-        software = __version__, torch.__version__
-        way = settings.precision, settings.checkpointing, settings.is_packed, settings.shards
-        key = key_of(software, device_name(self.device), self._spec.config, way)
-        has_own_weights = getattr(self, "flat", None) is not self.host
-        trial = CompileTrial(self, key, has_own_weights, on_compile)
-        with random_weights(self.model.named.values() if has_own_weights else ()):
-            if options.compile:
-                return trial.on_demand()
-            return trial.where_it_pays((options.run_steps or math.inf) * self.inner.batch / settings.shards)
 
     def _abandon_trial(self, error: Exception) -> None:
         """Prepare for eager training after a trial pass has failed, or raise if the process cannot continue."""
@@ -162,7 +166,8 @@ class DeviceModel(ABC):
 
     def _trial_gradient(self, trial: TrialPass) -> torch.Tensor:
         loss = self._trial_loss(trial)
-        (loss * TRIAL_SCALE).backward()  # type: ignore[no-untyped-call]
+        scale = TRIAL_SCALE if self.loss_scale is None else min(TRIAL_SCALE, self.loss_scale.value)
+        (loss * scale).backward()  # type: ignore[no-untyped-call]
         return loss.detach()
 
     def try_pass(self, trial: TrialPass, *, is_sampled: bool = False) -> Outcome:
@@ -198,6 +203,16 @@ class DeviceModel(ABC):
         """The number of sequences in a forward pass."""
 
     @property
+    def config(self) -> AnyModelConfig:
+        """The ``[model]`` table."""
+        return self._spec.config
+
+    @property
+    def shape(self) -> ModelShape:
+        """The sizes that determine the model's memory."""
+        return replace(ModelShape.from_spec(self._spec), is_packed=self.fit.settings.is_packed)
+
+    @property
     def settings(self) -> Settings:
         """The settings in use now."""
         tokens = self.micro_batch * self._spec.config.context
@@ -219,7 +234,6 @@ class DeviceModel(ABC):
             "checkpointing": settings.checkpointing,
             "optimizer_bits": 8 if settings.optimizer == "adamw8bit" else settings.optimizer_bits,
             "compiled": self.blocks.is_compiled,
-            "compile_speedup": self.speedup,
             "memory_needed": self.fit.memory.total,
             "memory_free": None if capacity == UNLIMITED else capacity,
         }
@@ -305,10 +319,9 @@ class DeviceModel(ABC):
     def _does_not_fit(self, reason: str) -> ResourceError:
         settings = self.settings
         what, fix = ("this stage", "more stages") if settings.in_flight else ("one sequence", "a smaller model")
-        shape = replace(ModelShape.from_spec(self._spec), is_packed=settings.is_packed)
         return ResourceError(
             f"{what} does not fit into the memory of {self.device}: with {settings} it was calculated to need "
-            f"{device_memory(shape, settings)}, and torch reports: {reason}; use a device "
+            f"{device_memory(self.shape, settings)}, and torch reports: {reason}; use a device "
             f"with more memory, or a run with {fix} or a shorter context"
         )
 

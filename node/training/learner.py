@@ -9,7 +9,7 @@ import contextlib
 import math
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
@@ -47,6 +47,7 @@ from .optim import progress_of_run
 from .options import DeviceOptions
 from .passes.trial_passes import TrialPass, trial_passes
 from .passes.trimming import Pass, split, trim, trimmed_lengths
+from .passes.verdicts import Verdict
 
 LISTENS = 1.0
 """The target number of seconds between two points at which a step can be interrupted. A sequence is never split."""
@@ -56,8 +57,19 @@ LONGEST_PART = 6.0
 """The most seconds that a pass may take in order to be efficient."""
 LONGEST_TIMEOUTS = 1.5
 """The same limit in failure timeouts. A coordinator waits two of them for a member whose steps are this slow."""
+RETURN_OF_MEMORY = 1.0
+"""Seconds to allow for the driver to free the memory of a process that was killed."""
 ANY_SIZE = 2
 """Code that was compiled for a pass of at least so many sequences serves larger ones too."""
+
+
+@dataclass(frozen=True)
+class Loan:
+    """Device memory that a learner leaves to another process, by making smaller passes."""
+
+    micro_batch: int
+    on_shortage: Callable[[], None]
+    """Ends that process."""
 
 
 class Learner(DeviceModel):
@@ -82,7 +94,7 @@ class Learner(DeviceModel):
         options: Whether to compile, and how much memory to plan for.
         fit: The settings to start with, instead of those that ``micro_batch`` and the free memory lead to.
         on_notice: Receives a sentence for the user whenever the learner falls back to slower settings.
-        on_compile: Called before the compiler starts (see :class:`.compiling.CompileTrial`).
+        on_compile: Called before the compiler starts, if ``options`` demand that. It may crash or hang.
 
     Raises:
         ResourceError: The device is absent, or the model does not fit it.
@@ -90,6 +102,8 @@ class Learner(DeviceModel):
 
     token_mix: NDArray[np.float64] | None = None
     """Where to keep a fingerprint of the recent batches, if anywhere."""
+    loan: Loan | None = None
+    _is_on_trial = False
     _may_grow = True
     """Whether a larger micro-batch may be tried."""
 
@@ -110,7 +124,7 @@ class Learner(DeviceModel):
         options: DeviceOptions | None = None,
         fit: Fit | None = None,
         on_notice: Callable[[str], None] = lambda _: None,
-        on_compile: Callable[[str], None] = lambda _: None,
+        on_compile: Callable[[], None] = lambda: None,
     ) -> None:
         options, spec = options or DeviceOptions(), spec_of(model)
         device = choose_device(device, had_gpu=options.had_gpu) if isinstance(device, str) else device
@@ -136,6 +150,16 @@ class Learner(DeviceModel):
         self.in_vain = 0
         """The number of consecutive steps that were skipped because their gradients were not finite."""
         super().__init__(spec, inner, host, device, fit, options, on_notice, apart, on_compile)
+
+    def begin_trial(self) -> None:
+        """Fit the trial passes to the present micro-batch, which does not grow until :meth:`end_trial`."""
+        self._is_on_trial = True
+        self._compiled_size = max(self.micro_batch, min(self._compiled_size, ANY_SIZE))
+
+    def end_trial(self, verdict: Verdict) -> None:
+        super().end_trial(verdict)
+        self._is_on_trial = False
+        self.loan = None
         if self.blocks.is_compiled and self._compiled_size < ANY_SIZE:
             self._at_once.cap(self._compiled_size)  # A larger pass would run uncompiled.
 
@@ -164,7 +188,12 @@ class Learner(DeviceModel):
             return self.model.loss(*self._trial.arguments(self.device, "mean"))
 
     def _hold_less(self) -> bool:
-        return self._at_once.shrink()
+        if self.loan is None:
+            return self._at_once.shrink()
+        self.loan.on_shortage()
+        self.loan = None
+        time.sleep(RETURN_OF_MEMORY)
+        return True
 
     @property
     def text(self) -> NDArray[np.integer]:
@@ -189,7 +218,8 @@ class Learner(DeviceModel):
 
     def grow(self, now: float) -> None:
         """Try a larger micro-batch when that is due. Call this before each step, with the time in seconds."""
-        self._at_once.grow(now)
+        if not self._is_on_trial:
+            self._at_once.grow(now)
 
     def change(
         self, inner: InnerConfig, inner_steps: int, rounds: int, fragments: int, samples: Samples | None, *, reset: bool
@@ -292,7 +322,8 @@ class Learner(DeviceModel):
         total = torch.zeros((), device=self.device)
         at_once = self._uninterrupted(context) if between is not None else sequences
         at_once = math.ceil(sequences / math.ceil(sequences / at_once))  # Equal parts are as few, and shorter.
-        parts = self._passes(batch, lengths, min(self.micro_batch, at_once))
+        size = self.micro_batch if self.loan is None else self.loan.micro_batch
+        parts = self._passes(batch, lengths, min(size, at_once))
         # A copy between two passes could wait for the first one.
         inputs = [part.arguments(self.device, reduction) for part in parts]
         began = time.monotonic()

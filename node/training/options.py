@@ -12,7 +12,7 @@ import msgspec
 from atoll.node.sizing.device import Precision
 
 COMPILE_TIMEOUT = 900.0
-"""Seconds that compiling the model may add to the start of a trainer."""
+"""Seconds that compiling the model may take."""
 NOT_COMPILED = "training without compiling, because {}"
 LEAST_FREE = 1 << 30
 """The free bytes below which a card is not suitable for any model."""
@@ -35,8 +35,6 @@ class DeviceOptions(msgspec.Struct, frozen=True):
     """The precision of the passes and of Muon's iteration. None means the fastest."""
     is_batch_variable: bool = False
     """Whether the run may give this node more sequences in a step than ``inner.batch``."""
-    run_steps: int | None = None
-    """The inner steps that a node is planned to take in the whole run. None means that the run is long."""
 
 
 @dataclass(frozen=True)

@@ -81,7 +81,7 @@ class StageLearner(DeviceModel):
         self, spec: StagedSpec, inner: InnerConfig, shape: StepShape, wire: Wire, host: NDArray[np.float32], *,
         device: torch.device, progress: Callable[[int, int], float], samples: Samples | None = None,
         recompute: bool = False, options: DeviceOptions | None = None, fit: Fit | None = None,
-        on_notice: Callable[[str], None] = lambda _: None, on_compile: Callable[[str], None] = lambda _: None,
+        on_notice: Callable[[str], None] = lambda _: None, on_compile: Callable[[], None] = lambda: None,
     ) -> None:  # fmt: skip
         options = options or DeviceOptions()
         with_fixed_batch = msgspec.structs.replace(options, is_batch_variable=False)

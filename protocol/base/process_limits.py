@@ -41,6 +41,16 @@ def keep_freed_memory(kept: int = KEPT) -> bool:
     return bool(mallopt(_MMAP_THRESHOLD, LARGEST) and mallopt(_TRIM_THRESHOLD, kept))
 
 
+def lower_priority(niceness: int) -> None:
+    """Lower the CPU priority of a process that has its own session.
+
+    With autogroups, Linux schedules sessions against each other, so the session's niceness must be set too.
+    """
+    os.nice(niceness)
+    with contextlib.suppress(OSError), open("/proc/self/autogroup", "w") as group:
+        group.write(str(niceness))
+
+
 def use_huge_pages() -> None:
     """Make torch ask for transparent huge pages, if the kernel has them. Call this before importing torch.
 

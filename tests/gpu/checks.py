@@ -21,7 +21,7 @@ from atoll.node.training import device, device_model, speed
 from atoll.node.training.fitting import fit_device, has_8bit_state
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
-from atoll.node.training.passes import agreement
+from atoll.node.training.passes import agreement, background
 from atoll.protocol.codecs import DENSER
 from tests import cuda
 from tests.support import tiny_models
@@ -79,12 +79,13 @@ def test_trimmed_passes(note):
 def test_compiled(kind, tmp_path, monkeypatch, note):
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setattr("atoll.node.training.passes.compiling.LEAST_SPEEDUP", 0.0)  # A slow result is reported too.
+    monkeypatch.setattr("atoll.node.training.passes.background.LEAST_SPEEDUP", 0.0)  # A slow result is reported too.
     place, model, samples = CUDA, ModelConfig.from_table({"preset": "150m"}), np.tile(TEXT, 30)
     if not cuda.is_real():
         place, model = CPU, selftest.SMALL
         monkeypatch.setattr(device_model, "SELF_COMPILING", ("cpu",))
         compile_with(monkeypatch, "eager")
+        monkeypatch.setattr(background.BackgroundTrial, "_fill_cache", lambda *_: ())  # That backend has no cache.
     if kind == "lora":
         model = pinned(tiny_models.write_model(tmp_path / "model"), lora_rank=8, context=64)
         samples = ChatSamples(CHATS, 64)
@@ -94,6 +95,8 @@ def test_compiled(kind, tmp_path, monkeypatch, note):
         model, inner, 100, 1, samples, spec.initial(), device=place, apart=True, fit=fit,
         options=DeviceOptions(compile=None), on_notice=said.append,
     )  # fmt: skip
+    learner.load()
+    background.BackgroundTrial(learner).finish()
     assert learner.blocks.is_compiled, said
 
     def losses():

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import math
+import os
 import subprocess
 import sys
+import time
 from unittest import mock
 
 import numpy as np
@@ -15,17 +18,29 @@ from atoll.node.islands.encoding import codecs_torch, selftest
 from atoll.node.runtime.checks import benchmark
 from atoll.node.training import device
 from atoll.node.training.options import DeviceOptions
+from atoll.node.training.passes import background, compiler_process
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.codecs import DENSER
 from tests.cuda.steps import CUDA, new_stage, predicted, stage_step
 from tests.support import tiny_models
 
+from ..real import harness
 from ..unit.node.training.learners import pinned
-from . import steps
+from . import HERE, steps
 
 FLASH, EFFICIENT = "flash_fwd", "fmha_cutlassF"
 UNMASKED = FLASH if torch.cuda.get_device_capability() >= (8, 0) else EFFICIENT
 LAYERS = 2
+TRUSTING_TRAINER = """
+import os, sys
+if "atoll.node.islands.trainer.child" in sys.orig_argv:
+    os.environ["XDG_STATE_HOME"] = {home!r}
+    from atoll.node.training import device
+    from atoll.node.training.passes import background
+    device.difference_from_cpu = lambda _: ""
+    background.LEAST_SPEEDUP = 0.0
+"""
+"""Makes a trainer ignore the values and the times, which this card lacks."""
 
 
 @pytest.fixture(autouse=True)
@@ -44,12 +59,12 @@ def trusted(monkeypatch):
     monkeypatch.setattr(device, "difference_from_cpu", lambda _: "")
 
 
-def model_of(kind, folder, **table):
+def model_of(kind, folder, layers=LAYERS, **table):
     if kind == "qlora":  # Quantizing needs files with weights.
-        return pinned(tiny_models.write_model(folder / "model"), lora_rank=8, base_dtype="nf4")
+        return pinned(tiny_models.write_model(folder / "model", layers=layers), lora_rank=8, base_dtype="nf4")
     if kind == "lora":
         table["lora_rank"] = 16
-    return steps.model_named("150m" if kind == "preset" else "smollm2-135m", folder, LAYERS, **table)
+    return steps.model_named("150m" if kind == "preset" else "smollm2-135m", folder, layers, **table)
 
 
 def test_a_trainer_refuses_the_card():
@@ -59,11 +74,47 @@ def test_a_trainer_refuses_the_card():
     assert "computes wrong results" in device.unusable_gpu()
 
 
-def test_the_doctor_refuses_the_card(tmp_path):
-    command = ["doctor", "--json", "--state", str(tmp_path), "--listen", "/ip4/127.0.0.1/tcp/0"]
+@pytest.mark.parametrize(("name", "status", "code"), [("auto", "ok", 0), ("cuda", "error", ResourceError.exit_code)])
+def test_the_doctor_refuses_the_card(name, status, code, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(harness.STATE_HOME))
+    command = ["doctor", "--json", "--device", name, "--state", str(tmp_path), "--listen", harness.LOOPBACK]
     done = subprocess.run([sys.executable, "-m", "atoll", *command], capture_output=True, text=True, check=False)
-    assert done.returncode == ResourceError.exit_code, done
-    assert "computes wrong results" in str(json.loads(done.stdout))
+    assert done.returncode == code, done
+    card, choice = (finding for finding in json.loads(done.stdout)["findings"] if finding["check"] == "device")
+    assert (card["status"], choice["status"]) == ("warning", status)
+    assert "computes wrong results" in card["message"]
+    assert ("trains on the CPU" in choice["message"]) == (name == "auto")
+    assert f"--device {name}" not in done.stdout
+
+
+@pytest.fixture
+def swarm(tmp_path):
+    text = harness.text_folder(tmp_path / "text")
+    with harness.place(tmp_path) as here:
+        yield harness.Swarm(here, harness.small_manifest(text, round={"quorum": 1}, rounds=100_000))
+
+
+def test_a_whole_node_refuses_the_card(swarm):
+    node = swarm.start("node", "--device", "cuda")
+    assert node.ended(harness.START) == ResourceError.exit_code, node.story()
+    assert "computes wrong results" in node.story()
+    assert not node.all("commit", took_part=True)
+
+
+def test_a_whole_node_that_trusts_the_card_commits_rounds_until_it_is_compiled(swarm, tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(TRUSTING_TRAINER.format(home=str(tmp_path / "home")))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    node = swarm.start("node", "--device", "cuda")
+    began = node.wait_for("compiling", background=True)
+    node.wait("a verdict", lambda: node.all("compiled") or "without compiling" in str(node.all("warning")), 1200)
+    assert node.all("compiled"), node.all("warning")
+    node.next("commit", took_part=True)
+    commits = [commit["t"] for commit in node.all("commit", took_part=True) if commit["t"] > began["t"]]
+    print(f"{len(commits)} rounds in {commits[-1] - began['t']:.0f} s; the longest took {max(np.diff(commits)):.1f} s")
+    assert len(commits) > 5
+    assert [(trainer["device"], trainer["compiled"]) for trainer in node.all("trainer")] == [("cuda:0", False)]
+    assert "uncompiled" not in str(node.all("warning"))
+    assert "training.passes" not in str(node.below())
 
 
 def test_every_part_of_the_self_test_runs_and_finds_wrong_values(trusted):
@@ -114,10 +165,29 @@ def test_a_step_recovers_from_a_full_card(tmp_path):
 @pytest.mark.parametrize(
     ("kind", "batch", "is_packed"), [("preset", 14, False), ("full", 3, False), ("lora", 3, True), ("qlora", 3, False)]
 )
-def test_compiled_code_serves_every_pass(kind, batch, is_packed, tmp_path):
+def test_compiled_code_serves_every_pass(kind, batch, is_packed, tmp_path, monkeypatch):
+    """The trainer has more blocks than the compiler's process, and must find all its code in the cache."""
+    monkeypatch.setattr(background, "LEAST_SPEEDUP", 0.0)
+    monkeypatch.setattr(background, "SPACING", 0.0)
+    monkeypatch.setattr(compiler_process, "WORKER", "tests.null_gpu.shallow_copy")
+    monkeypatch.setenv("PYTHONPATH", str(HERE.parents[1]), prepend=os.pathsep)
     said = []
-    model = model_of(kind, tmp_path)
-    learner = steps.new_learner(model, batch, compile=True, is_packed=is_packed, on_notice=said.append)
+    model = model_of(kind, tmp_path, 2 * LAYERS)
+    learner = steps.new_learner(model, batch, compile=None, is_packed=is_packed, on_notice=said.append)
+    trial = background.BackgroundTrial(learner)
+    counts = torch._dynamo.utils.counters
+    counts.clear()
+    pauses = []
+    while learner.awaits_trial:
+        steps.step_of(learner)()
+        time.sleep(2.0 if learner.loan else 0.0)
+        began = time.process_time()
+        trial.advance(math.inf)
+        pauses.append(time.process_time() - began)
+    print(f"{kind}: the pauses took {sum(pauses):.1f} CPU seconds, the longest {max(pauses):.1f}")
+    print([round(p, 1) for p in pauses if p > 0.3], counts["aot_autograd"], counts["inductor"])  # DEBUG
+    assert learner.blocks.is_compiled, said
+    assert counts["inductor"]["fxgraph_cache_hit"] > counts["inductor"]["fxgraph_cache_miss"] == 0
     steps.step_through_shapes(learner)
     learner.blocks.checkpoint()  # A trainer takes these two measures when memory runs out.
     learner.model.logits_at_once = 1 << 26

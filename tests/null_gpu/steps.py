@@ -83,7 +83,7 @@ def without_values():
     def load(folder, dtype=torch.float32, four_bit_on=None, **options):
         if four_bit_on is not None:
             return load_pretrained(folder, dtype, four_bit_on, **options)
-        return on_card(hf_loading.read_configuration(folder), dtype)
+        return on_card(hf_loading.read_configuration(folder, options["depth"]), dtype)
 
     def answering(settings, positions):
         answer_with(positions is None)  # transformers asks whether every sequence is one example.

@@ -31,7 +31,7 @@ def write_tokenizer(folder, size=VOCAB - 10):
     return folder
 
 
-def write_model(folder, family="llama", *, tied=True, vocab=VOCAB, dtype=torch.float32, **saving):
+def write_model(folder, family="llama", *, tied=True, vocab=VOCAB, dtype=torch.float32, layers=2, **saving):
     """Write a randomly initialised model of that family with a tokenizer, and return its folder."""
     import transformers
 
@@ -39,9 +39,9 @@ def write_model(folder, family="llama", *, tied=True, vocab=VOCAB, dtype=torch.f
     common = {"vocab_size": vocab, "tie_word_embeddings": tied, "bos_token_id": 0, "eos_token_id": 0}
     common |= {"pad_token_id": None} if family in ("phi3", "smollm3") else {}
     if family == "gpt2":
-        sizes = {"n_embd": 64, "n_layer": 2, "n_head": 2, "n_positions": POSITIONS}
+        sizes = {"n_embd": 64, "n_layer": layers, "n_head": 2, "n_positions": POSITIONS}
     else:
-        sizes = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2, "num_attention_heads": 4}
+        sizes = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": layers, "num_attention_heads": 4}
         sizes |= {"num_key_value_heads": 2, "max_position_embeddings": POSITIONS, "head_dim": 16}
     if family.endswith("moe"):
         sizes |= {"num_experts": 4, "num_experts_per_tok": 1, "moe_intermediate_size": 16}

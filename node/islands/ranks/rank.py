@@ -63,7 +63,7 @@ def sharded_learner(
     samples: Samples | None = None,
     host: NDArray[np.float32] | None = None,
     on_notice: Callable[[str], None] = lambda _: None,
-    on_compile: Callable[[str], None] = lambda _: None,
+    on_compile: Callable[[], None] = lambda: None,
 ) -> ShardedLearner:
     """Join the world, and return this rank's part of the learner. Only rank 0 gives the last four arguments."""
     from atoll.node.models.catalog import spec_of

@@ -22,7 +22,6 @@ from atoll.node.models.config import DataConfig, InnerConfig
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW
 from atoll.node.training.microbatch import NEVER
 from atoll.node.training.options import COMPILE_TIMEOUT, NOT_COMPILED
-from atoll.node.training.passes.verdicts import Verdict, remember
 from atoll.protocol.base.child_process import ChildProcess, exit_text
 from atoll.protocol.base.errors import AtollError, ResourceError, error_named
 from atoll.protocol.base.host_limits import MemoryLimit, memory_limit, thread_shortage
@@ -30,7 +29,7 @@ from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
 
 from ..shared_memory import SharedMemory
-from .channel import Compiling, Failed, Notice, Reading, Ready, Reply, Setup, ToChild, ToParent
+from .channel import Compiling, Failed, Notice, Reading, Ready, Reply, Setup, ToChild, ToParent, TrialEnded
 from .restarts import Restarts
 from .watchdog import LOOK, Seen, Share, T, first_limit, share_of, step_spread
 
@@ -75,8 +74,8 @@ class BaseSupervisor(ABC):
         self._batch, self._total_parameters, self._log = batch, total_parameters, log
         self._load_time = 4 * total_parameters / SLOWEST_READ if is_pretrained else 0.0
         """Seconds that a child may take to verify and load pretrained weights."""
-        self._compiling: Compiling | None = None
-        """The current child's announcement, from when it starts to compile until it is ready."""
+        self._awaits_compiler = False
+        """Whether the current child has begun to compile, and is not ready yet."""
         self._is_compiled = False
         self._device = setup.device
         self.restarts = 0
@@ -123,8 +122,8 @@ class BaseSupervisor(ABC):
 
     @property
     def is_compiling(self) -> bool:
-        """Whether a child is compiling, which may take minutes."""
-        return self._compiling is not None and self._child is not None
+        """Whether a child is compiling instead of training, which may take minutes."""
+        return self._awaits_compiler and self._child is not None
 
     async def given_up(self) -> AtollError:
         """Wait until no further child will be started, and return the reason."""
@@ -272,14 +271,22 @@ class BaseSupervisor(ABC):
                 patience = START_TIMEOUT + self._load_time + text_size / SLOWEST_READ
                 if text_size >= TOLD_FROM and not self._is_listening:
                     self._log("reading", {"bytes": text_size})
+            elif isinstance(message, Compiling) and self._is_listening:
+                self._watchdog.is_compiling = True
+                self._log("compiling", {"background": True})
+            elif isinstance(message, TrialEnded):
+                self._watchdog.is_compiling = False
+                self._is_compiled = message.is_compiled
+                if message.is_compiled:
+                    self._log("compiled", {"speedup": message.speedup})
             elif isinstance(message, Compiling):
                 kind = "compile"
                 text_size = 0
                 patience = COMPILE_TIMEOUT
-                self._compiling = message
-                self._log("compiling", {})
+                self._awaits_compiler = True
+                self._log("compiling", {"background": False})
             elif isinstance(message, Ready):
-                self._compiling = None
+                self._awaits_compiler = False
                 self._is_compiled = bool(message.fitted.get("compiled"))
                 try:
                     await self._on_ready(message)
@@ -403,8 +410,9 @@ class BaseSupervisor(ABC):
         self._ended_here, self._silence, self._killed = None, {}, False
         self._remedy = ""
         self._limit = None
-        self._compiling = None
+        self._awaits_compiler = False
         self._is_compiled = False
+        self._watchdog.is_compiling = False
         if not restarts.may_compile:
             self._change(options=replace(self.setup.options, compile=False))
         try:
@@ -417,9 +425,12 @@ class BaseSupervisor(ABC):
         if not self._is_needed():
             self._write_off()
             return True
-        if self._compiling is not None:
-            self._blame_compiler(self._compiling.key, failure)
+        if self._awaits_compiler:
+            self._blame_compiler(failure)
             return True
+        if self._watchdog.is_compiling:
+            restarts.may_compile = False
+            self._remedy = NOT_COMPILED.format("the trainer has ended during the trial; restart the node to try again")
         if self._is_compiled and not (memory or self._remedy) and restarts.has_just_failed(time.monotonic() - began):
             restarts.may_compile = False
             self._remedy = NOT_COMPILED.format("the compiled trainer has failed twice in a row")
@@ -454,12 +465,10 @@ class BaseSupervisor(ABC):
             self._warn(self._describe_shortage())
         return True
 
-    def _blame_compiler(self, key: str, failure: AtollError) -> None:
+    def _blame_compiler(self, failure: AtollError) -> None:
         """Have the next child start at once and train eagerly, because this one has ended while it compiled."""
         reason = str(failure).partition("\n")[0][:300]
-        objection = f"the compiler did not finish: {reason}"
-        remember(key, Verdict(objection))
-        self._warn(NOT_COMPILED.format(objection))
+        self._warn(NOT_COMPILED.format(f"the compiler did not finish: {reason}"))
         self._restarts.may_compile = False
         self._restarts.delay = 0.0
 

@@ -14,7 +14,7 @@ import msgspec
 
 from atoll.protocol.base.child_process import send
 from atoll.protocol.base.errors import ResourceError
-from atoll.protocol.base.process_limits import keep_freed_memory
+from atoll.protocol.base.process_limits import keep_freed_memory, lower_priority
 
 from .channel import Compiling, Notice, Reading, Ready, Setup
 
@@ -103,9 +103,9 @@ class BaseWorker:
         """Have the parent warn the user."""
         send(self.control, Notice(message))
 
-    def announce_compiling(self, key: str) -> None:
-        """Have the parent allow time for the compiler, and blame it if this child ends before it is ready."""
-        send(self.control, Compiling(key))
+    def announce_compiling(self) -> None:
+        """Have the parent allow time for the compiler, and blame it if this child ends during the trial."""
+        send(self.control, Compiling())
 
     def announce(self, learner: DeviceModel, encodes: bool = False, note: str = "") -> None:
         """Tell the parent that this child is ready, and what it has chosen. See :class:`Ready`."""
@@ -182,11 +182,5 @@ def lacks_room(size: int, exact: Callable[[], int]) -> str:
 
 
 def be_nice() -> None:
-    """Lower this process's CPU priority.
-
-    With autogroups, Linux schedules sessions against each other. This process has its own session, so the session's
-    niceness must be set too.
-    """
-    os.nice(NICENESS)
-    with contextlib.suppress(OSError), open("/proc/self/autogroup", "w") as group:
-        group.write(str(NICENESS))
+    """Lower this process's CPU priority."""
+    lower_priority(NICENESS)

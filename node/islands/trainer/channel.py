@@ -245,10 +245,14 @@ class Reading(msgspec.Struct, tag="reading", frozen=True):
 
 
 class Compiling(msgspec.Struct, tag="compiling", frozen=True):
-    """Child → parent: the model is being compiled until :class:`Ready`."""
+    """Child → parent: the model is being compiled, until :class:`Ready` or, after that, :class:`TrialEnded`."""
 
-    key: str
-    """The name under which a crash is remembered (see :mod:`atoll.node.training.passes.verdicts`)."""
+
+class TrialEnded(msgspec.Struct, tag="trial_ended", frozen=True):
+    """Child → parent: the child has decided whether to adopt code that was compiled while it trained."""
+
+    is_compiled: bool
+    speedup: float | None
 
 
 class Ready(msgspec.Struct, tag="ready", frozen=True):
@@ -365,7 +369,7 @@ class Reply(msgspec.Struct, array_like=True, frozen=True):
 Service = Encode | Read
 """The requests that the child serves in a second thread while it trains."""
 ToChild = Setup | Grant | Resize | Revoke | Freeze | Move | Resume | Commit | Hold | Place | Perform | Service
-ToParent = Reading | Compiling | Ready | Notice | Frozen | Moved | Placed | Encoded | Piece | Failed
+ToParent = Reading | Compiling | TrialEnded | Ready | Notice | Frozen | Moved | Placed | Encoded | Piece | Failed
 
 to_child = msgspec.json.Decoder(ToChild)
 to_parent = msgspec.json.Decoder(ToParent)

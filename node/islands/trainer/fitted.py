@@ -85,7 +85,7 @@ def stage_learner(
     has_trained: bool,
     on_notice: Callable[[str], None],
     recompute: bool = False,
-    on_compile: Callable[[str], None] = lambda _: None,
+    on_compile: Callable[[], None] = lambda: None,
 ) -> StageLearner:
     """Return the learner of the stage that ``setup`` names. This raises the errors of :func:`fit_trainer`.
 

@@ -160,7 +160,7 @@ class Supervisor(BaseSupervisor):
         kind = type(order).__name__.lower()
         running = time.monotonic() - counters.begun if counters.begun else 0.0
         if counters.stepping > self._stepped_before:
-            limit = FREEZE_TIMEOUT + FREEZE_STEPS * step + self._watchdog.for_long_examples + self._watchdog.more + more
+            limit = FREEZE_TIMEOUT + FREEZE_STEPS * step + self._watchdog.allowance + more
         else:
             # This child's step time is unknown. The previous child may have had a GPU.
             limit = max(self._watchdog.limit, FREEZE_TIMEOUT + running) + more

@@ -32,6 +32,8 @@ FIRST = 60.0
 """Extra seconds for a child's first step, which also loads libraries and selects kernels."""
 UNSEEN = 3.0
 """Seconds of silence after which the watchdog checks whether the child is getting CPU time."""
+LOADING_CODE = 60.0
+"""Extra seconds for a child that may load compiled code between two steps."""
 MAX_DOUBLINGS = 6
 SLOWEST_COPY = 400e6
 """The lowest assumed speed, in bytes per second, at which weights move within a machine."""
@@ -115,6 +117,8 @@ class Watchdog:
         """The seconds since the last heartbeat that count towards the limit."""
         self.more = 0.0
         """Extra seconds for steps and orders, which ranks and stages need to copy their weights."""
+        self.is_compiling = False
+        """Whether the child has begun a trial of compiled code, and not ended it."""
         self.spread = 1.0
         """See :func:`step_spread`."""
         self._first = FIRST
@@ -140,13 +144,18 @@ class Watchdog:
         return min((self.spread - 1) * self.longest, self._first)
 
     @property
+    def allowance(self) -> float:
+        """All extra seconds for a step or an order."""
+        return self.for_long_examples + self.more + (LOADING_CODE if self.is_compiling else 0.0)
+
+    @property
     def limit(self) -> float:
         """Seconds of silence after which the current child counts as hung.
 
         The first step gets more time, and that time doubles after each child that hung before finishing a step, so that
         a slow machine does not make the node give up.
         """
-        limit = SLACK + STEPS * self.longest + self.for_long_examples + self.more
+        limit = SLACK + STEPS * self.longest + self.allowance
         if self._stepped and self._recent:
             return limit
         return float(max(limit, self._first) * 2 ** min(self._missed["step"], MAX_DOUBLINGS))

@@ -41,6 +41,7 @@ from .channel import (
     Service,
     Setup,
     ToChild,
+    TrialEnded,
 )
 
 if TYPE_CHECKING:
@@ -48,6 +49,8 @@ if TYPE_CHECKING:
 
     from ..shared_memory import Counters
 
+SETTLING_STEPS = 3
+"""The steps after which the step time and the settings that fit into memory are known."""
 SMOOTHING = 0.1
 """The weight of the newest step in the moving averages of the step time and the loss."""
 
@@ -64,6 +67,7 @@ class Worker(BaseWorker):
         from atoll.node.models.config import InnerConfig
         from atoll.node.training.learner import Learner
         from atoll.node.training.optim import rate
+        from atoll.node.training.passes.background import BackgroundTrial
         from atoll.protocol.diloco.fragments import make_layout
 
         from ..encoding import codecs_torch
@@ -118,6 +122,7 @@ class Worker(BaseWorker):
         if self.replica is None:
             self.learner = learner(False)
         self.learner.token_mix = self.memory.token_mix
+        self.trial = BackgroundTrial(self.learner, self.announce_compiling)
         self.spans: deque[tuple[int, int]] = deque()
         self.leased = 0
         self.share = 0.0
@@ -151,6 +156,17 @@ class Worker(BaseWorker):
         while True:
             self.attend()
             self.step()
+            if self.learner.awaits_trial and self.steps_taken >= SETTLING_STEPS and self.inbox.empty():
+                self.advance_trial()
+
+    def advance_trial(self) -> None:
+        """Do a part of the trial of compiled code. It does not count towards the time of any step."""
+        learner = self.learner
+        counters = self.memory.read()
+        steps_left = (1 - learner.progress(self.outer_step, counters.steps)) * learner.inner_steps * learner.rounds
+        verdict = self.trial.advance(steps_left * counters.step_time)
+        if verdict is not None:
+            send(self.control, TrialEnded(learner.blocks.is_compiled, verdict.speedup))
 
     def attend(self) -> None:
         """Handle all pending orders. Return when training may continue or an order has cancelled the current step."""

@@ -57,16 +57,20 @@ class HFSpec(ModelSpec):
     Args:
         config: The ``[model]`` table.
         weights: The layers of pipeline stages, which take the place of ``model.weights_hash``.
+        depth: The number of blocks to build. None means all.
     """
 
     config: HFModelConfig
 
-    def __init__(self, config: HFModelConfig, weights: Sequence[Pin] = ()) -> None:
+    def __init__(self, config: HFModelConfig, weights: Sequence[Pin] = (), *, depth: int | None = None) -> None:
         self.config, self._weights = config, weights
+        self._depth = depth
 
     @cached_property
     def description(self) -> Description:
         """The model's tensors and limits. Computing them needs the configuration but not the weights."""
+        if self._depth is not None:
+            return self.describe(self.empty_base())[0]
         path = self._description_file
         try:
             return msgspec.json.decode(path.read_bytes(), type=Description)
@@ -130,7 +134,8 @@ class HFSpec(ModelSpec):
         from .hf_loading import empty_model
         from .token_rows import add_rows
 
-        model = empty_model(folder_of(self.config.pins()["config"]), multimodal=bool(self.config.multimodal))
+        folder = folder_of(self.config.pins()["config"])
+        model = empty_model(folder, multimodal=bool(self.config.multimodal), depth=self._depth)
         return add_rows(model, self.config.token_ids("added_rows"))
 
     def pretrained(self, *arguments: Any, **options: Any) -> Any:
@@ -139,7 +144,7 @@ class HFSpec(ModelSpec):
         from .token_rows import add_rows
 
         options = {"multimodal": bool(self.config.multimodal), "dequantize": self.config.dequantize} | options
-        model = load_pretrained(self.weights_folder(), *arguments, **options)
+        model = load_pretrained(self.weights_folder(), *arguments, depth=self._depth, **options)
         return add_rows(model, self.config.token_ids("added_rows"))
 
     def _with_weights(self, params: Floats) -> tuple[Any, float]:

@@ -51,10 +51,10 @@ def max_context(config: Any) -> int | None:
     return next((limit for limit in limits if isinstance(limit, int) and limit > 0), None)
 
 
-def empty_model(folder: Path, *, multimodal: bool = False) -> Any:
+def empty_model(folder: Path, *, multimodal: bool = False, depth: int | None = None) -> Any:
     """Return the model that ``folder`` configures on the ``meta`` device, which takes no memory."""
     with _loading(), torch.device("meta"):
-        return from_config(read_configuration(folder), multimodal)
+        return from_config(read_configuration(folder, depth), multimodal)
 
 
 def write_random_weights(folder: Path, seed: int, target: Path, *, multimodal: bool = False) -> None:
@@ -72,6 +72,7 @@ def load_pretrained(
     multimodal: bool = False,
     span: Span | None = None,
     dequantize: bool | None = None,
+    depth: int | None = None,
 ) -> Any:
     """Load the model in ``folder``.
 
@@ -82,6 +83,7 @@ def load_pretrained(
         multimodal: Whether the class with the towers is loaded. For some architectures, it is the only one.
         span: The pipeline stage whose layers are loaded. The others stay on the ``meta`` device.
         dequantize: The manifest's ``model.dequantize``.
+        depth: The number of blocks to load. None means all.
 
     Raises:
         ConfigError: transformers cannot load the model, or the files lack some of its tensors.
@@ -89,7 +91,7 @@ def load_pretrained(
     with _loading():
         from transformers import BitsAndBytesConfig
 
-        config = read_configuration(folder)
+        config = read_configuration(folder, depth)
         options: dict[str, Any] = {}
         stored = {} if dequantize is False else stored_quantization(folder)
         if stored:
@@ -230,8 +232,11 @@ def _allow_partial_blocks() -> None:
     Fp8Dequantize._dequantize_one = padded
 
 
-def read_configuration(folder: Path) -> Any:
-    """Return the configuration in ``folder``, unquantized. Raises :class:`ConfigError` if it cannot be used."""
+def read_configuration(folder: Path, depth: int | None = None) -> Any:
+    """Return the configuration in ``folder``, unquantized. Raises :class:`ConfigError` if it cannot be used.
+
+    With ``depth``, its language model has only so many blocks.
+    """
     import transformers
 
     settings = read_settings(folder / "config.json", "the model's config.json")
@@ -246,6 +251,12 @@ def read_configuration(folder: Path) -> Any:
         config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False, local_files_only=True)
     for part in (config, getattr(config, "text_config", None) or config):
         vars(part).pop("quantization_config", None)
+    if depth is not None:
+        text = config.get_text_config()
+        for name, value in vars(text).items():
+            if "layer" in name and isinstance(value, list) and len(value) == text.num_hidden_layers:
+                del value[depth:]
+        text.num_hidden_layers = depth
     return config
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
-from collections.abc import Callable, Collection
+import warnings
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import torch
@@ -26,12 +28,28 @@ def check_compiler(device: torch.device) -> None:
     """Compile and run one kernel. This raises whatever torch does if a tool is missing or the card is too old."""
     if device.type == "cuda" and importlib.util.find_spec("triton") is None:
         raise RuntimeError("this build of torch comes without Triton")
-    _compiled(lambda x: x * x + 1)(torch.ones(1, device=device))
+    with warnings.catch_warnings(action="ignore"):  # The compiler warns about its own internals.
+        _compiled(lambda x: x * x + 1)(torch.ones(1, device=device))
 
 
 def _compiled(function: Callable[..., Any]) -> Callable[..., Any]:
-    known = torch._inductor.list_options()  # Other releases of torch have other options.
-    return torch.compile(function, options={name: value for name, value in INDUCTOR_OPTIONS.items() if name in known})
+    with warnings.catch_warnings(action="ignore"):
+        known = torch._inductor.list_options()  # Other releases of torch have other options.
+        options = {name: value for name, value in INDUCTOR_OPTIONS.items() if name in known}
+        return torch.compile(function, options=options)
+
+
+def _graphs() -> int:
+    """Return how many graphs torch has traced in this process."""
+    return torch._dynamo.utils.counters["stats"]["unique_graphs"]
+
+
+def _refuse_to_generate(*_: Any, **__: Any) -> Any:
+    raise RuntimeError("torch's cache lacks some of the code; --compile generates it before training starts")
+
+
+class CodeLoaded(Exception):
+    """Ends a pass within :meth:`CompiledCode.only_cached`. A repetition gets further."""
 
 
 class CompiledCode:
@@ -42,6 +60,8 @@ class CompiledCode:
         """The calls that have run eagerly, because nothing was compiled for their arguments."""
         self.varying: Collection[int] = ()
         """The sizes of the present pass that will differ in others. Otherwise torch first compiles for just those."""
+        self._graphs_before: int | None = None
+        self._has_guard_failed = False
         self._block = _compiled(self._traced_block)
         self.log_sums = _compiled(self._traced_log_sums)
         self.into_gradient = _compiled(self._traced_into_gradient)
@@ -54,7 +74,47 @@ class CompiledCode:
             args = args[0].detach().requires_grad_(), *args[1:]
         if self.varying:
             self._mark_varying(tree_leaves((args, kwargs)))
-        return self._block(forward, *args, **kwargs)
+        misses = self.misses
+        self._has_guard_failed = False
+        result = self._block(forward, *args, **kwargs)
+        if self._has_guard_failed:
+            self.misses = misses + 1
+        if self._graphs_before is not None and _graphs() > self._graphs_before:
+            raise CodeLoaded
+        return result
+
+    @contextlib.contextmanager
+    def only_cached(self) -> Iterator[None]:
+        """Keep a warm-up short. It fails instead of generating code, for which torch has no setting.
+
+        Raises:
+            CodeLoaded: A block has been traced, which takes seconds even if its code is cached.
+        """
+        from torch._inductor import compile_fx
+
+        generate = compile_fx.fx_codegen_and_compile
+        compile_fx.fx_codegen_and_compile = _refuse_to_generate
+        self._graphs_before = _graphs()
+        try:
+            yield
+        finally:
+            compile_fx.fx_codegen_and_compile = generate
+            self._graphs_before = None
+
+    @contextlib.contextmanager
+    def watching_guards(self) -> Iterator[None]:
+        """Also count a block whose start is compiled, but whose part behind a graph break runs eagerly."""
+        # Older releases of torch lack this hook.
+        set_hook = getattr(torch._C._dynamo.eval_frame, "set_guard_complete_hook", lambda _: None)
+        earlier = set_hook(self._note_guard)
+        try:
+            yield
+        finally:
+            set_hook(earlier)
+
+    def _note_guard(self, has_passed: bool) -> bool:
+        self._has_guard_failed |= not has_passed
+        return has_passed
 
     def token_losses(self, logits: Tensor, targets: Tensor) -> Tensor:
         """Return the cross-entropy of each row. The backward pass overwrites ``logits``."""

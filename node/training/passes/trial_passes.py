@@ -1,4 +1,4 @@
-"""The passes with which a model is compiled, and compared with its eager form, before training starts."""
+"""The passes with which a model is compiled, and compared with its eager form."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from atoll.protocol.base.errors import StateError
 from atoll.protocol.base.state_folder import state_home
 
 KEPT_FOR = 7 * 86400.0
-"""Seconds for which a verdict holds. A game may have spoilt the timing, and a new driver may mend a crash."""
+"""Seconds for which a verdict holds. A game may have spoilt the timing, and a new driver may mend wrong results."""
 MAX_BYTES = 4096
 
 

@@ -46,7 +46,7 @@ def test_a_trainer_says_what_it_chose_and_why_it_did_not_compile(tmp_path, monke
 @pytest.mark.parametrize(("fault", "words"), [("os.kill(os.getpid(), 9)", "SIGKILL"), ("time.sleep(999)", "not ready")])
 def test_a_compiler_that_crashes_or_hangs_costs_one_line(fault, words, tmp_path, monkeypatch):
     code = "import time\nfrom atoll.node.training.passes import compiling\n"
-    code += f"compiling._keep_compiled_code = lambda: {fault}"
+    code += f"compiling.keep_compiled_code = lambda: {fault}"
     child_with(code, tmp_path, monkeypatch)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(base_supervisor, "COMPILE_TIMEOUT", 3.0)
@@ -54,7 +54,7 @@ def test_a_compiler_that_crashes_or_hangs_costs_one_line(fault, words, tmp_path,
     async def body(island, events):
         assert [name for name, _ in events] == ["compiling", "warning", "trainer"]
         assert words in events.named("warning")[0]["message"]
-        assert [words in verdicts.recall(path.name).objection for path in verdicts.folder().iterdir()] == [True]
+        assert not verdicts.folder().exists()
         island.lease([Span(0, 100)])
         await island.resume(reload=True, spent=1, outer_step=0)
         await until(lambda: island.progress().steps >= 2)

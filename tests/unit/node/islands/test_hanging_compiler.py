@@ -5,18 +5,23 @@ from __future__ import annotations
 import asyncio
 import shlex
 
+import pytest
+
 from atoll.node.islands.process_island import TrainerProcess
 from atoll.node.islands.trainer import base_supervisor
-from atoll.node.islands.trainer.channel import Compiling
+from atoll.node.islands.trainer.channel import Compiling, Ready, TrialEnded
 from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
 from atoll.protocol.base import child_process
 
 MODEL = ModelConfig.from_table({"width": 32, "heads": 2, "kv_heads": 2, "ffn": 64, "layers": 1, "context": 32})
 
 
-def live_once(monkeypatch, tmp_path, compiler):
-    """Run a child that starts to compile with a shell command. Return what the island lacks at each event."""
-    announcement = shlex.quote(child_process.line(Compiling("key")).decode())
+def live_once(monkeypatch, tmp_path, compiler, messages=None):
+    """Run a child that starts to compile with a shell command.
+
+    Return what the island lacks at each event, and whether its next child may compile.
+    """
+    announcement = shlex.quote(b"".join(map(child_process.line, messages or [Compiling()])).decode())
     monkeypatch.setattr(child_process, "command", lambda _: ["sh", "-c", f"printf %s {announcement} >&0; {compiler}"])
     monkeypatch.setattr(base_supervisor, "COMPILE_TIMEOUT", 0.2)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -29,15 +34,15 @@ def live_once(monkeypatch, tmp_path, compiler):
         island = TrainerProcess(MODEL, DataConfig(), InnerConfig(), 10, 10, device="cpu", log=log)
         try:
             assert await island._supervisor._live_once()
+            return lacks, island._supervisor._restarts.may_compile
         finally:
             await island.close()
 
-    asyncio.run(main())
-    return lacks
+    return asyncio.run(main())
 
 
 def test_a_node_leaves_the_rounds_only_while_its_trainer_compiles(monkeypatch, tmp_path):
-    assert live_once(monkeypatch, tmp_path, "exec sleep 15") == {"compiling": "the compiler", "warning": ""}
+    assert live_once(monkeypatch, tmp_path, "exec sleep 15") == ({"compiling": "the compiler", "warning": ""}, False)
 
 
 def test_the_compilers_own_process_ends_with_the_trainer(monkeypatch, tmp_path):
@@ -45,3 +50,14 @@ def test_the_compilers_own_process_ends_with_the_trainer(monkeypatch, tmp_path):
     survived = tmp_path / "survived"
     live_once(monkeypatch, tmp_path, f"(sleep 15; touch {shlex.quote(str(survived))}) & wait")
     assert not survived.exists()
+
+
+@pytest.mark.parametrize("has_trial_ended", [False, True])
+def test_a_trial_in_the_background_keeps_the_node_in_the_rounds(monkeypatch, tmp_path, has_trial_ended):
+    messages = [Ready("cpu", "CPU", 1, "float32", 1), Compiling()]
+    if has_trial_ended:
+        messages.append(TrialEnded(True, 2.0))
+    lacks, may_compile = live_once(monkeypatch, tmp_path, "kill -9 $$", messages)
+    assert lacks["compiling"] == ""
+    assert may_compile == ("compiled" in lacks) == has_trial_ended
+    assert not (tmp_path / "atoll" / "compiled").exists()

@@ -20,7 +20,7 @@ def rows_of(table):
 
 @pytest.mark.long
 def test_the_doctor_measures_a_preset_in_another_process(monkeypatch, tmp_path, capsys):
-    monkeypatch.setattr(doctor, "survey_devices", Survey)
+    monkeypatch.setattr(doctor, "survey_devices", lambda _: Survey())
     monkeypatch.setattr(doctor, "prepare", lambda *_: None)
     monkeypatch.setattr(benchmark, "SECONDS", 0.2)
     monkeypatch.setattr(benchmark, "VARIANTS", [("adamw", True)])

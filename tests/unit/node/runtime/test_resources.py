@@ -118,7 +118,7 @@ def examine(monkeypatch, capsys):
     """Run ``atoll doctor --json`` without torch and the kernels, and return its exit code and its findings."""
 
     def examine(*arguments, survey=None):
-        monkeypatch.setattr(doctor, "survey_devices", lambda: survey or Survey(build="CPU"))
+        monkeypatch.setattr(doctor, "survey_devices", lambda _: survey or Survey(build="CPU"))
         monkeypatch.setattr(doctor, "prepare", lambda state: None)
         code = run(["doctor", "--json", "--listen", "/ip4/127.0.0.1/tcp/0", *map(str, arguments)])
         report = json.loads(capsys.readouterr().out)
