@@ -185,6 +185,7 @@ def _measure(order: _Order) -> Measurement:
     from atoll.node.training.device import choose_device, describe_devices, release_cache
     from atoll.node.training.fitting import fit_device
     from atoll.node.training.learner import Learner, default_threads
+    from atoll.node.training.passes.background import BackgroundTrial
 
     # This comes before the process has a context on the card, so that the context counts as used.
     free = {gpu.device: gpu.free for gpu in describe_devices().gpus}
@@ -221,6 +222,8 @@ def _measure(order: _Order) -> Measurement:
         on_notice=notices.append,
     )
     learner.load()
+    if learner.awaits_trial:
+        BackgroundTrial(learner).finish()
     if device.type == "cuda":  # The eager passes of the trial for compiling must not count.
         torch.cuda.reset_peak_memory_stats(device)
 

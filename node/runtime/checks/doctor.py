@@ -160,7 +160,8 @@ async def examine(
     if report.findings[-1].status == "error":
         return  # The other checks need threads themselves.
     try:
-        report.survey = await aside(survey_devices)
+        # The test step would take memory from a running node.
+        report.survey = await aside(partial(survey_devices, None if is_running else options.device))
     except AtollError as error:
         report.add(Finding.of_error("device", error))
     else:

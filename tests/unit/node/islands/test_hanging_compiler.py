@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shlex
+import signal
 
 import pytest
 
@@ -16,7 +18,7 @@ from atoll.protocol.base import child_process
 MODEL = ModelConfig.from_table({"width": 32, "heads": 2, "kv_heads": 2, "ffn": 64, "layers": 1, "context": 32})
 
 
-def live_once(monkeypatch, tmp_path, compiler, messages=None):
+def live_once(monkeypatch, tmp_path, compiler, messages=None, killed_at=None):
     """Run a child that starts to compile with a shell command.
 
     Return what the island lacks at each event, and whether its next child may compile.
@@ -30,6 +32,8 @@ def live_once(monkeypatch, tmp_path, compiler, messages=None):
     async def main():
         def log(event, _):
             lacks[event] = island.lacks
+            if event == killed_at:
+                os.killpg(island.pid, signal.SIGKILL)
 
         island = TrainerProcess(MODEL, DataConfig(), InnerConfig(), 10, 10, device="cpu", log=log)
         try:
@@ -57,7 +61,9 @@ def test_a_trial_in_the_background_keeps_the_node_in_the_rounds(monkeypatch, tmp
     messages = [Ready("cpu", "CPU", 1, "float32", 1), Compiling()]
     if has_trial_ended:
         messages.append(TrialEnded(True, 2.0))
-    lacks, may_compile = live_once(monkeypatch, tmp_path, "kill -9 $$", messages)
+    lacks, may_compile = live_once(
+        monkeypatch, tmp_path, "sleep 15", messages, "compiled" if has_trial_ended else "compiling"
+    )
     assert lacks["compiling"] == ""
     assert may_compile == ("compiled" in lacks) == has_trial_ended
     assert not (tmp_path / "atoll" / "compiled").exists()

@@ -18,6 +18,7 @@ from atoll.node.islands.trainer.worker import Worker
 from atoll.node.models.catalog import shallow_spec, spec_of
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.network import IGNORED
+from atoll.node.sizing.device import device_memory
 from atoll.node.training import device, device_model
 from atoll.node.training.blocks import Blocks
 from atoll.node.training.learner import Learner
@@ -138,8 +139,8 @@ def test_steps_between_the_parts_of_a_trial_are_the_eager_ones(card):
 def test_the_compiler_borrows_memory_until_training_needs_it(card, monkeypatch):
     monkeypatch.setattr("atoll.node.training.learner.RETURN_OF_MEMORY", 0.0)
     card.process.has_ended = lambda: False
-    learner, trial = on_trial(MODEL.model_copy(update={"layers": 8}), optimizer="adamw")
-    learner.fit = replace(learner.fit, capacity=learner.fit.memory.total)
+    learner, trial = on_trial(MODEL.model_copy(update={"layers": 8}), optimizer="adamw", batch=None)
+    learner.fit = replace(learner.fit, capacity=device_memory(learner.shape, learner.settings).total)
     settings = learner.settings
     trial.advance(math.inf)
     with mock.patch.object(learner.model, "loss", wraps=learner.model.loss) as loss:
