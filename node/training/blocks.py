@@ -14,7 +14,7 @@ from torch.utils.checkpoint import checkpoint
 
 from atoll.node.models.network import computing_losses_with
 
-from .passes.compiled_code import CompiledCode
+from .passes.compiled_code import CompiledCode, caching_custom_functions
 
 Forward = Callable[..., Any]
 VARIANTS = 32
@@ -98,7 +98,12 @@ class Blocks:
         code.varying = varying
         try:
             # The compiler warns about its own internals.
-            with warnings.catch_warnings(action="ignore"), limit, computing_losses_with(code.token_losses):
+            with (
+                warnings.catch_warnings(action="ignore"),
+                limit,
+                caching_custom_functions(),
+                computing_losses_with(code.token_losses),
+            ):
                 yield
         finally:
             code.varying = ()

@@ -20,7 +20,18 @@ def main() -> int:
     if why:
         parser.error(why)
     # The libraries of the CUDA build have warnings of their own, which the project's list does not know.
-    checks = ["-m", "pytest", "-qrfEP", "--tb=short", "-o", "filterwarnings=", "-k", options.k, str(HERE / "checks.py")]
+    checks = [
+        "-m",
+        "pytest",
+        "-qrfEP",
+        "-pno:logging",
+        "--tb=short",
+        "-o",
+        "filterwarnings=",
+        "-k",
+        options.k,
+        str(HERE / "checks.py"),
+    ]
     codes = []
     for capability in options.sm or ([86] if options.arguments else MEBIBYTES):
         print(f"On the null GPU with sm_{capability}:", file=sys.stderr, flush=True)

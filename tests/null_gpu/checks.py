@@ -36,7 +36,8 @@ import os, sys
 if "atoll.node.islands.trainer.child" in sys.orig_argv:
     os.environ["XDG_STATE_HOME"] = {home!r}
     from atoll.node.training import device
-    from atoll.node.training.passes import background
+    from atoll.node.training.passes import background, compiler_process
+    compiler_process.NICENESS = 0
     device.difference_from_cpu = lambda _: ""
     background.LEAST_SPEEDUP = 0.0
 """
@@ -47,6 +48,7 @@ if "atoll.node.islands.trainer.child" in sys.orig_argv:
 def card(tmp_path, monkeypatch):
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr(compiler_process, "NICENESS", 0)  # The checks only wait for it.
     device.forget_devices()
     with steps.without_values():
         yield
@@ -185,7 +187,6 @@ def test_compiled_code_serves_every_pass(kind, batch, is_packed, tmp_path, monke
         trial.advance(math.inf)
         pauses.append(time.process_time() - began)
     print(f"{kind}: the pauses took {sum(pauses):.1f} CPU seconds, the longest {max(pauses):.1f}")
-    print([round(p, 1) for p in pauses if p > 0.3], counts["aot_autograd"], counts["inductor"])  # DEBUG
     assert learner.blocks.is_compiled, said
     assert counts["inductor"]["fxgraph_cache_hit"] > counts["inductor"]["fxgraph_cache_miss"] == 0
     steps.step_through_shapes(learner)

@@ -39,6 +39,14 @@ def _compiled(function: Callable[..., Any]) -> Callable[..., Any]:
         return torch.compile(function, options=options)
 
 
+def caching_custom_functions() -> contextlib.AbstractContextManager[object]:
+    """Let torch cache a block with a custom backward pass, as the 4-bit layers of bitsandbytes have."""
+    from torch._functorch import config
+
+    name = "autograd_cache_allow_custom_autograd_functions"
+    return config.patch({name: True} if hasattr(config, name) else {})
+
+
 def _graphs() -> int:
     """Return how many graphs torch has traced in this process."""
     return torch._dynamo.utils.counters["stats"]["unique_graphs"]

@@ -24,7 +24,8 @@ from atoll.protocol.base.process_limits import lower_priority
 from ..options import COMPILE_TIMEOUT
 
 WORKER = "atoll.node.training.passes.shallow_copy"
-NICENESS = 10
+NICENESS = 5
+"""With a much lower priority, the compiler would not finish in time on a busy machine."""
 
 
 class Order(msgspec.Struct, frozen=True):
@@ -45,7 +46,7 @@ class CompilerProcess:
     """Fills torch's cache of compiled code. Always end it with :meth:`close`."""
 
     def __init__(self, order: Order) -> None:
-        self._guard = BlockingChild(__name__, WORKER, COMPILE_TIMEOUT, msgspec.json.encode(order).decode())
+        self._guard = BlockingChild(__name__, WORKER, COMPILE_TIMEOUT, NICENESS, msgspec.json.encode(order).decode())
 
     def has_ended(self) -> bool:
         """Return whether :meth:`objection` would not block."""
@@ -65,9 +66,9 @@ class CompilerProcess:
             self._guard.close(1.0)
 
 
-def _guard(worker: str, seconds: str, order: str) -> None:
+def _guard(worker: str, seconds: str, niceness: str, order: str) -> None:
     threading.Thread(target=_end_with_trainer, daemon=True).start()
-    lower_priority(NICENESS)
+    lower_priority(int(niceness))
     try:
         objection = call(worker, order, kind=str, timeout=float(seconds))
     except ChildFailed as error:
