@@ -37,7 +37,7 @@ from .options.model_options import (
 from .options.setting_flags import SettingFlags
 from .options.setting_options import TRAINING, LrOption, SetOption, setting
 from .options.stage_options import ActivationsOption, BottleneckOption, StagesOption
-from .options.watch_options import SwarmHttpOption, TensorboardOption, WandbOption
+from .options.watch_options import DetailsOption, SwarmHttpOption, TensorboardOption, WandbOption
 
 
 def swarm(
@@ -48,11 +48,11 @@ def swarm(
     ] = None,
     rounds: Annotated[
         int | None,
-        setting("--rounds -r", "The length of the run in rounds.", default="what fits --minutes", min=1, max=10**6),
+        setting("--rounds -r", "The length of the run in rounds.", default="see above", min=1, max=10**6),
     ] = None,
     minutes: Annotated[
         float | None,
-        option("--minutes", "The time to aim for.", "MINUTES", default="4, or --manifest's rounds", min=0.5, max=10**5),
+        option("--minutes", "The time to aim for.", "MINUTES", default="see above", min=0.5, max=10**5),
     ] = None,
     report: Annotated[Path | None, option("--report", "Also write the JSON report here.", "FILE")] = None,
     out: Annotated[Path | None, option("--out -o", "The output folder.", "DIR", default="./runs/NAME-TIME")] = None,
@@ -89,12 +89,16 @@ def swarm(
     columns: ColumnsOption = None,
     chat_template: ChatTemplateOption = None,
     loss_on: LossOnOption = None,
+    verbose: DetailsOption = False,
 ) -> int:
     """Run a whole swarm on this machine: a bootstrap peer, several nodes and an observer.
 
     These are the same processes as in a real run, listening on 127.0.0.1. The swarm shows its progress and the command
     that adds a node from another terminal. At the end it prints a summary and writes loss.png, sample.txt, report.json
     and the final checkpoint. Ctrl-C stops everything within ten seconds.
+
+    By default it trains on at least 1.2M tokens, which is enough to beat a trigram model. With another model, data or
+    settings, it aims for four minutes. A manifest has its own length.
 
     Examples:
 
@@ -165,6 +169,7 @@ def swarm(
         lr=lr,
         watch=WatchOptions(http, tensorboard, wandb),
         settings=given,
+        verbose=verbose,
         **given.flags("rounds", "batch", "inner_steps", "text_field"),
     )
     with reporting():

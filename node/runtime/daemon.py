@@ -384,7 +384,7 @@ def _answering(session: Session) -> Answering:
 
 async def _start_evaluator(session: Session, options: ObserverOptions, is_first: bool = True) -> Any:
     session.event("preparing", task="evaluator")
-    await aside(partial(prepare, session.folder))
+    await aside(partial(prepare, session.folder, session.manifest.state.parameters))
     evaluator = await aside(partial(_evaluator, session, options))
     if is_first:
         started(session, options.name, options.device)

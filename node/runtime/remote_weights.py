@@ -109,7 +109,7 @@ async def download_weights(
         address=address, state=state, prefix="export-", listen=LISTEN, announce=(), client_mode=True, seed=None,
         timeout=timeout, data=None, echo=echo, needs_data=False, role="guest",
     ) as session:  # fmt: skip
-        await aside(partial(prepare, session.folder))
+        await aside(partial(prepare, session.folder, session.manifest.state.parameters))
         bootstrap = RunAddress.parse(address).peer_ids
         progressed_at = time.monotonic()
 

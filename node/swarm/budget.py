@@ -1,4 +1,4 @@
-"""Estimates how many rounds fit into a time limit, from a few seconds of measurements.
+"""Chooses the length of a swarm: the demo's own, or the rounds that fit into a time limit by a short measurement.
 
 The learning-rate schedule depends on the number of rounds in the manifest. The estimate is therefore cautious: a run
 that ends early completes its schedule, but one that is cut off does not.
@@ -6,10 +6,15 @@ that ends early completes its schedule, but one that is cut off does not.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 SAFETY = 0.84
 """The fraction of the available time that is planned. The rest absorbs variations in the machine's speed."""
+DEMO_TOKENS = 1_200_000
+"""With these, the demo's model beats the trigram baseline. Half as many are too few."""
+DEMO_ROUNDS = 12
+"""The demo's fewest rounds. More nodes make the batch larger, which does not make up for fewer steps."""
 
 
 @dataclass(frozen=True)
@@ -28,6 +33,15 @@ class Costs:
     """Wall seconds per round in which the cores idle: reports, matchmaking and the slowest member's last step."""
     finish: float = 12.0
     """Wall seconds at the end: the last evaluation, leaving, report, plot, sample."""
+
+
+SLOW_DEMO = Costs(step=0.15, evaluation=15.0, finish=60.0)
+"""The demo's assumed costs on a busy machine. They only decide how long the swarm waits for its processes."""
+
+
+def demo_rounds(tokens_per_round: int) -> int:
+    """Return the demo's default length, which does not depend on the machine."""
+    return max(math.ceil(DEMO_TOKENS / tokens_per_round), DEMO_ROUNDS)
 
 
 @dataclass(frozen=True)

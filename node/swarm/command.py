@@ -35,18 +35,19 @@ from atoll.protocol.base.errors import AtollError, NonFinite, ResourceError, Sta
 from atoll.protocol.base.host_limits import cores
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.state_folder import folder_error
+from atoll.protocol.base.units import format_duration
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.watch.service import describe_event
 
 from . import table
-from .budget import Costs, Plan, plan_rounds
+from .budget import SLOW_DEMO, Costs, Plan, demo_rounds, plan_rounds
 from .launch import LISTEN, Interrupted, relayed, start_bootstrap, start_node, text_of
 from .ledger import Ledger
 from .options import SwarmOptions
 from .processes import PATIENCE, Child, Family, Interrupts, child_environment
 from .report import budget_warning, build_report, summary, write_json
-from .results import draw, export_checkpoint, write_sample
+from .results import draw, excerpt, export_checkpoint, write_sample
 from .stages import join_checkpoint, lane_costs, lanes_of
 from .template import fitted, template, token_budget
 
@@ -54,7 +55,9 @@ DEFAULT_MINUTES = 4.0
 TICK = 0.25
 """Seconds between polls of the event logs."""
 LINE_EVERY = 5.0
-"""Seconds between progress lines when the output is not a terminal."""
+"""The fewest seconds between progress lines when the output is not a terminal."""
+LONGEST_SILENCE = 180.0
+"""The most seconds between those lines."""
 MEASURE_SECONDS = 4.0
 LAST_EVALUATION = 45.0
 """The minimum seconds that the observer gets to finish its evaluations after the nodes have exited."""
@@ -86,6 +89,10 @@ class _Run:
 
     def say(self, text: str, style: str | None = None) -> None:
         self.console.print(text, style=style, markup=False, highlight=False, soft_wrap=True)
+
+    def detail(self, text: str) -> None:
+        if self.options.verbose:
+            self.say(text)
 
     def warn(self, message: str) -> None:
         remember_warning(message)
@@ -135,7 +142,7 @@ def run_swarm(options: SwarmOptions, on_folder: Callable[[Path], None] = lambda 
 
 def _run(run: _Run, manifest: Manifest) -> int:
     options = run.options
-    run.say(f"atoll swarm: {several(options.nodes, 'node')} on {several(run.cores, 'core')}, writing to {run.out}")
+    run.say(f"atoll swarm: {several(options.nodes, 'node')} on {several(run.cores, 'core')}, writing to {_short_path(run.out)}")
     threads = max(1, run.cores // options.nodes)
     env = child_environment(threads)
     try:
@@ -147,7 +154,7 @@ def _run(run: _Run, manifest: Manifest) -> int:
         _clear(run.out, whole=options.out is None)
         raise
     run.say(f"run {manifest.run_id.hex()[:12]}: {_length(manifest)}")
-    run.say(f"address: {address}")
+    run.detail(f"address: {address}")
     _start_nodes(run, env, address, threads)
     header = table.Header(
         title=f"atoll swarm · {manifest.name}",
@@ -249,14 +256,16 @@ def _plan(run: _Run, manifest: Manifest) -> tuple[Manifest, Plan]:
     draft = run.out / "draft.toml"
     draft.write_text(to_toml(manifest), "utf-8")
     fixed = options.rounds
-    if fixed is None and options.manifest is not None and options.minutes is None:
-        fixed = manifest.budget.rounds
+    if fixed is None and options.minutes is None:
+        if options.manifest is not None:
+            fixed = manifest.budget.rounds
+        elif options.is_demo:
+            sequences = options.nodes * manifest.round.inner_steps * manifest.inner["batch"]
+            fixed = demo_rounds(sequences * manifest.model["context"])
     seconds = (options.minutes or DEFAULT_MINUTES) * 60
-    run.say(
-        f"measuring the speed of inner steps: {MEASURE_SECONDS:.0f} seconds, after up to a minute of loading and "
-        "compiling on a first start …"
-    )
-    costs = lane_costs(_measure(run, draft), manifest.stages.count)
+    # Measuring also shows whether the user's model, data and device work, before any node is started.
+    is_measured = fixed is None or not options.is_demo or options.device != "cpu"
+    costs = lane_costs(_measure(run, draft), manifest.stages.count) if is_measured else SLOW_DEMO
     manifest = fitted(manifest, options, costs, run.cores)
     if options.tokens is not None:
         fixed = manifest.budget.rounds
@@ -272,11 +281,8 @@ def _plan(run: _Run, manifest: Manifest) -> tuple[Manifest, Plan]:
     if fixed is not None:
         plan = Plan(fixed, plan.start, plan.per_round, plan.finish)
     manifest = manifest.replace(budget={"rounds": plan.rounds})
-    run.say(
-        f"an inner step takes {costs.step * 1000:.1f} ms, a round about {plan.per_round:.1f} s; "
-        f"{several(manifest.outer_steps, 'outer step')} should be done "
-        f"{table.human_time(run.elapsed() + plan.total)} after the start"
-    )
+    if is_measured:
+        run.say(f"an inner step takes {costs.step * 1000:.1f} ms, and the run about {format_duration(plan.total)}")
     if options.data is not None:
         lines, warnings = run_epochs(manifest, lanes_of(options.nodes, manifest.stages.count))
         for line in lines:
@@ -293,6 +299,7 @@ def _plan(run: _Run, manifest: Manifest) -> tuple[Manifest, Plan]:
 
 def _measure(run: _Run, draft: Path) -> Costs:
     options = run.options
+    run.say("measuring the speed of inner steps, which can take a minute on a first start …")
     env = child_environment(1)
     helpers: list[Child] = []
     on_cpu = options.device == "cpu"
@@ -344,11 +351,13 @@ def _start_nodes(run: _Run, env: dict[str, str], address: str, threads: int) -> 
 
 def _watch(run: _Run, header: table.Header, manifest: Manifest, plan: Plan) -> bool:
     """Display the swarm until its nodes have exited. Return True if the user interrupted it."""
-    live = Live(console=run.console, auto_refresh=False, transient=False) if run.console.is_terminal else None
+    verbose = run.options.verbose
+    live = Live(console=run.console, auto_refresh=False, transient=not verbose) if run.console.is_terminal else None
     nodes = [child for name, child in run.family.children.items() if name.startswith("node-")]
     patience, scoring = max(90.0, 6 * plan.per_round), max(LAST_EVALUATION, 3 * plan.finish)
     last_line = last_commit = time.monotonic()
     seen_rounds, steps, warned = -1, 0, False
+    told = table.milestone(run.ledger, header)
     ended: float | None = None
     full: float | None = None
     with live if live is not None else contextlib.nullcontext():
@@ -368,8 +377,11 @@ def _watch(run: _Run, header: table.Header, manifest: Manifest, plan: Plan) -> b
             if live is not None:
                 live.update(table.render(run.ledger, header, now), refresh=True)
             elif now - last_line >= LINE_EVERY:
-                last_line = now
-                run.say(table.line(run.ledger, header, now))
+                reached = table.milestone(run.ledger, header)
+                if verbose or reached != told or now - last_line >= LONGEST_SILENCE:
+                    last_line = now
+                    told = reached
+                    run.say(table.line(run.ledger, header, now, verbose=verbose))
             if interrupted:
                 return True
             if nodes and all(_has_no_gradient(run.ledger, child.name) for child in nodes):
@@ -435,6 +447,8 @@ def _collect(run: _Run) -> None:
             run.ledger.add(name, event)
             if text := describe_event(event):
                 run.say(text)
+            elif event["event"] == "ngrams":
+                run.bars.update({key: event[key] for key in ("unigram", "bigram", "trigram") if key in event})
             elif event["event"] == "diverged":
                 run.say(printable(f"{name}: training has diverged: {event.get('reason')}"), "red")
         if code is not None:
@@ -461,6 +475,7 @@ def _finish(run: _Run, manifest: Manifest, codes: dict[str, int | None], *, inte
     curve = ledger.curve()
     title = f"{manifest.name}: {several(options.nodes, 'node')}, {several(ledger.outer_step, 'outer step')}"
     lost: list[str] = []
+    quoted: list[str] = []
     with _spared(run, "the plot", lost):
         if not hurry and draw(curve, run.bars, title, run.out / "loss.png", alone=not ledger.outside()):
             files["plot"] = "loss.png"
@@ -479,6 +494,7 @@ def _finish(run: _Run, manifest: Manifest, codes: dict[str, int | None], *, inte
                 )
                 if sample is not None:
                     files["sample"] = str(sample.relative_to(run.out))
+                    quoted = excerpt(sample.read_text("utf-8"))
     report = build_report(
         ledger,
         run_id=manifest.run_id.hex(),
@@ -498,8 +514,10 @@ def _finish(run: _Run, manifest: Manifest, codes: dict[str, int | None], *, inte
         run.say(text)
     if warning := budget_warning(manifest, report["tokens"]):
         run.warn(warning.removeprefix("warning: "))
-    for what, file in files.items():
-        run.say(f"{what}: {run.out / file}")
+    if quoted:
+        run.say("\n".join(["the model writes:", *quoted]))
+    names = [Path(file).parts[0] for file in (*files.values(), "report.json") if (run.out / file).exists()]
+    run.say(f"in {_short_path(run.out)}: {', '.join(names)}")
     if options.as_json:
         print(json.dumps(with_warnings(report)), flush=True)
     return _verdict(run, report, interrupted) or (0 if written and not lost else ResourceError.exit_code)
@@ -522,7 +540,7 @@ def _write_report(run: _Run, report: dict[str, Any]) -> bool:
         if path is not None:
             try:
                 write_json(path, report)
-                run.say(f"report: {path}")
+                run.detail(f"report: {path}")
             except OSError as error:
                 run.warn(str(_no_report(path, error)))
                 written = False

@@ -20,7 +20,7 @@ class SwarmOptions:
     manifest: Path | None = None
     rounds: int | None = None
     minutes: float | None = None
-    """The time limit. None means four minutes, or the number of rounds in ``manifest`` if one is given."""
+    """The time limit. None means the demo's own length, the rounds in ``manifest``, or else four minutes."""
     report: Path | None = None
     out: Path | None = None
     seed: int | None = None
@@ -41,6 +41,7 @@ class SwarmOptions:
     """Any fields of the manifest. The options above replace those that they stand for."""
     epochs: float | None = None
     """Sets ``tokens`` from the size of the data."""
+    verbose: bool = False
 
     def run_settings(self) -> RunSettings:
         """Return all manifest fields that these options set."""
@@ -51,6 +52,12 @@ class SwarmOptions:
     def has_own_model(self) -> bool:
         """Whether the model is another than the demo's."""
         return self.model != ModelChoice() or any(key.startswith("model.") for key in self.settings.further)
+
+    @property
+    def is_demo(self) -> bool:
+        """Whether the model, the data and the settings are the default ones, apart from the run's length."""
+        settings = self.run_settings()
+        return self.manifest is None and settings.lr is None and settings.values.keys() <= {"budget.rounds"}
 
     def local_data(self) -> list[tuple[str, str]]:
         """Return the options, with their values, that tell a node where the data is on this machine."""

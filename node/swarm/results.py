@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
+from atoll.protocol.base.printable import harmless
 from atoll.protocol.rules.manifest import Manifest
 
 from .ledger import Evaluation
@@ -14,6 +15,14 @@ from .processes import Family, Interrupts, child_environment
 
 SAMPLE_PROMPT = "import os\n\ndef "
 SAMPLE_PATIENCE = 60.0
+SHOWN_LINES = 5
+SHOWN_COLUMNS = 76
+
+
+def excerpt(sample: str) -> list[str]:
+    """Return the first lines of a sample, marked as a quotation and unable to control a terminal."""
+    lines = [line.expandtabs(4).rstrip() for line in harmless(sample).splitlines() if line.strip()]
+    return [f"  | {line[:SHOWN_COLUMNS]}" for line in lines[:SHOWN_LINES]]
 
 
 def draw(curve: list[Evaluation], bars: Mapping[str, float], title: str, path: Path, *, alone: bool) -> bool:

@@ -12,6 +12,7 @@ from rich.text import Text
 
 from atoll.node.monitor.console import human_bytes
 from atoll.node.monitor.terminal import Columns
+from atoll.protocol.base.units import format_progress, share_done
 from atoll.protocol.base.units import human_count as human_count
 from atoll.protocol.base.units import human_time as human_time
 
@@ -87,14 +88,12 @@ def render(ledger: Ledger, header: Header, now: float) -> RenderableType:
     return Group(_title(ledger, header, now), nodes, *_loss(ledger, header), _foot(header))
 
 
+def _progress(ledger: Ledger, header: Header, now: float) -> str:
+    return format_progress(share_done(ledger.outer_step, header.rounds), ledger.tokens, remaining(ledger, header, now))
+
+
 def _title(ledger: Ledger, header: Header, now: float) -> Text:
-    left = remaining(ledger, header, now)
-    parts = [
-        f"outer step {ledger.outer_step}/{header.rounds}",
-        f"{human_count(ledger.tokens)} tokens",
-        f"elapsed {human_time(now - header.started)}",
-        f"about {human_time(left)} left" if left is not None else "estimating the time left",
-    ]
+    parts = [_progress(ledger, header, now), f"elapsed {human_time(now - header.started)}"]
     if ledger.voids:
         parts.append(f"{len(ledger.voids)} aborted")
     parts += few(ledger)
@@ -174,23 +173,30 @@ def _foot(header: Header) -> Text:
     return Text.assemble(("\njoin by hand:\n", "dim"), f"atoll node {header.address}", overflow="fold")
 
 
-def line(ledger: Ledger, header: Header, now: float) -> str:
+def milestone(ledger: Ledger, header: Header) -> tuple[bool, int, list[str]]:
+    """Return a value that changes with the first loss, each quarter of the run, and the warnings of :func:`few`."""
+    has_loss = any(row.loss is not None for row in ledger.rows.values())
+    return has_loss, int(4 * share_done(ledger.outer_step, header.rounds)), few(ledger)
+
+
+def line(ledger: Ledger, header: Header, now: float, *, verbose: bool = False) -> str:
     """Summarise the swarm in one line, for output that is not a terminal."""
     curve = ledger.curve()
     alive = [r for r in ledger.rows.values() if r.source.startswith("node") and r.exit_code is None]
     losses = [row.loss for row in alive if row.loss is not None]
     speed = sum(row.tokens_per_s or 0.0 for row in alive if not row.stage)  # A lane counts once.
-    left = remaining(ledger, header, now)
     outside = sum(last == max(ledger.commits) for last in ledger.outside().values())
     parts = [
-        f"[{human_time(now - header.started)}]",
-        f"outer step {ledger.outer_step}/{header.rounds}",
+        _progress(ledger, header, now),
         f"nodes {len(alive)}" + (f"+{outside}" if outside else ""),
-        f"train loss {sum(losses) / len(losses):.3f}" if losses else "train loss -",
+        f"loss {sum(losses) / len(losses):.3f}" if losses else "loss -",
         f"val loss {curve[-1].val_loss:.3f}" if curve else "val loss -",
-        f"{human_count(speed)} tokens/s",
-        f"sent {human_bytes(sum(row.sent.total for row in ledger.rows.values()))}",
     ]
-    if left is not None:
-        parts.append(f"about {human_time(left)} left")
+    if verbose:
+        parts += [
+            f"outer step {ledger.outer_step}/{header.rounds}",
+            f"{human_count(speed)} tokens/s",
+            f"sent {human_bytes(sum(row.sent.total for row in ledger.rows.values()))}",
+            f"[{human_time(now - header.started)}]",
+        ]
     return "  ".join([*parts, *few(ledger)])

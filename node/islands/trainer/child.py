@@ -7,6 +7,7 @@ the control channel, so the child exits as soon as the parent does, even during 
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import queue
 import signal
@@ -46,6 +47,7 @@ def main() -> None:
     worker: Worker | StageWorker | None = None
     encodes = False
     try:
+        _import_torch()
         if setup.rank is not None and setup.rank.number:
             follow(setup, open_device(setup)[0])
         worker = (Worker if setup.stage is None else StageWorker)(setup, parent.channel, inbox)
@@ -68,6 +70,16 @@ def main() -> None:
     # Skip the interpreter's teardown, because the listening thread is inside a system call.
     sys.stderr.flush()
     os._exit(1)
+
+
+def _import_torch() -> None:
+    """Import torch without the garbage collector, which would scan its lasting objects again and again."""
+    gc.disable()
+    try:
+        import torch  # noqa: F401
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def die_first() -> None:

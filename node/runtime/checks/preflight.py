@@ -9,9 +9,14 @@ from pathlib import Path
 from atoll.protocol.base.errors import StateError
 from atoll.protocol.base.state_folder import state_home
 
+SMALL_MODEL = 300_000
+"""Up to so many parameters, numpy codes a contribution within a tenth of a second, so numba is not worth its start."""
 
-def has_to_compile(state: Path | None = None) -> bool:
+
+def has_to_compile(state: Path | None = None, parameters: int | None = None) -> bool:
     """Return whether :func:`prepare` must compile. That takes up to half a minute, once per machine."""
+    if _is_small(parameters):
+        return False
     cache = _cache(state)
     try:
         return cache is None or not cache.is_dir() or not any(cache.iterdir())
@@ -19,10 +24,14 @@ def has_to_compile(state: Path | None = None) -> bool:
         return True
 
 
-def prepare(state: Path | None = None) -> None:
+def prepare(state: Path | None = None, parameters: int | None = None) -> None:
     """Compile or load the kernels, run the self-test, and tune the memory allocator for chunk buffers.
 
-    This takes seconds of CPU time when the cache is empty, so call it in a thread. ``state`` is the state folder.
+    This takes seconds of CPU time when the cache is empty, so call it in a thread.
+
+    Args:
+        state: The state folder.
+        parameters: The size of the run's state, if it is known. A small one needs only the numpy kernels.
 
     Raises:
         ResourceError: This machine's results differ from the reference.
@@ -33,9 +42,14 @@ def prepare(state: Path | None = None) -> None:
 
     keep_freed_memory()
 
-    kernels.configure(cache_dir=_cache(state))
-    kernels.warm_up()
+    if not _is_small(parameters):
+        kernels.configure(cache_dir=_cache(state))
+        kernels.warm_up()
     self_test()
+
+
+def _is_small(parameters: int | None) -> bool:
+    return parameters is not None and parameters <= SMALL_MODEL
 
 
 def _cache(state: Path | None = None) -> Path | None:

@@ -73,7 +73,7 @@ def test_table_shows_what_the_issue_asks_for() -> None:
     text = shown(filled())
     for word in ("training", "150", "2.346", "1.2k", "1.5 MB", "900 B", "01234567", "2.111", "bigram", "…aaaaaa"):
         assert word in text, word
-    assert "outer step 2/10" in text
+    assert "20.0 % done, 18k tokens" in text
     assert "SIGKILL" in text
     assert HEADER.address in text.replace("\n", "")
     assert "swarm, outer step" in text
@@ -152,7 +152,10 @@ def test_an_empty_ledger_can_be_shown() -> None:
 
 
 def test_plain_line() -> None:
-    text = line(filled(), HEADER, 60.0)
+    short = line(filled(), HEADER, 60.0)
+    assert short.startswith("20.0 % done, 18k tokens")
+    assert len(short) <= 80
+    text = line(filled(), HEADER, 60.0, verbose=True)
     assert "\n" not in text
     for word in ("[1:00]", "outer step 2/10", "nodes 1+1", "val loss 2.111", "1.2k tokens/s", "sent 1.5 MB"):
         assert word in text, word

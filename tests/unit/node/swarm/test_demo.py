@@ -1,0 +1,64 @@
+"""The length of the demo, and what it shows."""
+
+import pytest
+
+from atoll import __main__ as command_line
+from atoll.node.swarm import command
+from atoll.node.swarm.budget import Costs
+from atoll.node.swarm.launch import Interrupted
+from atoll.node.swarm.ledger import Ledger
+from atoll.node.swarm.results import excerpt
+from atoll.node.swarm.table import Header, milestone
+from atoll.protocol.rules.manifest import Manifest
+
+
+@pytest.mark.parametrize(
+    ("words", "rounds", "is_measured"),
+    [
+        ("", 12, False),
+        ("--nodes 2", 24, False),
+        ("--nodes 8 --seed 1", 12, False),
+        ("--rounds 3", 3, False),
+        ("--tokens 512k", 5, False),
+        ("--device auto", 12, True),
+        ("--minutes 4", 1, True),
+        ("--batch 8", 1, True),
+        ("--lr 0.01", 1, True),
+    ],
+)
+def test_a_slow_machine_shortens_only_a_run_by_time(tmp_path, monkeypatch, words, rounds, is_measured):
+    def measure(run, draft):
+        measured.append(draft)
+        return Costs(step=10.0, evaluation=1.0)
+
+    def start_bootstrap(family, out, *_):
+        planned.append(Manifest.load(out / "manifest.toml").budget.rounds)
+        raise Interrupted
+
+    measured = []
+    planned = []
+    monkeypatch.setattr(command, "_measure", measure)
+    monkeypatch.setattr(command, "start_bootstrap", start_bootstrap)
+    assert command_line.run(["swarm", "--out", str(tmp_path / "out"), *words.split()]) == 130
+    assert planned == [rounds]
+    assert bool(measured) == is_measured
+
+
+def test_the_shown_sample_is_short_and_cannot_control_the_terminal():
+    lines = excerpt("def f():\n\n\tpass\n\x1b[2J\r\x9b\u202e\n" + ("x" * 500 + "\n") * 50)
+    assert lines[:2] == ["  | def f():", "  |     pass"]
+    assert len(lines) == 5
+    assert all(line.isprintable() and len(line) <= 80 for line in lines)
+
+
+def test_a_run_of_many_rounds_has_few_milestones():
+    ledger = Ledger()
+    header = Header("demo", "", rounds=100, started=0.0, deadline=0.0)
+    reached_at = []
+    for step in range(101):
+        before = milestone(ledger, header)
+        ledger.add("node-0", {"event": "progress", "loss": 5 - step / 100})
+        ledger.add("node-0", {"event": "commit", "round": step, "outer_step": step})
+        if milestone(ledger, header) != before:
+            reached_at.append(step)
+    assert reached_at == [0, 25, 50, 75, 100]
