@@ -55,7 +55,7 @@ help: ## list these targets
 install: $(STAMP) ## create the environment with atoll and the development tools (other targets do this when needed)
 
 .PHONY: swarm
-swarm: $(STAMP) ## train a model with four nodes on this machine, which takes about four minutes
+swarm: $(STAMP) ## train a model with four nodes on this machine, which takes a few minutes
 	@# Exit code 130 is a clean shutdown after Ctrl-C, not an error.
 	$(info $(BIN)/atoll swarm --nodes $(NODES) $(ARGS))@trap : INT; \
 	$(BIN)/atoll swarm --nodes $(NODES) $(ARGS) || [ $$? -eq 130 ]
