@@ -52,6 +52,7 @@ def test_an_observer_finds_out_whether_it_can_be_reached(monkeypatch: pytest.Mon
     manifest = SimpleNamespace(
         outer_steps=1, is_elastic=False, round=SimpleNamespace(fragments=1), chains=[None], model={}
     )
+    manifest.state = SimpleNamespace(parameters=1)
     session: Any = SimpleNamespace(manifest=manifest, event=lambda *_, **__: None, chains=[None], folder=None)
     options: Any = SimpleNamespace(device="cpu", every=1, name="")
     asyncio.run(daemon._observe(session, options))
@@ -89,6 +90,7 @@ def test_an_observer_that_is_told_to_leave_after_the_run_scores_no_more(monkeypa
     manifest = SimpleNamespace(
         outer_steps=2, is_elastic=False, round=SimpleNamespace(fragments=1), chains=[None], model={}
     )
+    manifest.state = SimpleNamespace(parameters=1)
     session: Any = SimpleNamespace(
         manifest=manifest, event=lambda name, **_: told.append(name), chains=[None], folder=None
     )
