@@ -236,10 +236,10 @@ class TrainingNode:
             if feed.fault is not None:  # The feed keeps trying, and a trainer would only occupy the device.
                 raise obstacle_of(feed.fault, whole, Lack.DATA)
         compiling = {"reason": "compiling kernels, which happens once per machine"}
-        whole.event(
-            "state", state="starting", **compiling if await aside(partial(has_to_compile, whole.folder)) else {}
-        )
-        preparing = aside(partial(prepare, whole.folder)) if self._trained_in is None else asyncio.sleep(0)
+        parameters = whole.manifest.state.parameters
+        must_compile = await aside(partial(has_to_compile, whole.folder, parameters))
+        whole.event("state", state="starting", **compiling if must_compile else {})
+        preparing = aside(partial(prepare, whole.folder, parameters)) if self._trained_in is None else asyncio.sleep(0)
         prepared = asyncio.create_task(preparing)
         stack.callback(prepared.cancel)
         start = partial(
