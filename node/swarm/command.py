@@ -142,9 +142,8 @@ def run_swarm(options: SwarmOptions, on_folder: Callable[[Path], None] = lambda 
 
 def _run(run: _Run, manifest: Manifest) -> int:
     options = run.options
-    run.say(
-        f"atoll swarm: {several(options.nodes, 'node')} on {several(run.cores, 'core')}, writing to {_short_path(run.out)}"
-    )
+    size = f"{several(options.nodes, 'node')} on {several(run.cores, 'core')}"
+    run.say(f"atoll swarm: {size}, writing to {_short_path(run.out)}")
     threads = max(1, run.cores // options.nodes)
     env = child_environment(threads)
     try:
