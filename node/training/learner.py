@@ -154,7 +154,8 @@ class Learner(DeviceModel):
     def begin_trial(self) -> None:
         """Fit the trial passes to the present micro-batch, which does not grow until :meth:`end_trial`."""
         self._is_on_trial = True
-        self._compiled_size = max(self.micro_batch, min(self._compiled_size, ANY_SIZE))
+        has_shrunk = self.micro_batch < self.fit.settings.micro_batch
+        self._compiled_size = self.micro_batch if has_shrunk else max(self.micro_batch, self._compiled_size)
 
     def end_trial(self, verdict: Verdict) -> None:
         super().end_trial(verdict)

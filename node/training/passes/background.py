@@ -99,7 +99,7 @@ class BackgroundTrial:
     def _decide(self) -> Parts:
         learner = self._learner
         settings = learner.settings
-        way = settings.precision, settings.checkpointing, settings.is_packed
+        way = settings.micro_batch, settings.precision, settings.checkpointing, settings.is_packed
         key = verdicts.key_of(__version__, torch.__version__, device_name(learner.device), learner.config, way)
         known = verdicts.recall(key)
         if known is not None and known.objection:

@@ -154,6 +154,14 @@ def test_the_compiler_borrows_memory_until_training_needs_it(card, monkeypatch):
     assert learner.settings == settings
 
 
+def test_a_trial_repeats_no_pass_that_has_run_out_of_memory(card):
+    card.process.has_ended = lambda: False
+    learner, trial = on_trial(micro_batch=2)
+    assert learner._hold_less()
+    trial.advance(math.inf)
+    assert {shape.sequences for shape in card.compilations[0].passes} == {1}
+
+
 def test_a_full_card_stays_eager(card):
     learner, trial = on_trial()
     learner.fit = replace(learner.fit, capacity=learner.fit.memory.total)
