@@ -98,7 +98,8 @@ class CompiledCode:
         Raises:
             CodeLoaded: A block has been traced, which takes seconds even if its code is cached.
         """
-        from torch._inductor import compile_fx
+        with warnings.catch_warnings(action="ignore"):
+            from torch._inductor import compile_fx
 
         generate = compile_fx.fx_codegen_and_compile
         compile_fx.fx_codegen_and_compile = _refuse_to_generate
