@@ -124,7 +124,8 @@ class CatchUp:
         try:
             starts = await self._transport.offload(self._store.restorable)
             # The state in memory is a valid start too, even if the disk had no room for the commits that led to it.
-            starts = {**starts, self._context.head.id: self._context.head}
+            if not self._context.is_at_download:
+                starts = {**starts, self._context.head.id: self._context.head}
             donors = list(dict.fromkeys([*claimants, *self._servers_to_ask()]))
             plan = await self._fetcher.plan(donors, self._context.head, starts, self._store.download_cost)
             if plan is not None:
@@ -148,7 +149,7 @@ class CatchUp:
     def _servers_to_ask(self) -> list[PeerId]:
         """Return the bootstrap peers, if this peer has no head. It may reach no other, and their records lag."""
         context = self._context
-        if context.head != context.genesis:
+        if not context.is_newcomer:
             return []
         return list(filter(self._transport.admission.is_bootstrap, context.directory.known))
 
@@ -196,7 +197,9 @@ class CatchUp:
             self._refute(plan, invalid)
             self._disbelieve(having(plan, invalid.position.head))
             return
-        steps = await self._transport.offload(self._steps_from_our_head, plan) or self._own_round(plan)
+        steps = None
+        if not self._context.is_at_download:  # A switch replaces a false checkpoint, and never ends halfway.
+            steps = await self._transport.offload(self._steps_from_our_head, plan) or self._own_round(plan)
         if steps is None:
             await self._runner.ground("a better head than its base is known")
         self._context.set_state("joining")
@@ -263,7 +266,7 @@ class CatchUp:
         for step in plan.steps[plan.steps.index(invalid) :]:
             self._fetcher.refuted(step.position.head)
         first_step = self._context.genesis.outer_step
-        if self._context.head.outer_step == first_step:
+        if self._context.is_at_download or self._context.head.outer_step == first_step:
             on_disk = self._store.best()
             if on_disk.outer_step > first_step:
                 self.found_on_disk(on_disk)

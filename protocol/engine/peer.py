@@ -191,7 +191,7 @@ class Peer:
             report=self._refuse,
             progress=lambda done, total: self._context.link.note_transfer(done, total),
             guide=self.guide,
-            joins=lambda: self.head == self._context.genesis,
+            joins=lambda: self._context.is_newcomer,
             holders=lambda body: self._head_tracker.holders(body),
         )
         self._hold_ups = HoldUps(

@@ -95,7 +95,7 @@ class PlanDownload:
             raise TransportError("this peer is leaving") from None
         except TransportError as error:
             are_busy = isinstance(error, Declined) and error.retry
-            awaits_first_state = self._context.head == self._context.genesis and self._head_tracker.owes()
+            awaits_first_state = self._context.is_newcomer and self._head_tracker.owes()
             other_sources = self._head_tracker.ahead.keys() - set(donors)
             keeps_asking = are_busy and awaits_first_state and not other_sources
             if error.fault is not Fault.LOCAL and not keeps_asking:

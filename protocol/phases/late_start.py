@@ -1,7 +1,8 @@
 """Starts a phase's chain from one of its checkpoints, so that a peer that comes late does not need the base too.
 
 The checkpoint is chosen and verified as in any catch-up. The peer then starts as if it had been restarted after that
-download, and fetches and validates the later commits itself.
+download, and fetches and validates the later commits itself. Until then it counts as a peer without a
+head.
 """
 
 from __future__ import annotations

@@ -156,6 +156,11 @@ class CommitApplier:
                 if self._island is not None:
                     await self._island_control.reload()
                 self._inbox.again(commit_id, commit)
+            elif self._context.is_at_download:
+                # Either may be false. Catching up fetches the checkpoint that the better chain attests.
+                self._inbox.miss(commit_id, commit)
+                if self._island is not None:
+                    await self._island_control.thaw(body.fragment)
             else:
                 # The state rebuilt from disk does not match the commit either, so the commit is wrong.
                 await self._spurn(commit_id, commit, "it attests a state that is not its parent's")

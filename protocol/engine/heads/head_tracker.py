@@ -159,7 +159,9 @@ class HeadTracker:
         return self._context.fetcher.is_progress_proven or not self._gives_up()
 
     def _lacks_shown_state(self) -> bool:
-        return bool(self._context.fetcher.shown) and self._context.head.outer_step == self._context.genesis.outer_step
+        context = self._context
+        has_no_step = context.is_at_download or context.head.outer_step == context.genesis.outer_step
+        return has_no_step and bool(context.fetcher.shown)
 
     def _gives_up(self) -> bool:
         """Return whether the wait for an unproven state is over, and warn once when it is."""

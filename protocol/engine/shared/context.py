@@ -88,6 +88,8 @@ class Context:
 
     def __post_init__(self) -> None:
         self.me = self.transport.peer_id
+        self.downloaded_head: Head | None = None
+        """The head at which this peer has started, if that is a downloaded checkpoint without any commit on it."""
         self.genesis = self.manifest.start.head
         """The head before the chain's first commit."""
         self.silence = self.manifest.round.silence
@@ -107,6 +109,16 @@ class Context:
     def head(self) -> Head:
         """The newest commit that this peer has applied."""
         return self.replica.position.head if self.replica is not None else self.genesis
+
+    @property
+    def is_at_download(self) -> bool:
+        """Whether the state is only a downloaded checkpoint. It may be false, and the run has gone beyond it."""
+        return self.head == self.downloaded_head
+
+    @property
+    def is_newcomer(self) -> bool:
+        """Whether this peer has yet to reach its first head."""
+        return self.head == self.genesis or self.is_at_download
 
     @property
     def finished(self) -> bool:

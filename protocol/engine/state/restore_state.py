@@ -68,6 +68,8 @@ class StateRestorer:
         await self.settle()
         await self.replay(replica, loaded.replay if loaded is not None else [])
         head = replica.position.head
+        if head.height and await self._transport.offload(self._store.checkpoints.taken, head.id):
+            self._context.downloaded_head = head
         if feedback is not None and (head != GENESIS or self._manifest.phase):
             saved = await self._transport.offload(self._store.load_residual, head.id)
             if saved is not None:

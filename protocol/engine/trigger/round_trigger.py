@@ -200,7 +200,7 @@ class RoundTrigger:
 
         Such a peer must neither start nor join a round, because the commit would fork the run at its beginning.
         """
-        if self._context.head != self._context.genesis or not self._context.directory.runs():
+        if not self._context.is_newcomer or not self._context.directory.runs():
             self._looking_since = None
             return False
         if self._looking_since is None:

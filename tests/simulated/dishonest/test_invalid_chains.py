@@ -10,6 +10,7 @@ import pytest
 
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.engine.peer import Peer
+from atoll.protocol.phases.late_start import LateStart
 from atoll.protocol.rules.averaged_chunk import hash_chunk, pack
 from atoll.protocol.rules.commits import Position, bitmap, make_body, position_of
 from atoll.protocol.rules.deadline import deadline_seconds
@@ -30,8 +31,10 @@ from atoll.protocol.wire.messages import (
 )
 from atoll.protocol.wire.transport import PeerId
 
+from ..steered import SteeredRun, steerable
 from ..support.anchored import chain_of, until
 from ..support.dishonesty import HONEST, rewrite_messages, take_no_part
+from ..support.steered_runs import reach
 from ..swarm import Swarm, manifest
 
 pytestmark = pytest.mark.slow
@@ -254,4 +257,51 @@ def test_a_newcomer_that_was_given_a_false_state_gets_the_true_one_from_the_othe
     swarm.network.run(main(), limit=400)
     assert swarm.violations == []
     told = [fields["message"] for _, name, fields in swarm.named("warning") if name == "late"]
+    assert any("differs on the better chain" in message for message in told), told
+
+
+@pytest.mark.parametrize(("honest", "outer_step"), [("a", 17), ("ab", 15)])
+def test_a_late_peer_that_has_started_from_a_false_checkpoint_gets_the_true_one(
+    monkeypatch: pytest.MonkeyPatch, honest: str, outer_step: int
+) -> None:
+    """The liar leaves before it sends the commit that attests it. The true one comes in a log, or from a round."""
+    run = SteeredRun(steerable(manifest(budget={"rounds": 1000}).replace(protocol=8)))
+    for name in [*honest, "p3"]:
+        run.add(name)
+    download = LateStart.download
+
+    async def lose_the_liar(self: LateStart, plan: object) -> None:
+        await download(self, plan)
+        run.crash("p3")
+
+    async def main() -> None:
+        await reach(run, 11)
+        await run.change("set")
+        await reach(run, outer_step)
+        loops = [run.peers[name][0]._loop for name in honest]
+        (liar,) = run.peers["p3"]
+        for loop in [*loops, liar._loop]:
+            loop._can_take_part = lambda: False
+        run.network.cut(["p3"], list(honest))
+        await asyncio.sleep(5)
+        held = liar.store.checkpoints.all()[-1]
+        false = GlobalState.fresh(liar.layout, liar.replica.params + 1)
+        liar.store.checkpoints.drop(held, "it is to be a lie")
+        liar.store.checkpoints.save(held.position, false)
+        serve(liar, [forge(liar, held.position, false.digest(), weight=10_000)])
+        monkeypatch.setattr(LateStart, "download", lose_the_liar)
+        run.swarms()[-1].ignored |= {"p3", "late"}
+        run.add("late")
+        cut = run.network.cut(["late"], list(honest))
+        assert await run.until(lambda: run.hosts["p3"].dead, 30)
+        cut.heal()
+        await asyncio.sleep(5)
+        for loop in loops:
+            del loop._can_take_part
+        await reach(run, 19, without=["p3"])
+        assert run.outer_step() < 21  # It has not merely skipped to the next checkpoint.
+
+    run.network.run(main())
+    assert run.violations == []
+    told = [fields["message"] for _, name, event, fields in run.events if (name, event) == ("late", "warning")]
     assert any("differs on the better chain" in message for message in told), told

@@ -12,7 +12,7 @@ from atoll.protocol.archive.transfer import GetAverage, HistoryServer
 from atoll.protocol.phases.disks import store_folder
 from atoll.protocol.phases.late_start import LateStart
 from atoll.protocol.storage.partial_checkpoints import Download
-from atoll.protocol.sync.messages import Data, GetBlob, Missing, Wait
+from atoll.protocol.sync.messages import Data, GetBlob, GetChunk, Missing, Wait
 from atoll.protocol.sync.server import Donor
 from atoll.protocol.wire.anchor import Anchor, seal_anchor
 from atoll.protocol.wire.messages import encode
@@ -314,6 +314,31 @@ def test_a_peer_that_has_seen_proven_progress_does_not_train_from_the_base(monke
         await reach(run, 19, without="b")
 
     run.add("archive")
+    play(run, main)
+
+
+@pytest.mark.parametrize("delivered", [15, pytest.param(17, marks=pytest.mark.long)])
+def test_peers_that_come_together_do_not_train_from_their_checkpoint_while_the_rest_is_delayed(monkeypatch, delivered):
+    run = steered(("archive", "a", "b"))
+    read = Donor._read
+
+    def without_later_averages(self, request):
+        found = self._source.find_chunk(request.hash) if isinstance(request, GetChunk) else None
+        return (Missing(), None) if found and found[0].outer_step > delivered else read(self, request)
+
+    async def main():
+        await reach(run, 11)
+        await change_and_train(run, 19)
+        for name in "ab":
+            run.crash(name)
+        monkeypatch.setattr(Donor, "_read", without_later_averages)
+        for name in "cd":
+            run.add(name)
+        await asyncio.sleep(30.0)
+        assert [run.peers[name][0].head.outer_step for name in "cd"] == [15, 15]
+        monkeypatch.undo()
+        await reach(run, 21, without="ab")
+
     play(run, main)
 
 
