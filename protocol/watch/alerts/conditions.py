@@ -191,11 +191,14 @@ def _few_nodes(facts: Facts) -> Judgement:
     else:
         text = f"The run has not started, because only {nodes} of the {quorum} nodes that a round needs are here."
     text = " ".join(filter(None, [text, describe_date(view), "Ask for more volunteers"]))
+    # A standstill is told again once it costs the date.
+    subjects = frozenset(["late"] if date_status(view) == "late" else [])
     if not (2 <= nodes < quorum and view.run.is_steerable):
-        return Finding(f"{text}.", "atoll status ADDRESS")
+        return Finding(f"{text}.", "atoll status ADDRESS", subjects)
     command = _steering(facts, "set", f"round.quorum={quorum_for(nodes)}")
     # The remedy is news to an organiser who was told while nobody was there.
-    subjects = frozenset() if view.outer_step else frozenset(["start"])
+    if not view.outer_step:
+        subjects |= {"start"}
     return Finding(f"{text}, or lower the quorum to train with these.", command, subjects)
 
 

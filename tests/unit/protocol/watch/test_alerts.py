@@ -169,6 +169,16 @@ def test_an_ordinary_night_sends_nothing_but_an_evening_without_nodes_does(tmp_p
     run.history.close()
 
 
+def test_a_standstill_is_told_again_once_it_costs_the_date():
+    run = Run(info=replace(STEERED, outer_steps=30))
+    run.timetable = Timetable(run.now + 13 * HOUR)
+    assert alerts_in(run, 4, NODES) + alerts_in(run, 2, []) == ["Too few nodes"]
+    assert "end late" not in run.messages[-1].body
+    assert alerts_in(run, 6, []) == ["Too few nodes"]
+    assert "it will end late" in run.messages[-1].body
+    run.history.close()
+
+
 def test_one_blocked_node_is_the_organisers_business_only_if_the_quorum_needs_it(run):
     assert run.go(HOUR, peers=[*NODES[:3], BLOCKED[3]]) == []
     assert run.go(HOUR, advances=False, peers=[*NODES[:2], BLOCKED[3]]) == ["Nodes cannot train"]
