@@ -109,7 +109,8 @@ def _time(plan: Plan) -> str:
     text = f"about {duration(plan.found.finish)}"
     deadline = plan.options.deadline
     if plan.end_with_hours is not None:
-        return f"{text} at {plan.options.hours.describe()}, until about {format_date(plan.end_with_hours)}"
+        text += f" of training at {plan.options.hours.describe()}, until about {format_date(plan.end_with_hours)}"
+        return f"{text}; the data allows no more" if deadline is not None and plan.needs_more_data else text
     if deadline is None:
         return text
     if plan.needs_more_data:

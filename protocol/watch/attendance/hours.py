@@ -69,7 +69,8 @@ def read_hours(text: str | None) -> Hours:
     rules = text[: named.start()] if named else text
     rules = re.sub(r" ?[-\u2013\u2014] ?| to ", "-", rules.lower())
     rules = re.sub(r" (?=[ap]m\b)", "", rules)
-    slots = frozenset(slot for rule in re.split(";| and (?=week)", rules) for slot in _slots_of(rule))
+    rules = re.sub(r"(\d\w*),? and (?=[a-z])", r"\1;", rules)  # "18-23 and weekends" is two rules.
+    slots = frozenset(slot for rule in rules.split(";") for slot in _slots_of(rule))
     if not slots:
         raise _unreadable(text)
     return Hours(text, slots, _zone_of(named[1]) if named else None)
@@ -85,8 +86,14 @@ def _slots_of(rule: str) -> set[int]:
         groups[-1].append(word)
     slots: set[int] = set()
     for group in groups:
-        days = [day for word in group if not _is_time(word) for day in _days_of(word)]
+        day_words = [word for word in group if not _is_time(word)]
+        days = [day for word in day_words for day in _days_of(word)]
         times = [slot for word in group if _is_time(word) for slot in _times_of(word)]
+        if times and len(days) >= 7 and 1 < len(day_words) < 7:  # Such as "weekends, weekdays 18-23".
+            raise UsageError(
+                f"--expected-hours: in {rule.strip()[:40]!r}, it is unclear which days have these times; leave out the "
+                "days, or separate them with a semicolon, as in 'weekends; weekdays 18-23'"
+            )
         for day in days or range(7):
             slots.update((day * DAY_SLOTS + slot) % WEEK_SLOTS for slot in times or range(DAY_SLOTS))
     return slots
@@ -120,6 +127,11 @@ def _times_of(word: str) -> range:
         stop = (start + (stop - start) % 12) % 24
     if start == stop or start >= 24 or stop > 24:
         raise _unreadable(word)
+    has_24_hour_clock = match[1].startswith("0") or match[4].startswith("0")
+    if stop < start < 13 and not (has_24_hour_clock or match[3] or match[6]):
+        raise UsageError(
+            f"--expected-hours: {word!r} could end on the same day or the next; add am and pm, or write it like 09-17"
+        )
     if stop < start:
         stop += 24
     first = round(start * DAY_SLOTS / 24)

@@ -59,7 +59,7 @@ class Evenings:
         words += [f"--set=model.{name}={value}" for name, value in MODEL.items()]
         words += ["--optimizer", "adamw", "--step-time", f"{STEP}s", "--inner-steps", "12"]
         words += ["--days", f"{date - time.time():.0f}s"]
-        words += ["--expected-hours", f"{(first_hour + 3) % 24}-{(first_hour + 20) % 24}"]
+        words += ["--expected-hours", f"{(first_hour + 3) % 24:02}-{(first_hour + 20) % 24:02}"]
         words += ["--data", corpus(here.folder / "text"), "--no-observer", "--json", "--http", "0"]
         words += ["--public-name", internet.addresses[0], "--state", str(self.folder.path), "--admit", "ticket"]
         server = Process(here, "server", words, network=internet.names[0])

@@ -44,6 +44,8 @@ def test_no_date_is_promised_if_the_data_ends_the_run_sooner(host):
     for done in (host(*DEMO, "--data", "corpus", "--days", "14"), host()):
         assert "The data allows no larger budget" in done.out
         assert "ends it at" not in done.out
+    evenings = host(*DEMO, "--data", "corpus", "--days", "14", "--expected-hours", "18-23", state="other")
+    assert "; the data allows no more" in " ".join(evenings.out.split())
 
 
 @pytest.mark.slow_after(3)

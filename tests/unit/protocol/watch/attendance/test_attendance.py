@@ -49,6 +49,9 @@ def hours_on(attendance, day):
         ("Saturdays and Sundays: 10-12", [0, 0, 0, 0, 0, 2, 2]),
         ("mon-fri 19-23, sat,sun", [4, 4, 4, 4, 4, 24, 24]),
         ("weekends; 19-23 weekdays", [4, 4, 4, 4, 4, 24, 24]),
+        ("6-11pm and sat,sun", [5, 5, 5, 5, 5, 24, 24]),
+        ("fri and weekends 18-23", [0, 0, 0, 0, 5, 5, 5]),
+        ("10-02", [16] * 7),
         ("sun-tue 22-07", [9, 9, 7, 0, 0, 0, 2]),
     ],
 )
@@ -58,7 +61,11 @@ def test_stated_hours_are_the_first_forecast(text, by_day):
 
 
 @pytest.mark.parametrize(
-    "text", ["18", "18-25", "7-7", "s", "evenings", "UTC", "18-23 EST", "18-23 Mars/Base", "fri 18-sun 23", "mo," * 200]
+    "text",
+    [
+        *("18", "18-25", "7-7", "s", "evenings", "UTC", "18-23 EST", "18-23 Mars/Base", "fri 18-sun 23"),
+        *("mo," * 200, "9-5", "weekdays and weekends 18-23", "sat,sun, mon-fri 19-23"),
+    ],
 )
 def test_unclear_hours_are_refused(text):
     with pytest.raises(UsageError, match="--expected-hours"):
