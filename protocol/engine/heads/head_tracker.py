@@ -156,6 +156,11 @@ class HeadTracker:
             return True
         if not self._lacks_shown_state():
             return False
+        if self._context.is_at_download:
+            # It cannot move to the others if they are no further, and they may need it. So this wait always ends,
+            # though not while a busy source is still being asked.
+            is_on_offer = bool(self.ahead) and not self._has_given_up
+            return is_on_offer or not self._gives_up()
         return self._context.fetcher.is_progress_proven or not self._gives_up()
 
     def _lacks_shown_state(self) -> bool:
@@ -167,12 +172,14 @@ class HeadTracker:
         """Return whether the wait for an unproven state is over, and warn once when it is."""
         if not self._has_given_up and self._reached(self._gives_up_at):
             self._has_given_up = True
+            doubt = ", and in an open run without an anchor they may be fabricated"
+            if self._context.fetcher.is_progress_proven:
+                doubt = ""
             self._context.events(
                 "warning",
                 message=f"nobody has delivered the state of the rounds that this peer was shown within "
-                f"{waits.UNPROVEN_LOG(self._silence):.0f} s, and in an open run without an anchor they may be "
-                "fabricated. It now joins rounds without that state, and still switches to a heavier chain if it can "
-                "fetch one",
+                f"{waits.UNPROVEN_LOG(self._silence):.0f} s{doubt}. It now joins rounds without that state, and still "
+                "switches to a heavier chain if it can fetch one",
             )
         return self._has_given_up
 
@@ -215,6 +222,8 @@ class HeadTracker:
     def new_head(self) -> None:
         """Reset the catch-up timer after our head has changed."""
         self.better_since = None
+        if self._context.is_at_download:
+            self.attempted()  # The download was the first attempt, and its sources may be gone.
 
     def forget(self, peer: PeerId) -> None:
         for table in (self.claimed, self.ahead, self._unresponsive):

@@ -342,6 +342,29 @@ def test_peers_that_come_together_do_not_train_from_their_checkpoint_while_the_r
     play(run, main)
 
 
+def test_a_peer_goes_on_from_its_checkpoint_if_the_later_commits_are_lost(monkeypatch):
+    run = steered("ab", round={"quorum": 1})
+    download = LateStart.download
+
+    async def lose_the_sources(self, plan):
+        await download(self, plan)
+        for name in "ab":
+            run.crash(name)
+
+    async def main():
+        await reach(run, 11)
+        await change_and_train(run, 14)
+        anchor(run, "a")
+        await reach(run, 17)
+        monkeypatch.setattr(LateStart, "download", lose_the_sources)
+        run.add("new")
+        await asyncio.sleep(30.0)
+        assert run.outer_step() == 15
+        assert await run.until(lambda: run.outer_step() > 15, 1000)
+
+    play(run, main)
+
+
 def anchor(run, name):
     (peer,) = run.peers[name]
     sealed = seal_anchor(Anchor(run=peer.manifest.run_id, number=1, head=peer.head), SIGNER)

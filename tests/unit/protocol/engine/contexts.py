@@ -23,6 +23,8 @@ def context_at(now, **rules):
     flights.__bool__.return_value = False
     context = Mock(manifest=run, layout=run.layout, me="me", head=head_at(10), silence=4.0, flights=flights)
     context.genesis = GENESIS
+    context.is_at_download = False
+    context.is_newcomer = False
     context.base_since = 0.0
     context.rates.upload = 0.0
     context.last_round = 10
