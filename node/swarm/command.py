@@ -261,8 +261,8 @@ def _plan(run: _Run, manifest: Manifest) -> tuple[Manifest, Plan]:
         if options.manifest is not None:
             fixed = manifest.budget.rounds
         elif options.is_demo:
-            sequences = options.nodes * manifest.round.inner_steps * manifest.inner["batch"]
-            fixed = demo_rounds(sequences * manifest.model["context"])
+            sequences = options.nodes * manifest.round.inner_steps * int(manifest.inner["batch"])
+            fixed = demo_rounds(sequences * int(manifest.model["context"]))
     seconds = (options.minutes or DEFAULT_MINUTES) * 60
     # Measuring also shows whether the user's model, data and device work, before any node is started.
     is_measured = fixed is None or not options.is_demo or options.device != "cpu"
