@@ -22,6 +22,7 @@ from atoll.node.training.fitting import fit_device, has_8bit_state
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
 from atoll.node.training.passes import agreement, background
+from atoll.node.training.passes.trial_passes import TRIAL_SCALE
 from atoll.protocol.codecs import DENSER
 from tests import cuda
 from tests.support import tiny_models
@@ -32,6 +33,8 @@ from ..unit.node.training.learners import CPU, TEXT, compile_with, make, pinned,
 
 CUDA = torch.device("cuda:0")
 CHATS = [[20], [9], [30], [12], [25, 15], [40], [8, 8], [33], [65], [30, 30], [50], [5]]
+MAX_GRADIENT_ERROR = 0.15
+"""An untrained model has nearly the same loss whatever it computes, so only its gradient shows a wrong pass."""
 
 
 @pytest.fixture
@@ -41,6 +44,24 @@ def note(record_property):
 
 def against_the_cpu(optimizer, **changes):
     return selftest._like_the_cpu(CUDA, optimizer, **changes).partition("CPU, ")[2]
+
+
+def gradient_of(learner, sequences):
+    """Return a sample of the gradient of a step, at the weights in ``host``."""
+    learner.load()
+    scale = 1.0
+    if learner.loss_scale is not None:  # The usual one may overflow, after which a step is repeated.
+        learner.loss_scale.value = scale = TRIAL_SCALE
+    batch = learner.samples.batch(np.arange(sequences))
+    loss, _ = learner._frugally(lambda: learner._whole_gradient(batch, None))
+    outcome = agreement.Outcome.of(torch.tensor(loss), learner.model.named.values())
+    learner._forget()
+    return outcome.gradient / scale
+
+
+def largest_error(gradients, expected):
+    errors = [(one - other).norm() / other.norm() for one, other in zip(gradients, expected, strict=True)]
+    return float(torch.stack(errors).max())
 
 
 def test_first_step(note):
@@ -69,10 +90,13 @@ def test_trimmed_passes(note):
     here, there = make(selftest.SMALL), make(selftest.SMALL, device=CUDA)
     here.samples = there.samples = ChatSamples(CHATS, 64)
     here.lengths = (64,)
-    there.load()
+    sizes = 4, 8, 12  # These end after single, packed and full chats.
+    expected = [gradient_of(here, size) for size in sizes]
+    gradient_error = largest_error([gradient_of(there, size) for size in sizes], expected)
     error = np.abs(np.divide(train(there), train(here)) - 1).max()
-    note(f"loss off by {error:.1e} from whole sequences on the CPU")
+    note(f"loss off by {error:.1e} and gradient by {gradient_error:.1e} from whole sequences on the CPU")
     assert error < 0.03
+    assert gradient_error < MAX_GRADIENT_ERROR
 
 
 @pytest.mark.parametrize("kind", ["preset", "lora"])
@@ -96,21 +120,28 @@ def test_compiled(kind, tmp_path, monkeypatch, note):
         options=DeviceOptions(compile=None), on_notice=said.append,
     )  # fmt: skip
     learner.load()
-    background.BackgroundTrial(learner).finish()
+    objection = background.BackgroundTrial(learner).finish().objection
+    if objection.endswith(background.AT_THE_START):  # Too little memory is no fault.
+        pytest.skip(objection)
     assert learner.blocks.is_compiled, said
+    sizes = 16, 7, 4, 2, 1
 
     def losses():
         learner.load()
         learner.optimizer.reset()
-        return [learner.step(np.arange(size), 0, step) for step, size in enumerate((16, 7, 4, 2, 1))]
+        return [learner.step(np.arange(size), 0, step) for step, size in enumerate(sizes)]
 
     compiled = losses()
+    gradients = [gradient_of(learner, size) for size in sizes]
     misses = learner.blocks.misses
     learner.blocks.discard_compiled()
     error = np.abs(np.divide(compiled, losses()) - 1).max()
-    note(f"{learner.settings}: {learner.speedup} times as fast, loss off by {error:.1e}, {misses} uncompiled calls")
+    gradient_error = largest_error(gradients, [gradient_of(learner, size) for size in sizes])
+    note(f"{learner.settings}: {learner.speedup} times as fast, {misses} uncompiled calls")
+    note(f"loss off by {error:.1e} and gradient by {gradient_error:.1e}")
     assert misses == 0
     assert error < 0.03
+    assert gradient_error < MAX_GRADIENT_ERROR
 
 
 def test_precision(note):
