@@ -156,7 +156,8 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             if paths or not is_further_server:  # Otherwise the data comes from the other bootstrap peers.
                 # The owner can give new data only to a live run, so a peer that has served it before starts anyway.
                 can_be_changed = first.access.steerable and (run.folder / ADDRESS_FILE).exists()
-                if not (isinstance(error, DataChanged) and can_be_changed):
+                # Given paths hold a copy, which is mended by copying again or by correcting the path.
+                if paths or not (isinstance(error, DataChanged) and can_be_changed):
                     raise
                 changed_file = error.file
     stop = asyncio.Event()

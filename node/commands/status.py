@@ -96,10 +96,13 @@ def status(
 def _hosted_run() -> str | None:
     """Return the address of the run that this machine hosts, unless it has nodes to show."""
     from atoll.node.monitor.local_nodes import local_nodes
-    from atoll.protocol.base.state_folder import folder_error, state_home
+    from atoll.protocol.base.file_lock import is_locked
+    from atoll.protocol.base.state_folder import LOCK_FILE, folder_error, state_home
 
     path = state_home() / "host"
     try:
+        later_runs = sorted(state_home().glob("host-[0-9]*/"))  # `atoll host` suggests these after a change of data.
+        path = next((folder for folder in (path, *later_runs) if is_locked(folder / LOCK_FILE)), path)
         if not (path / "address").exists():
             return None
         has_nodes = bool(local_nodes())

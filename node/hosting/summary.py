@@ -25,6 +25,9 @@ from .folder import DELEGATION_DAYS, HostFolder
 from .notifying import stored_values
 from .options import ServerOptions
 
+URL_PROTOCOL = 8
+"""A run of an earlier protocol may have nodes that cannot join by URL."""
+
 
 @dataclass(frozen=True)
 class Summary:
@@ -69,12 +72,15 @@ class Summary:
             blocks.append([f"A volunteer needs: {shown.hardware}"])
         blocks += self._tasks(fields, is_brief=True)
         if self.key is not None:
-            blocks.append([f"Move the owner's key, {self.key}, off this server (see --verbose)."])
+            blocks.append([f"Move the owner's key, {self.key}, off this server (docs/host.md)."])
         closing = "Keep this terminal open too, or use --service systemd." if os.isatty(0) else "--verbose says more."
         blocks.append([f"{self._firewall(fields)} {closing}"])
         page = f" at {fields['url']}" if fields["url"] else ""
         online = f"The run is online{page} and trains with {self._needed} or more nodes."
-        blocks.append([f"{online} Volunteers run:", _install(fields), self._short_join(fields)])
+        join = self._short_join(fields)
+        if not os.isatty(1) and fields["address"] not in join:  # Scripts search the output or a service's log for it.
+            blocks.append([f"Address: {fields['address']}"])
+        blocks.append([f"{online} Volunteers run:", _install(fields), join])
         return [line for line in paragraphs(blocks) if line]
 
     def lines(self, fields: dict[str, Any]) -> list[str]:
@@ -113,6 +119,8 @@ class Summary:
 
     def _short_join(self, fields: dict[str, Any]) -> str:
         """Return the command with the page's URL, if volunteers can reach the page and need nothing else."""
+        if self.manifest.protocol < URL_PROTOCOL:
+            return str(fields["join"])
         is_public = bool(fields["url"]) and urlsplit(fields["url"]).hostname == self.public.name.lower()
         # A router that gives the peers' port another number may do so with the page's too.
         ports = [Multiaddr.parse(text, listen=True).port for text in self.options.listen_addresses]

@@ -65,6 +65,8 @@ def ask(page: str) -> ShownRun:
     answer = _decoded(download(page, "api/address", deadline), PageAddress)
     if answer is None:
         return _ask_older(page, deadline)
+    if answer.address is None and answer.admit == "list":
+        raise AddressError(f"the run at {page} has an access list; ask the organiser for its full address (atoll:…)")
     if answer.address is None:
         raise AddressError(
             f"{page} is a member's page of a closed run; ask the organiser for an invitation, or for the server's URL"

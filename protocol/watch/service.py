@@ -178,8 +178,7 @@ class Watch:
             )
             return msgspec.structs.replace(
                 info,
-                # The owner and the members of a closed run can use its server's page too.
-                address=info.address or (str(current_address()) if feed is None else None),
+                address=published_address(info, current_address(), is_server=feed is None),
                 is_shut_out=admission.is_shut_out,
                 has_changed_data=has_changed_data(),
                 epoch_tokens=read_epoch(folder, poller.manifest),
@@ -419,6 +418,17 @@ def describe_run(
         address=address if admits else None,
         admit=manifest.access.admit,
     )
+
+
+def published_address(info: RunInfo, run: RunAddress, *, is_server: bool) -> str | None:
+    """Return what a page tells the commands that are given its URL.
+
+    With tickets, the plain address serves the owner and the members, and opens nothing to a stranger. With an access
+    list, it would let a stranger look up the members in the DHT.
+    """
+    if info.address is None and is_server and info.admit == "ticket":
+        return str(run)
+    return info.address
 
 
 def _lower_rate(manifest: Manifest) -> str:

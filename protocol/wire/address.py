@@ -269,7 +269,7 @@ class PageAddress(msgspec.Struct, frozen=True):
     """The answer of a web page to ``/api/address``."""
 
     address: str | None
-    """The run address, with any valid invitation that the organiser publishes. A member of a closed run gives none."""
+    """The run address, with any valid invitation that the organiser publishes. A closed run may give none."""
     admit: str
     """The run's ``access.admit``."""
 

@@ -37,7 +37,7 @@ def check_data(host: Host) -> None:
     try:
         added = _added_file(host, phase.manifest)
     except DataChanged as error:
-        finding = f"{error.file} has changed since the run was signed"
+        finding = f"{error.file} has changed or gone since the run was signed"
         is_refused = data == phase.first.data and (wants_new_data or not can_be_changed)
     except (DataError, OSError):
         return  # The bootstrap peer reports what it cannot find.
@@ -64,9 +64,12 @@ def _added_file(host: Host, manifest: Manifest) -> Path | None:
     name = Path(str(data.get("files"))).name
     folder = host.folder.files if (host.folder.files / name).exists() else host.folder.uploads
     pinned_at = (folder / name).stat().st_mtime_ns
-    files = [path for root in local_paths(data.get("path"), data.get("val_path")) for _, path in walk(root)]
+    roots = [root.expanduser() for root in local_paths(data.get("path"), data.get("val_path"))]
+    files = [path for root in roots for _, path in walk(root)]
     written = [path for path in files if path.exists() and path.stat().st_ctime_ns >= pinned_at]
-    if not written:  # Hashing a large corpus takes minutes.
+    folders = (Path(parent) for root in roots for parent, _, _ in os.walk(root))
+    may_lack_file = any(path.stat().st_ctime_ns >= pinned_at for path in folders)
+    if not written and not may_lack_file:  # Hashing a large corpus takes minutes.
         return None
     pinned = {piece.path for piece in locate_pieces(data, read_list(data, folder), ())}
     suffixes = {path.suffix for path in pinned}

@@ -33,6 +33,7 @@ class Wording:
         self._outer_steps: int | None = None
         self._phase: Event = {}
         self._seconds_left: float | None = None
+        self._lone_in_a_row = 0
 
     def note(self, event: Event) -> None:
         """Remember what later lines need to know of an event."""
@@ -44,6 +45,8 @@ class Wording:
             self._phase = event
         elif kind == "progress":
             self._seconds_left = event.get("eta")
+        elif kind == "commit" and event.get("averaged", True):
+            self._lone_in_a_row = self._lone_in_a_row + 1 if event.get("lone") else 0
 
     def line(self, event: Event) -> str | None:
         """Return the line for an event, or None if it has none."""
@@ -108,7 +111,7 @@ class Wording:
         line = f"{self._position(event, event.get('tokens'), self._seconds_left)}: averaged by {nodes}"
         if not event.get("took_part", True):
             line += " without this one"
-        if event.get("lone"):
+        if event.get("lone") and self._lone_in_a_row <= 1:
             line += f"; {ALONE}"
         counted = event.get("counted")
         if counted is not None and counted < NEARLY_ALL:

@@ -61,6 +61,21 @@ def test_the_ways_forward(host):
     assert second.data["files"] != Manifest.load(folder.manifest).data["files"]
 
 
+def test_a_deleted_file_is_a_change_too(host):
+    served_once(host)
+    Path("corpus/rows.jsonl").unlink()
+    refused = host(*WORDS)
+    assert (refused.code, len(commands_in(refused.out))) == (5, 5)
+
+
+def test_a_wrong_copy_of_the_data_is_refused_at_every_start(host, monkeypatch):
+    served_once(host)
+    words = host(is_first=False).server.bootstrap
+    add_row(Path(shutil.copytree("corpus", "copy"), "rows.jsonl"))
+    monkeypatch.setattr("atoll.bootstrap.entry.StateFolder", lambda *_, **__: pytest.fail("the peer starts"))
+    assert run(["bootstrap", *words, "copy"]) == 5
+
+
 def test_a_new_run_continues_from_the_trained_model(host):
     released = Path(__file__).parents[3] / "fixtures/v7"
     shutil.copytree(released / "host", "server")
@@ -110,3 +125,5 @@ def test_a_bare_status_shows_the_hosted_run(host, tmp_path, monkeypatch, capsys)
         assert run(["status"]) == 0
     assert f"/tcp/{host.port}/" in asked[0].peers[0]
     assert asked[0].invitation.ticket.uses == 0
+    with StateFolder(shutil.copytree(folder.path, tmp_path / "atoll/host-2")):
+        assert run(["status"]) == 0

@@ -58,7 +58,7 @@ def say(host, capsys, monkeypatch):
 
     recording = host_steps.serve
     monkeypatch.setattr(host_steps, "serve", serve)
-    monkeypatch.setattr(os, "isatty", lambda descriptor: descriptor == 0)
+    monkeypatch.setattr(os, "isatty", lambda descriptor: descriptor in (0, 1))
     return say
 
 
@@ -139,6 +139,16 @@ def test_the_plan_of_a_live_run_fits_a_screen(homes):
 )
 def test_volunteers_get_the_url_only_if_it_lets_them_join(say, options, entry):
     assert f"atoll node {entry}" in say(f"host --preset demo --data private --skip-check {options}")
+
+
+def test_a_run_for_older_nodes_gets_a_command_that_they_understand(say):
+    assert "atoll node atoll:" in say("host --preset demo --data private --set protocol=7")
+
+
+@pytest.mark.parametrize("admit", ["open", "ticket"])
+def test_a_script_finds_the_full_address(say, admit, monkeypatch):
+    monkeypatch.setattr(os, "isatty", lambda descriptor: False)
+    assert re.search(r"atoll:\w{64}@/ip4/\S+\n", say(f"host --preset demo --data private --admit {admit}"))
 
 
 def test_the_advised_quorum_closes_the_gap(say):

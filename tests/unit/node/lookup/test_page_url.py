@@ -23,7 +23,7 @@ from atoll.node.runtime.joining import address_to_join, joined_state, read_addre
 from atoll.protocol.base.errors import AddressError, NetworkError, StateError, TicketRefused, UsageError
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.service import describe_run
+from atoll.protocol.watch.service import describe_run, published_address
 from atoll.protocol.watch.web import create_app
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer
@@ -104,6 +104,22 @@ def test_the_real_page_publishes_only_a_valid_invitation(page, admit, state):
             read_address(page.url)
     else:
         assert read_address(page.url) == address
+
+
+@pytest.mark.parametrize(
+    ("admit", "is_server", "refusal"),
+    [("open", False, None), ("ticket", True, None), ("ticket", False, "closed run"), ("list", True, "access list")],
+)
+def test_which_pages_give_the_plain_address(page, admit, is_server, refusal):
+    peers = [OWNER.peer_id, Ed25519Signer.generate().peer_id] if admit == "list" else []
+    manifest = Manifest.make("reef", parameters=1000, theta0="0" * 64, access={"admit": admit, "peers": peers})
+    info = describe_run(manifest, ADDRESS)
+    page.show(published_address(info, RunAddress.parse(ADDRESS), is_server=is_server), admit)
+    if refusal is None:
+        assert read_address(page.url) == ADDRESS
+    else:
+        with pytest.raises(AddressError, match=refusal):
+            read_address(page.url)
 
 
 def test_every_spelling_of_a_url_is_one_page(page):

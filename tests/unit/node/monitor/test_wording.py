@@ -63,6 +63,14 @@ def test_catching_up_does_not_fill_the_screen(is_verbose, lines):
     assert len(out.getvalue().splitlines()) == lines
 
 
+def test_training_alone_is_explained_only_when_it_begins():
+    out = io.StringIO()
+    echo = ConsoleEcho(LogStyle.plain, console=Console(file=out, width=200))
+    for step, is_lone in enumerate([True, True, False, True], 1):
+        echo({"event": "commit", "outer_step": step, "lone": is_lone})
+    assert ["discarded" in line for line in out.getvalue().splitlines()] == [True, False, False, True]
+
+
 def test_the_status_of_a_crowd_with_slow_links_fits_a_screen_and_keeps_the_rewind():
     records = tuple(msgspec.structs.replace(snapshot().records[0], peer=f"p{number}") for number in range(60))
     links = {record.peer: Link(share=0.4, slow=True) for record in records}
