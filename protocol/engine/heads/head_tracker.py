@@ -39,6 +39,8 @@ class HeadTracker:
         """The best head that this peer has ever had. It joins no round while its head is worse."""
         self.waits_at: Head | None = None
         """A head at which this peer joins no round, because the chain is reported to have finished beyond it."""
+        self.invited_at: Head | None = None
+        """The head at which this peer was last invited to a round."""
         self._gives_up_at = math.inf
         """The time at which this peer stops waiting for the state of a log that may be fabricated."""
         self._has_given_up = False
@@ -156,12 +158,14 @@ class HeadTracker:
             return True
         if not self._lacks_shown_state():
             return False
-        if self._context.is_at_download:
-            # It cannot move to the others if they are no further, and they may need it. So this wait always ends,
-            # though not while a busy source is still being asked.
-            is_on_offer = bool(self.ahead) and not self._has_given_up
-            return is_on_offer or not self._gives_up()
-        return self._context.fetcher.is_progress_proven or not self._gives_up()
+        is_proven = self._context.fetcher.is_progress_proven
+        if not self._context.is_at_download:
+            return is_proven or not self._gives_up()
+        # Any head of the others would do. A call shows that the checkpoint is one, because waiting peers never call.
+        if is_proven and self.invited_at != self._context.head:
+            return True
+        is_on_offer = bool(self.ahead) and not self._has_given_up
+        return is_on_offer or not self._gives_up()
 
     def _lacks_shown_state(self) -> bool:
         context = self._context

@@ -102,6 +102,7 @@ class RoundMember:
     def _consider(self, peer: PeerId, call: Call) -> None:
         """Queue an invitation that fits our head, if we accept its sender as coordinator and are free."""
         assert self._island is not None
+        self._head_tracker.invited_at = self._context.head
         if self._head_tracker.owes():
             return  # We must first regain a lost state. Stay silent, or the coordinator would count us as present.
         if (peer, call.call) in self._entered:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from atoll.bootstrap.archive import keep_manifest
 from atoll.protocol.archive.transfer import GetAverage, HistoryServer
+from atoll.protocol.base import waits
 from atoll.protocol.phases.disks import store_folder
 from atoll.protocol.phases.late_start import LateStart
 from atoll.protocol.storage.partial_checkpoints import Download
@@ -342,7 +343,7 @@ def test_peers_that_come_together_do_not_train_from_their_checkpoint_while_the_r
     play(run, main)
 
 
-def test_a_peer_goes_on_from_its_checkpoint_if_the_later_commits_are_lost(monkeypatch):
+def test_a_peer_does_not_give_up_proven_commits_until_it_is_restarted(monkeypatch):
     run = steered("ab", round={"quorum": 1})
     download = LateStart.download
 
@@ -358,7 +359,36 @@ def test_a_peer_goes_on_from_its_checkpoint_if_the_later_commits_are_lost(monkey
         await reach(run, 17)
         monkeypatch.setattr(LateStart, "download", lose_the_sources)
         run.add("new")
+        await asyncio.sleep(1.5 * waits.UNPROVEN_LOG(run.manifest.round.silence))
+        assert run.outer_step() == 15
+        run.crash("new")
+        run.restart("new")
+        assert await run.until(lambda: run.outer_step() > 15, 100)
+
+    play(run, main)
+
+
+def test_a_peer_joins_one_that_is_left_at_its_checkpoint(monkeypatch):
+    run = steered("abc", round={"quorum": 2})
+    download = LateStart.download
+
+    async def lose_the_sources(self, plan):
+        await download(self, plan)
+        for name in "ab":
+            run.crash(name)
+        run.restart("c")
+
+    async def main():
+        await reach(run, 11)
+        await change_and_train(run, 14)
+        anchor(run, "a")
+        await reach(run, 15)
+        run.crash("c")
+        await reach(run, 17, without="c")
+        monkeypatch.setattr(LateStart, "download", lose_the_sources)
+        run.add("new")
         await asyncio.sleep(30.0)
+        assert run.peers["new"][0].head == run.peers["c"][0].head
         assert run.outer_step() == 15
         assert await run.until(lambda: run.outer_step() > 15, 1000)
 
