@@ -243,6 +243,7 @@ def test_a_late_loop_with_frozen_weights_starts_from_a_checkpoint_without_the_ba
 
             while len(weights["late"].keys() & weights["early"].keys()) < 3:
                 count_up(model[:3], run)
+            run.close(quiet=True)
 
     def change_and_join():
         wait_until("two rounds", lambda: max(weights["early"], default=0) >= 2, START)
