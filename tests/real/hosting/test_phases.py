@@ -229,7 +229,9 @@ def test_a_late_loop_with_frozen_weights_starts_from_a_checkpoint_without_the_ba
         return model
 
     settings = EXACT | {"state": {"checkpoint_every": 3}}
-    address = lab.start(partly_frozen(), codec="float32", settings=settings, rounds=1000, quorum=1, inner_steps=100)
+    options = {"codec": "float32", "rounds": 1000, "quorum": 1, "inner_steps": 100}
+    # The run has protocol 7, in which a peer skips the base only if an archive keeps it.
+    address = lab.start(partly_frozen(), settings=settings, flags=["--archive"], **options)
     weights = {"early": {}, "late": {}}
 
     def loop(name):
