@@ -67,6 +67,8 @@ POLLED = 16
 """The most training nodes, and the most other peers, that are asked how they are."""
 POLL_TIMEOUT = 2.0
 """Seconds to wait for the answer of one of them."""
+RELAYED_POLL_TIMEOUT = 8.0
+"""The same for a peer behind NAT. Its relay is used only after direct attempts, which take over two seconds."""
 
 
 def _to_poll(records: Sequence[Record]) -> list[Record]:
@@ -336,13 +338,14 @@ class RunClient:
         """Add what only the peers themselves know: why they wait, how their links keep up, and any divergence."""
         from atoll.protocol.watch.messages import GetReport, GetStatus, public_reason
         from atoll.protocol.watch.poller import ask_report
+        from atoll.protocol.wire.connection import has_relay
 
         statuses: dict[str, Status] = {}
         via = self._way_to_nodes()
 
         async def poll(record: Record) -> None:
             with contextlib.suppress(TransportError, TimeoutError):
-                async with asyncio.timeout(POLL_TIMEOUT):
+                async with asyncio.timeout(RELAYED_POLL_TIMEOUT if has_relay(record.addresses) else POLL_TIMEOUT):
                     statuses[record.peer] = await ask_report(via, PeerId(record.peer), GetReport(), GetStatus())
 
         now = self.wall()

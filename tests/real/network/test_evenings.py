@@ -28,6 +28,8 @@ EVENING = 20 * HOUR
 """The seconds of a day for which the nodes run. They need some of them to start."""
 RETURNS = 3
 STEP = 0.4
+PLANNED_STEP = 0.3
+"""The plan is too hopeful, so the run keeps its date only if the server can measure nodes behind NAT."""
 MODEL = {"width": 128, "heads": 2, "kv_heads": 2, "ffn": 384, "layers": 4, "context": 16}
 """Its state is large beside the traffic with which a node finds its peers."""
 
@@ -57,7 +59,8 @@ class Evenings:
         date = self.begins + RETURNS * DAY + EVENING
         words = ["host", "--preset", "demo", "--gpu", "cpu", "--nodes", "3", "--batch", "2", "--tokenizer", "bytes"]
         words += [f"--set=model.{name}={value}" for name, value in MODEL.items()]
-        words += ["--optimizer", "adamw", "--step-time", f"{STEP}s", "--inner-steps", "12"]
+        words += ["--optimizer", "adamw", "--step-time", f"{PLANNED_STEP}s", "--inner-steps", "12"]
+        words += ["--set=state.chunk=65536"]
         words += ["--days", f"{date - time.time():.0f}s"]
         words += ["--expected-hours", f"{(first_hour + 3) % 24:02}-{(first_hour + 20) % 24:02}"]
         words += ["--data", corpus(here.folder / "text"), "--no-observer", "--json", "--http", "0"]
