@@ -40,6 +40,7 @@ class _Advised(_Gain):
     reason: str = ""
     is_urgent: bool = False
     notes: list[Note] = []
+    failure: str = ""
 
 
 class _Measured(msgspec.Struct):
@@ -76,6 +77,8 @@ async def _act_on(output: bytes, tuner: Tuner) -> None:
     if report.measured is not None:
         request = Request(report.measured.phase, advised.values, advised.reason) if advised.values else None
         await tuner.act(request, advised.notes, is_urgent=advised.is_urgent)
+    elif advised.failure:
+        tuner.note_failure(printable(advised.failure, 500))
     else:
         tuner.forget_failures()
     tuner.tell_changes()

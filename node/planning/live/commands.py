@@ -25,6 +25,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.attendance.forecast import Attendance
 from atoll.protocol.watch.attendance.hours import DAY
+from atoll.protocol.watch.compute.volunteers import SEATED
 from atoll.protocol.watch.compute.window import Window
 from atoll.protocol.watch.compute.witnesses import FEWEST_ROUNDS
 from atoll.protocol.watch.recruiting import has_own_loop
@@ -53,6 +54,10 @@ RECENT_SHARE = 0.125
 
 class TooEarly(Exception):
     """The run cannot be measured now, which is nobody's mistake. The message says why."""
+
+
+class NoWitnesses(TooEarly):
+    """The nodes train, but too few of them tell of their rounds. Further rounds do not mend that."""
 
 
 async def plan_live(
@@ -123,7 +128,8 @@ async def examine(
         survey = trusted_survey(snapshot, client.wall(), has_key=client.key is not None)
     except TooEarly as error:
         line = f"Nothing can be advised now, because {error}."
-        return Verdict(phase, [line], report.no_advice(line)), None
+        failure = str(error) if isinstance(error, NoWitnesses) else ""
+        return Verdict(phase, [line], report.no_advice(line, failure)), None
     epoch_tokens = await _epoch_reader(client, survey, folder, goal)
     window = survey.testimony.window
     newest = window.commits[-1]
@@ -172,7 +178,11 @@ def trusted_survey(snapshot: Snapshot, now: float, *, has_key: bool = False) -> 
     has_list = snapshot.phase is not None and snapshot.phase.manifest.access.admit == "list"
     if survey is None and has_list and not has_key:
         raise TooEarly("the nodes of a run with an access list answer only its organiser; add --key owner.key")
-    if survey is not None:  # Each phase counts its commits from its start.
+    if survey is None:
+        training = {record.peer for record in snapshot.records if record.state in SEATED}
+        if training and training.isdisjoint(snapshot.reasons):
+            raise NoWitnesses("none of the nodes that train answers; those behind NAT need a server that relays")
+    else:  # Each phase counts its commits from its start.
         survey = survey.since(SETTLING_ROUNDS * survey.manifest.round.fragments)
     if survey is None or survey.use.rounds < FEWEST_ROUNDS:
         rounds = SETTLING_ROUNDS + FEWEST_ROUNDS
@@ -181,9 +191,9 @@ def trusted_survey(snapshot: Snapshot, now: float, *, has_key: bool = False) -> 
     seated = sum(volunteer.presence == "seated" for volunteer in survey.volunteers)
     witnesses = survey.testimony.witnesses
     if not seated or witnesses < min(FEWEST_WITNESSES, seated):
-        raise TooEarly(f"only {several(witnesses, 'node')} could be asked for the recent rounds")
+        raise NoWitnesses(f"only {several(witnesses, 'node')} could be asked for the recent rounds")
     if survey.testimony.is_disputed:
-        raise TooEarly("the two nodes that could be asked disagree about the recent rounds")
+        raise NoWitnesses("the two nodes that could be asked disagree about the recent rounds")
     if _is_standstill(survey.age, survey.use.seconds / survey.use.rounds):
         raise TooEarly("the run does not advance; `atoll status` shows why")
     if not survey.use.merged_speed:

@@ -156,10 +156,13 @@ def notes(tuning: Tuning) -> list[dict[str, str]]:
     return [{"kind": kind, "text": " ".join(sentences)} for kind, sentences in texts.items() if sentences]
 
 
-def no_advice(line: str) -> dict[str, Any]:
-    """Return the fields of :func:`to_json` for a run that cannot be measured, with a line that says why."""
+def no_advice(line: str, failure: str = "") -> dict[str, Any]:
+    """Return the fields of :func:`to_json` for a run that cannot be measured, with a line that says why.
+
+    ``failure`` is the cause, unless the run only needs more rounds or nodes.
+    """
     advice = {"settings": {}, "gain": 0.0, "loss_change": 0.0, "server": None, "summary": "", "explanation": [line]}
-    advice |= {"values": {}, "reason": "", "is_urgent": False, "notes": []}
+    advice |= {"values": {}, "reason": "", "is_urgent": False, "notes": [], "failure": failure}
     return {"measured": None, "current": None, "tuned": None, "advice": advice}
 
 
@@ -202,6 +205,7 @@ def to_json(tuning: Tuning) -> dict[str, Any]:
         "values": dict(tuning.values),
         "reason": reason(tuning),
         "is_urgent": tuning.is_urgent,
+        "failure": "",
         "notes": notes(tuning),
     }
     return {

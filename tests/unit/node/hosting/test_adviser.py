@@ -11,11 +11,14 @@ import pytest
 from atoll.node.hosting import adviser, server
 from atoll.node.hosting.folder import HostFolder
 from atoll.node.hosting.tuner import Outcome, Request
+from atoll.node.planning.live.commands import examine
 from atoll.protocol.base.child_process import ChildFailed
 from atoll.protocol.base.errors import AtollError, NetworkError
+from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.compute.advice import read_advice
 from atoll.protocol.wire.address import Multiaddr, RunAddress, read_address
 from atoll.protocol.wire.identity import Ed25519Signer, load_or_create_identity
+from tests.simulated.swarm import manifest as simulated_manifest
 
 LOCAL = "/ip4/127.0.0.1/tcp/9"
 ADDRESS = RunAddress(bytes(32), [f"{LOCAL}/p2p/{Ed25519Signer.from_seed(bytes(32)).peer_id}"])
@@ -93,6 +96,25 @@ def test_a_failed_child_keeps_its_cause(tmp_path, monkeypatch, program, kind, ca
 def test_a_change_counts_although_its_process_fails_afterwards(tmp_path, monkeypatch):
     given = server_whose_children_run("""print('{"status": "applied"}'); 1 / 0""", tmp_path, monkeypatch)
     assert asyncio.run(server._tune_once(given, ADDRESS, Request(0, {}, ""))) == Outcome("applied")
+
+
+@pytest.mark.parametrize(("answers", "failures"), [({}, 1), ({"node": ""}, 0)])
+def test_nodes_that_do_not_answer_are_a_failure_to_tune_unlike_too_few_rounds(tmp_path, answers, failures):
+    async def read(timeout):
+        return SimpleNamespace(
+            phase=Phase.first_of(simulated_manifest()),
+            state="running",
+            below_quorum=lambda now: False,
+            survey=None,
+            records=[SimpleNamespace(peer="node", state="training")],
+            reasons=answers,
+        )
+
+    verdict, _ = asyncio.run(examine(SimpleNamespace(read=read, wall=float, key=None), tmp_path, 1.0))
+    noted = []
+    tuner = SimpleNamespace(note_failure=noted.append, forget_failures=noted.clear, tell_changes=list)
+    asyncio.run(adviser._act_on(json.dumps(verdict.fields).encode(), tuner))
+    assert len(noted) == failures
 
 
 def test_the_tuner_gets_each_cause_and_the_terminal_only_the_first_crash(tmp_path):
