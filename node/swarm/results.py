@@ -21,8 +21,8 @@ SHOWN_COLUMNS = 76
 
 def excerpt(sample: str) -> list[str]:
     """Return the first lines of a sample, marked as a quotation and unable to control a terminal."""
-    lines = [line.expandtabs(4).rstrip() for line in harmless(sample).splitlines() if line.strip()]
-    return [f"  | {line[:SHOWN_COLUMNS]}" for line in lines[:SHOWN_LINES]]
+    lines = [line.expandtabs(4)[:SHOWN_COLUMNS].rstrip() for line in harmless(sample).splitlines()]
+    return [f"  | {line}" for line in lines if line][:SHOWN_LINES]
 
 
 def draw(curve: list[Evaluation], bars: Mapping[str, float], title: str, path: Path, *, alone: bool) -> bool:

@@ -48,6 +48,7 @@ def test_the_shown_sample_is_short_and_cannot_control_the_terminal():
     lines = excerpt("def f():\n\n\tpass\n\x1b[2J\r\x9b\u202e\n" + ("x" * 500 + "\n") * 50)
     assert lines[:2] == ["  | def f():", "  |     pass"]
     assert len(lines) == 5
+    assert excerpt(" " * 90 + "x") == []
     assert all(line.isprintable() and len(line) <= 80 for line in lines)
 
 
