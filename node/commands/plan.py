@@ -329,6 +329,7 @@ def plan(
         check_options(options)  # Choosing the tokenizer may need a download.
         options = options.with_tokenizer(expects_text=True)
         planned = plan_for_host(options) if parameters is None else make_plan(options)
+        rates = planned.learning_rates  # This refuses a wrong --lr, also if the output has no rates.
         notes = Notes(warnings=planned.warnings)
         if not as_json:
             notes.lines = planned.lines() if verbose else overview.plan_lines(planned)
@@ -346,7 +347,7 @@ def plan(
             "epochs": epoch_tokens and job.tokens / epoch_tokens,
             "sources": source_uses(job.tokens, planned.epoch),
             "optimizer": job.optimizer,
-            "learning_rates": planned.learning_rates,
+            "learning_rates": rates,
             "server_disk": planned.server.to_json(),
             "server_traffic": planned.traffic and planned.traffic.to_json(),
             "preset": options.given.model.preset,

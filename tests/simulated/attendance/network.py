@@ -37,6 +37,7 @@ class ModelledClient:
             phase=swarm.phase,
             state=swarm.phase.state,
             below_quorum=lambda now: not swarm.has_quorum,
+            records=[],
             suspects=[],
             outlook=None,
         )

@@ -115,7 +115,8 @@ def test_writing_a_service_says_whether_it_will_keep_the_date(host):
 @pytest.mark.slow_after(3)
 def test_expected_hours_scale_the_first_budget_and_a_restart_keeps_or_replaces_them(host):
     assert "cannot read 'evenings'" in host(*PRIVATE, "--days", "7", "--expected-hours", "evenings").errors[0]
-    assert "42 hours a week" in host(*PRIVATE, "--days", "7", "--expected-hours", "18-24 UTC").out
+    started = host(*PRIVATE, "--days", "7", "--expected-hours", "18-24 UTC")
+    assert "42 hours a week" in " ".join(started.out.split())
     first = folder().load()
     assert first.until - first.since == pytest.approx(7 * DAY)
     manifest = Manifest.load(folder().manifest)
