@@ -21,8 +21,10 @@
     │   │   ├── PeerMisbehaved          the peer violated the protocol                          hostile
     │   │   │   └── FrameTooLarge       a frame above the reader's limit                        hostile
     │   │   └── NetworkDown             the local network is down                               local
+    │   ├── PageDown                4   a run's web page does not answer
     │   └── WrongRun                4   the remote peer serves another run
     ├── DataError                   5   training data missing, empty or different
+    │   ├── DataChanged             5   a local file is not the one that the manifest pins
     │   └── DataUnavailable         5   neither the Hub nor a peer gives out the data
     ├── StateError                  6   a state folder or a checkpoint is unusable
     │   ├── CheckpointError         6   truncated, of another run or of another model

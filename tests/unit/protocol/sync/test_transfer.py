@@ -592,7 +592,7 @@ def test_who_has_let_go_of_a_part_of_its_log_meanwhile_is_no_liar(monkeypatch: p
 
 
 def test_who_claims_many_checkpoints_keeps_nobody_waiting_for_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Fetcher, "_cost", lambda self, steps: 10_000 * len(steps))
+    monkeypatch.setattr(Fetcher, "averages_size", lambda self, bodies: 10_000 * len(bodies))
 
     class Boasting(Dawdling):
         kind = GetHashes
