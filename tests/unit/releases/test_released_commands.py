@@ -74,9 +74,14 @@ def test_every_released_command_has_help(flag, capsys):
         assert name in capsys.readouterr().out
 
 
+@pytest.fixture(scope="module")
+def variables():
+    return set(record_commands.variables())
+
+
 @pytest.mark.parametrize("release", RELEASES)
-def test_released_variables_are_still_named_in_the_sources(release):
-    assert set(RELEASES[release]["variables"]) <= set(record_commands.variables())
+def test_released_variables_are_still_named_in_the_sources(release, variables):
+    assert set(RELEASES[release]["variables"]) <= variables
 
 
 @pytest.mark.parametrize("release", RELEASES)

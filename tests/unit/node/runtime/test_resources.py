@@ -10,8 +10,9 @@ import pytest
 from atoll.__main__ import run
 from atoll.node.islands.device_survey import Card, Check, Survey
 from atoll.node.islands.ranks import local_ranks
+from atoll.node.islands.ranks.link import Link
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
-from atoll.node.runtime.checks import doctor, resources
+from atoll.node.runtime.checks import arrangement, doctor, resources
 from atoll.node.runtime.fetching import model_download
 from atoll.node.runtime.options import NodeOptions, Offload
 from atoll.node.sizing.shape import ModelShape
@@ -117,9 +118,13 @@ def test_only_the_configuration_is_downloaded_before_the_check(monkeypatch, tmp_
 def examine(monkeypatch, capsys):
     """Run ``atoll doctor --json`` without torch and the kernels, and return its exit code and its findings."""
 
+    async def measure_link(devices):
+        return Link(0.0, "the cards do not exist")
+
     def examine(*arguments, survey=None):
         monkeypatch.setattr(doctor, "survey_devices", lambda _: survey or Survey(build="CPU"))
         monkeypatch.setattr(doctor, "prepare", lambda state: None)
+        monkeypatch.setattr(arrangement, "measure_link", measure_link)
         code = run(["doctor", "--json", "--listen", "/ip4/127.0.0.1/tcp/0", *map(str, arguments)])
         report = json.loads(capsys.readouterr().out)
         assert report["can_join"] is (code == 0)
