@@ -28,6 +28,7 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.averaged_chunk import pack
 
 
+@pytest.mark.slow
 def test_a_row_is_taken_up_when_it_was_measured_so_and_here() -> None:
     settings = {"peers": 4, "chunk": 4096}
     row = settings | {"seconds": 1.0} | common.stamp()

@@ -4,9 +4,12 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from ..support.locales import ASCII_LOCALE
 
 
+@pytest.mark.slow
 def test_a_manifest_keeps_its_name_in_an_ascii_locale(tmp_path):
     file = os.fsencode(tmp_path) + "/é.toml".encode()
     for arguments in (["new", "--name", "Zoë".encode(), "-o", file], ["show", file]):

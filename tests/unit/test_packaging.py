@@ -68,6 +68,7 @@ def test_git_stores_relative_symlinks_to_the_packages() -> None:
     assert {modes[f"src/atoll/{package}"] for package in PACKAGES} == {"120000"}
 
 
+@pytest.mark.slow_after(1)
 @checkout
 @pytest.mark.parametrize("links", ["symlinks", "plain files"])
 def test_a_wheel_holds_all_packages_and_their_data(links: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -198,6 +199,7 @@ esac
 """
 
 
+@pytest.mark.slow_after(2)
 @checkout
 @pytest.mark.parametrize(
     ("lacks", "word"), [("python", "3.11 or newer"), ("pip", "-m ensurepip"), ("packages", ""), ("nothing", "")]
@@ -268,6 +270,7 @@ step 20 "endless" sh -c 'trap "echo asked; exit" INT; echo begun; while :; do sl
 """
 
 
+@pytest.mark.slow_after(1)
 @checkout
 @pytest.mark.parametrize("sent", [signal.SIGINT, signal.SIGTERM])
 def test_ci_reports_each_step_and_stops_on_a_signal(sent: signal.Signals, tmp_path: Path) -> None:
@@ -335,6 +338,7 @@ signal.pause()
 """
 
 
+@pytest.mark.slow
 @checkout
 def test_ci_stops_a_step_that_timeout_leaves_running(tmp_path: Path) -> None:
     """GNU timeout leaves its child running if it is interrupted before it has learned the child's process id.

@@ -59,6 +59,7 @@ def test_late_steps_are_measured_and_a_killed_step_is_not(tmp_path):
     assert found == {"trained_tokens": 768, "lateness": pytest.approx(0.2)}
 
 
+@pytest.mark.slow
 def test_a_race_resumes_after_a_failure_and_repeats_late_cases_on_request(tmp_path, monkeypatch, capsys):
     def measure(case, logs):
         measured.append(case.system)

@@ -83,6 +83,7 @@ def kept(tmp_path_factory: pytest.TempPathFactory) -> Run:
     return run(tmp_path_factory.mktemp("kept"))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "changes",
     [
@@ -168,6 +169,7 @@ def test_a_reducer_that_names_others_than_it_has_added_is_found(kept: Run) -> No
     assert "names [0, 1], its reducer has added [2, 0, 1]" in found
 
 
+@pytest.mark.slow
 def test_orders_of_addition_differ_in_their_bits(tmp_path: Path) -> None:
     """Else the order that a reducer keeps would be good for nothing."""
     kept = run(tmp_path, codec={"name": "float32"})

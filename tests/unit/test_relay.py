@@ -106,6 +106,7 @@ def test_what_is_over_is_closed(link: Link) -> None:
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 def test_who_dials_and_is_gone_at_once_stops_nothing(link: Link) -> None:
     door = port(link.relays.listen(1), "--announce")
     for _ in range(50):

@@ -17,7 +17,7 @@ from atoll import streams
 from ..support.locales import ASCII_LOCALE
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("arguments", "code", "said"),
     [("--version >&-", 0, ""), ("node nowhere 2>&-", 4, ""), ("node nowhere <&- >&-", 4, "atoll: error: ")],
@@ -59,8 +59,8 @@ streams.flush()
 """
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.long_after(4)
-@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("read", [True, False])
 @pytest.mark.parametrize("terminal", [True, False])
 @pytest.mark.parametrize("blocking", [True, False])
@@ -105,6 +105,7 @@ def test_an_ascii_locale_replaces_characters_and_keeps_file_names(unhurried):
     assert done.stdout == "Zo? ?? café\n".encode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("arguments", "code"), [(["node", "--help"], 0), (["status", "Zoë".encode()], 4)])
 def test_commands_work_in_an_ascii_locale(arguments, code):
     command = [sys.executable, "-m", "atoll", *arguments]

@@ -100,6 +100,7 @@ def with_entries(change):
     return seal
 
 
+@pytest.mark.slow
 @pytest.mark.long_after(1)
 @pytest.mark.parametrize("allowance", [0, 1])
 def test_two_members_commit_with_an_absent_third_only_without_allowances(allowance, monkeypatch):
@@ -183,6 +184,7 @@ def test_a_coordinator_that_leaves_out_members_leads_only_in_its_turn(monkeypatc
     assert 0 < sum(body.seal in seals for body in averaging(swarm)) <= 9
 
 
+@pytest.mark.slow
 @pytest.mark.long_after(1)
 @pytest.mark.parametrize("by", [{}, {"by": "tokens", "every": 4000, "grace": 0.0}], ids=["steps", "tokens"])
 def test_a_fast_minority_does_not_start_rounds_and_is_not_clipped(by):
@@ -196,6 +198,7 @@ def test_a_fast_minority_does_not_start_rounds_and_is_not_clipped(by):
     assert "`atoll run set round.allowance=" in warned["p0"]
 
 
+@pytest.mark.slow
 def test_a_slow_computer_and_a_slow_link_hold_nobody_up():
     swarm = swarm_of(5, 4, steps={"p3": 1.0}, caps={"p4": Caps(500.0)})
     run(swarm)
@@ -224,6 +227,7 @@ def test_a_run_with_fragments_finishes_with_a_bare_quorum(overlap):
     run(swarm_of(3, 2, quorum=3, fragments=3, overlap=overlap, steps={"p0": 0.03}))
 
 
+@pytest.mark.slow
 def test_paused_peers_stop_a_run_only_if_too_few_others_train():
     swarm = Swarm(manifest(round=GUARDED | {"quorum": 3}, budget={"rounds": 100}), log=False)
     for name in "abcd":
@@ -248,6 +252,7 @@ def test_paused_peers_stop_a_run_only_if_too_few_others_train():
     assert swarm.violations == []
 
 
+@pytest.mark.slow
 def test_a_ticket_grants_speed():
     written = manifest(round=GUARDED, budget={"rounds": 4}).written() | {"access": {"admit": "ticket", "peers": []}}
     rules = Manifest.from_dict(written).sign(OWNER)
@@ -281,6 +286,7 @@ def test_a_run_with_too_few_nodes_says_how_to_lower_its_quorum():
     assert "round.quorum=3`" in message
 
 
+@pytest.mark.slow
 def test_the_owner_lowers_the_quorum_and_raises_the_allowance_of_a_live_run():
     steered = SteeredRun(steerable(manifest(round=GUARDED | {"quorum": 4}, budget={"rounds": 100})))
     for name in "abcd":
@@ -296,6 +302,7 @@ def test_the_owner_lowers_the_quorum_and_raises_the_allowance_of_a_live_run():
     assert steered.violations == []
 
 
+@pytest.mark.slow
 def test_the_quorum_of_a_stage_counts_lanes_beside_a_spare():
     staged = StagedRun(staged_manifest(2, quorum=3, **GUARDED))
     staged.add_lanes(3)

@@ -27,6 +27,7 @@ def test_a_proven_liar_reduces_no_more():
     assert swarm.lied["p1"][swarm.named_after["p1"] + 1 :] == []
 
 
+@pytest.mark.slow
 def test_newcomers_and_restarted_peers_know_of_a_liar():
     swarm = served(4, {"p3": "huge"})
 

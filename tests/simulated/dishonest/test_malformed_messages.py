@@ -192,8 +192,8 @@ ATTACKS: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.long_after(3)
-@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("name", list(ATTACKS))
 def test_malformed_messages_from_one_peer_do_not_stop_the_run(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     attack = ATTACKS[name]
@@ -315,6 +315,7 @@ def _counted(signer: Signer, found: list[bool]) -> Callable[[PeerId, bytes, byte
     return counting
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("kind", ["ballots", "commits"])
 def test_junk_votes_cause_few_signature_checks(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each took a tenth of a millisecond of the loop, 256 in one message, and the stream stayed open for more."""
@@ -350,6 +351,7 @@ def test_junk_votes_cause_few_signature_checks(kind: str, monkeypatch: pytest.Mo
     assert len(looked) <= 40, (kind, looked.count(False))
 
 
+@pytest.mark.slow
 def test_messages_for_unknown_rosters_are_bounded_and_expire() -> None:
     """Anybody can make up a roster: what names it waits for the seal, a little while, and only with whom it names."""
     swarm = Swarm(manifest(budget={"rounds": 14}, round={"quorum": 3}), seed=1)

@@ -214,6 +214,7 @@ def test_a_fast_member_waits_for_a_slow_one_within_bounded_memory(codec: str, mo
         np.testing.assert_allclose(mean, total / (10 * len(inside)), atol=0.005 * np.abs(total).max())
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize("after", [6.5, 7.5, 8.0, 8.5, 9.0, 10.0])
 def test_a_pending_chunk_can_be_sent_again_on_a_new_stream(after: float, monkeypatch: pytest.MonkeyPatch) -> None:
     """The reducer has read it, and waits for the slow member before it is added, when the fast one begins anew. What

@@ -47,6 +47,7 @@ def test_a_poisoning_peer_is_clipped_and_named(codec, rules):
     assert swarm.name_of(max(event["clipped"], key=event["clipped"].get)) == "p3"
 
 
+@pytest.mark.slow
 def test_the_run_learns_only_if_it_clips():
     losses = {}
     for robust in (False, True):
@@ -56,6 +57,7 @@ def test_the_run_learns_only_if_it_clips():
     assert losses[True] < 0.2 < 10 < losses[False]
 
 
+@pytest.mark.slow
 def test_honest_peers_of_unequal_speed_are_no_offenders():
     steps = {"p2": 0.4, "p3": 0.4, "p4": 0.4}
     swarm = swarm_of(5, steps=steps, round={"robust": True}, budget={"rounds": 5})

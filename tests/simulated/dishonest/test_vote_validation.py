@@ -175,8 +175,8 @@ def voted(leader: Leader, body: Body) -> Ballot:
     return Ballot(leader.round.roster_id, body, [Vote(leader.round.me, signature)])
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.long_after(4)
-@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("name", list(FALSE))
 def test_a_member_does_not_vote_for_an_invalid_proposal(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     forge, reason = FALSE[name]
@@ -193,6 +193,7 @@ def test_a_member_does_not_vote_for_an_invalid_proposal(name: str, monkeypatch: 
     assert any(re.search(reason, what) for what in refused), refused
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("moved", [[], [7]], ids=["nothing", "another chunk"])
 def test_a_reassignment_does_not_let_a_leader_replace_other_averages(moved, monkeypatch):
     def propose(leader):
@@ -215,7 +216,7 @@ def test_a_member_votes_only_once_per_roster(monkeypatch: pytest.MonkeyPatch) ->
     assert len(scene.proposed) == 2
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("why", ["", "a better head is known", "it is too late"])
 def test_a_member_does_not_vote_in_an_expired_or_obsolete_round(why: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The true body, with the coordinator's vote: signed, but where the round has no future."""

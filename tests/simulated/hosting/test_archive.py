@@ -67,6 +67,7 @@ def test_the_whole_history_verifies_after_nodes_have_pruned_it(changes):
     assert archived.warnings == []
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("is_initial_served", [True, False])
 @pytest.mark.parametrize("steps", [2, pytest.param(8, marks=pytest.mark.slow)])
 def test_newcomers_continue_from_an_archive_that_has_just_restarted(steps, is_initial_served):
@@ -120,6 +121,7 @@ def test_an_archive_keeps_the_commits_that_nodes_prune_while_it_fetches_the_init
     play(swarm, main)
 
 
+@pytest.mark.slow
 def test_the_head_is_published_while_the_state_is_still_loading():
     swarm = swarm_of(round={"quorum": 1})
     archived = Archived(swarm)
@@ -212,6 +214,7 @@ def test_a_long_outage_is_bridged_by_the_bodies_since_the_anchor(is_anchored):
     play(swarm, main)
 
 
+@pytest.mark.slow
 def test_a_remote_verifier_names_the_commit_with_a_changed_byte():
     swarm = swarm_of()
     archived = Archived(swarm)
@@ -281,6 +284,7 @@ def test_anchoring_ends_with_the_delegation_and_resumes_with_a_new_one():
     play(swarm, main)
 
 
+@pytest.mark.slow
 def test_a_newcomer_gets_the_last_anchor_after_the_delegation_has_expired():
     swarm = swarm_of()
     archived = Archived(swarm, anchor_every=4.0)
@@ -316,6 +320,7 @@ def test_nodes_wait_for_the_archive_to_get_the_last_commit():
     play(swarm, main)
 
 
+@pytest.mark.slow
 def test_an_archive_gets_the_initial_state_from_other_nodes_if_its_first_choice_is_slow(monkeypatch):
     swarm = swarm_of(3, parameters=65536)
     fetch_hashes = archive.fetch_hashes

@@ -39,6 +39,7 @@ async def members_from_now(terminal, rounds=3):
     return {member.peer for commit in judge.chain(judge.best_head().id) for member in commit.body.seal.members}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("admit", ["open", "ticket"])
 def test_a_ban_outlasts_a_rewind_and_a_change_until_it_is_lifted(admit):
     async def scenario(terminal):
@@ -72,6 +73,7 @@ def test_a_ban_outlasts_a_rewind_and_a_change_until_it_is_lifted(admit):
     play(manifest(budget=LONG), scenario, nodes=2, admit=admit)
 
 
+@pytest.mark.slow
 def test_without_the_first_commits_the_advice_admits_it_and_names_the_lie(monkeypatch):
     async def scenario(terminal):
         async def proven(*_):
@@ -148,6 +150,7 @@ def test_a_finished_run_needs_the_rewind_with_the_ban():
     play(manifest(budget={"rounds": 4}), scenario)
 
 
+@pytest.mark.slow
 def test_naming_one_node_of_a_box_removes_the_box_from_all_stages(monkeypatch):
     box, nodes = Ed25519Signer.from_seed(bytes([201]) * 32), [A, "sim-box/1"]
 

@@ -73,6 +73,7 @@ def test_without_an_archive_peers_that_saw_a_phase_begin_ignore_a_forged_ending(
     run.play(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [None, ROOMY], ids=["plain", "archive"])
 def test_a_finished_run_does_not_start_again_when_all_who_had_its_state_are_gone(tmp_path, options):
     run = ServedRun(tmp_path, SHORT, options)

@@ -105,6 +105,7 @@ def test_the_page_follows_stages_whose_nodes_serve_only_sync():
     play(run, scenario)
 
 
+@pytest.mark.slow
 def test_the_page_has_rounds_without_watch_and_can_switch_to_other_chains():
     swarm = Swarm(manifest(budget={"rounds": 1000}), seed=1)
     swarm.add("p0")
@@ -203,6 +204,7 @@ def test_the_summary_of_stages_names_offenders_the_anchor_and_bootstrap_peers_an
     assert "seed" in console.file.getvalue()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("is_killed", [True, False])
 def test_the_page_drops_a_killed_node_like_the_nodes_but_not_one_that_only_it_cannot_reach(is_killed):
     run = WatchedRun(staged_manifest(**ONE_LANE))

@@ -41,6 +41,7 @@ def signed(phase, kind, base):
     return seal(phase.next_transition(kind, [base], now=10**6), SIGNER)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("which", [0, -1], ids=["oldest", "newest"])
 def test_a_peer_keeps_what_it_has_offered_while_it_trains_on(which):
     run = steered()
@@ -69,6 +70,7 @@ def test_the_store_of_an_earlier_phase_stays_if_it_was_offered_before_a_rival_tr
     play(run, main)
 
 
+@pytest.mark.slow
 def test_repeated_requests_do_not_keep_old_states(monkeypatch):
     monkeypatch.setattr(offers, "PROMISE", 5.0)
     run = steered()
@@ -89,6 +91,7 @@ def test_repeated_requests_do_not_keep_old_states(monkeypatch):
     play(run, main)
 
 
+@pytest.mark.slow
 def test_a_full_archive_keeps_a_state_that_it_has_offered(tmp_path):
     run = ServedRun(tmp_path, OFTEN, ArchiveOptions(9 * 8 * OFTEN.state.parameters, 5.0))
 

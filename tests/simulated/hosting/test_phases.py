@@ -43,6 +43,7 @@ def test_a_change_continues_from_the_base_with_its_momentum_and_the_uncommitted_
     assert [fields["outer_step"] for fields in named(run, "commit", "a") if fields["outer_step"]] == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("kind", "changes"), [("rewind", {}), ("set", {"data": {"files": "other"}})])
 def test_a_rewind_or_new_data_drops_the_uncommitted_work(kind, changes):
     run = steered(keep_every=60.0)
@@ -78,6 +79,7 @@ def test_a_pause_commits_nothing_and_a_stop_ends_all_peers_but_the_archive():
     play(run, main)
 
 
+@pytest.mark.slow
 def test_a_newcomer_and_a_peer_that_was_away_find_the_newest_phase_and_old_stores_are_removed():
     run = steered()
 
@@ -114,6 +116,7 @@ def test_a_peer_that_missed_the_last_commit_fetches_that_instead_of_the_state():
     play(run, main)
 
 
+@pytest.mark.slow
 def test_a_run_can_be_rewound_to_its_initial_weights_after_the_first_store_is_gone():
     run = steered()
 
@@ -146,6 +149,7 @@ def test_a_base_is_fetched_from_its_only_holder_although_that_cannot_be_dialled(
     play(run, main)
 
 
+@pytest.mark.slow
 def test_a_damaged_base_is_replaced():
     run = steered()
 

@@ -28,6 +28,7 @@ from ..support.threads import no_threads  # noqa: F401
 from ..swarm import manifest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("admit", ["open", "ticket"])
 def test_a_change_starts_from_the_head_after_the_answer_and_keeps_the_learning_rate(admit):
     async def scenario(terminal):
@@ -48,6 +49,7 @@ def test_a_change_starts_from_the_head_after_the_answer_and_keeps_the_learning_r
     play(manifest(budget={"rounds": 40}), scenario, admit=admit)
 
 
+@pytest.mark.slow
 def test_lowering_the_quorum_to_two_warns_that_the_protection_ends():
     async def scenario(terminal):
         await terminal.reach(1)
@@ -59,6 +61,7 @@ def test_lowering_the_quorum_to_two_warns_that_the_protection_ends():
     play(manifest(round={"robust": True, "allowance": 1, "quorum": 3}, budget={"rounds": 40}), scenario)
 
 
+@pytest.mark.slow
 def test_a_paused_run_can_be_changed_rewound_resumed_and_stopped_and_the_page_follows():
     async def scenario(terminal):
         run = terminal.run
@@ -129,6 +132,7 @@ def test_an_extension_by_epochs_says_that_the_volunteers_have_exited(monkeypatch
     play(manifest(budget={"rounds": 3}), scenario)
 
 
+@pytest.mark.slow
 def test_a_finished_run_is_extended_and_what_cannot_work_is_refused_unsigned():
     async def scenario(terminal):
         await terminal.reach(3)
@@ -163,6 +167,7 @@ def test_a_finished_run_is_extended_and_what_cannot_work_is_refused_unsigned():
     play(manifest(budget={"rounds": 3}), scenario)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("rounds", "name", "message"),
     [(3, "new", "has finished"), (100, "new", "offline may be further"), (100, "archive", "offline may be further")],

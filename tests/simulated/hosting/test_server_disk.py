@@ -60,6 +60,7 @@ def test_quick_changes_leave_the_stores_of_two_phases():
     play(run, main)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("then", [None, "pause", "stop"])
 def test_a_promised_store_goes_without_a_further_running_phase(then, monkeypatch):
     monkeypatch.setattr(offers, "PROMISE", 20.0)
@@ -79,6 +80,7 @@ def test_a_promised_store_goes_without_a_further_running_phase(then, monkeypatch
     play(run, main)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("kind", ["pause", "stop"])
 def test_a_restart_removes_what_a_release_has_left_in_a_run_that_rests(kind):
     run = steered("a", "b", "archive")

@@ -121,6 +121,7 @@ def test_a_peer_that_skips_its_own_checks_is_refused_by_the_others(target):
     play(swarm, story)
 
 
+@pytest.mark.slow
 def test_a_newcomer_accepts_the_commits_of_peers_whose_tickets_have_ended():
     swarm = swarm_of("a", "b")
     join(swarm, "expiring", swarm.issue(until=20))
@@ -168,6 +169,7 @@ def test_a_revoked_peer_is_cut_off_although_the_revocation_spreads_unevenly():
     play(swarm, story)
 
 
+@pytest.mark.slow
 def test_revocations_and_badges_survive_restarts_and_the_loss_of_the_bootstrap_peers_folder():
     swarm = swarm_of("a", "b")
     join(swarm, "c", swarm.issue())
@@ -213,6 +215,7 @@ def test_a_refused_invitation_does_not_cost_a_node_the_badge_that_it_has():
     play(swarm, story)
 
 
+@pytest.mark.slow
 def test_the_earlier_badge_wins_when_separated_bootstrap_peers_grant_the_same_one():
     swarm = swarm_of("a")
     swarm.add_bootstrap("second", SECOND, [BOOTSTRAP])
@@ -353,6 +356,7 @@ def test_tickets_end_under_churn():
     assert churn.main(["--protocol", "3", "--tickets", "--peers", "5", "--rounds=20", "--strict", "--seeds=1..2"]) == 0
 
 
+@pytest.mark.slow
 def test_a_round_does_not_wait_for_a_member_whose_ticket_has_ended():
     swarm = TicketSwarm(with_tickets(manifest(parameters=16384, budget={"rounds": 10_000})), bandwidth=200_000)
     for name in ("a", "b", "c", "d"):

@@ -49,6 +49,7 @@ def test_a_folder_is_checked_against_its_anchor(tmp_path):
     assert (code, fields["anchor"], "did not sign" in fields["problems"][0]["message"]) == (9, None, True)
 
 
+@pytest.mark.slow
 def test_an_archive_that_lacks_the_newest_commits_is_noticed(tmp_path):
     run = ServedRun(tmp_path)
 

@@ -31,7 +31,7 @@ from ..support.small_swarms import SILENCE, build, run
 from ..swarm import Swarm, manifest, start_params
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.long_after(2)
 @pytest.mark.parametrize("count", [2, 3, 8, 32])
 def test_fault_free_swarms_agree_to_the_last_bit(count: int) -> None:
@@ -56,6 +56,7 @@ def test_a_swarm_completes_hundreds_of_rounds() -> None:
     assert len(swarm.commits) == 201
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.long_after(2)
 @pytest.mark.parametrize("codec", ["float32", "float16", "int8", "int4", "sparse", "lowrank"])
 def test_the_average_is_the_mean_of_the_contributions(codec: str) -> None:
@@ -113,7 +114,7 @@ def test_a_peer_without_samples_gets_into_a_roster_within_bounded_rounds() -> No
         assert max(b - a for a, b in pairwise([0, *there, len(chain)])) < 26, peer  # it was up to 38
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_more_peers_than_a_group_holds_take_turns(seed: int) -> None:
     """Who was not in the first round had no samples to bring, and was never called."""
@@ -204,6 +205,7 @@ def bound(swarm: Swarm, voids: int) -> float:
     return (voids + 1) * (deadline + 3 * SILENCE) + 20 * 0.1 * 1.5
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("kind", "victim", "delay"),
@@ -248,6 +250,7 @@ def test_survivors_commit_within_the_bound_after_a_crash_in_any_phase(kind: str,
     assert slowest_commit(swarm) <= bound(swarm, voids)
 
 
+@pytest.mark.slow
 def test_a_peer_that_switches_forks_reports_the_lost_commits() -> None:
     swarm = build(5, seed=5, round={"quorum": 2}, budget={"rounds": 30})
     left, right = ["p0", "p1", "p2"], ["p3", "p4"]
@@ -367,6 +370,7 @@ def test_a_restarted_peer_resumes_from_its_disk() -> None:
     assert [name for _, name, _ in swarm.named("resumed")] == ["p1"]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("delay", [0.1, 3.0])
 def test_the_residual_is_kept_with_the_checkpoint_of_its_commit(delay: float) -> None:
     """A crash before the next commit finds it again; after that it belongs to no head that there is, and is dropped."""
@@ -532,6 +536,7 @@ def test_a_coordinator_waits_for_a_late_peer_until_it_is_silent_and_no_longer() 
     assert called - gone[0] < 0.1 * SILENCE
 
 
+@pytest.mark.slow
 def test_no_honest_peer_is_backed_off_when_two_coordinators_compete() -> None:
     """Two cannot reach each other, so both call at once, and whoever finds no place is ready from one base to the
     next: whose call loses is told, and nobody takes another for one that does not answer, or does not call."""
@@ -570,6 +575,7 @@ def test_rounds_form_when_a_snapshot_takes_longer_than_the_invitation_timeout(un
     assert all(len(commit.body.seal.members) == 3 for commit in averages)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.long_after(2)
 @pytest.mark.parametrize("slow", ["p0", "p1", "p2"])  # one of them leads
 def test_a_peer_that_stops_waiting_for_the_roster_is_not_listed_in_it(slow: str) -> None:

@@ -47,7 +47,7 @@ def test_a_trainer_crash_at_the_coordinator_does_not_delay_the_round(leads: bool
     assert swarm.named("void") == []
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap", [0, 5])
 def test_a_trainer_without_memory_is_not_waited_for(overlap: int) -> None:
     """For ten rounds another program has it. The others go on, and the peer brings what it trains when it is back."""
@@ -101,6 +101,7 @@ def test_a_peer_reports_a_missing_quorum_while_another_waits_for_memory() -> Non
     assert swarm.violations == []
 
 
+@pytest.mark.slow
 @pytest.mark.long_after(1)
 @pytest.mark.parametrize("overlap", [0, 5])
 @pytest.mark.parametrize("sound", [0, 1, 2])

@@ -35,6 +35,7 @@ def leases_of(swarm, name):
     ]
 
 
+@pytest.mark.slow
 def test_a_restarted_peer_returns_to_its_range_and_a_newcomer_gets_its_own():
     swarm = build(allotting(1_000_000, budget={"rounds": 1000}))
 
@@ -56,6 +57,7 @@ def test_a_restarted_peer_returns_to_its_range_and_a_newcomer_gets_its_own():
         assert spans[-1].start + spans[-1].count - spans[0].start == sum(span.count for span in spans)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rules", [{}, {"overlap": 8, "fragments": 4}], ids=["plain", "several in flight"])
 def test_no_sample_is_used_twice_across_short_epochs(rules):
     swarm = build(allotting(700, round=rules), steps={"p2": 0.3})
@@ -80,6 +82,7 @@ def test_each_lane_trains_on_its_own_range(reclaim):
     assert {unit > 100_000 for unit in units} == {False, True}
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("kind", ["set", "rewind"])
 def test_the_next_phase_continues_the_allotments(kind):
     steered = SteeredRun(steerable(allotting(1_000_000, budget={"rounds": 1000})), keep_every=60.0)

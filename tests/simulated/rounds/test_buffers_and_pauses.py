@@ -14,6 +14,7 @@ BUFFERS = 140
 EXACT = {"buffers": BUFFERS, "exact": 400}
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "changes",
     [
@@ -88,6 +89,7 @@ def test_a_false_average_of_exact_chunks_is_proven():
     assert {swarm.name_of(fields["peer"]) for _, _, fields in swarm.named("lie")} == {"p1"}
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "rules", [{}, {"overlap": 5, "fragments": 2}, {"by": "tokens", "every": 1600, "grace": 0.0}], ids=str
 )

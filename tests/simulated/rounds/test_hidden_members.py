@@ -29,6 +29,7 @@ async def until(swarm, condition, seconds=60.0):
         await asyncio.sleep(0.1)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("reachable", "hidden", "quorum"), [(1, 2, 3), (1, 4, 3)], ids=["bare quorum", "majority"])
 def test_a_long_round_commits_although_its_voters_do_not_hear_each_other(reachable, hidden, quorum):
     swarm = swarm_of(reachable, hidden, quorum)

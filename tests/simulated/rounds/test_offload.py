@@ -18,8 +18,8 @@ RULES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.long_after(2)
-@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("rules", "on_disk"), [*((rules, ROLES) for rules in RULES), ("plain", ())])
 def test_offloading_peers_agree_and_stay_offloaded_after_a_restart_and_a_late_join(
     tmp_path, monkeypatch, rules, on_disk

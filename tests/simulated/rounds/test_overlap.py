@@ -85,7 +85,7 @@ def test_a_peer_stops_training_at_the_overlap_limit() -> None:
     assert min(stopped[1:]) > 0.5
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.long_after(2)
 @pytest.mark.parametrize("merge", ["carry", "eager"])
 @pytest.mark.parametrize("victim", ["coordinator", "member"])
@@ -163,6 +163,7 @@ def test_a_late_commit_of_an_aborted_round_does_not_subtract_lost_progress(monke
     assert off == [0.0]
 
 
+@pytest.mark.slow
 def test_a_joiner_takes_part_in_a_run_with_overlap() -> None:
     swarm = build(3, round={"overlap": 10, "merge": "eager"}, budget={"rounds": 16})
 
@@ -190,6 +191,7 @@ def test_invariants_hold_under_random_faults(seed: int, merge: str) -> None:
         assert island is None or np.isfinite(island.local).all()
 
 
+@pytest.mark.slow
 def test_a_trainer_that_applies_a_commit_late_does_not_trigger_an_early_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """Until its trainer has followed, a peer is at the new head with the steps that it made for the old one. It
     reported that it was ready, and the next round was called for nothing."""

@@ -30,6 +30,7 @@ def cuts(lane):
     return sum(one.partition("/")[0] != other.partition("/")[0] for one, other in pairwise(lane))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.long_after(7)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
 @pytest.mark.parametrize(
@@ -111,6 +112,7 @@ def test_a_box_that_cannot_reach_the_next_stage_gives_way_to_one_that_can():
     play(run, scenario)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("victim", ["a/0", "a/1", "b/0", "b/1"])
 def test_a_lane_of_two_boxes_forms_again_after_any_node_restarts_and_credits_the_boxes(victim):
     run = box_run(4)

@@ -119,6 +119,7 @@ def test_an_empty_stage_is_named_and_resumes_from_a_follower_when_a_node_joins()
     play(run, scenario)
 
 
+@pytest.mark.slow
 def test_a_new_first_stage_gets_its_lease_although_every_peer_expects_another_to_coordinate(monkeypatch):
     ordered = LeaderElection.ordered
     monkeypatch.setattr(

@@ -87,6 +87,7 @@ def test_master_weights_that_come_into_use_later_are_noticed(start):  # noqa: F8
     assert ["has put back" in message for message in messages] == [True]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("remedy", ["copies", "on_load"])
 def test_master_weights_can_be_kept_in_step(start, remedy):  # noqa: F811
     start(seeded(seed=1), delay=3)
@@ -169,6 +170,7 @@ HONEST = {
 }
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(("inner_steps", "delay"), [(1, 0), (10, 4)])
 @pytest.mark.parametrize("name", HONEST)
 def test_ordinary_loops_with_tied_weights_raise_no_alarm(start, name, inner_steps, delay):  # noqa: F811

@@ -86,6 +86,7 @@ def trained_tabular(manifest):
     return models[0]
 
 
+@pytest.mark.slow
 def test_batch_norm_of_raw_columns_is_right_in_eval_mode(create):
     model = trained_tabular(create(tabular()))
     assert torch.allclose(model[0].running_mean, MEANS, rtol=0.02)
@@ -109,6 +110,7 @@ def averaged(manifest, models):
     return rounds, models[0].state_dict()
 
 
+@pytest.mark.slow_after(4)
 @pytest.mark.parametrize("options", [{}, {"peers": 4, "fragments": 2}], ids=["mean", "clipped fragments"])
 @pytest.mark.parametrize("codec", sorted(CODECS.keys() - {"float32"}))
 def test_buffers_and_small_parameters_arrive_as_with_float32(create, codec, options):

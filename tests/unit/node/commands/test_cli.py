@@ -520,6 +520,7 @@ def test_local_status_of_a_node_that_looks_for_its_run(
     assert said(watch=True).count("reef joins the run") == 3
 
 
+@pytest.mark.slow
 def test_a_run_that_is_watched_may_be_silent_for_a_while(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -653,6 +654,7 @@ def test_a_defect_leaves_its_traceback_in_a_file(
     assert "Traceback" in path.read_text()
 
 
+@pytest.mark.slow
 def test_a_reader_that_goes_away_is_no_error() -> None:
     script = f"{shlex.quote(sys.executable)} -m atoll swarm --help | head -c 10 >/dev/null; echo ${{PIPESTATUS[0]}}"
     done = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=False)

@@ -52,6 +52,7 @@ def test_new_packages_are_locked_and_installed_ones_are_kept(monkeypatch):
     assert not {"rich", "wandb"} & set(held)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("words", "advice"),
     [
@@ -65,6 +66,7 @@ def test_a_mistake_is_explained(words, advice, capsys):
     assert advice in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_program_gets_its_arguments_and_decides_the_exit_code():
     script = "import sys; print(sys.prefix, sys.argv[1:]); sys.exit(42)"
     command = [sys.executable, "-m", "atoll", "env", "run", "python", "-c", script, "--help", "--", "a b"]

@@ -47,6 +47,7 @@ def test_epochs_set_the_budget_and_are_stated_with_what_is_lost(capsys):
     assert (manifest["protocol"], manifest["data"]["packing"], manifest["access"]["steerable"]) == (8, "best-fit", True)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("data", [DATA, ["--data", "text"]])
 def test_more_than_four_epochs_are_a_warning(capsys, data):
     plan = ["plan", "--preset", "demo", "--up", "1Gbit", *data]

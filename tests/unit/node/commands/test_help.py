@@ -108,6 +108,7 @@ def test_a_group_without_a_command_prints_its_help(capsys):
     assert not output.err
 
 
+@pytest.mark.slow
 def test_help_through_a_pipe_in_an_ascii_locale(show):
     variables = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0", "COLUMNS": ""}
     command = [sys.executable, "-m", "atoll", "node", "-h"]

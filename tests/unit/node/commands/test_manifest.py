@@ -208,8 +208,8 @@ def test_new_sign_check_show(
     assert "signature BAD" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.long_after(2)
-@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("edits", "options"),
     [
@@ -444,6 +444,7 @@ def test_columns_that_are_none_are_refused(corpus: Path, columns: list[Any]) -> 
         Manifest.from_dict(complete(raw))
 
 
+@pytest.mark.slow
 def test_exit_codes(hand: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["manifest", "check", str(tmp_path / "none.toml")]) == 3
     assert "there is no manifest" in capsys.readouterr().err
@@ -482,6 +483,7 @@ def test_check_tells_when_the_data_differs_here(hand: Path, corpus: Path, capsys
     assert "data here: the training data differs from the run's" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_other_rules_of_rounds(corpus: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """What follows from a rule is filled in, and what contradicts one is named with what to do."""
     path, key = tmp_path / "run.toml", str(tmp_path / "owner.key")

@@ -26,6 +26,7 @@ def new(text, options):
     return run(["manifest", "new", "-o", str(path), "--data", str(text), *options.split()]), path
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(
     ("options", "wanted"),
     [
@@ -58,6 +59,7 @@ def test_a_protocol_that_does_not_fit_is_refused(text, capsys, options, words):
     assert words in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_scaling_changes_a_comparison_only_if_groups_take_turns(text):
     def result(max_group, scaling):
         manifest = new_manifest(

@@ -19,6 +19,7 @@ from .signed_runs import (
 )
 
 
+@pytest.mark.slow
 def test_only_a_manifest_with_a_newer_feature_needs_protocol_2(sign, llama, tmp_path):  # noqa: F811
     plain = sign("--context", "32", "--protocol", "1", name="plain")
     assert (plain.protocol, plain.inner["optimizer"], plain.model["context"]) == (1, "muon", 32)
@@ -29,7 +30,7 @@ def test_only_a_manifest_with_a_newer_feature_needs_protocol_2(sign, llama, tmp_
     assert with_tokenizer.model["vocab"] > 256
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "rate"), [((), 5e-5), (("--lora", "4"), 2e-4), (("--from-scratch",), 6e-4), (("--lr", "1e-3"), 1e-3)]
 )
@@ -47,6 +48,7 @@ def test_rules_that_need_the_shapes_of_tensors_get_them(sign, llama, options):  
     assert len(sign("--model", llama, *options).state.layers) == 4
 
 
+@pytest.mark.slow
 def test_the_files_folder_is_enough_on_another_machine(sign, llama, tmp_path, monkeypatch, capsys):  # noqa: F811
     folder = shutil.copytree(llama, tmp_path / "model")
     sign("--model", folder, "--lora", "2")
@@ -89,6 +91,7 @@ def test_a_run_continues_from_an_export(sign, llama, options, tmp_path, capsys):
     assert np.array_equal(initial(sign("--init-from", "moved", name="second")), params)
 
 
+@pytest.mark.slow
 def test_lora_adapts_a_trained_built_in_model(sign, tmp_path):  # noqa: F811
     finish(sign(), tmp_path / "checkpoint")
     adapted = sign("--init-from", "checkpoint", "--lora", "2", name="second")

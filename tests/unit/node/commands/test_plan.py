@@ -30,6 +30,7 @@ def plan(capsys, tmp_path, monkeypatch):
     return planned
 
 
+@pytest.mark.slow
 def test_the_manifest_has_the_planned_settings_and_budget(plan, tmp_path, small_corpus):
     found = plan(f"{HOME} -o run.toml --data {small_corpus} --plot plot.png")
     assert found["fits"]
@@ -57,6 +58,7 @@ def test_a_plain_round_costs_what_a_butterfly_all_reduce_sends(plan):
     assert checked["bytes_per_round"] - found["bytes_per_round"] == pytest.approx(400e6 / 10)
 
 
+@pytest.mark.slow
 def test_fast_links_need_no_lossy_setting_and_slow_ones_are_named(plan):
     fast = plan(HOME.replace("20Mbit", "10Gbit").replace("100Mbit", "10Gbit"))["settings"]
     assert (fast["codec"], fast["fragments"]) == ("int8", 1)
@@ -73,6 +75,7 @@ def test_failures_lower_the_goodput_but_not_the_utilisation(plan):
     assert rough["seconds_to_finish"] > 2 * calm["seconds_to_finish"]
 
 
+@pytest.mark.slow
 def test_a_model_that_no_node_holds_is_cut_or_refused(plan, tmp_path):
     assert plan("--parameters 8B --nodes 32 --gpu rtx4090 --up 10Gbit")["settings"]["stages"] > 1
     assert plan("--preset 1b --nodes 8 --gpu rtx3070 --up 1Gbit")["fits"]
@@ -84,6 +87,7 @@ def test_a_model_that_no_node_holds_is_cut_or_refused(plan, tmp_path):
     assert not (tmp_path / "run.toml").exists()
 
 
+@pytest.mark.slow
 def test_a_box_sends_only_its_outer_cuts_over_its_link(plan):
     line = f"--parameters 8B --layers 32 --width 4096 --gpu h100 --stages 8 --rtt 0 --step-time 1ms {PLAIN}"
 
@@ -108,12 +112,14 @@ def test_the_stages_of_a_box_share_its_link_in_rounds_and_count_as_one_node(plan
         assert box[name] == pytest.approx(4 * single[name])
 
 
+@pytest.mark.slow
 def test_the_largest_stage_sets_the_pace(plan):
     line = "--parameters 20B --width 8192 --nodes 1 --gpus 8 --gpu b200 --up 1Gbit --mfu 0.01 --stages 8 --batch 4000"
     assert plan(f"{line} --layers 16")["utilisation"] > 0.9
     assert plan(f"{line} --layers 17")["utilisation"] == pytest.approx(17 / 24, abs=0.05)
 
 
+@pytest.mark.slow
 def test_stages_fill_whole_boxes_of_any_mix(plan, tmp_path):
     line = "--parameters 107B --layers 78 --width 8192 --gpu a800 --up 1Gbit --rtt 2ms"
     found = plan(f"{line} --nodes 20 --gpus 8")
@@ -126,6 +132,7 @@ def test_stages_fill_whole_boxes_of_any_mix(plan, tmp_path):
     assert mixed["utilisation"] == pytest.approx(found["utilisation"] * 160 / 164, abs=0.005)
 
 
+@pytest.mark.slow
 def test_a_model_that_fits_no_number_of_stages_names_the_card_that_is_too_small(plan, tmp_path):
     (tmp_path / "m.toml").write_text('[[machine]]\ncount = 25\ngpu = "rtx4090"\n[[machine]]\ncount = 4\ngpu = "t4"\n')
     found = plan("--parameters 30B --layers 48 --up 1Gbit --machines m.toml", 7)
@@ -133,6 +140,7 @@ def test_a_model_that_fits_no_number_of_stages_names_the_card_that_is_too_small(
     assert "the hardest stage on one t4" in found["explanation"]
 
 
+@pytest.mark.slow
 def test_a_box_with_whole_lanes_does_not_wait_for_the_others(plan, tmp_path):
     (tmp_path / "m.toml").write_text('[[machine]]\ngpus = 4\ngpu = "h100"\n[[machine]]\ncount = 5\n')
     line = f"--parameters 2B --stages 4 --up 1Gbit {PLAIN} --set round.nodes=0"
@@ -141,6 +149,7 @@ def test_a_box_with_whole_lanes_does_not_wait_for_the_others(plan, tmp_path):
     assert box["step_seconds"] < singles["step_seconds"]
 
 
+@pytest.mark.slow
 def test_a_box_with_more_lanes_than_its_ticket_allows_is_pointed_out(capsys):
     line = ["plan", "--preset", "1b", "--gpus", "4", "--up", "1Gbit", "--admit", "ticket", "--stages"]
     for stages, is_limited in (("2", True), ("4", False)):
@@ -148,6 +157,7 @@ def test_a_box_with_more_lanes_than_its_ticket_allows_is_pointed_out(capsys):
         assert ("--speed" in capsys.readouterr().err) == is_limited
 
 
+@pytest.mark.slow
 def test_a_mixture_computes_only_the_experts_that_a_token_meets(plan, tmp_path):
     def step(**more):
         config = {"hidden_size": 1024, "num_hidden_layers": 8, "rms_norm_eps": 1e-5} | more
@@ -158,6 +168,7 @@ def test_a_mixture_computes_only_the_experts_that_a_token_meets(plan, tmp_path):
     assert mixture == pytest.approx(step(intermediate_size=2048))
 
 
+@pytest.mark.slow
 def test_a_slow_minority_delays_nobody_and_is_told_what_would_suffice(plan, tmp_path, capsys):
     def planned(slow, more=""):
         (tmp_path / "m.toml").write_text(f'[[machine]]\ncount = 3\nup = "80Mbit"\n[[machine]]\n{slow}\n')
@@ -184,6 +195,7 @@ def test_a_slow_minority_delays_nobody_and_is_told_what_would_suffice(plan, tmp_
     assert found["seconds_to_join"] == pytest.approx(alone["seconds_to_join"], rel=0.15)
 
 
+@pytest.mark.slow
 def test_nodes_behind_nat_share_the_cap_of_the_relay(plan, tmp_path):
     line = f"--parameters 100M --up 1Gbit --rtt 0 --step-time 1s {PLAIN}"
     found = plan(f"{line} --nodes 4 --relay-rate 80Mbit")
@@ -209,6 +221,7 @@ def test_a_relayed_share_needs_machines_behind_nat(capsys):
     assert "no machine is behind NAT" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_unequal_machines_add_up_and_the_slowest_link_sets_the_round(plan, tmp_path):
     (tmp_path / "m.toml").write_text(
         '\ufeff[[machine]]\ncount = 2\ngpu = "NVIDIA H100"\nup = "1Gbit"\n[[machine]]\ncount = 3\ngpu = "RTX 3060"\n'
@@ -231,7 +244,7 @@ def test_without_a_divided_batch_a_fast_node_counts_only_within_the_allowance(pl
     assert trusted["warnings"] == ["round.nodes has no effect without -o"]
 
 
-@pytest.mark.slow_after(3)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("line", "quorum"),
     [
@@ -250,6 +263,7 @@ def test_the_planned_quorum_is_a_third_of_the_copies(plan, small_corpus, line, q
     assert read_draft("run.toml", digest=False).round.quorum == quorum
 
 
+@pytest.mark.slow
 def test_a_model_is_planned_from_its_configuration_alone(plan, tmp_path):
     config = {
         "hidden_size": 4096,
@@ -304,6 +318,7 @@ def test_impossible_input_is_refused_with_its_name(capsys, line, words):
     assert [word for word in words if word not in error] == []
 
 
+@pytest.mark.slow
 def test_a_plan_imports_no_heavy_library():
     script = (
         f"import sys; from atoll.__main__ import run; run(['plan', '--verbose', *{HOME!r}.split()]);"
@@ -405,6 +420,7 @@ def test_the_page_of_large_runs_shows_what_the_plan_calculates(plan):
         assert shown == [*shares, found["bottleneck"] or "none"]
 
 
+@pytest.mark.slow
 def test_fast_cards_make_an_open_run_faster(plan, tmp_path):
     kinds = '[[machine]]\ncount = 8\ngpu = "rtx3060"\n[[machine]]\ncount = 4\ngpu = "{}"\n'
     line = "--preset 150m --tokenizer bytes --tokens 3B --up 100Mbit --down 500Mbit"
@@ -419,6 +435,7 @@ def test_fast_cards_make_an_open_run_faster(plan, tmp_path):
     assert "--speed" in found["h100"]["warnings"][0]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("nodes", "quorum"), [(3, 2), (8, 3), (64, 9)])
 def test_plan_and_manifest_new_choose_one_quorum_under_both_names(plan, nodes, quorum):
     found = plan(f"--preset tiny --tokens 100M --up 1Gbit --open-ports --peers {nodes} --data private -o planned.toml")

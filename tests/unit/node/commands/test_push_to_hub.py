@@ -103,6 +103,7 @@ def test_a_failed_transfer_commits_nothing_and_keeps_the_folder(hub, capsys):
     assert Path("out/model.safetensors").exists()
 
 
+@pytest.mark.slow
 def test_an_adapter_on_a_local_base_is_uploaded_only_merged(hub, capsys):
     shutil.copytree(FIXTURES / "v2", "lora")
     assert run(["export", "lora/state", "--push-to-hub", "reef/tide"]) == 2

@@ -224,6 +224,7 @@ def test_the_protocol_changes_a_plan_and_so_gets_no_warning(capsys):
     assert "no effect" not in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_plan_predicts_with_its_settings_and_writes_them(capsys):
     def planned(line):
         assert run(words(f"{PLAN} {line}")) == 0
@@ -281,6 +282,7 @@ def test_a_swarm_keeps_its_settings(swarm):
     assert (rules.inner_steps, rules.max_lease) == (50, 9000)
 
 
+@pytest.mark.slow
 def test_a_new_codec_and_a_new_field_need_no_change_to_a_command():
     script = """
 import sys, typing

@@ -15,6 +15,7 @@ def new(tmp_path, *words):
     return path
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("words", "density", "rate"),
     [

@@ -89,6 +89,7 @@ def test_a_quoted_plain_number_is_signed_as_written():
     assert new_manifest(data="private", inner={"batch": "4"}, digest=False).inner["batch"] == "4"
 
 
+@pytest.mark.slow
 def test_drafts_and_studies():
     text = 'name = "run"\n[model]\npreset = "DEMO"\n[round]\nby = "Tokens"\nevery = "50k"\n[budget]\nrounds = 1e3\n'
     Path("run.toml").write_text(text, "utf-8-sig")
@@ -123,6 +124,7 @@ def test_pasted_addresses_reach_every_command(form, command, monkeypatch):
     assert found == [ADDRESS, ADDRESS]
 
 
+@pytest.mark.slow
 def test_an_unused_rate_is_reported_by_every_command(capsys):
     Path("run.toml").write_text(ADAMW_LR)
     for words in (SIGN, ["manifest", "check", "run.toml"], ["compare", "run.toml", "--no-run"]):
@@ -154,7 +156,7 @@ def test_generated_defaults_get_no_warning(capsys):
     assert "warning" not in capsys.readouterr().err
 
 
-@pytest.mark.slow_after(6)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("words", "option"),
     [

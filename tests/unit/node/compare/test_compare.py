@@ -80,6 +80,7 @@ def test_intervals_hold_the_truth_as_often_as_they_say() -> None:
     assert 0.935 < inside / 2000 < 0.965
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("margin", "most"), [(1.0, 50), (1.25, 20), (0.0, 20)])
 def test_adding_seeds_finds_nothing_that_is_not_there(margin: float, most: int) -> None:
     """The true difference is the margin: one comparison in forty may say that it is below, as with a fixed number of
@@ -424,6 +425,7 @@ def timed_study(
     return chosen(read(options), options)
 
 
+@pytest.mark.slow
 def test_rows_have_the_wall_time_of_the_row_they_are_compared_with(manifest: Manifest, tmp_path: Path) -> None:
     """Who waits for no transfer makes more steps in it; and of as many rounds the runs are those of any other row."""
     (tmp_path / "m.toml").write_text(manifest.to_toml())
@@ -456,6 +458,7 @@ def test_rows_have_the_wall_time_of_the_row_they_are_compared_with(manifest: Man
     assert job(same[0], 0, None).key("") == job(same[3], 0, None).key("")
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("rows", "message"),
     [
@@ -490,6 +493,7 @@ def test_equal_wall_time_needs_the_time_of_a_step(tmp_path: Path) -> None:
         timed_study(tmp_path, '[[row]]\nname = "a"\n[[row]]\nname = "b"\nscenario.budget = "wall"\n', None)
 
 
+@pytest.mark.slow
 def test_a_row_that_is_not_chosen_is_not_asked_for_its_time(tmp_path: Path) -> None:
     rows = '[scenario]\nbudget = "wall"\n[[row]]\nname = "a"\nscenario.budget = "tokens"\n[[row]]\nname = "b"\n'
     rows += '[[row]]\nname = "c"\nmanifest.codec.name = "sparse"\n'
@@ -576,6 +580,7 @@ def test_seeds_are_added_until_the_interval_is_narrow_or_the_budget_spent(manife
     assert widths[0] / widths[1] == pytest.approx(t_quantile(0.99, 2) / t_quantile(0.975, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("noise", "made"), [(0.1, 7), (0.0001, 3)])
 def test_seeds_are_added_until_the_interval_is_narrow_or_they_are_spent(
     manifest: Manifest, noise: float, made: int
@@ -993,6 +998,7 @@ def test_what_there_is_can_be_looked_at_while_another_command_runs_the_rest(
     assert "nothing has finished yet" in capsys.readouterr().out
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("name", ["lock", "compare.md", "compare.png"])
 def test_a_folder_that_cannot_be_written_to_is_no_defect(manifest: Manifest, tmp_path: Path, name: str) -> None:
     """(A folder in a file's place stands for missing permissions, which root has.)"""

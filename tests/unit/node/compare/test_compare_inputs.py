@@ -29,6 +29,7 @@ def options(tmp_path, monkeypatch):
     return CompareOptions(manifests, seeds=2, aa=False, margin=5.0, peers=2, out=Path("out"), as_json=True)
 
 
+@pytest.mark.slow
 def test_released_results_give_the_released_report_with_any_code(options, capsys):
     assert run_compare(replace(options, any_code=True)) == 0
     out, err = capsys.readouterr()

@@ -77,6 +77,7 @@ def run_peers(manifest, start, monkeypatch):
     return [swarm.life(name).peer.replica for name in names]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("codec", "settings"),
     [

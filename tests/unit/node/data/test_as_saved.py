@@ -269,6 +269,7 @@ def test_new_runs_train_the_right_text_and_signed_runs_warn(tmp_path, tokenizer,
         assert tokenizer.decode(stop_tokens(tokenizer, config())) == "<end><eos>"
 
 
+@pytest.mark.slow
 def test_what_changes_the_trained_text_is_counted(tmp_path, tokenizer):
     tokenizer.backend.chat_template = template("qwen3")
     turns = [user("a"), bot("b", reasoning_content="hm", train_on_turn="no"), *TWO[2:]]

@@ -61,6 +61,7 @@ def sides(config, folder, candidates):
     return trained, +Counter({word: held.count(word[1:11]) for word in set(candidates)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.gz"])
 def test_copies_of_a_held_out_row_are_not_trained_in_any_part(tmp_path, kind, name):
@@ -135,6 +136,7 @@ def test_identical_text_files_are_not_held_in_memory(tmp_path):
     assert not trained & held.keys()
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(("protocol", "copies", "warns"), [(6, 40, True), (5, 40, True), (6, 1, False), (7, 40, False)])
 def test_an_older_run_warns_of_copies_in_commands_and_on_nodes(tmp_path, capsys, protocol, copies, warns):
     put(tmp_path, {"a.jsonl": jsonl(map(KINDS["text"], words(800 // copies, copies)))})

@@ -49,6 +49,7 @@ def test_a_twentieth_is_held_out_at_most(count: int) -> None:
     assert 0.03 < len(held_out) / len(train) < 0.0527
 
 
+@pytest.mark.slow
 def test_a_mismatch_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
     pinned = pin(DataConfig()).model_copy(update={"python": "3.99.1", "count": 7, "files": "0" * 64})
     with pytest.raises(

@@ -159,6 +159,7 @@ def test_a_table_holds_turns_and_labels_as_text(tmp_path):
     assert [chunk.example for chunk in chunks] == [Example(CHAT, 1)]
 
 
+@pytest.mark.slow
 def test_rows_that_are_left_out_are_counted_by_reason(tmp_path, tokenizer):
     rows = [{"messages": CHAT}] * 100 + [
         {"messages": CHAT, "label": False},
@@ -185,6 +186,7 @@ def test_rows_that_are_left_out_are_counted_by_reason(tmp_path, tokenizer):
     assert report.unused == ["chat_template_kwargs.mood", "messages.name", "tools"]
 
 
+@pytest.mark.slow
 def test_preference_data_and_lost_reasoning_are_reported(tmp_path, tokenizer):
     start = [user("q"), bot("a", reasoning_content="t"), user("r")]
     row = {"prompt": start, "chosen": [bot("b", reasoning="u")], "rejected": [bot("c")]}
@@ -254,6 +256,7 @@ def test_each_answer_is_trained_with_the_token_that_ends_it(tmp_path, tokenizer,
     assert tokenizer.decode(stop_tokens(tokenizer, config(chat_template=text))) == stops
 
 
+@pytest.mark.slow
 def test_generation_does_not_stop_at_a_token_that_also_ends_the_reasoning(tokenizer):
     body = "{% if m.reasoning_content %}{{ m.reasoning_content }}<end>{% endif %}{{ m.content }}<end><turn>"
     assert tokenizer.decode(stop_tokens(tokenizer, config(chat_template=TURNS.replace("BODY", body)))) == "<turn><eos>"
@@ -286,6 +289,7 @@ def test_an_answer_without_loss_weight_is_not_trained(tmp_path):
     assert chunk.example.messages == [user("q"), bot("a", weight=0), user("r"), bot("b")]
 
 
+@pytest.mark.slow
 def test_a_template_that_needs_arguments_as_text_gets_them(tmp_path, tokenizer):
     body = "{{ m.content }}{% for c in m.tool_calls %}{{ c.function.name + c.function.arguments }}{% endfor %}<end>"
     rows = [{"messages": [user("q"), call({"a": 1})]}]
@@ -340,6 +344,7 @@ def test_a_template_is_sandboxed_and_bounded(tokenizer, monkeypatch, text, messa
         chat_prompt(tokenizer, CHAT[:1], config(chat_template=text))
 
 
+@pytest.mark.slow
 def test_a_template_is_pinned_from_a_file_or_a_model(tmp_path, tokenizer):
     text = template("gemma")
     listed = json.dumps(

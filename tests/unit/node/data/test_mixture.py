@@ -110,6 +110,7 @@ def test_a_change_records_the_units_that_were_not_leased_as_gaps():
     assert after(positions, 15) == f"{key}:103"
 
 
+@pytest.mark.slow
 def test_text_and_examples_are_mixed_by_their_weights(capsys):
     manifest = signed(*mixed("x:0.5", "y:0.3", "chats.jsonl:0.2"), "--epochs", "1")
     assert (manifest.protocol, manifest.data["weights"]) == (8, "0.5,0.3,0.2")
@@ -122,6 +123,7 @@ def test_text_and_examples_are_mixed_by_their_weights(capsys):
     assert held == {"x": "x", "y": "y", "chats.jsonl": "Q"}
 
 
+@pytest.mark.slow
 def test_show_and_plan_state_shares_and_epochs(capsys):
     assert run(["data", "show", "x:1", "y:3", "--json"]) == 0
     x, y = json.loads(capsys.readouterr().out)["sources"]
@@ -149,6 +151,7 @@ def test_each_source_has_a_validation_loss():
     assert min(evaluator.source_losses.values()) < loss < max(evaluator.source_losses.values())
 
 
+@pytest.mark.slow
 def test_a_path_that_exists_keeps_its_meaning(tmp_path):
     (tmp_path / "y").rename(tmp_path / "x:3")
     assert "weights" not in signed(*mixed("x:3")).data
@@ -181,6 +184,7 @@ def test_a_hub_run_cannot_name_a_path_on_a_node():
         DataConfig.from_table({"source": "hub", "path": f"hf://{NAME}| x", "examples": True, "reader": 2})
 
 
+@pytest.mark.slow
 def test_hub_and_local_sources_have_their_own_pins(hub):  # noqa: F811
     manifest = signed(*mixed("x:1", f"hf://{NAME}/data:1"), "--val-data", "x/0.jsonl")
     listing = read_pinned(tables(manifest)[0])
@@ -227,6 +231,7 @@ def changed(log, cursor, *words, **flags):
     return log.newest.bases[0].cursor
 
 
+@pytest.mark.slow
 def test_every_source_continues_across_changes(tmp_path):
     log, used = PhaseLog(signed("--data", "x", "--rounds", "40"), load_identity("key")), Counter()
     cursor = train(log.newest, 0, 20, used)

@@ -72,6 +72,7 @@ def examples(*batches):
     return found
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("packing", ["best-fit", "single"])
 @pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.gz"])
 def test_each_example_is_whole_and_used_once_in_an_epoch(tmp_path, name, packing):
@@ -92,6 +93,7 @@ def test_each_example_is_whole_and_used_once_in_an_epoch(tmp_path, name, packing
         assert (batch.positions < 0).mean() < 0.05
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("estimate", [0.6, 1.5, 9])
 def test_a_wrong_estimate_repeats_no_example_and_loses_none(tmp_path, estimate):
     samples = samples_of(config_of(put(tmp_path / "data", {"a.jsonl": jsonl(rows())})), tmp_path / "state", estimate)
@@ -101,6 +103,7 @@ def test_a_wrong_estimate_repeats_no_example_and_loses_none(tmp_path, estimate):
     assert estimate > 2 or epoch(samples).mask.any(1).all()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("packing", ["best-fit", "single"])
 @pytest.mark.parametrize("counted_bytes", [0, 1 << 20])
 def test_examples_on_the_hub_are_counted_or_sampled(hub, tmp_path, monkeypatch, counted_bytes, packing):  # noqa: F811

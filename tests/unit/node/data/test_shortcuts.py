@@ -72,6 +72,7 @@ def small_samples(monkeypatch):
     monkeypatch.setattr(estimate, "EXACT_ROWS", 400)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("has_room", [True, False])
 def test_remembering_saves_work_and_changes_no_result(tmp_path, monkeypatch, work, has_room):
     path = write(tmp_path / "a.jsonl", [*rows_of(200), {"prompt": "Why?", "completion": ""}, 7])
@@ -101,6 +102,7 @@ def test_the_data_is_read_once_until_it_changes(tmp_path, work):
         assert survey_of(data_at(tmp_path), BYTES, CONTEXT).tally.examples == 121
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("suffix", ["jsonl", "jsonl.gz", "json", "csv", "parquet"])
 def test_a_sample_estimates_a_sorted_file(tmp_path, small_samples, work, suffix):
     data = data_at(write(tmp_path / f"a.{suffix}", rows_of(1000)))

@@ -86,6 +86,7 @@ def file_for_each(make_rows):
     return {f"{name}.jsonl.gz": gzip.compress(jsonl(make_rows(name))) for name in LANGUAGES}
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("files", "fields"),
     [
@@ -106,6 +107,7 @@ def test_every_lease_and_the_validation_set_have_most_languages(tmp_path, files,
     assert languages_in(*samples.validation()) == set(LANGUAGES)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("has_validation_files", [False, True])
 def test_long_texts_in_one_shard_are_all_validated(tmp_path, monkeypatch, has_validation_files):
     monkeypatch.setattr("atoll.node.data.index.SHARD_BYTES", MB)
@@ -136,6 +138,7 @@ def test_a_split_has_every_token_once(length, tokens):
     assert sorted(at for stretch in windows + split.held_out for at in stretch) == list(range(length))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("mix_mb", [10, 50, 1000])
 def test_an_epoch_has_every_slot_once(mix_mb):
     *_, schedule = listed(7, 24, mix_mb=mix_mb)

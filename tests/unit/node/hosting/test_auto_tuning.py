@@ -38,7 +38,7 @@ def test_a_run_by_date_tunes_itself_within_four_epochs_and_keeps_what_was_given(
     assert folder().guest_invitation.stat().st_mode & 0o077 == 0
 
 
-@pytest.mark.slow_after(3)
+@pytest.mark.slow
 def test_no_date_is_promised_if_the_data_ends_the_run_sooner(host):
     tiny_models.write_corpus(Path("corpus"))
     for done in (host(*DEMO, "--data", "corpus", "--days", "14"), host()):
@@ -61,7 +61,7 @@ def test_the_date_that_was_signed_or_given_last_holds(host, monkeypatch):
         assert done.server.dates_in(extended).until == pytest.approx(time.time() + 3 * DAY, abs=120)
 
 
-@pytest.mark.slow_after(3)
+@pytest.mark.slow
 def test_the_date_moves_only_with_other_words_and_a_date_beyond_the_permission_is_warned_of(host):
     assert host(*PRIVATE, "--days", "2").code == 0
     manifest = Manifest.load(folder().manifest)
@@ -81,7 +81,7 @@ def test_the_date_moves_only_with_other_words_and_a_date_beyond_the_permission_i
     assert host("--auto-tune").server.may_tune
 
 
-@pytest.mark.slow_after(3)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("words", "kept"),
     [
@@ -103,7 +103,7 @@ def test_a_run_that_cannot_be_tuned_is_refused_by_name_or_warned_of(host, signed
     assert "cannot tune a run with" in host(*signed, "--auto-tune", state="other").errors[0]
 
 
-@pytest.mark.slow_after(3)
+@pytest.mark.slow
 def test_writing_a_service_says_whether_it_will_keep_the_date(host):
     service = ["--service", "systemd"]
     assert "tunes the run by itself" in host(*PRIVATE, "--days", "2", *service).out

@@ -72,6 +72,7 @@ def test_one_command_makes_a_run_with_every_role_and_resumes_it(host, tmp_path):
         assert list(map(str, parsed("bootstrap", host(*more).server.bootstrap)["data"])) == [str(tmp_path / "moved")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stages", [1, 2])
 def test_the_archive_needs_no_volunteer_for_the_initial_weights(host, tmp_path, stages):
     words = ["--preset=demo", "--gpu=cpu", "--nodes=4", "--tokens=5M", "--data", corpus(Path("corpus"))]
@@ -198,6 +199,7 @@ def test_public_names(name, expected):
     assert str(public_address(name, (), 7)) == expected
 
 
+@pytest.mark.slow
 def test_the_services_resume_the_folder_with_nothing_to_edit(host, signed, tmp_path, monkeypatch):
     monkeypatch.setattr("atoll.node.hosting.service.CERTIFICATES", ())  # Those of this shell would be mounted.
     state = str(tmp_path / 'a "100%" $HOME')
@@ -253,6 +255,7 @@ def test_the_server_of_a_lora_run_with_stages_needs_no_room_for_the_model(tmp_pa
     assert spare(1, has_observer=False) < 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("observer", ["--observer", "--no-observer"])
 def test_plan_and_host_state_the_same_disk_space(host, observer, monkeypatch, capsys):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=10**12))
@@ -280,6 +283,7 @@ def test_a_disk_that_cannot_hold_the_commits_of_the_whole_run_is_refused(host, t
     assert not {"run.toml", "owner.key", "host.json"} & set(os.listdir(tmp_path / "server"))
 
 
+@pytest.mark.slow
 def test_weights_are_no_part_of_the_paths_that_a_server_shares(host, tmp_path):
     assert host(*SMALL, "--data", f"{corpus(Path('a'))}:3", "--data", f"{corpus(Path('b'))}:1").code == 0
     assert Manifest.load(tmp_path / "server/run.toml").data["weights"] == "3,1"

@@ -44,7 +44,7 @@ def test_the_functions_give_the_manifest_of_the_command_without_files_or_output(
         assert getattr(made, table) == getattr(hosted, table)
 
 
-@pytest.mark.slow_after(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("words", ["--preset demo", "--preset demo --open-ports --nodes 6 --up 1Mbit", "--days 2min"])
 def test_plan_and_host_give_the_same_run_and_state_its_rounds(host, words, capsys):
     tiny_models.write_corpus(Path("corpus"))
@@ -58,7 +58,7 @@ def test_plan_and_host_give_the_same_run_and_state_its_rounds(host, words, capsy
     assert f"tokens/s; {served.budget.rounds} rounds" in report
 
 
-@pytest.mark.slow_after(3)
+@pytest.mark.slow
 def test_a_run_by_date_resumes_with_the_same_words_and_keeps_its_date(host):
     words = ["--days", "14", "--preset", "demo", "--gpu", "cpu", "--data", "private", "--skip-check"]
     began = time.time()
@@ -73,6 +73,7 @@ def test_a_run_by_date_resumes_with_the_same_words_and_keeps_its_date(host):
     assert "another --gpu" in host("--gpu", "t4").err
 
 
+@pytest.mark.slow
 def test_any_size_can_be_planned_for_listed_machines():
     machines = [Machine(6, GPUS["t4"], 1, 1e6, 5e6, is_behind_nat=True), Machine(2, GPUS["a100"], 1, 1e8, 1e8)]
     plan = plan_for_host(PlanOptions.read({"parameters": 10**8, "machines": machines, "data": ["private"]}))

@@ -102,6 +102,7 @@ def test_a_small_fine_tune_fits_a_screen_and_gets_no_useless_advice(say):
     assert fields["explanation"].startswith("the data is the limit")
 
 
+@pytest.mark.slow
 def test_many_stages_and_kinds_of_machines_fit_a_screen(say):
     check_screen(say("manifest new --preset demo --data private --set model.layers=16 --stages 16"))
     Path("all.toml").write_text(
@@ -124,6 +125,7 @@ def test_the_full_plan_repeats_no_figure_and_draws_no_equal_bars(say):
     assert "goodput" in say(f"{plan} --mtbf 1h")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("homes", [[Home()] * 32, [Home()] * 6 + [Home(1, 10)] * 3], ids=["crowd", "slow"])
 def test_the_plan_of_a_live_run_fits_a_screen(homes):
     tuning = tune(survey_of(planned(), homes))
@@ -133,6 +135,7 @@ def test_the_plan_of_a_live_run_fits_a_screen(homes):
     assert all(note["text"] in lines for note in report.notes(tuning))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("options", "entry"),
     [("", "http://127.0.0.1:8080 --data"), ("--admit ticket", "INVITATION"), ("--public-name 127.0.0.2", "atoll:")],
@@ -145,12 +148,14 @@ def test_a_run_for_older_nodes_gets_a_command_that_they_understand(say):
     assert "atoll node atoll:" in say("host --preset demo --data private --set protocol=7")
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("admit", ["open", "ticket"])
 def test_a_script_finds_the_full_address(say, admit, monkeypatch):
     monkeypatch.setattr(os, "isatty", lambda descriptor: False)
     assert re.search(r"atoll:\w{64}@/ip4/\S+\n", say(f"host --preset demo --data private --admit {admit}"))
 
 
+@pytest.mark.slow
 def test_the_advised_quorum_closes_the_gap(say):
     assert "not protected" not in say("host --preset demo --data private --admit ticket --nodes 64 --quorum 17")
     assert Manifest.load("server/run.toml").round.quorum == 17

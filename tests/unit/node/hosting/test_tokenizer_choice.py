@@ -90,6 +90,7 @@ def test_a_run_without_data_gets_the_tokenizer_that_its_plan_has_assumed(atoll, 
     assert Manifest.load("server/run.toml").model["vocab"] == load_tokenizer(llama).size
 
 
+@pytest.mark.slow
 def test_a_server_without_the_hub_warns_and_its_folder_keeps_bytes(atoll, mock, monkeypatch):
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert atoll(host("")).err.count("the model will read single bytes") == 1

@@ -28,6 +28,7 @@ def hub(monkeypatch, tmp_path):
         yield server
 
 
+@pytest.mark.slow
 def test_a_url_is_kept_in_one_private_file_and_can_be_tested_and_removed(host, monkeypatch):
     restarts = []
     monkeypatch.setattr(host_steps.os, "execv", lambda *words: restarts.append(words))
@@ -62,6 +63,7 @@ def test_a_crash_report_leaves_out_the_url(monkeypatch):
     assert _without_secrets(" ".join(sys.argv)) == "atoll host --notify=URL --notify-test URL"
 
 
+@pytest.mark.slow
 def test_a_new_run_pauses_on_divergence_until_the_owner_says_otherwise(host):
     def pauses(*words):
         return json.loads(host("--json", *words).out)["pauses_on_divergence"]
@@ -84,6 +86,7 @@ def test_a_missing_token_is_found_before_the_run_is_made(host, hub, monkeypatch)
     assert not Path("server/run.toml").exists()
 
 
+@pytest.mark.slow
 def test_a_run_with_tickets_publishes_privately_and_its_service_keeps_the_token(host, hub, monkeypatch):
     hub.models["reef/public"] = {}
     assert "is public" in host(*NEW, "--admit", "ticket", "--publish", "reef/public").errors[0]
@@ -106,6 +109,7 @@ def test_a_run_with_tickets_publishes_privately_and_its_service_keeps_the_token(
     assert host("--publish", "off").server.observer is None
 
 
+@pytest.mark.slow
 def test_no_service_freezes_a_login_and_a_server_warns_of_a_frozen_one(host, hub, monkeypatch):
     Path("token").write_text(TOKEN)
     Path("stored_tokens").write_text(f"[ann]\nhf_token = {TOKEN}\nexpires_at = 9999999999\n")
@@ -117,6 +121,7 @@ def test_no_service_freezes_a_login_and_a_server_warns_of_a_frozen_one(host, hub
         assert TOKEN not in next(Path("server").glob(private)).read_text()
 
 
+@pytest.mark.slow
 def test_a_server_states_its_licence_without_publishing(host):
     assert host(*NEW, "--license", "MIT").code == 0
     Path("server/stated-license.json").unlink()  # Older servers have the licence only among their options.

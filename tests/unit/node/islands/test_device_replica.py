@@ -147,6 +147,7 @@ class Pair:
             assert self.device.residual is None
 
 
+@pytest.mark.slow_after(4)
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("fragments", [1, 3])
 @pytest.mark.parametrize("codec", SUPPORTED)

@@ -27,6 +27,7 @@ def test_the_tolerances_admit_half_precision(precision):
     assert precision in selftest._like_the_cpu(CPU, "muon", precision=precision, checkpointing=True, optimizer_bits=8)
 
 
+@pytest.mark.slow
 def test_a_device_whose_weights_do_not_reach_the_host_fails(monkeypatch):
     store = Learner.store
     monkeypatch.setattr(Learner, "store", lambda self: None if self.settings.checkpointing else store(self))

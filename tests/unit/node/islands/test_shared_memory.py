@@ -18,6 +18,7 @@ from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.diloco.overlap import left
 
 
+@pytest.mark.slow
 def test_a_child_sees_and_changes_the_same_memory() -> None:
     memory = SharedMemory.create(1000)
     memory.array[:] = np.arange(1000)

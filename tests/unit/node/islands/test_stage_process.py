@@ -51,6 +51,7 @@ def stage(tmp_path, monkeypatch):
     return Stage(staged_manifest(tmp_path), tmp_path)
 
 
+@pytest.mark.slow
 def test_each_call_gets_its_own_answer_after_an_error_and_a_cancelled_call(stage):
     large = b"\n\0{" * (child_process.MAX_LINE // 2)
 
@@ -69,6 +70,7 @@ def test_each_call_gets_its_own_answer_after_an_error_and_a_cancelled_call(stage
     assert [event["event"] for event in stage.events] == ["trainer"]
 
 
+@pytest.mark.slow
 def test_a_stage_out_of_memory_recomputes_and_then_waits_for_the_memory_that_it_had(stage):
     delays = []
     for how, steps in (b"kill", 3), (b"full", 0), (b"full", 0):
@@ -82,6 +84,7 @@ def test_a_stage_out_of_memory_recomputes_and_then_waits_for_the_memory_that_it_
     assert "another program may be using it" in stage.named("warning")[-1]["message"]
 
 
+@pytest.mark.slow
 def test_a_trainer_that_a_parent_cgroup_keeps_killing_names_it_and_waits_until_it_is_raised(
     stage, tmp_path, monkeypatch
 ):
@@ -111,6 +114,7 @@ def test_a_trainer_that_a_parent_cgroup_keeps_killing_names_it_and_waits_until_i
     asyncio.run(raise_the_limit())
 
 
+@pytest.mark.slow
 def test_a_stage_keeps_its_activations_if_they_did_not_get_it_killed(stage):
     async def kill_while_idle():
         async with stage.process() as process:
@@ -124,12 +128,14 @@ def test_a_stage_keeps_its_activations_if_they_did_not_get_it_killed(stage):
     assert not stage.restarts.recompute
 
 
+@pytest.mark.slow
 def test_a_stage_that_never_fitted_is_given_up(stage):
     errors = [stage.end(b"full") for _ in range(3)]
     assert list(map(type, errors)) == [TrainerLost, TrainerLost, ResourceError]
     assert "started 3 times in a row and failed again: out of memory" in str(errors[-1])
 
 
+@pytest.mark.slow
 def test_a_failed_start_counts_as_a_restart_only_after_a_child_was_ready(stage):
     assert type(stage.end(b"", device="cuda")) is ResourceError
     assert "its last output was: a bug" in str(stage.end(b"crash"))
@@ -140,6 +146,7 @@ def test_missing_data_is_no_reason_to_restart(stage):
     assert type(stage.end(b"no data")) is DataError
 
 
+@pytest.mark.slow
 def test_a_stage_hangs_only_while_it_owes_an_answer(stage, monkeypatch):
     monkeypatch.setattr(base_supervisor, "LOOK", 0.01)
     monkeypatch.setattr(watchdog, "SLACK", 0.3)

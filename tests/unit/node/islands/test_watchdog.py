@@ -217,6 +217,7 @@ def test_what_a_process_has_of_the_processors() -> None:
     assert share_of(process.pid) is None
 
 
+@pytest.mark.slow
 def test_an_answer_that_came_while_this_process_stood_still_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     """A parent that was stopped for longer than the limit must read the pending answer instead of killing the child."""
     monkeypatch.setattr(watchdog, "LATE", 0.1)

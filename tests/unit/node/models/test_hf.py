@@ -48,8 +48,8 @@ def test_a_pretrained_model_starts_at_its_weights_learns_and_is_exported(family,
     torch.testing.assert_close(logits_of(tmp_path / "out"), network(TOKENS), rtol=0, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.long_after(2)
-@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("family", ["gpt2", "llama", "qwen2"])
 def test_lora_averages_only_adapters_and_exports_them_alone_or_merged(family, tmp_path):
     folder = tiny_models.write_model(tmp_path / "model", family, dtype=torch.bfloat16)
@@ -69,7 +69,7 @@ def test_lora_averages_only_adapters_and_exports_them_alone_or_merged(family, tm
     torch.testing.assert_close(adapter(input_ids=TOKENS).logits, network(TOKENS), rtol=0, atol=1e-4)
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("base", "dtype"), [("bfloat16", torch.bfloat16), ("nf4", torch.uint8)])
 def test_the_frozen_base_is_held_in_fewer_bits(base, dtype, llama):
     config = pinned(llama, lora_rank=2, base_dtype=base)
@@ -122,6 +122,7 @@ def test_the_built_in_model_is_exported_as_a_llama(table, llama, tmp_path):
     assert exported.eos_token_id == own.end_of_text
 
 
+@pytest.mark.slow
 def test_generation_with_the_cache_agrees_with_transformers_and_passes_the_context(llama):
     from transformers import AutoModelForCausalLM
 

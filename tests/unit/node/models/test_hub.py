@@ -41,6 +41,7 @@ def test_a_node_downloads_the_pinned_revision_and_nothing_else(hub, move_to):  #
     assert not hub.requested & {"pytorch_model.bin", "modeling.py"}
 
 
+@pytest.mark.slow
 def test_other_bytes_from_a_mirror_are_refused(hub, move_to):  # noqa: F811
     config = pinned()
     hub.files["model.safetensors"] = hub.files["model.safetensors"][:-1] + b"!"

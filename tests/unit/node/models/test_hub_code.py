@@ -20,6 +20,7 @@ atexit.register(lambda: print(importlib.util.find_spec("kernels") is not None, o
 """
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("words", "expected"),
     [

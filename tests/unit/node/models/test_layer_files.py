@@ -79,6 +79,7 @@ def trained(manifest):
     return params, spec.build(torch.from_numpy(params)).eval()(TOKENS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", [{"lora_rank": 2}, {}])
 def test_signing_keeps_no_weights_and_a_node_fetches_only_its_layers(hub, move_to, sign, llama, tmp_path, table):
     manifest = sign(**table)
@@ -101,6 +102,7 @@ def test_signing_keeps_no_weights_and_a_node_fetches_only_its_layers(hub, move_t
     verify(manifest)
 
 
+@pytest.mark.slow
 def test_processes_that_share_a_cache_download_a_layer_once(hub, move_to, sign, llama):
     pins = list(read_model_table(sign(lora_rank=2).model).pins().values())
     move_to("box")
@@ -110,6 +112,7 @@ def test_processes_that_share_a_cache_download_a_layer_once(hub, move_to, sign, 
     assert size_of(llama) < hub.sent < 1.2 * size_of(llama)
 
 
+@pytest.mark.slow
 def test_other_bytes_are_refused_and_a_broken_download_is_resumed(hub, move_to, sign, monkeypatch):
     pin, intact = stage_model(sign(lora_rank=2), 1).pins()["weights"], dict(hub.files)
     move_to("volunteer")
@@ -123,6 +126,7 @@ def test_other_bytes_are_refused_and_a_broken_download_is_resumed(hub, move_to, 
     assert not hub.cuts
 
 
+@pytest.mark.slow
 def test_a_mirror_without_ranges_is_named_and_the_whole_files_serve_instead(hub, move_to, sign):
     pin = stage_model(sign(lora_rank=2), 1).pins()["weights"]
     move_to("volunteer")
@@ -134,6 +138,7 @@ def test_a_mirror_without_ranges_is_named_and_the_whole_files_serve_instead(hub,
     files.obtain(pin)
 
 
+@pytest.mark.slow
 def test_the_adapter_is_exported_without_its_base_and_can_be_merged_and_continued(hub, move_to, sign, llama, tmp_path):
     params, logits = trained(manifest := sign(lora_rank=2))
     move_to("exporter")
@@ -152,6 +157,7 @@ def test_the_adapter_is_exported_without_its_base_and_can_be_merged_and_continue
     assert spec_of(read_model_table(continued.model)).initial().tobytes() == params.tobytes()
 
 
+@pytest.mark.slow
 def test_the_layers_of_a_folder_are_served_by_peers_and_exported_as_the_base(move_to, sign, llama, tmp_path):
     move_to("organiser")
     params, logits = trained(manifest := sign(folder := shutil.copytree(llama, tmp_path / "own"), lora_rank=2))
@@ -165,6 +171,7 @@ def test_the_layers_of_a_folder_are_served_by_peers_and_exported_as_the_base(mov
     torch.testing.assert_close(model(TOKENS).logits, logits)
 
 
+@pytest.mark.slow
 def test_edited_cuts_and_protocol_3_are_refused(sign, llama):
     manifest = sign(llama, lora_rank=2)
     hashes = ",".join(reversed(manifest.model["layer_hashes"].split(",")))

@@ -38,6 +38,7 @@ def weights(on_progress=lambda *_: None):
     return download_files(MODEL, COMMIT, {WEIGHTS: len(FILES[WEIGHTS])}, on_progress)[WEIGHTS].read_bytes()
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("faults", [["403"] * 2, ["429"] * 7, ["503"] * 2, ["drop"] * 8])
 def test_a_fault_of_the_storage_costs_no_byte_twice(hub, faults):
     hub.faults = ["cut", *faults]
@@ -45,6 +46,7 @@ def test_a_fault_of_the_storage_costs_no_byte_twice(hub, faults):
     assert hub.starts == [0] + [40_000] * (len(faults) + 1)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("fault", ["403", "429", "503", "drop"])
 def test_a_lasting_fault_is_named_and_a_later_attempt_resumes_in_the_space_that_is_left(hub, monkeypatch, fault):
     hub.faults = ["cut"] + [fault] * 1000

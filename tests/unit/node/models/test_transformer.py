@@ -147,6 +147,7 @@ def test_a_wrong_table_is_explained(kind: type[ModelConfig], table: dict[str, ob
         kind.from_table(table)
 
 
+@pytest.mark.slow
 def test_layout_and_config_need_no_torch() -> None:
     code = "import sys, atoll.node.models.tensor_specs, atoll.node.islands.process_island, atoll.node.data"
     code += "; sys.exit('torch' in sys.modules)"

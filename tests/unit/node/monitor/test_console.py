@@ -242,6 +242,7 @@ sys.exit(42)
 """
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("style", ["auto", "plain", "json"])
 @pytest.mark.parametrize("where", ["pipe", "terminal", "full disk"])
 def test_a_node_goes_on_when_nobody_can_read_what_it_prints(style: str, where: str) -> None:

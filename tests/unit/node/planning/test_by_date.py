@@ -18,6 +18,7 @@ def plan(**options):
     return plan_for_host(PlanOptions.read(options))
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("days", [0.5, 14])
 @pytest.mark.parametrize(
     "machines",

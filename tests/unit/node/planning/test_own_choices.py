@@ -32,7 +32,7 @@ def flaws(found):
     return [warning for warning in found["warnings"] if "each token teaches less" in warning]
 
 
-@pytest.mark.slow_after(3)
+@pytest.mark.slow
 def test_a_crowd_gets_enough_rounds_and_a_suitable_batch(plan):
     found = plan(CROWD)
     assert flaws(found) == []
@@ -45,7 +45,7 @@ def test_a_given_budget_limits_the_batch_and_the_length_of_rounds(plan):
     assert (found["tokens"], found["warnings"]) == (3 * 10**9, [])
 
 
-@pytest.mark.slow_after(3)
+@pytest.mark.slow
 @pytest.mark.parametrize(("flag", "value"), [("--tokens", "3B"), ("--days", "0.1")])
 def test_the_named_length_mends_the_plan(plan, flag, value):
     (warning,) = flaws(plan(f"{SIXTY} {flag} {value}"))
@@ -68,6 +68,7 @@ def test_a_small_fine_tuning_run_gets_shorter_rounds_and_no_advice_about_its_bat
     assert "raise --tokens to" in warning
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", ["", "--epochs 2", "--days 1"])
 def test_the_named_data_mends_a_plan_that_has_too_little(plan, tmp_path, length):
     def flaws_with(size):
@@ -79,6 +80,7 @@ def test_the_named_data_mends_a_plan_that_has_too_little(plan, tmp_path, length)
     assert flaws_with(int(1.1 * size)) == []  # A part is held out for validation.
 
 
+@pytest.mark.slow
 def test_the_utilisation_agrees_with_its_chart(text):
     report = text(f"{SIXTY} --tokens 3B")
     charted = re.search(r"(\d+%)  <- yours", report)[1]

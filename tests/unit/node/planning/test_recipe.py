@@ -44,6 +44,7 @@ def plan_chats(monkeypatch):
     return plan
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("parameters", RATES)
 @pytest.mark.parametrize(
     ("count", "least_steps"), [(50, 50), (200, 60), (1500, 350), (50_000, 2500), (1_000_000, 3000)]
@@ -62,6 +63,7 @@ def test_a_grid_of_plans_has_enough_steps_and_averages_and_no_warning(plan_chats
         assert plan.warnings + report.warnings(found) == [], case
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("length", [{}, {"days": 14}])
 def test_a_short_run_waits_for_all_its_averages_and_names_one_machine(plan_chats, length):
     plan = plan_chats(1500, 44, **length)
@@ -72,6 +74,7 @@ def test_a_short_run_waits_for_all_its_averages_and_names_one_machine(plan_chats
     assert "atoll swarm" not in plan_chats(1_000_000, 500, **length).lines()[-1]
 
 
+@pytest.mark.slow
 def test_the_json_of_a_small_run_keeps_every_kind_of_machine(capsys, plan_chats, tmp_path):
     plan_chats(50, 44)
     gpus = ["rtx3090", "rtx4090", "rtx3060"]
@@ -91,6 +94,7 @@ def test_a_small_run_for_all_nodes_warns_of_its_few_steps(capsys, plan_chats):
     assert "only 19 steps of 32 examples" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_waiting_keeps_the_date_and_given_settings(plan_chats):
     slow = {"lora": 256, "up": "1Mbit"}
     assert plan_chats(1500, 44, **slow).found.finish > 1800 >= plan_chats(1500, 44, **slow, days=1 / 48).found.finish

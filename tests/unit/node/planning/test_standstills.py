@@ -34,6 +34,7 @@ def measured(seconds, rounds_since, told_by=3):
     return trusted_survey(snapshot, 0.0)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seconds", [600.0, NIGHT])
 @pytest.mark.parametrize("rounds_since", [2, 5])
 def test_a_standstill_does_not_cut_the_budget(seconds, rounds_since):

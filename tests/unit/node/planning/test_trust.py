@@ -47,6 +47,7 @@ def test_no_plan_beats_the_bytes_of_any_link(server, nodes, group, codec):
     assert found.finish >= 0.99 * (found.rounds - 1) / found.stretch * found.cycle
 
 
+@pytest.mark.slow
 def test_sparse_is_chosen_only_if_it_gains_more_than_it_costs():
     options = {"preset": "1b", "nodes": 8, "gpu": "h100", "up": "1Mbit", "down": "100Mbit", "mfu": MFU}
     chosen, sparse = plan(**options).found, plan(**options, codec="sparse", settings=["codec.density=64"]).found
@@ -55,6 +56,7 @@ def test_sparse_is_chosen_only_if_it_gains_more_than_it_costs():
     assert plan(**options, tokens=10**11).found.settings.format == "sparse-256"
 
 
+@pytest.mark.slow
 def test_a_lora_run_that_four_bits_would_keep_whole_says_so():
     options = {"parameters": 8 * 10**9, "lora": 16, "tokens": 3 * 10**8, "gpu": "rtx3060", **HOME}
     assert "--base-dtype nf4" in text(**options)
@@ -63,6 +65,7 @@ def test_a_lora_run_that_four_bits_would_keep_whole_says_so():
     assert "nf4" not in text(**options | {"gpu": "h100"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "remedy"),
     [
@@ -79,6 +82,7 @@ def test_every_bottleneck_names_a_remedy(options, remedy):
     assert remedy in report.to_json(plan(**options).found)["explanation"]
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(
     "options",
     [
@@ -101,6 +105,7 @@ def test_the_report_states_the_optimizer_and_the_rates_of_the_manifest(options, 
     assert f"{inner['lr' if inner['optimizer'] == 'muon' else 'adamw_lr']:g}" in line
 
 
+@pytest.mark.slow
 def test_the_report_says_whether_it_assumes_open_ports():
     assert "every node is assumed to have an open port" in text(preset="10m", **HOME)
     assert "all nodes are assumed to be behind NAT" in text(preset="10m", **HOME, **SERVER)

@@ -34,6 +34,7 @@ def advice(tuning):
     return " ".join(report.describe_advice(tuning))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("protocol", [4, 5, 6])
 def test_a_run_that_goes_as_planned_is_left_alone(protocol):
     tuning = tune(survey_of(planned(f"protocol={protocol}"), AS_PLANNED))
@@ -41,6 +42,7 @@ def test_a_run_that_goes_as_planned_is_left_alone(protocol):
     assert advice_in(json.dumps(report.to_json(tuning)).encode(), 0.0) is None
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("settings", "homes", "server"),
     [
@@ -77,6 +79,7 @@ def test_the_server_reads_the_advice_from_the_json():
     assert f"{tuning.gain:.0%} faster if you changed the" in found.summary
 
 
+@pytest.mark.slow
 def test_a_crowd_trains_more_tokens_by_the_same_date_as_far_as_the_data_reaches():
     survey = survey_of(planned(), CROWD, 1000)  # With a server that fills up, fewer seats would learn as fast.
     tuning = tune(survey, epoch_tokens=lambda: 10**11)
@@ -129,6 +132,7 @@ def test_a_recent_change_is_undone_only_for_a_large_gain():
     assert tune(survey_of(first, AS_PLANNED, 10), [longer]).values["round.inner_steps"] > first.round.inner_steps
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("homes", [AS_PLANNED, QUARTER], ids=["as-planned", "quarter"])
 @pytest.mark.parametrize(
     "claims",
@@ -173,6 +177,7 @@ def test_rates_that_are_stated_too_low_are_corrected_by_the_time_of_the_averagin
     assert tune(replace(survey, volunteers=modest)).values == {}
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("count", [1, 2, 40])
 @pytest.mark.parametrize(
     "settings",

@@ -227,6 +227,7 @@ def download_apart(run, steps, checkpoint_every):
     return run.network.run(main(), limit=600)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("manifest", [2], indirect=True)
 @pytest.mark.parametrize(("steps", "every"), [((4, 3), 1), ((4, 3), 2), ((4, 3), 10), ((5, 3), 2)])
 def test_a_download_takes_the_common_step_of_stages_that_have_stopped_apart(run, steps, every):
@@ -288,6 +289,7 @@ def test_the_folder_of_a_running_node_gives_its_checkpoint_with_a_warning(run, c
     assert capsys.readouterr().err.count("is in use") == len(run.manifest.chains)
 
 
+@pytest.mark.slow_after(1)
 def test_a_commit_that_cannot_be_restored_gives_the_model_before_it_with_a_warning(run, capsys, monkeypatch):
     run.finish()
     run.stack.close()

@@ -121,6 +121,7 @@ def test_the_command_does_not_outlive_an_observer_that_is_killed(tmp_path):
     wait_for_end(int((tmp_path / "on-checkpoint" / "command.out").read_text()))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("base", "count"), [(0, 0), (10, 1)])
 def test_a_result_is_dropped_if_the_run_has_gone_back_meanwhile(observer, base, count):
     def change():

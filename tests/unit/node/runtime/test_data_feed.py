@@ -46,6 +46,7 @@ def small_shards(monkeypatch):
     monkeypatch.setattr("atoll.node.data.index.SHARD_BYTES", 9000)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.usefixtures("small_shards")
 @pytest.mark.parametrize(
     ("options", "is_allotted"), [((), True), (("--protocol", "3"), False), (("--set", "data.epoch_units=0"), False)]
@@ -73,6 +74,7 @@ def test_a_node_is_warned_once_when_it_repeats_its_private_data_too_often(tmp_pa
     assert asyncio.run(main()) == [0, 0, 0, 0, 1, 1]
 
 
+@pytest.mark.slow
 def test_a_small_data_set_has_adjacent_leases(tmp_path):
     assert "epoch_units" not in signed(tmp_path).data
 
@@ -121,6 +123,7 @@ def test_a_full_cache_keeps_the_files_that_take_turns(tmp_path, monkeypatch):
     assert any("exceeds --data-cache" in event.get("message", "") for event in node.events)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_shards")
 def test_a_wrong_epoch_is_refused(tmp_path):
     manifest = signed(tmp_path)

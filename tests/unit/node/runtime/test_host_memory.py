@@ -4,6 +4,7 @@ import tracemalloc
 from contextlib import closing
 
 import numpy as np
+import pytest
 from safetensors.numpy import load_file
 
 from atoll.node.models import export
@@ -19,6 +20,7 @@ from atoll.protocol.wire.messages import Head
 from tests.traced_memory import least_of_two, tracing
 
 
+@pytest.mark.slow
 def test_no_step_of_an_offloading_node_allocates_a_byte_per_parameter(tmp_path, monkeypatch):
     monkeypatch.setattr(vectors, "SMALL", 0)
     monkeypatch.setattr(vectors, "PIECE", 1 << 14)

@@ -175,7 +175,7 @@ def test_the_loss_scale_grows_after_steps_without_overflow():
     assert scale.value == 2 * loss_scale.INITIAL
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("table", [{}, {"base_dtype": "nf4"}])
 def test_a_model_beyond_the_range_of_float16_continues_in_float32(llama, table):
     learner = make(pinned(llama, lora_rank=2, **table), precision="float16")

@@ -99,6 +99,7 @@ def test_a_lane_has_the_loss_and_the_gradients_of_its_export(tmp_path, family, h
         assert sum(p.numel() for p in stage.model.parameters()) == spec.stage(index).total_parameters
 
 
+@pytest.mark.slow
 @pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("family", "table"),
@@ -132,6 +133,7 @@ def test_the_adapters_of_stages_start_as_those_of_the_whole_model(tmp_path):
         assert (shape.trained, shape.total) == (stage.parameters, pytest.approx(stage.total_parameters, rel=0.01))
 
 
+@pytest.mark.slow
 def test_the_sums_of_the_balancing_loss_are_checked(tmp_path):
     lane = lane_of(cut(write(tmp_path, "mixtral")), ArraySamples(TEXT, TEXT[:0], 16, 0))
     lane.gradient(UNITS)

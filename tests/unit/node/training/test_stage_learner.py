@@ -89,8 +89,8 @@ def run_out(calls, failing, *_):
         raise torch.OutOfMemoryError("CUDA out of memory")
 
 
+@pytest.mark.slow
 @pytest.mark.long_after(2)
-@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("stage", range(3))
 @pytest.mark.parametrize("where", ["forward", "backward"])
 def test_a_stage_that_runs_out_of_memory_within_a_step_keeps_its_bits(stage, where):
@@ -140,6 +140,7 @@ def test_a_backward_pass_after_a_commit_uses_the_new_weights(how):
     assert late.summarise() == early.summarise()
 
 
+@pytest.mark.slow
 def test_a_stage_tries_every_measure_before_it_gives_up():
     lane, tried = lane_of(memory=10**9), []
     stage = lane.stages[1]
@@ -164,6 +165,7 @@ def test_a_stage_frees_its_weights():
     assert weights() is None
 
 
+@pytest.mark.slow
 def test_a_stage_keeps_to_a_memory_limit():
     needed = lane_of().stages[1].fit.memory.total
     frugal = lane_of(memory=needed - 1)
@@ -173,6 +175,7 @@ def test_a_stage_keeps_to_a_memory_limit():
         lane_of(memory=needed // 10)
 
 
+@pytest.mark.slow
 def test_checkpointing_keeps_the_bits_of_a_hugging_face_stage(llama):
     config, samples = pinned(llama).model_copy(update={"cuts": "1"}), ArraySamples(TEXT, TEXT[:0], 16, 0)
     plain, frugal = (LocalLane(config, InnerConfig(batch=5), samples, "float32", steps=4) for _ in range(2))
@@ -209,6 +212,7 @@ def test_activations_pass_the_checks_of_the_protocol_and_keep_their_values(name,
             codec.encode(values.index_fill(2, torch.tensor([3]), bad))
 
 
+@pytest.mark.slow
 def test_a_bottleneck_narrows_what_travels_and_is_trained():
     config = ModelConfig.from_table(SIZES | {"cuts": "2", "bottleneck": 8})
     lane = LocalLane(config, InnerConfig(), ArraySamples(TEXT, TEXT[:0], 16, 0), "float32", steps=12)

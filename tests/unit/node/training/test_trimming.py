@@ -101,6 +101,7 @@ def test_noise_between_similar_passes_is_no_fixed_cost():
     assert cost.efficient_size(6) == 1
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("logits_at_once", [None, 1500])
 @pytest.mark.parametrize("batch", [SINGLE.all, PACKED.all, Batch(*SINGLE.all)])
 def test_the_built_in_model_has_the_gradients_of_the_padded_batch(batch, logits_at_once):

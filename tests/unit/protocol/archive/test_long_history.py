@@ -73,6 +73,7 @@ class Archived:
         self.history.drop_averages(10**9)
 
 
+@pytest.mark.slow
 def test_packed_commits_are_read_found_and_walked_like_loose_ones(made):
     archived = Archived(made)
     fork = archived.run.commit(archived.chain[6][2], salt=1)
@@ -92,6 +93,7 @@ def test_packed_commits_are_read_found_and_walked_like_loose_ones(made):
     assert proof == [encode(commit.body) for commit, _, _ in archived.chain[100:200]][::-1]
 
 
+@pytest.mark.slow
 def test_a_restart_reads_no_packed_commit_and_a_question_reads_only_its_own(made):
     archived = Archived(made)
     assert archived.reads_of(lambda: archived.history.ancestry.follow(archived.key())) == READS
@@ -105,6 +107,7 @@ def test_a_restart_reads_no_packed_commit_and_a_question_reads_only_its_own(made
     assert rebuild(base, {base.chain: archived.restorer}).digest() == archived.run.states[base.head.id].digest()
 
 
+@pytest.mark.slow
 def test_the_restorable_steps_follow_averages_checkpoints_and_forks(made):
     archived = Archived(made)
     assert archived.points().ranges == [(0, LENGTH)]
@@ -153,6 +156,7 @@ def test_a_commit_is_read_whole_while_its_pack_is_rewritten(made, monkeypatch):
     assert archived.history.reader.get(archived.key(50)).commit() == archived.chain[49][0]
 
 
+@pytest.mark.slow
 def test_damage_is_named_by_its_commit_and_a_damaged_index_is_a_gap(made):
     archived = Archived(made)
     archived.remove_averages()
@@ -173,6 +177,7 @@ def test_damage_is_named_by_its_commit_and_a_damaged_index_is_a_gap(made):
     assert len(archived.warnings) == 1
 
 
+@pytest.mark.slow
 def test_a_full_disk_leaves_the_commits_in_their_files(made):
     archived = Archived(made)
     before = dict(archived.disk.files)

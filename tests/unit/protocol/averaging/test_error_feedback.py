@@ -210,7 +210,7 @@ rounds = st.lists(
 )
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["float32", *LOSSY])
 @settings(max_examples=20, deadline=None)
 @given(rounds, st.integers(0, 2**32 - 1))

@@ -45,6 +45,7 @@ def test_as_many_rounds_as_begin_within_the_overlap(fragments: int, inner_steps:
     assert made(fragments, overlap, inner_steps).round.in_flight == width
 
 
+@pytest.mark.slow
 @given(st.integers(0, 40), st.integers(0, 2))
 def test_the_place_of_a_round_is_the_next_turn_of_its_fragment(outer_step: int, fragment: int) -> None:
     rules = made()
@@ -260,6 +261,7 @@ EVENTS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(EVENTS, max_size=40))
 def test_each_contribution_counts_what_was_done_until_its_own_freeze(events: list[tuple[str, int]]) -> None:
     """Whatever is frozen and committed in between, in any order."""

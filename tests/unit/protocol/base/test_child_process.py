@@ -87,6 +87,7 @@ def test_a_blocking_child_is_ended_by_close():
     assert child.process.returncode is not None
 
 
+@pytest.mark.slow
 def test_a_child_does_not_outlive_a_killed_parent():
     script = (
         "from atoll.protocol.base.child_process import BlockingChild\n"
@@ -112,6 +113,7 @@ def test_a_call_returns_the_value_whatever_else_is_printed():
     assert call("once", "work", kind=tuple[int, ...]) == (1, 2)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("how", "kind", "message"),
     [

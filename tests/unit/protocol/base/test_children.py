@@ -35,6 +35,7 @@ def wait_until_stopped(process, is_stopped):
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 def test_children_are_suspended_with_the_command_and_wake_when_it_continues_or_is_killed():
     with subprocess.Popen([sys.executable, "-c", COMMAND], stdout=subprocess.PIPE, process_group=0) as command:
         parent, child = psutil.Process(command.pid), psutil.Process(int(command.stdout.readline()))

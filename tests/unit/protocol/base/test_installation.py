@@ -83,6 +83,7 @@ def test_an_update_forces_only_atoll_itself_and_keeps_a_special_torch(home, monk
     assert "same --build-arg" in how_to_update()
 
 
+@pytest.mark.slow
 def test_a_command_that_meets_a_newer_protocol_says_how_to_update(home, capsys):
     from atoll.__main__ import run
 

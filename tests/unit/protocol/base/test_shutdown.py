@@ -46,6 +46,7 @@ def ended(kind: str, how: str, *numbers: int, nohup: bool = False) -> tuple[int,
         return process.returncode, said.strip()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("how", ["stops", "is cancelled"])
 def test_sigterm_is_the_good_end_of_a_service(how: str) -> None:
     assert ended("service", how, signal.SIGTERM) == (0, "0 asked to end")
@@ -58,6 +59,7 @@ def test_a_closed_terminal_ends_it_in_order_unless_told_otherwise() -> None:
     assert ended("service", "stops", signal.SIGHUP, signal.SIGTERM, nohup=True) == (0, "0 asked to end")
 
 
+@pytest.mark.slow
 def test_with_heavy_modules_loaded_python_is_not_taken_apart_before_the_end() -> None:
     """Two seconds of a core for a node; five nodes that leave one busy machine together needed ten."""
     program = """

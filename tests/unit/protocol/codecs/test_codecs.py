@@ -138,6 +138,7 @@ def compare(codec: Codec, values: Floats, weight: float) -> None:
     assert found[0] == found[1]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("name", NAMES)
 @given(values=vectors, weight=st.floats(0, MAX_WEIGHT))
 @settings(max_examples=80, deadline=None)
@@ -156,6 +157,7 @@ def test_any_vector(name: str, values: Floats, weight: float) -> None:
     assert np.isfinite(into).all()
 
 
+@pytest.mark.slow
 @given(
     n=st.one_of(st.integers(4000, 4300), st.integers(1, 20000)),
     seed=st.integers(0, 2**32),
@@ -168,6 +170,7 @@ def test_any_stretches(n: int, seed: int, kind: str) -> None:
         compare(get_codec(name), long_vector(kind, n, seed), 2.5)
 
 
+@pytest.mark.slow_after(1)
 @given(values=vectors, data=st.data())
 @settings(max_examples=80, deadline=None)
 @pytest.mark.parametrize("name", ["sparse", "union"])
@@ -193,6 +196,7 @@ def test_any_damage_to_a_sparse_payload_is_read_or_refused_alike(
     assert found[0] == found[1]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("name", NAMES)
 @given(data=st.data(), n=st.integers(1, 200))
 @settings(max_examples=80, deadline=None)
@@ -245,6 +249,7 @@ def test_int8_by_the_book() -> None:
 NF4 = (-127, -88, -67, -50, -36, -23, -12, 0, 10, 20, 31, 43, 56, 71, 92, 127)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.usefixtures("_kernels")
 @pytest.mark.parametrize("length", [64 * 40, 64 * 40 + 9, 64 * 40 + 10])
 def test_int4_by_the_book(length: int) -> None:
@@ -337,6 +342,7 @@ def test_union_by_the_book() -> None:
             check_error(get_codec("union"), some, decoded(get_codec("union"), payload, some.size))
 
 
+@pytest.mark.slow
 @given(
     n=st.one_of(st.integers(1, 300), st.integers(4000, 4300), st.integers(1, 20000)),
     contributions=st.integers(1, 12),
@@ -388,6 +394,7 @@ def test_an_average_holds_no_more_than_its_contributors_can_have_brought() -> No
         codec.validate(both, 8192, 1)
 
 
+@pytest.mark.slow
 @given(
     n=st.one_of(st.integers(1, 200), st.integers(4090, 4200)),
     share=st.integers(1, 64),

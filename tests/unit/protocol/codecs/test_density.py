@@ -21,6 +21,7 @@ def _kernels(request):
         yield
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.usefixtures("_kernels")
 @DENSITIES
 def test_the_bytes_follow_the_specification(density):

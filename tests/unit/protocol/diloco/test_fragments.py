@@ -212,6 +212,7 @@ class Counted:
         assert self.accounts.unmerged(progress) == round(unmerged)
 
 
+@pytest.mark.slow
 @given(st.integers(1, 5), st.lists(st.tuples(st.integers(0, 4), st.integers(0, 9), st.integers(0, 3), st.booleans())))
 def test_each_fragment_counts_the_steps_since_its_own_last_contribution(
     fragments: int, rounds: list[tuple[int, int, int, bool]]
@@ -227,6 +228,7 @@ def test_each_fragment_counts_the_steps_since_its_own_last_contribution(
 SHARES = st.one_of(st.sampled_from([0.0, 1.0]), st.floats(0, 1))
 
 
+@pytest.mark.slow
 @given(
     st.integers(2, 5),
     st.lists(

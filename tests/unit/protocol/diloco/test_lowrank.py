@@ -65,6 +65,7 @@ def made(kind: str, rows: int, columns: int, seed: int) -> np.ndarray:
     return np.clip(values, -MAX_MAGNITUDE, MAX_MAGNITUDE).astype(np.float32)
 
 
+@pytest.mark.slow
 @given(
     st.integers(4, 70), st.integers(4, 70), st.integers(1, 6), st.sampled_from(KINDS), st.sampled_from(KINDS),
     st.integers(0, 2**32 - 1),
@@ -198,6 +199,7 @@ def test_the_largest_rank_is_the_last_that_gains(rows: int, columns: int) -> Non
 tensors = st.lists(st.tuples(st.integers(1, 40), st.integers(1, 90)), min_size=1, max_size=9)
 
 
+@pytest.mark.slow
 @given(tensors, st.sampled_from([64, 128, 1024]), st.integers(1, 3), st.integers(1, 4))
 @settings(max_examples=100, deadline=None)
 def test_chunks_begin_and_end_with_rows(shapes: list[tuple[int, int]], chunk: int, fragments: int, rank: int) -> None:

@@ -57,6 +57,7 @@ def by_the_book(
     return float(rounded(G - rounded(L * M))), float(B)
 
 
+@pytest.mark.slow_after(6)
 @pytest.mark.usefixtures("_kernels")
 @pytest.mark.parametrize("kind", ["nesterov", "sgd"])
 @pytest.mark.parametrize(("lr", "mu"), [(0.7, 0.6), (1.0, 0.0), (0.3, 0.9)])

@@ -140,6 +140,7 @@ def test_squares_have_known_bits() -> None:
 # ---------------------------------------------------------------------------- where tensors lie
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.lists(st.integers(1, 300), min_size=1, max_size=5), min_size=1, max_size=6), st.integers(1, 6),
     st.sampled_from([64, 128]), st.data(),
@@ -187,6 +188,7 @@ def test_the_mean_of_norms_times_the_mean_direction(weights: str) -> None:
         at += size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["float32", "float16", "int8", "int4"])
 @given(seed=st.integers(0, 2**31), data=st.data())
 @settings(max_examples=25, deadline=None)
@@ -320,6 +322,7 @@ def test_a_reducer_sees_whether_the_norms_are_true(factor: float, words: str) ->
         bring()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("codec", ["float32", "int8", "sparse"])
 @given(st.integers(0, 5), st.integers(0, 600), st.binary(max_size=8), st.integers(-9, 9))
 @settings(max_examples=100, deadline=None)
@@ -354,6 +357,7 @@ def test_of_half_a_tensor_a_reducer_sees_half() -> None:
         Directions(part, get_codec("float32")).add(0, 2, stated(manifest, x, 0.3)[2], 1.0, into)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**31), st.integers(0, 400), st.integers(0, 255))
 @settings(max_examples=200, deadline=None)
 def test_a_damaged_chunk_is_refused_or_decodes(seed: int, at: int, byte: int) -> None:

@@ -211,6 +211,7 @@ def test_what_leeway_would_have_left_follows_from_what_was_left(norm, leeway):
     assert kept_with(norm_factors(norms, lengths)[0], leeway) == pytest.approx(wanted)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("allowance", [None, 1])
 @pytest.mark.parametrize("tokens", [1, 10, 100, 500, 900])
 def test_a_quarter_that_claims_few_tokens_pulls_less_than_with_the_median_and_no_leeway(tokens, allowance):
@@ -266,6 +267,7 @@ def test_a_poisoned_update_among_three_is_still_removed(factor):
     assert kept_in_new_run(x, [STEPS] * 3)[0] < 0.1
 
 
+@pytest.mark.slow
 def test_the_order_of_summation_does_not_change_a_merge_that_fades_a_contribution_out():
     """Another CPU sums in another order, as this one does if the values are shuffled."""
     rule = replace(RULE, speed_of=lambda member: 1, is_divided=True, has_leeway=True)

@@ -48,6 +48,7 @@ def test_a_discount_only_takes(tokens: int, steps: int, age: int) -> None:
     assert Stale("discount").stated(tokens, steps, age + 1)[0] <= less
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 300), min_size=1, max_size=20), st.integers(1, 100))
 def test_what_is_late_is_never_longer_than_a_round(made: list[int], inner_steps: int) -> None:
     """Steps between commits that all miss it: Δ, whose steps are all of length 1, and what the accounts say of it."""

@@ -241,7 +241,7 @@ async def trickles(stream: Stream) -> None:
         await stream.send(bytes([ACK]))
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("partner", "fault"),
     [

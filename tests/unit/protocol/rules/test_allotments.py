@@ -36,6 +36,7 @@ class Chain:
         return np.concatenate([np.arange(start, start + count) for start, count in spans])
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("seed", range(12))
 def test_no_unit_is_leased_twice_and_an_epoch_is_used_up_whoever_comes_and_goes(seed):
     draw = random.Random(seed)

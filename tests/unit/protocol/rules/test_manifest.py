@@ -105,6 +105,7 @@ SIGNED = make(inner={"lr": 0.02, "warmup": 1e-7, "x": 12}).sign(OWNER)
 SIGNED_TOML = SIGNED.to_toml().encode()
 
 
+@pytest.mark.slow
 @settings(max_examples=1000)
 @given(st.integers(0, len(SIGNED_TOML) - 1), st.integers(0, 255))
 @example(SIGNED_TOML.index(b"0.02"), ord("1"))
@@ -123,6 +124,7 @@ def test_a_flipped_byte_of_signed_text_is_noticed(at: int, byte: int) -> None:
             read.check_signature()
 
 
+@pytest.mark.slow
 @given(st.floats(allow_nan=False, allow_infinity=False))
 def test_numbers_read_back(value: float) -> None:
     assert float(number(value)) == value

@@ -76,6 +76,7 @@ class Chain:
         return group
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(8))
 def test_no_unit_is_leased_twice_and_an_epoch_is_used_up(seed):
     draw = random.Random(seed)
@@ -137,6 +138,7 @@ def test_a_clogged_table_of_protocol_6_recovers_without_repeating_a_unit():
     assert len(np.unique(chain.units())) == leased_at(chain.cursor)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("epoch_units", [0, 10**9], ids=["adjacent", "allotments"])
 @pytest.mark.parametrize("conduct", ["idle", "rejected", "away at times"])
 def test_a_hoarder_gets_no_more_than_a_planned_node(epoch_units, conduct):

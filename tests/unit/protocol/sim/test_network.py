@@ -1056,6 +1056,7 @@ def test_random_faults_follow_their_seed() -> None:
     assert all(fault.host not in fault.others for fault in draws[0])
 
 
+@pytest.mark.slow
 def test_speed_of_32_hosts_and_1000_messages_each() -> None:
     network = SimNetwork(latency=0.03, upload=1e7, download=1e7)
     hosts = [network.host(f"h{number}") for number in range(32)]

@@ -239,6 +239,7 @@ FULL = MemoryDisk()
 filled(FULL)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.sampled_from(sorted(FULL.files)), st.integers(0, 1 << 16), st.integers(0, 255))
 def test_any_damage_is_found_and_survived(name: str, at: int, mask: int) -> None:

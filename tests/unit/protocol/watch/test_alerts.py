@@ -179,11 +179,13 @@ def test_a_standstill_is_told_again_once_it_costs_the_date():
     run.history.close()
 
 
+@pytest.mark.slow
 def test_one_blocked_node_is_the_organisers_business_only_if_the_quorum_needs_it(run):
     assert run.go(HOUR, peers=[*NODES[:3], BLOCKED[3]]) == []
     assert run.go(HOUR, advances=False, peers=[*NODES[:2], BLOCKED[3]]) == ["Nodes cannot train"]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("period", [3 * MINUTE, 12 * MINUTE, 45 * MINUTE, 3 * HOUR])
 def test_a_flapping_condition_gives_at_most_ten_messages_a_day(run, period):
     titles = []

@@ -47,6 +47,7 @@ def train(inner, steps, samples, peak, seed=0):
     return losses
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize("decay", ["linear", "cosine", "wsd"])
 @pytest.mark.parametrize(
     ("steps", "samples", "peak", "trend"),

@@ -97,6 +97,7 @@ records = st.builds(
 ).map(lambda record: msgspec.structs.replace(record, expires=record.issued + 60))
 
 
+@pytest.mark.slow
 @given(records)
 def test_round_trip(record: Record) -> None:
     sealed = seal_record(record, SIGNER)
@@ -109,6 +110,7 @@ def test_round_trip(record: Record) -> None:
     assert expiry_of(sealed) == record.expires
 
 
+@pytest.mark.slow
 @settings(max_examples=500)
 @given(st.integers(0, len(SEALED) - 1), st.integers(1, 255))
 def test_any_flipped_byte_is_refused(at: int, flip: int) -> None:

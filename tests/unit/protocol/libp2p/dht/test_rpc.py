@@ -177,6 +177,7 @@ ANSWERS: dict[str, Callable[[], dht_pb2.FindResult]] = {
 }
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("name", ANSWERS)
 def test_whatever_a_stranger_answers_others_are_found(name: str) -> None:
     async def run() -> None:
@@ -222,6 +223,7 @@ def test_in_a_run_with_a_list_only_the_listed_and_seeds_are_known() -> None:
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_who_surrounds_a_key_hides_nobody_from_those_who_share_a_seed() -> None:
     """Anybody can draw identities until they lie nearer to a key than all others; more than are asked for it."""
 
