@@ -30,7 +30,7 @@ def cuts(lane):
     return sum(one.partition("/")[0] != other.partition("/")[0] for one, other in pairwise(lane))
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow_after(2)
 @pytest.mark.long_after(7)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
 @pytest.mark.parametrize(
