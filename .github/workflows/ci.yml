@@ -38,8 +38,8 @@ jobs:
           ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '[
           {"python": "3.11", "versions": "locked", "steps": "long"},
           {"python": "3.11", "versions": "locked", "steps": "fresh"},
-          {"python": "3.12", "versions": "locked", "steps": "quick package"},
-          {"python": "3.13", "versions": "locked", "steps": "quick package"},
+          {"python": "3.12", "versions": "locked", "steps": "quick other package"},
+          {"python": "3.13", "versions": "locked", "steps": "quick other package"},
           {"python": "3.14", "versions": "locked", "steps": "quick real other package"},
           {"python": "3.14", "versions": "newest", "steps": "quick real other"}
           ]' || '[
