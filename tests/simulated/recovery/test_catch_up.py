@@ -462,10 +462,10 @@ def test_an_often_interrupted_download_resumes_without_growing_backoff() -> None
     def break_off(peer: Any) -> None:
         fetch = peer.fetcher.checkpoint
 
-        async def one(begun: Start, download: Download, delays: Any) -> None:
+        async def one(begun: Start, download: Download) -> None:
             missing = [index for index in range(2 * swarm.layout.count) if not download.have(index)]
             rest = SimpleNamespace(have=lambda index: index not in missing[:1], write=download.write)
-            await fetch(begun, rest, delays)
+            await fetch(begun, rest)
             if len(missing) > 1:
                 broke.append(swarm.network.loop.time())
                 raise TransportError("the line is down")
