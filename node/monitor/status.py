@@ -274,6 +274,10 @@ def _cells(snapshot: Snapshot, record: Record, now: float) -> dict[str, Renderab
     behind = snapshot.best.height - record.head.height
     link = snapshot.link_of(record)
     bound = "" if link["slow"] else "≥ "  # Rounds do not show how much faster a link could be.
+    rates = [bound + format_rate(link[way]) if link[way] else "-" for way in ("upload", "download")]
+    rate_style = "yellow" if link["slow"] else ""
+    head = record.head.id.hex()[:8] if record.head.height else "none"
+    age = max(0.0, now - record.issued)
     row: tuple[RenderableType, ...] = (
         Text(record.name or "-"),
         short(record.peer),
@@ -281,16 +285,13 @@ def _cells(snapshot: Snapshot, record: Record, now: float) -> dict[str, Renderab
         str(max(record.head.outer_step, snapshot.start.outer_step))
         if record.head.height or (record.state in TRAINERS and record.peer not in snapshot.rests)
         else "-",
-        Text(record.head.id.hex()[:8] if record.head.height else "none", "" if not behind else "yellow"),
+        Text(head, "yellow" if behind else ""),
         f"{record.step_time * 1000:.0f} ms" if record.step_time else "-",
         f"{record.tokens:,}",
-        *(
-            Text(bound + format_rate(link[way]) if link[way] else "-", "yellow" if link["slow"] else "")
-            for way in ("upload", "download")
-        ),
+        *(Text(rate, rate_style) for rate in rates),
         snapshot.connection_of(record),
         Text(record.version),
-        Text(f"{(age := max(0.0, now - record.issued)):.0f} s ago", "red" if age > OVERDUE else ""),
+        Text(f"{age:.0f} s ago", "red" if age > OVERDUE else ""),
     )
     return dict(zip(COLUMNS, row, strict=True))
 
