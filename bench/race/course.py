@@ -16,7 +16,7 @@ SLOW_LINK_NODE = 1
 """It is not the slowest node, because one machine could then be dropped to solve both problems."""
 SLOW_LINK_SHARE = 0.25
 KILL_ORDER = (3, 0, 2, 1)
-KILL_EVERY = 45.0
+KILL_EVERY = 60.0
 DOWN_SECONDS = 10.0
 """The time from a kill to the start of the new process, which then has to import torch and catch up."""
 DATA = DataConfig(source="stdlib")

@@ -43,7 +43,7 @@ class Settings:
     fragments: int = 2
     delay: int = 7
     alpha: float = 0.5
-    timeout: float = 10.0
+    timeout: float = 13.0
 
     @property
     def inner(self) -> InnerConfig:
