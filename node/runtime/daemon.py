@@ -275,7 +275,7 @@ async def _fetch_and_observe(session: Session, options: ObserverOptions, *jobs: 
             with waiting_for(Lack.MODEL):
                 await stack.enter_async_context(open_chains(session, bootstrap, options.timeout))
             if is_first and not options.every:
-                await aside(partial(prepare, session.folder))
+                await aside(partial(prepare, session.folder, session.manifest.state.parameters))
                 started(session, options.name, "cpu")
             elif options.every and session.manifest.data != evaluated:
                 evaluator = evaluated = None

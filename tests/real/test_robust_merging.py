@@ -1,7 +1,9 @@
 """Real nodes with robust merging and group scaling: their averages, their events and the run's status."""
 
 import json
+import os
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -14,17 +16,42 @@ pytestmark = [
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc"),
 ]
 
+ALWAYS_COMPILE = """
+import sys
 
-@pytest.mark.long
-def test_three_nodes_merge_robustly_and_status_reads_the_record(tmp_path):
+if "node" in sys.orig_argv:
+    from atoll.node.runtime.checks import preflight
+
+    preflight.SMALL_MODEL = 0
+"""
+
+
+def start_with_numba(swarm, name, *options):
+    """Start a node with the kernels of a large model. The models of most tests are too small for those."""
+    site = swarm.here.folder / "site"
+    site.mkdir()
+    (site / "sitecustomize.py").write_text(ALWAYS_COMPILE)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
+        return swarm.start(name, *options)
+
+
+def has_loaded_numba(node):
+    return "llvmlite" in Path(f"/proc/{node.pid}/maps").read_text()
+
+
+def test_nodes_with_and_without_numba_merge_robustly_and_status_reads_the_record(tmp_path):
     with place(tmp_path) as here:
         manifest = small_manifest(
             text_folder(tmp_path / "text"), rounds=4, round={"robust": True, "quorum": 3}, outer={"group_scaling": True}
         )
         swarm = Swarm(here, manifest)
-        nodes = [swarm.start(name, "--finish", "stay") for name in "abc"]
+        nodes = [start_with_numba(swarm, "a", "--finish", "stay")]
+        nodes += [swarm.start(name, "--finish", "stay") for name in "bc"]
         for node in nodes:
             node.wait("the last commit", lambda node=node: node.all("digest", outer_step=4), 180)
+        assert [has_loaded_numba(node) for node in nodes] == [True, False, False]
+        assert "using the numpy kernels" not in nodes[0].err.read_text()
         assert disagreements(nodes) == []
         commits = nodes[0].all("commit", averaged=True)
         assert {event["group_share"] for event in commits} == {1}
