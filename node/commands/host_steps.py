@@ -26,7 +26,7 @@ from atoll.protocol.base import child_process
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.printable import harmless, repair_text
 from atoll.protocol.base.shutdown import run_to_end
-from atoll.protocol.base.state_folder import state_home
+from atoll.protocol.base.state_folder import later_host_folders, state_home
 
 from .data import reporting
 from .options.arguments import print_json
@@ -69,6 +69,8 @@ def run_host(ctx: typer.Context) -> int:
     given = HostOptions.read(given_values(ctx))
     terminal = _Terminal(ctx, is_json=bool(given.call.json))
     folder = HostFolder(Path(given.call.state or state_home() / "host"))
+    if not given.call.state:
+        _warn_of_later_run(folder)
     if given.call.notify_test:  # It needs no lock, so it also works while the server is running.
         names = notifying.send_test(folder, given.call.notify)
         terminal.show_result({"receivers": names}, [f"{name} has accepted the message" for name in names])
@@ -85,6 +87,13 @@ def run_host(ctx: typer.Context) -> int:
     if ready.host.is_new and "torch" in sys.modules:
         _start_again(given, terminal)  # Signing has loaded the model, and the server must not keep its memory.
     return _serve(ready, terminal)
+
+
+def _warn_of_later_run(default: HostFolder) -> None:
+    later = later_host_folders()
+    if later:
+        command = HostFolder(later[-1]).start_command
+        print_warning(f"this command uses {default.path}; for the run in {later[-1].name}, use `{command}`")
 
 
 def _start_again(given: HostOptions, terminal: _Terminal) -> None:

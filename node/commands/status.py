@@ -97,14 +97,14 @@ def _hosted_run() -> str | None:
     """Return the address of the run that this machine hosts, unless it has nodes to show."""
     from atoll.node.monitor.local_nodes import local_nodes
     from atoll.protocol.base.file_lock import is_locked
-    from atoll.protocol.base.state_folder import LOCK_FILE, folder_error, state_home
+    from atoll.protocol.base.state_folder import LOCK_FILE, folder_error, later_host_folders, state_home
 
     path = state_home() / "host"
     try:
-        later_runs = sorted(state_home().glob("host-[0-9]*/"))  # `atoll host` suggests these after a change of data.
-        path = next((folder for folder in (path, *later_runs) if is_locked(folder / LOCK_FILE)), path)
-        if not (path / "address").exists():
+        served = [folder for folder in (path, *later_host_folders()) if (folder / "address").exists()]
+        if not served:
             return None
+        path = next((folder for folder in served if is_locked(folder / LOCK_FILE)), served[-1])
         has_nodes = bool(local_nodes())
     except OSError as error:
         raise folder_error(path, error) from None

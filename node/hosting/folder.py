@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,7 +21,7 @@ from atoll.protocol.archive.history import HISTORY_FOLDER, write_initial
 from atoll.protocol.base.disk import FolderDisk, replace_file
 from atoll.protocol.base.errors import ManifestError, PeerMisbehaved, StateError
 from atoll.protocol.base.filesystem import set_aside
-from atoll.protocol.base.state_folder import folder_error
+from atoll.protocol.base.state_folder import folder_error, state_home
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
@@ -127,6 +128,14 @@ class HostFolder:
     def receivers(self) -> Path:
         """The URLs of ``--notify``."""
         return self.path / "notify"
+
+    @property
+    def start_command(self) -> str:
+        """The command that resumes the run in this folder."""
+        with contextlib.suppress(StateError):  # A user without a home has no default folder.
+            if self.path == state_home() / "host":
+                return "atoll host"
+        return f"atoll host --state {shlex.quote(str(self.path))}"
 
     def peer_id(self) -> str:
         """Return the id of the bootstrap peer, whose identity is created if necessary."""

@@ -16,7 +16,9 @@ def hosted_address(folder: HostFolder) -> str:
     """Return the address through which this machine reads its run. Raises :class:`NetworkError` if it is not served."""
     public = RunAddress.parse(read_address(f"@{folder.address}"))
     if not is_locked(folder.path / LOCK_FILE):
-        raise NetworkError(f"the server of run {public.run_id.hex()[:12]} is not running; start it with `atoll host`")
+        raise NetworkError(
+            f"the server of run {public.run_id.hex()[:12]} is not running; start it with `{folder.start_command}`"
+        )
     files = [file for file in (folder.guest_invitation, folder.invitation) if file.exists()]
     invitation = RunAddress.parse(read_address(f"@{files[0]}")).invitation if files else None
     # The router may not loop the public address back.

@@ -49,6 +49,15 @@ MEND_EVERY = 2.0
 _locked: weakref.WeakSet[StateFolder] = weakref.WeakSet()
 
 
+def later_host_folders() -> list[Path]:
+    """Return those of ``host-2``, ``host-3`` and so on that hold a run, in this order.
+
+    ``atoll host`` suggests these folders for a new run after a change of the data.
+    """
+    folders = [folder for folder in state_home().glob("host-[0-9]*") if os.path.exists(folder / "run.toml")]
+    return sorted(folders, key=lambda folder: (len(folder.name), folder.name))
+
+
 def state_home() -> Path:
     """Return the root of the default state folders: ``$XDG_STATE_HOME/atoll``, or else ``~/.local/state/atoll``.
 

@@ -15,6 +15,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES, locate_pieces, read_list
 from atoll.protocol.sync.file_list import local_paths, walk
 
+from ..folder import HostFolder
 from ..options import RunOptions, ServerOptions
 from .context import Host
 
@@ -103,7 +104,8 @@ def _new_runs(host: Host, planned: RunOptions) -> list[str]:
         server["http"] = host.options.http
     if host.options.listen != ServerOptions().listen_or_default:
         server["listen"] = host.options.listen
-    server["state"] = next(folder for folder in folders if not os.path.lexists(folder))
+    state = next(folder for folder in folders if not os.path.lexists(folder))
+    server["state"] = state
     if (host.settings.until or 0) < time.time():
         planned = replace(planned, until=None)
     continued = replace(
@@ -121,6 +123,7 @@ def _new_runs(host: Host, planned: RunOptions) -> list[str]:
         _command("host", *host.command_line.words("host", continued.by_name() | server)),
         "To start anew instead:",
         _command("host", *host.command_line.words("host", planned.by_name() | server)),
+        f"A new run has its own folder, so you later resume it with `{HostFolder(Path(state)).start_command}`.",
     ]
 
 

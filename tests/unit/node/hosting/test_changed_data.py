@@ -54,6 +54,7 @@ def test_the_ways_forward(host):
     resume, change, extend, continued, anew = commands_in(refused.out)
     assert (change[1], extend[1]) == ("set", "extend")
     assert {f"--init-from={folder.path}", "--admit=ticket"} <= set(continued)
+    assert f"resume it with `atoll host --state {folder.path}-2`" in refused.out
     assert run(resume) == 0
     assert run(anew) == 0
     second = Manifest.load(Path("server-2/run.toml"))
@@ -127,3 +128,15 @@ def test_a_bare_status_shows_the_hosted_run(host, tmp_path, monkeypatch, capsys)
     assert asked[0].invitation.ticket.uses == 0
     with StateFolder(shutil.copytree(folder.path, tmp_path / "atoll/host-2")):
         assert run(["status"]) == 0
+
+
+def test_bare_commands_name_the_newest_run(host, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    folder = served_once(host, "atoll/host")
+    for number in (2, 10):
+        shutil.copytree(folder.path, f"{folder.path}-{number}")
+    hint = f"`atoll host --state {folder.path}-10`"
+    assert hint not in host(state="atoll/host", is_first=False).err
+    for command, code in (("host", 0), ("status", 4)):
+        assert run([command]) == code
+        assert hint in capsys.readouterr().err
