@@ -75,9 +75,11 @@ class Summary:
             blocks.append([f"Move the owner's key, {self.key}, off this server (docs/host.md)."])
         closing = "Keep this terminal open too, or use --service systemd." if os.isatty(0) else "--verbose says more."
         blocks.append([f"{self._firewall(fields)} {closing}"])
-        page = f" at {fields['url']}" if fields["url"] else ""
-        online = f"The run is online{page} and trains with {self._needed} or more nodes."
         join = self._short_join(fields)
+        page = f" at {fields['url']}" if fields["url"] else ""
+        if fields["url"] and fields["url"].rstrip("/") in join:
+            page = " at the web page below,"
+        online = f"The run is online{page} and trains with {self._needed} or more nodes."
         if not os.isatty(1) and fields["address"] not in join:  # Scripts search the output or a service's log for it.
             blocks.append([f"Address: {fields['address']}"])
         blocks.append([f"{online} Volunteers run:", _install(fields), join])

@@ -141,7 +141,9 @@ def test_the_plan_of_a_live_run_fits_a_screen(homes):
     [("", "http://127.0.0.1:8080 --data"), ("--admit ticket", "INVITATION"), ("--public-name 127.0.0.2", "atoll:")],
 )
 def test_volunteers_get_the_url_only_if_it_lets_them_join(say, options, entry):
-    assert f"atoll node {entry}" in say(f"host --preset demo --data private --skip-check {options}")
+    said = say(f"host --preset demo --data private --skip-check {options}")
+    assert f"atoll node {entry}" in said
+    assert said.count("http://127.0.0.1:8080") == 1
 
 
 def test_a_run_for_older_nodes_gets_a_command_that_they_understand(say):
