@@ -161,9 +161,7 @@ def bootstrap(
 
 def register(app: typer.Typer) -> None:
     """Add the ``bootstrap`` command to the application."""
-    app.command(short_help="Serve a run's manifest, and print its address.", rich_help_panel="Organise a run")(
-        bootstrap
-    )
+    app.command(short_help="Serve a run's manifest, and print its address.", rich_help_panel="More commands")(bootstrap)
 
 
 __all__ = ["register"]

@@ -82,7 +82,7 @@ def host(
     ] = None,
     **more: Any,
 ) -> int:
-    """Plan, sign and start a run with everything that volunteers need, and print how they join.
+    """Plan, sign and start a run, and print how volunteers join it.
 
     The server introduces newcomers, shares the data, relays for nodes behind NAT, helps with the averaging, archives
     and anchors the run, and serves its web page. If the model fits, an observer adds the validation loss. The command
@@ -99,6 +99,8 @@ def host(
       atoll host --days 14 --nodes 12 --gpu rtx3060 --up 20Mbit --admit ticket --data corpus/ --public-name example.org
 
       atoll host --service systemd
+
+      atoll host --expected-hours sat,sun --relay-rate 50Mbit --skip-check
 
       atoll host --description Sailing --contact me@example.org --prompts prompts.jsonl --install URL
 

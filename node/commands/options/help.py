@@ -2,7 +2,7 @@
 
 Both follow from a command's declaration. ``--help`` groups the options by their ``rich_help_panel``. ``-h`` has room
 for :data:`COMMON` options, and prefers those in the docstring's examples, then those without a group. If the examples
-have more, it only names the later ones.
+have more, or the screen is full, it only names the later ones.
 """
 
 from __future__ import annotations
@@ -18,6 +18,9 @@ from .declarations import QUANTITIES, declaration
 from .setting_options import describe
 
 COMMON = 10
+FEWEST = 5
+"""The options that ``-h`` describes even if it then exceeds the screen."""
+SCREEN_LINES = 24
 MORE = "More commands"
 """The group whose commands ``-h`` only names."""
 WIDEST = 100
@@ -30,6 +33,15 @@ _EXAMPLE = re.compile(r"\s*(\w+=\S+ +)*atoll ")
 
 def render(ctx: Any, *, is_short: bool) -> str:
     """Return the help of the context's command, wrapped to the terminal's width."""
+    for described in range(COMMON, FEWEST - 1, -1):
+        text = _render(ctx, described, is_short=is_short)
+        if not is_short or len(text.splitlines()) <= SCREEN_LINES:
+            break
+    return text
+
+
+def _render(ctx: Any, described: int, *, is_short: bool) -> str:
+    """Return the help. The short one describes only so many options."""
     command = ctx.command
     width = min(max(shutil.get_terminal_size().columns, 50), WIDEST)
     summary, *paragraphs = inspect.cleandoc(command.help or "").split("\n\n")
@@ -47,7 +59,8 @@ def render(ctx: Any, *, is_short: bool) -> str:
     in_examples = list(dict.fromkeys(option for word in words for option in options if word in option.opts))
     others = [option for option in options if option not in in_examples]
     ranked = in_examples + sorted(others, key=lambda option: bool(option.rich_help_panel))
-    shown = [option for option in options if option in ranked[: 0 if children else COMMON]] if is_short else options
+    named = [] if children else ranked[: max(len(in_examples), COMMON)]
+    shown = [option for option in options if option in named[:described]] if is_short else options
     groups: dict[str, list[tuple[str, str]]] = {}
     for name, child in children.items():
         text = child.short_help or _first_sentence(child.help)
@@ -59,9 +72,10 @@ def render(ctx: Any, *, is_short: bool) -> str:
 
     blocks = [_fill(summary, width), _fill(" ".join(["Usage:", ctx.command_path, *usage]), width, "", " " * 7)]
     if is_short:
+        blocks = ["\n".join(blocks)]
         more = f"all {len(options)} options" if 0 < len(shown) < len(options) else "details"
         last = [f"Use `{ctx.command_path} --help` for {more}{' and examples' if examples else ''}."]
-        further = [option.opts[0] for option in in_examples[COMMON:]]
+        further = [option.opts[0] for option in named[described:]]
         if further:
             last = [_fill(f"More options: {', '.join(further)}.", width) + f"\n{last[0]}"]
         if names := [name for name, _ in groups.pop(MORE, []) if " " not in name]:

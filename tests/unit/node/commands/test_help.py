@@ -46,6 +46,11 @@ def test_short_help_is_one_screen_and_long_help_is_complete(name, show):
             assert re.fullmatch("[A-Z_]*", parameter.envvar or ""), "a shell cannot set this variable"
 
 
+@pytest.mark.parametrize("name", ["atoll", "atoll host", "atoll node", "atoll plan"])
+def test_the_first_helps_fit_the_smallest_terminal(name, show):
+    assert len(show(name, "-h").splitlines()) <= 24
+
+
 def test_groups_metavars_and_defaults(show):
     long = show("atoll node", "--help")
     network = long.partition("\nNetwork:\n")[2].partition("\n\n")[0]
@@ -61,7 +66,9 @@ def test_groups_metavars_and_defaults(show):
 def test_the_short_help_of_host_has_the_options_of_its_guide(show):
     guide = (Path(__file__).parents[4] / "docs/host.md").read_text("utf-8").replace("\\\n", "")
     used = re.findall(r"--[a-z-]+", " ".join(re.findall(r"^    atoll host .*", guide, re.MULTILINE)))
-    assert "--gpu" in used
+    in_prose = re.findall(r"--[a-z-]+", " ".join(re.findall(r"`--[^`]+`", guide)))
+    used += [flag for option in COMMANDS["atoll host"].params for flag in option.opts if flag in in_prose]
+    assert {"--gpu", "--expected-hours"} <= set(used)
     assert set(used) <= set(re.findall(r"--[a-z-]+", show("atoll host", "-h")))
 
 
