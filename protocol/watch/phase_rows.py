@@ -78,6 +78,13 @@ def describe_change(key: str, pair: Mapping[str, Any], longest: int = LONGEST_VA
     return f"{key}: " + " -> ".join("none" if x in (None, "") else printable(str(x), longest) for x in (before, after))
 
 
+def describe_consequence(key: str, pair: Mapping[str, Any]) -> str | None:
+    """Return a change whose key nobody has typed, such as ``round length: 10 -> 20``, or None for bookkeeping."""
+    if key in _DERIVED:
+        return None
+    return _field_in_words(key) + describe_change(key, pair).removeprefix(key)
+
+
 def _in_words(key: str, before: Any, after: Any) -> list[str]:
     """Describe one change for onlookers, such as ``learning rate from 0.01 to 0.02``."""
     if key == "bootstrap":
@@ -106,7 +113,7 @@ def _field_in_words(key: str) -> str:
     if key in _WORDS:
         return _WORDS[key]
     table, _, name = key.rpartition(".")
-    if table in ("outer", "codec", "data"):
+    if table in ("outer", "codec", "data", "tuning"):
         name = f"{table} {name}"
     return name.replace("_", " ")
 

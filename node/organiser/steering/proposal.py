@@ -19,7 +19,7 @@ from atoll.protocol.rules.allotments import epoch_units
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, PhaseState
 from atoll.protocol.sync.file_list import split_paths
-from atoll.protocol.watch.phase_rows import Changes, describe_change, differences, settings_of
+from atoll.protocol.watch.phase_rows import Changes, describe_change, describe_consequence, differences, settings_of
 from atoll.protocol.watch.recruiting import unit_of
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.transition import Base, Kind, Transition
@@ -221,7 +221,9 @@ class Proposal:
         for key, pair in self.changes().items():
             is_derived = key not in self.given and key != "bootstrap" and not key.startswith("data.")
             mark = " (derived)" if is_derived else ""
-            lines.append(f"  {describe_change(key, pair)}{mark}")
+            text = describe_change(key, pair) if key in self.given else describe_consequence(key, pair)
+            if text is not None:
+                lines.append(f"  {text}{mark}")
         if (rates := self.learning_rate()) is not None:
             lines.append("  learning rate: {before:.3g} -> {after:.3g} now, and {end:.3g} at the end".format(**rates))
         if self.settings is not None and self.status != "running":

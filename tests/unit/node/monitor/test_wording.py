@@ -22,6 +22,7 @@ from atoll.protocol.base.units import format_progress
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.credits import CREDITS_FILE, Place, Tally
 from atoll.protocol.watch.links import Link
+from atoll.protocol.watch.phase_rows import describe_consequence
 from atoll.protocol.wire.messages import GENESIS
 from tests.simulated.steered import steerable
 from tests.simulated.swarm import manifest
@@ -134,3 +135,8 @@ def test_a_node_says_farewell_after_its_session_has_closed_unless_it_fails(tmp_p
     said = capsys.readouterr().out
     assert said.endswith(f"\n  atoll export '{folder}' -o my-model\n") == (error is not StateError)
     assert ("joins the run again" in said) == (error is asyncio.CancelledError)
+
+
+@pytest.mark.parametrize(("key", "text"), [("round.every", "round length: 1 -> 2"), ("round.max_lease", None)])
+def test_a_preview_has_no_key_that_nobody_has_typed(key, text):
+    assert describe_consequence(key, {"before": 1, "after": 2}) == text
