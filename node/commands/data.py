@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 LISTED = 20
 """Files of each kind that are printed without --json."""
 REPORT_EVERY = 5.0
+LONGEST_SILENCE = 600.0
+"""A log keeps every report, so there the seconds between two reports double up to this."""
 
 ValDataOption = Annotated[
     list[str] | None,
@@ -197,14 +199,17 @@ def reporting() -> Iterator[list[Survey]]:
 
     surveys: list[Survey] = []
     is_terminal = sys.stderr.isatty()  # There, each report replaces the previous one.
-    due = time.monotonic() + REPORT_EVERY
+    pause = REPORT_EVERY
+    due = time.monotonic() + pause
 
     def on_progress(done: int, total: int) -> None:
-        nonlocal due
+        nonlocal due, pause
         if done >= total and is_terminal:
             erase()
         elif time.monotonic() >= due:
-            due = time.monotonic() + REPORT_EVERY
+            if not is_terminal:
+                pause = min(2 * pause, LONGEST_SILENCE)
+            due = time.monotonic() + pause
             erase()
             line = f"reading the data: {human_bytes(done)} of {human_bytes(total)}"
             print(line, end="\r" if is_terminal else "\n", file=sys.stderr, flush=True)

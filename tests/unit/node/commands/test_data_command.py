@@ -3,12 +3,15 @@
 import json
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from atoll.__main__ import run
 from atoll.bootstrap.entry import load_run
 from atoll.bootstrap.sharing import missing_files, shared_data
+from atoll.node.commands.data import reporting
+from atoll.node.data import pinning
 from atoll.protocol.base.errors import DataError
 from tests.unit.node.data.inputs import DOCS, README, TEXT, jsonl, put
 
@@ -58,3 +61,13 @@ def test_spaces_and_emoji_are_shown_and_controls_are_escaped(tmp_path, capsys):
     (tmp_path / "a.txt").write_text(f"{text} \x1b[2J\u202e", "utf-8")
     assert run(["data", "show", str(tmp_path)]) == 0
     assert f"{text} \\x1b[2J\\u202e" in capsys.readouterr().out
+
+
+def test_an_hour_of_reading_adds_few_lines_to_a_log(monkeypatch, capsys):
+    second = 0
+    monkeypatch.setattr("atoll.node.commands.data.time", SimpleNamespace(monotonic=lambda: second))
+    with reporting():
+        on_progress, _ = pinning._watchers.get()
+        for second in range(3600):
+            on_progress(second, 3600)
+    assert 5 < capsys.readouterr().err.count("reading the data") < 15
