@@ -14,7 +14,7 @@ from atoll.protocol.base.errors import UsageError
 from .dates import DAY, Deadline, end_of_training, format_date
 from .flaws import shortfall
 from .prediction import Job, Prediction, predict
-from .search import choose
+from .search import choose, least_tokens
 from .units import count, duration
 from .waiting import with_waiting
 
@@ -61,6 +61,15 @@ class Budgets:
         """Return the plan for a budget. Fine-tuning that uses all its data waits for its rounds where that pays."""
         fastest = self._fastest(tokens)
         return with_waiting(fastest, self.fixed) if self.job.is_tuned and tokens >= self.epoch else fastest
+
+    def check_epochs(self, epochs: float) -> None:
+        """Raise :class:`UsageError` if so many passes over the data are too few for a plan."""
+        least = least_tokens(self.job, self.fixed)
+        if math.ceil(epochs * self.epoch) < least:
+            raise UsageError(
+                f"--epochs: {epochs:g} is less than one step of every node; give more data, or at least "
+                f"--epochs {_round_up(least / self.epoch):g}"
+            )
 
     def _fastest(self, tokens: float) -> Prediction:
         return choose(replace(self.job, tokens=int(tokens)), self.fixed, may_cut=self.may_cut)

@@ -346,6 +346,8 @@ def _with_length(options: PlanOptions, budgets: Budgets, epoch: Epoch | None) ->
             lines.append(f"data: this budget needs {data_for(found.job.tokens)}")
         return found, lines
     tokens = options.tokens if options.epochs is None else tokens_for(options.epochs, epoch)
+    if options.epochs is not None:
+        budgets.check_epochs(options.epochs)
     if tokens:
         return budgets.plan(tokens), []
     if options.is_tuned:

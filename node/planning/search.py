@@ -125,6 +125,11 @@ def _useful_nodes(prediction: Prediction) -> int:
     return min(planned + spare_seats, max_seats)
 
 
+def least_tokens(job: Job, fixed: Mapping[str, Any]) -> int:
+    """Return the tokens of one step of every node."""
+    return int(fixed.get("batch", 1)) * job.shape.context * job.nodes
+
+
 def _check(job: Job, fixed: Mapping[str, Any]) -> None:
     if fixed.get("stages", 1) > (most := _most_stages(job)):
         raise UsageError(
@@ -134,7 +139,8 @@ def _check(job: Job, fixed: Mapping[str, Any]) -> None:
     for name in ("fragments", "overlap"):
         if fixed.get(name, 0) > fixed.get("inner_steps", math.inf):
             raise UsageError(f"--{name}: it cannot exceed --inner-steps; the nearest is {fixed['inner_steps']}")
-    if job.tokens < (least := fixed.get("batch", 1) * job.shape.context * job.nodes):
+    least = least_tokens(job, fixed)
+    if job.tokens < least:
         raise UsageError(f"--tokens: {job.tokens:,} is less than one step of every node; the nearest is {least:,}")
 
 

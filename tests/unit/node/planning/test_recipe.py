@@ -18,6 +18,7 @@ from atoll.node.planning.planner import PlanOptions, plan_for_host
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.swarm.options import SwarmOptions
 from atoll.node.swarm.template import template
+from atoll.protocol.base.errors import UsageError
 from tests.unit.node.commands.signed_runs import finish, sign
 from tests.unit.node.data.inputs import jsonl, put
 
@@ -167,3 +168,9 @@ def test_a_continued_run_sizes_its_step_by_the_new_examples(sign, tmp_path):
         assert run([*command, "--init-from", "old", "--data", "rows", "--nodes", "4", "-o", "new.toml", "--force"]) == 0
         tables = tomllib.loads((tmp_path / "new.toml").read_text())
         assert (tables["data"]["packing"], tables["inner"]["batch"]) == ("single", 2)
+
+
+def test_too_few_epochs_are_refused_with_a_number_that_works(plan_chats):
+    with pytest.raises(UsageError, match=r"--epochs: 0\.001 is less than one step") as refusal:
+        plan_chats(200, 44, epochs=0.001)
+    assert plan_chats(200, 44, epochs=float(str(refusal.value).split()[-1])).found.fits
