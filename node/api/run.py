@@ -26,6 +26,7 @@ from atoll.node.islands.loop_channel import Attach, Draw, Drawn, Note, Open, Ope
 from atoll.node.islands.shared_memory import Counters
 from atoll.node.models.config import InnerConfig
 from atoll.node.monitor.console import LogStyle
+from atoll.node.monitor.wording.farewell import loop_farewell
 from atoll.node.runtime.joining import address_to_join, run_state, where_to_listen
 from atoll.node.training.schedule import schedule_progress
 from atoll.protocol.base.errors import StateLocked, UsageError
@@ -568,6 +569,8 @@ class Run:
             self._early_end.reached = None
         if self._link is not None:
             self._link.close(is_finished=is_finished)
+            if was_open and is_finished:  # The peer has saved its credits by now.
+                self._echo.finish_with(loop_farewell(Path(self._final.folder), self._peer_id, self.outer_step))
         self._early_end.warn(stacklevel=4)
         if was_open and is_finished and not is_quiet and (message := self._final.warning()):
             warnings.warn(f"atoll: {message}", RuntimeWarning, stacklevel=3)

@@ -51,6 +51,11 @@ def farewell(folder: Path, phase: Phase, contributor: str, address: RunAddress, 
     return [*lines, f"{heading}:", f"  {export_command(phase.manifest, shlex.join(source))}"]
 
 
+def loop_farewell(folder: Path, contributor: str, last_step: int) -> list[str]:
+    """Return the lines for a user's own training loop, which counts samples and has the model already."""
+    return [_describe_total(_credits(folder), contributor, 1, last_step, "samples")]
+
+
 def _held_step(folder: Path, phase: Phase) -> int:
     """Return the outer step of the folder's weights, or 0 if a change of the run may have outdated them."""
     if phase.state == "running":
@@ -72,13 +77,13 @@ def _credits(folder: Path) -> Credits:
     return Credits(newest)
 
 
-def _describe_total(credits: Credits, contributor: str, stages: int, last_step: int) -> str:
+def _describe_total(credits: Credits, contributor: str, stages: int, last_step: int, unit: str = "tokens") -> str:
     own = credits.contributors().get(contributor)
     if own is None:
         return "This node has no record of work of yours in the model."
     if credits.missing:
-        return f"You have contributed at least {describe_credit(own.tokens, None)}. Thank you!"
+        return f"You have contributed at least {describe_credit(own.tokens, None, unit)}. Thank you!"
     newest = max(credits.tallies.values(), key=lambda tally: tally.outer_step)
     # A node that has rested or left does not know how much the others have trained since.
     share = min(own.tokens / (newest.tokens * stages), 1.0) if newest.outer_step >= last_step else None
-    return f"You have contributed {describe_credit(own.tokens, share)}. Thank you!"
+    return f"You have contributed {describe_credit(own.tokens, share, unit)}. Thank you!"

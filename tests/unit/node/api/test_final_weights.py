@@ -2,10 +2,13 @@
 
 import copy
 
+import msgspec
 import pytest
 import torch
 
 import atoll
+from atoll.protocol.watch.credits import CREDITS_FILE, Place, Tally
+from atoll.protocol.wire.messages import GENESIS
 from tests.support.api_models import Net, floats, loss_of
 
 from .instant_peer import start, told  # noqa: F401
@@ -120,3 +123,16 @@ def test_a_trainer_callback_that_replaces_the_final_weights_is_named(start, tmp_
     assert ". Average has probably replaced it" in message
     assert_recoverable(callback.run, model, peer)
     assert [own for own in trainer.callback_handler.callbacks if "atoll" in type(own).__module__] == [callback]
+
+
+@pytest.mark.parametrize(("log", "times"), [("plain", 1), ("json", 0), ("quiet", 0)])
+def test_a_finished_loop_is_told_its_total(start, tmp_path, capsys, log, times):  # noqa: F811
+    model = Net()
+    peer = start(model)
+    tally = Tally(Place.of(bytes(32), GENESIS), peer.manifest.outer_steps, 4000, {"peer": (1000, 3)})
+    (tmp_path / "state").mkdir()
+    (tmp_path / "state" / CREDITS_FILE).write_bytes(msgspec.json.encode({0: tally}))
+    with atoll.join("address", model, log=log) as run:
+        finish(run, model)
+    run.close()
+    assert "".join(capsys.readouterr()).count("You have contributed 1k samples (25 % of all)") == times
