@@ -49,6 +49,12 @@ def test_a_node_takes_the_address_it_is_given(tmp_path: Path) -> None:
     assert done.stdout == "atoll node --log json address=/dns4/a/tcp/1/p2p/x manifest=\n"
 
 
+def test_a_url_wins_over_the_address_file_of_compose(tmp_path: Path) -> None:
+    url = "http://127.0.0.1:8080"
+    done = entrypoint(tmp_path, "node", ATOLL_ADDRESS=url, ATOLL_ADDRESS_FILE="none", ATOLL_ADDRESS_WAIT="0")
+    assert done.stdout == f"atoll node address={url} manifest=\n"
+
+
 def test_node_is_the_default(tmp_path: Path) -> None:
     assert entrypoint(tmp_path, ATOLL_ADDRESS="x").stdout.startswith("atoll node address=x")
 

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import httpx2
 import pytest
 
+import atoll
 from atoll.__main__ import run
 from atoll.node.lookup import download, resolver
 from atoll.node.lookup import page as page_module
@@ -145,6 +146,20 @@ def test_every_command_asks_the_page(page, command, capsys):
     page.routes.clear()
     assert run([*command.split(), page.url]) == (2 if command == "plan" else 4)
     assert "is not the page of an atoll run" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_the_python_api_uses_the_address_that_the_page_gives(page, monkeypatch):
+    import torch
+
+    def connect(address, **_):
+        raise NetworkError(address)
+
+    monkeypatch.setattr("atoll.node.api.run.Run._open", lambda _, request: connect(request.address))
+    monkeypatch.setattr("atoll.node.api.loading.fetch_weights", connect)
+    for function in (atoll.load, atoll.join):
+        with pytest.raises(NetworkError, match=re.escape(ADDRESS)):
+            function(page.url, torch.nn.Linear(2, 2))
 
 
 def test_a_service_keeps_the_url_and_can_start_without_the_page(page, monkeypatch, tmp_path):
