@@ -127,12 +127,13 @@ def test_a_trainer_callback_that_replaces_the_final_weights_is_named(start, tmp_
 
 @pytest.mark.parametrize(("log", "times"), [("plain", 1), ("json", 0), ("quiet", 0)])
 def test_a_finished_loop_is_told_its_total(start, tmp_path, capsys, log, times):  # noqa: F811
-    model = Net()
-    peer = start(model)
-    tally = Tally(Place.of(bytes(32), GENESIS), peer.manifest.outer_steps, 4000, {"peer": (1000, 3)})
+    model = trainable()
+    peer = start(model, rounds=2)
+    counts = {"peer": (1000, 2), "other": (3000, 2)}
+    tally = Tally(Place.of(bytes(32), GENESIS), peer.manifest.outer_steps, 4000, counts)
     (tmp_path / "state").mkdir()
     (tmp_path / "state" / CREDITS_FILE).write_bytes(msgspec.json.encode({0: tally}))
-    with atoll.join("address", model, log=log) as run:
+    with told(), atoll.join("run", model, log=log) as run:
         finish(run, model)
     run.close()
     assert "".join(capsys.readouterr()).count("You have contributed 1k samples (25 % of all)") == times
