@@ -281,11 +281,16 @@ def make_plan(options: PlanOptions) -> Plan:
     data_advice = length_lines[1:]  # The first line states the budget.
     cautions = [*(options.tokenizer_notes or Notes()).cautions, *standby.cautions, *data_advice]
     data_warnings = list(data.warnings)
-    if options.is_tuned and data.examples is not None and options.output is None:
+    length_warnings: list[str] = []
+    if options.is_tuned and data.examples is not None:
         step = prediction.settings.batch * prediction.replicas
-        notes = fine_tuning.step_notes(data.examples, step, prediction.job.tokens / prediction.step_tokens)
-        budget_lines += notes.lines
-        data_warnings += notes.warnings
+        steps = prediction.job.tokens / prediction.step_tokens
+        notes = fine_tuning.step_notes(data.examples, step, steps)
+        if options.output is None:
+            budget_lines += notes.lines
+            data_warnings += notes.warnings
+        if not notes.warnings:
+            length_warnings = fine_tuning.length_warnings(steps)
     job = prediction.job
     # While a round saturates a home's uplink, single TCP connections lose packets and stall for several seconds.
     is_saturated = prediction.slowest_up <= HOME_UP and prediction.round.transfer > job.silence
@@ -299,6 +304,7 @@ def make_plan(options: PlanOptions) -> Plan:
     has_output = options.output is not None
     # A draft warns about its data itself.
     plan = Plan(options, prediction, epoch, [] if has_output else data_warnings, budget_lines, remedy)
+    plan.warnings.extend(length_warnings)
     plan.warnings.extend((options.tokenizer_notes or Notes()).warnings)
     plan.warnings.extend(given_settings.check(given, prediction, is_written=has_output))
     if epoch is not None and not plan.is_written:

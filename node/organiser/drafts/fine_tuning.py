@@ -150,6 +150,14 @@ def round_warnings(manifest: Manifest) -> list[str]:
     ]
 
 
+def length_warnings(steps: float) -> list[str]:
+    """Warn of a run that has too few steps, although they are small."""
+    if steps >= scaling.FEW_STEPS / 2:
+        return []
+    size = several(round(steps), "step")
+    return [f"the run takes only {size}, in which a model learns little; give more data, or train for longer"]
+
+
 def step_notes(examples: Examples, step: int, steps: float) -> Notes:
     """Describe a run of so many steps of ``step`` sequences, and warn if their size leaves it too few."""
     context = examples.context

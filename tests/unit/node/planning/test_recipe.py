@@ -174,3 +174,8 @@ def test_too_few_epochs_are_refused_with_a_number_that_works(plan_chats):
     with pytest.raises(UsageError, match=r"--epochs: 0\.001 is less than one step") as refusal:
         plan_chats(200, 44, epochs=0.001)
     assert plan_chats(200, 44, epochs=float(str(refusal.value).split()[-1])).found.fits
+
+
+@pytest.mark.parametrize(("epochs", "steps"), [(0.03, 3), (0.2, 20)])
+def test_a_run_of_few_small_steps_gets_a_warning(plan_chats, epochs, steps):
+    assert f"only {steps} steps, in which" in " ".join(plan_chats(200, 44, epochs=epochs).warnings)
