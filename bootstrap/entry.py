@@ -259,7 +259,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             signer,
             run.manifest,
             run.folder,
-            monitor_events(log, _say),
+            monitor_events(log, _say, is_url_shown=options.as_json and os.isatty(2)),
             str(own),
             is_data_shared=options.share_data is not None,
             phases=phases,

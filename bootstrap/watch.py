@@ -10,11 +10,16 @@ from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.watch.service import describe_event
 
 
-def monitor_events(log: EventLog, say: Callable[[str], None]) -> Events:
-    """Return a function that writes the monitor's events to the event log and also passes them to ``say`` as text."""
+def monitor_events(log: EventLog, say: Callable[[str], None], *, is_url_shown: bool = False) -> Events:
+    """Return a function that writes the monitor's events to the event log and also passes them to ``say`` as text.
+
+    ``is_url_shown`` means that the user sees the page's URL anyway, as in the terminal of ``atoll host``.
+    """
 
     def write(event: str, /, **fields: Any) -> None:
         log.write(event, **fields)
+        if event == "web" and is_url_shown:
+            return
         if text := describe_event({"event": event, **fields}):
             say(text)
 

@@ -5,10 +5,12 @@ import math
 import os
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from atoll.__main__ import run
+from atoll.bootstrap.watch import monitor_events
 from atoll.node.commands import host_steps
 from atoll.node.monitor import command_warnings
 from atoll.node.planning.live import report
@@ -170,3 +172,11 @@ def test_the_process_that_takes_over_does_not_repeat_a_warning(capsys):
     command_warnings.begin_command()
     command_warnings.print_warning("the disk is small")
     assert capsys.readouterr().err.count("disk") == 1
+
+
+@pytest.mark.parametrize(("is_url_shown", "lines"), [(True, 0), (False, 1)])
+def test_the_bootstrap_peer_does_not_repeat_the_url(is_url_shown, lines):
+    said = []
+    write = monitor_events(Mock(), said.append, is_url_shown=is_url_shown)
+    write("web", source="monitor", url="http://127.0.0.1:8080/")
+    assert len(said) == lines
