@@ -155,7 +155,8 @@ def _run(run: _Run, manifest: Manifest) -> int:
         _clear(run.out, whole=options.out is None)
         raise
     run.say(f"run {manifest.run_id.hex()[:12]}: {_length(manifest)}")
-    run.detail(f"address: {address}")
+    if options.verbose or not run.console.is_terminal:  # Scripts search the output for it.
+        run.say(f"address: {address}")
     _start_nodes(run, env, address, threads)
     header = table.Header(
         title=f"atoll swarm · {manifest.name}",
@@ -171,6 +172,8 @@ def _run(run: _Run, manifest: Manifest) -> int:
     interrupted = _watch(run, header, manifest, plan)
     if interrupted:
         run.say("stopping …")
+    elif run.console.is_terminal:  # The live view has gone, and the sample takes some seconds.
+        run.say("writing the results …")
     began = time.monotonic()
     if interrupted:
         run.family.stop(list(run.family.children), run.interrupts, patience=PATIENCE)
@@ -376,7 +379,8 @@ def _watch(run: _Run, header: table.Header, manifest: Manifest, plan: Plan) -> b
                 seen_rounds, last_commit, warned = len(run.ledger.commits), now, False
             _tell_deaths(run, live)
             if live is not None:
-                live.update(table.render(run.ledger, header, now), refresh=True)
+                height = None if verbose else run.console.height
+                live.update(table.render(run.ledger, header, now, height=height), refresh=True)
             elif now - last_line >= LINE_EVERY:
                 reached = table.milestone(run.ledger, header)
                 if verbose or reached != told or now - last_line >= LONGEST_SILENCE:
@@ -437,7 +441,7 @@ def _length(manifest: Manifest) -> str:
     rules = manifest.round
     parts = f", each updating one of {rules.fragments} fragments" if rules.fragments > 1 else ""
     parts += f", in {manifest.stages.count} stages" if manifest.stage_manifests else ""
-    return f"{several(manifest.outer_steps, 'outer step')} of {several(rules.inner_steps, 'inner step')}{parts}"
+    return f"{several(manifest.outer_steps, 'round')} of {several(rules.inner_steps, 'inner step')}{parts}"
 
 
 def _collect(run: _Run) -> None:
@@ -474,7 +478,7 @@ def _finish(run: _Run, manifest: Manifest, codes: dict[str, int | None], *, inte
     options, ledger = run.options, run.ledger
     files: dict[str, str] = {"manifest": "manifest.toml"}
     curve = ledger.curve()
-    title = f"{manifest.name}: {several(options.nodes, 'node')}, {several(ledger.outer_step, 'outer step')}"
+    title = f"{manifest.name}: {several(options.nodes, 'node')}, {several(ledger.outer_step, 'round')}"
     lost: list[str] = []
     quoted: list[str] = []
     with _spared(run, "the plot", lost):
@@ -566,8 +570,7 @@ def _verdict(run: _Run, report: dict[str, Any], interrupted: bool) -> int:
         return 1
     if report["outer_steps"] < report["planned_outer_steps"]:
         print(
-            f"atoll: error: the swarm ended after {report['outer_steps']} of {report['planned_outer_steps']} outer "
-            "steps",
+            f"atoll: error: the swarm ended after {report['outer_steps']} of {report['planned_outer_steps']} rounds",
             file=sys.stderr,
         )
         return 1

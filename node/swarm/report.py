@@ -11,6 +11,7 @@ from typing import Any
 
 from atoll.node.monitor.console import human_bytes, several
 from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.units import format_progress, share_done
 from atoll.protocol.rules.manifest import Manifest
 
 from .ledger import Ledger
@@ -127,10 +128,10 @@ def summary(report: Mapping[str, Any]) -> list[str]:
     others = f" and {len(report['outside_peers'])} more that joined" if report["outside_peers"] else ""
     senders = "the nodes started here" if report["outside_peers"] else "all nodes"
     pace, traffic = report["seconds_per_round"]["p50"], [count for _, count in report["bytes_per_round"] if count]
+    progress = format_progress(share_done(report["outer_steps"], report["planned_outer_steps"]), report["tokens"])
     lines = [
-        f"{several(report['outer_steps'], 'outer step')} by {several(report['nodes'], 'node')}{others} in "
-        f"{human_time(report['seconds'])}, "
-        f"{human_count(report['tokens'])} tokens" + (" (interrupted)" if report["interrupted"] else ""),
+        f"{progress}, by {several(report['nodes'], 'node')}{others} in {human_time(report['seconds'])}"
+        + (" (interrupted)" if report["interrupted"] else ""),
         f"held-out loss {first:.3f}"
         + (f" -> {loss:.3f}" if len(report["val_loss"]) > 1 else ", scored once,")
         + " nats per token"
@@ -157,7 +158,7 @@ def summary(report: Mapping[str, Any]) -> list[str]:
                 else f"averaging took {pace:.1f} s"
             )
             + (
-                f"; {senders} together sent {human_bytes(sum(traffic) / max(report['outer_steps'], 1))} an outer step"
+                f"; {senders} sent {human_bytes(sum(traffic) / max(report['outer_steps'], 1))} a round"
                 if traffic
                 else ""
             )

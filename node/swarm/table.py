@@ -11,8 +11,8 @@ from rich.table import Table
 from rich.text import Text
 
 from atoll.node.monitor.console import human_bytes
-from atoll.node.monitor.terminal import Columns
-from atoll.protocol.base.units import format_progress, share_done
+from atoll.node.monitor.terminal import FEWEST_ROWS, Columns
+from atoll.protocol.base.units import format_progress, several, share_done
 from atoll.protocol.base.units import human_count as human_count
 from atoll.protocol.base.units import human_time as human_time
 
@@ -29,6 +29,8 @@ STATE_STYLES = {
     "dead": "bold red",
     "gone": "red",
 }
+LINES_AROUND_ROWS = 15
+"""The lines that the live view needs besides the nodes' rows, including two for text that wraps."""
 
 
 @dataclass(frozen=True)
@@ -82,10 +84,19 @@ def few(ledger: Ledger) -> list[str]:
     return parts
 
 
-def render(ledger: Ledger, header: Header, now: float) -> RenderableType:
-    """Render the live view: the title, one row per node, the loss beside the baselines, and the join command."""
-    nodes = Columns(partial(_nodes, ledger), tuple(COLUMNS), NARROW)
-    return Group(_title(ledger, header, now), nodes, *_loss(ledger, header), _foot(header))
+def render(ledger: Ledger, header: Header, now: float, *, height: int | None = None) -> RenderableType:
+    """Render the live view: the title, one row per node, the loss beside the baselines, and the join command.
+
+    On a terminal of ``height`` lines, the first nodes make room for the rest, because those that the user has just
+    started come last.
+    """
+    rows = _rows(ledger)
+    room = len(rows) if height is None else max(height - LINES_AROUND_ROWS, FEWEST_ROWS)
+    hidden = max(len(rows) - room, 0)
+    nodes: list[RenderableType] = [Columns(partial(_nodes, rows[hidden:]), tuple(COLUMNS), NARROW)]
+    if hidden:
+        nodes.append(Text(f"and {several(hidden, 'more node')}", "dim"))
+    return Group(_title(ledger, header, now), *nodes, *_loss(ledger, header), _foot(header))
 
 
 def _progress(ledger: Ledger, header: Header, now: float) -> str:
@@ -101,32 +112,37 @@ def _title(ledger: Ledger, header: Header, now: float) -> Text:
 
 
 COLUMNS = {
-    "node": "left", "peer": "left", "state": "left", "outer step": "right", "steps since": "right", "loss": "right",
+    "node": "left", "peer": "left", "state": "left", "rounds": "right", "steps since": "right", "loss": "right",
     "tokens/s": "right", "out": "right", "in": "right", "digest": "left",
 }  # fmt: skip
 NARROW = ("peer", "in", "steps since", "out")
 """The columns that are dropped on a narrow terminal, in order."""
 
 
-def _nodes(ledger: Ledger, columns: Sequence[str]) -> Table:
+def _nodes(rows: Sequence[Mapping[str, RenderableType]], columns: Sequence[str]) -> Table:
     """Build the table with one row per node."""
     table = Table(box=None, pad_edge=False, header_style="dim", expand=False)
     for name in columns:
         table.add_column(name, justify=COLUMNS[name], no_wrap=True)  # type: ignore[arg-type]
-    for row in ledger.rows.values():
-        if row.source.startswith("node"):
-            cells = dict(zip(COLUMNS, _cells(row), strict=True))
-            table.add_row(*(cells[name] for name in columns))
+    for cells in rows:
+        table.add_row(*(cells.get(name, "") for name in columns))
+    return table
+
+
+def _rows(ledger: Ledger) -> list[dict[str, RenderableType]]:
+    """Return the cells of each node by column: first the swarm's own nodes, and then those that have joined."""
+    own = [row for row in ledger.rows.values() if row.source.startswith("node")]
+    rows = [dict(zip(COLUMNS, _cells(row), strict=True)) for row in own]
     newest = max(ledger.commits, default=0)
     for peer, last in ledger.outside().items():
-        cells = {
+        cells: dict[str, RenderableType] = {
             "node": Text("by hand"),
             "peer": short_peer(peer),
             "state": Text("in the round", "magenta") if last == newest else Text("not in it", "dim"),
-            "outer step": str(ledger.commits[last].outer_step),
+            "rounds": str(ledger.commits[last].outer_step),
         }
-        table.add_row(*(cells.get(name, "") for name in columns))
-    return table
+        rows.append(cells)
+    return rows
 
 
 def _cells(row: NodeRow) -> list[RenderableType]:
@@ -157,7 +173,7 @@ def _loss(ledger: Ledger, header: Header) -> list[RenderableType]:
     bars = Table.grid(padding=(0, 1))
     entries = [(name, value, "dim") for name, value in header.bars.items()]
     if curve:
-        entries.append((f"swarm, outer step {curve[-1].outer_step}", curve[-1].val_loss, "bold green"))
+        entries.append((f"swarm, {several(curve[-1].outer_step, 'round')}", curve[-1].val_loss, "bold green"))
     for name, value, style in entries:
         bars.add_row(
             Text(name, style), Text(f"{value:.3f}", style), Text("█" * max(1, round(value / scale * 40)), style)

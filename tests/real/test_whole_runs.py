@@ -188,7 +188,7 @@ def test_a_swarm_with_three_fragments_completes_its_planned_outer_steps(tmp_path
     with place(tmp_path) as here:
         process = swarm_command(here, "fragments", round={"fragments": 3, "overlap": 10}, budget={"rounds": 3})
         assert process.ended(120) == 0, swarm_story(process)
-        assert f"11 outer steps of {STEPS} inner steps, each updating one of 3 fragments" in process.out.read_text()
+        assert f"11 rounds of {STEPS} inner steps, each updating one of 3 fragments" in process.out.read_text()
         report = json.loads((process.state / "report.json").read_text())
         assert report["outer_steps"] == report["planned_outer_steps"] == 3 * 3 + 2
         assert report["digests_equal"]

@@ -1,12 +1,17 @@
 """The length of the demo, and what it shows."""
 
+from pathlib import Path
+
 import pytest
 
 from atoll import __main__ as command_line
+from atoll.node.organiser.drafts.model_choice import ModelChoice
+from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.swarm import command
 from atoll.node.swarm.budget import Costs
 from atoll.node.swarm.launch import Interrupted
 from atoll.node.swarm.ledger import Ledger
+from atoll.node.swarm.options import SwarmOptions
 from atoll.node.swarm.results import excerpt
 from atoll.node.swarm.table import Header, milestone
 from atoll.protocol.rules.manifest import Manifest
@@ -42,6 +47,37 @@ def test_a_slow_machine_shortens_only_a_run_by_time(tmp_path, monkeypatch, words
     assert command_line.run(["swarm", "--out", str(tmp_path / "out"), *words.split()]) == 130
     assert planned == [rounds]
     assert bool(measured) == is_measured
+
+
+@pytest.mark.parametrize(
+    ("options", "is_demo"),
+    [
+        (SwarmOptions(), True),
+        (SwarmOptions(nodes=1, seed=3, device="cuda", verbose=True), True),
+        (SwarmOptions(rounds=3), True),
+        (SwarmOptions(minutes=1.0), True),
+        (SwarmOptions(tokens=1000), True),
+        (SwarmOptions(manifest=Path("run.toml")), False),
+        (SwarmOptions(data=Path("corpus")), False),
+        (SwarmOptions(model=ModelChoice(stages=2)), False),
+        (SwarmOptions(inner_steps=5), False),
+        (SwarmOptions(lr=0.01), False),
+        (SwarmOptions(settings=RunSettings({"codec.name": "int4"})), False),
+    ],
+)
+def test_only_the_default_model_data_and_settings_are_the_demo(options, is_demo):
+    assert options.is_demo == is_demo
+
+
+def test_redirected_output_has_the_address(tmp_path, monkeypatch, capsys):
+    def start_nodes(*_):
+        raise Interrupted
+
+    monkeypatch.delenv("FORCE_COLOR", raising=False)
+    monkeypatch.setattr(command, "start_bootstrap", lambda *_: "atoll:reef")
+    monkeypatch.setattr(command, "_start_nodes", start_nodes)
+    assert command_line.run(["swarm", "--out", str(tmp_path / "out")]) == 130
+    assert "address: atoll:reef" in capsys.readouterr().out.splitlines()
 
 
 def test_the_shown_sample_is_short_and_cannot_control_the_terminal():

@@ -130,6 +130,13 @@ def test_report_has_the_fields_that_scripts_rely_on() -> None:
     json.dumps(report, allow_nan=False)
 
 
+def test_the_summary_leads_with_the_progress() -> None:
+    lines = summary(report_of(ledger_of(swarm_events()), planned=12, interrupted=True))
+    assert lines[0].startswith("25.0 % done, 6")
+    assert lines[0].endswith("in 1:01 (interrupted)")
+    assert "outer step" not in " ".join(lines)
+
+
 def test_one_differing_digest_anywhere_is_found() -> None:
     events = swarm_events()
     index = next(i for i, (s, e) in enumerate(events) if s == "node-1" and e["event"] == "digest" and e["round"] == 2)

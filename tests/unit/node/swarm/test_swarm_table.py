@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 import shlex
 import sys
 import tempfile
@@ -76,9 +77,10 @@ def test_table_shows_what_the_issue_asks_for() -> None:
     assert "20.0 % done, 18k tokens" in text
     assert "SIGKILL" in text
     assert HEADER.address in text.replace("\n", "")
-    assert "swarm, outer step" in text
+    assert re.search(r"swarm, \d rounds +2.111", text)
+    assert "outer step" not in text
     head, row = (next(line for line in text.splitlines() if word in line) for word in ("tokens/s", "…aaaaaa"))
-    assert "outer step" in head
+    assert "rounds" in head
     assert row.split()[3] == "2", "of the run, and not the number of the round"
 
 
@@ -138,6 +140,18 @@ def test_a_narrow_terminal_has_fewer_columns_and_none_cut_short() -> None:
         assert "training" in text
         assert "2.346" in text
         assert "01234567" in text
+
+
+def test_many_nodes_leave_room_for_the_loss_and_for_a_node_that_has_joined() -> None:
+    ledger = filled()
+    for index in range(2, 32):
+        ledger.add(f"node-{index}", {"event": "start"})
+    header = replace(HEADER, bars={"unigram": 3.3, "bigram": 2.5, "trigram": 1.9})
+    out = io.StringIO()
+    Console(file=out, width=80).print(render(ledger, header, 60.0, height=24))
+    assert len(out.getvalue().splitlines()) < 24
+    for words in ("and 24 more nodes", "in the round", "2.111", "atoll node"):
+        assert words in out.getvalue()
 
 
 def test_no_colours_without_a_terminal_and_with_no_color(monkeypatch: Any) -> None:
