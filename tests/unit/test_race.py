@@ -46,7 +46,7 @@ def test_the_conditions_have_the_same_compute_and_each_kill_has_a_restart():
     speeds = [1 / volunteer.step_seconds for volunteer in unequal.volunteers()]
     assert sum(speeds) == pytest.approx(sum(1 / volunteer.step_seconds for volunteer in equal.volunteers()))
     assert max(speeds) == pytest.approx(4 * min(speeds))
-    faults = unequal.faults(200)
+    faults = unequal.faults(4.5 * unequal.kill_every)
     assert [fault.node for fault in faults if fault.is_kill] == [fault.node for fault in faults[1::2]] == [3, 0, 2, 1]
     assert equal.faults(200) == []
 
