@@ -78,6 +78,8 @@ class Judge:
         from transformers import AutoTokenizer
 
         self.tokenizer = AutoTokenizer.from_pretrained(MODEL, padding_side="left")
+        if self.tokenizer.pad_token is None:
+            self.tokenizer.pad_token = self.tokenizer.eos_token
         self._held_out = held_out
 
     def labelled(self, chat: list[Row]) -> Row:
