@@ -100,6 +100,8 @@ class Place:
 
     def environment(self, mark: str | None = None) -> dict[str, str]:
         env = {key: value for key, value in os.environ.items() if not key.startswith("ATOLL_")}
+        if os.environ.get("ATOLL_COMPILE") == "0":  # Tests on a GPU set it, or their nodes would compile unasked.
+            env["ATOLL_COMPILE"] = "0"
         env |= {"XDG_STATE_HOME": str(STATE_HOME), "TMPDIR": str(self.temporary), leaks.MARK: mark or self.mark}
         for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMBA_NUM_THREADS"):
             env[name] = "1"
