@@ -40,6 +40,7 @@ from ..support.common import Row, stamp
 
 WINDOW = 30.0
 """Seconds. Rounds go by time, so that each window has as many of them."""
+BUSY_PROCESSES = 20
 
 
 def _swarm(here: Place, **rules: float | str) -> Swarm:
@@ -132,7 +133,8 @@ def busy(here: Place, limit: float = 2.0) -> Row:
             await island.close()
 
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
-    crowd = [subprocess.Popen([sys.executable, "-S", "-c", "while 1: pass"], process_group=0) for _ in range(20)]
+    spinning = [sys.executable, "-S", "-c", "while 1: pass"]
+    crowd = [subprocess.Popen(spinning, process_group=0) for _ in range(BUSY_PROCESSES)]
     try:
         with (
             mock.patch.object(base_supervisor, "first_limit", return_value=limit),

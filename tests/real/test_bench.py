@@ -39,8 +39,8 @@ TINY = {
     "finetune outer": ("", "bench.OUTER[1], bench.OUTER_ROUNDS = MODEL, [2]"),
     "finetune speed": ("", "bench.LORA[1] = bench.FULL[1] = MODEL"),
     "finetune turns": ("", "bench.LORA[1] = bench.CHAT[1] = MODEL; bench.QUESTIONS = 2"),
-    "volunteers.guest busy": ("", ""),
-    "volunteers.guest pause": ("", ""),
+    "volunteers.guest busy": ("", "bench.BUSY_PROCESSES = 1"),
+    "volunteers.guest pause": ("", "bench.WINDOW = 10.0"),
     "volunteers.guest ranks": ("", ""),
     "quality.api_styles": ("accelerate --codec default", 'bench.STYLES["accelerate"].options["rounds"] = 1'),
     "data.reading": ("--small 300 --large 3000 --hosted 300", "sys.argv += ['--model', MODEL]"),
@@ -54,8 +54,11 @@ TINY = {
         "bench.read_language = lambda folder: ' '.join(f'{folder.name}{number}' for number in range(5000))",
     ),
     "quality.weight_average": ("--seeds 1 --rounds 5", "bench.COUNTS = (2,)"),
-    "learning_sweep": ("--cpu-seconds 0.2", "del bench.VARIANTS[1:]"),
-    "learning_sweep --new-run": ("--seeds 1", "bench.rules_study.STEPS = 20"),
+    "learning_sweep": ("--cpu-seconds 0.2", "del bench.VARIANTS[1:]; bench.VARIANTS[0].inner_steps = 2"),
+    "learning_sweep --new-run": (
+        "--seeds 1",
+        "part = bench.rules_study; part.STEPS = 20; part.Evaluator = partial(part.Evaluator, max_tokens=4096)",
+    ),
     # A machine may forbid cubic in a namespace, but always allows reno.
     "link": ("--mbit 100 --rtt 20 --peers 2 --params 100000 --repeats 1 --congestion reno", ""),
     "lowrank": ("--rounds 1", "bench.STEPS = 2; bench.WAYS = dict(list(bench.WAYS.items())[:2])"),
@@ -72,7 +75,8 @@ TINY = {
     "plan traffic": ("--presets demo", ""),
     "race": (
         "--tokens 50000 --conditions equal --systems hivemind",
-        "from bench.race import command as bench; sys.argv += ['--folder', MODEL]",
+        "from bench.race import command as bench; sys.argv += ['--folder', MODEL]; "
+        "bench.cases_of = lambda options, cases=bench.cases_of: cases(options)[:1]",
     ),
     "reduction": ("--peers 3 --params 300000 --repeats 1", 'bench.CLOSEST["int8"] = ["uniform8"]'),
     "simulated_gpu memory": ("", "bench.compare_memory = lambda at, rows=bench.compare_memory: [next(rows(at))]"),
@@ -89,7 +93,7 @@ TINY = {
     "utilisation": ("--seconds 8 --peers 2 --preset demo --steps 8 --fragments 2 --overlap 2 --congestion reno", ""),
     "homes": ("--nodes 3 --ports 0 --preset demo --rounds 1", "bench.SETTLING = bench.EARNING = 1"),
     "volunteers.by_date": ("--planned 2 --steps 20 --seeds 1 --jobs 1 --cases self-tuned replanned", ""),
-    "volunteers.crowd": ("--tokens 15000 --cases 3 attacked", ""),
+    "volunteers.crowd": ("--tokens 15000 --seeds 1 --cases 3 attacked", ""),
     "volunteers.goodput": ("--nodes 3 --mbit 40 --tokens 1000000 --seconds 45", ""),
     "volunteers.real_tuning": ("--seconds 90", ""),
     "volunteers.attendance": ("weekends", ""),
@@ -143,7 +147,8 @@ def test_a_documented_benchmark_runs(command: str, tmp_path: Path, monkeypatch: 
         monkeypatch.setattr(tiny_models, "POSITIONS", 128)
         tiny_models.write_model(tmp_path / "model")
         (tmp_path / "model" / "chat_template.jinja").write_text(TEMPLATE)
-    # A missed target is returned as exit code 1, and does not matter at this size. Every failure prints no result.
+    # A missed target is returned as exit code 1, and does not matter at this size.
+    # A failure has that code too, but prints an error or no result.
     script = f"""
 import sys
 from dataclasses import replace
@@ -161,6 +166,8 @@ print("returned", bench.main() or 0)
     *results, last = done.stdout.splitlines()
     assert last in ("returned 0", "returned 1"), done.stderr[-3000:]
     assert re.search(r"\d", "".join(results)), done.stderr[-3000:]
+    if last == "returned 1":
+        assert not re.search(r"^error: ", done.stderr, re.MULTILINE), done.stderr[-3000:]
     assert "skipped:" not in done.stdout
 
 
