@@ -15,6 +15,7 @@ from atoll.protocol.rules.manifest import Manifest
 
 from ..releases.driver import ROUNDS
 from ..releases.json_fields import lost
+from ..releases.record_outputs import BY_CHANCE
 from ..releases.released import COMMITS, CURRENT, FIXTURES, extract
 from ..releases.runs import RUNS, runs_in
 from .harness import disagreements
@@ -48,6 +49,8 @@ def lost_fields(run, outputs, maker=None):
         if not RUNS[run] <= version <= (maker or version):
             continue
         for label, released in json.loads((folder / f"outputs/{run}.json").read_text()).items():
+            if label.startswith(BY_CHANCE) and label not in outputs:
+                continue
             found = lost(released, outputs[label], label) if label in outputs else [f"{label} is gone"]
             problems += [f"{version}: {problem}" for problem in found]
     return problems

@@ -18,6 +18,7 @@ BY_CHANCE = (
     "event warning ",
     "event refused ",
     "event void ",
+    "event restored ",
     "event lowest_loss ",
     "event resumed of an observer",
     "event link of an observer",

@@ -353,7 +353,9 @@ class Runs(Driver):
             ]
             commit = nodes[0].wait_for("commit", 2 * START, phase=1, averaged=True)
             reach([host, *nodes], commit["outer_step"], phase=1)
-            self.browse(host, lambda run: run["answers"] and run["published"])
+            # After a change, the page has no pace until it has seen new rounds.
+            awaited = ("answers", "published", "tokens_per_second", "eta_seconds", "compute")
+            self.browse(host, lambda run: all(run[field] for field in awaited))
             self.outputs["notification"] += host.wait("a notification", lambda: hook.messages)
             self.json("run prompts", "run", "prompts", address, "prompts.jsonl", "--key", "host/owner.key")
             self.stop("a node", *nodes)

@@ -80,7 +80,8 @@ def test_lora_learns_to_end_its_turn_with_the_default_rate(new, tmp_path):
         return learner.model(tokens[:, :-1]).softmax(-1)[ends][0, DONE].item()
 
     tables, manifest = new(model=base, lora=4)
-    assert (tables.model.lora_tokens, manifest.protocol) == (f"{TURN},{DONE}", 6)
+    assert tables.model.lora_tokens == f"{TURN},{DONE}"
+    assert manifest.protocol >= 5, "older nodes do not know lora_tokens"
     assert chance(tables) > 0.3
     assert chance(new("model.lora_tokens=", model=base, lora=4)[0]) <= 0.1
 
