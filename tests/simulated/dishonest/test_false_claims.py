@@ -55,6 +55,11 @@ pytestmark = pytest.mark.slow
 Lie = Callable[[Swarm, Peer], Any]
 LIMIT = 120.0
 """Virtual seconds for 12 rounds; without a liar they take 28."""
+T = manifest().round.silence
+STEP = 0.1
+"""Virtual seconds of an inner step."""
+WINDOW = 40.0
+"""Virtual seconds in which the commits of short rounds are counted."""
 
 
 async def lie_about_rounds(swarm: Swarm, peer: Peer) -> None:
@@ -398,7 +403,7 @@ def commits_without_a_liar() -> int:
 
 
 def commits_of_short_rounds(lie: Lie | None) -> int:
-    """Commits of four peers in 40 s, with rounds of a quarter of T, so that every wait shows; p3 tells the lie."""
+    """Commits of four peers in ``WINDOW``, with rounds of T/4, so that every wait shows; p3 tells the lie."""
     swarm = Swarm(manifest(budget={"rounds": 1000}, round={"quorum": 1, "inner_steps": 5}), seed=1)
     for name in [*HONEST, "p3"]:
         swarm.add(name)
@@ -411,7 +416,7 @@ def commits_of_short_rounds(lie: Lie | None) -> int:
             await lie(swarm, swarm.life("p3").peer)
         await asyncio.sleep(20)
         before = len(swarm.commits)
-        await asyncio.sleep(40)
+        await asyncio.sleep(WINDOW)
         return len(swarm.commits) - before
 
     count = swarm.network.run(main())
@@ -423,11 +428,7 @@ def commits_of_short_rounds(lie: Lie | None) -> int:
 @pytest.mark.parametrize(
     ("lie", "share"),
     [
-        (claim_heads_in_all_it_says_and_take_no_part, 0.8),
-        (take_no_part, 0.35),
         (say_that_a_round_goes_on, 0.3),
-        (say_that_somebody_else_has_called, 0.35),
-        (say_that_an_earlier_one_has_called, 0.35),
         (call_and_give_up_again_and_again, 0.25),
         (lead_and_never_sign, 0.35),
         (lead_one_alone_and_never_sign, 0.2),
@@ -438,6 +439,34 @@ def test_backoff_limits_the_rounds_lost_to_an_uncooperative_peer(lie: Lie, share
     """It stands first in a quarter of the rounds. Waiting for it costs T, or 3T and grace, and twice as long passes
     each time before it is waited for again."""
     assert commits_of_short_rounds(lie) >= share * commits_without_a_liar()
+
+
+def commits_despite(*, wait_per_call: float, other_waits: float) -> float:
+    """The commits that fit into ``WINDOW`` beside these seconds of waiting (docs/dev/round-policy.md)."""
+    usual_round = WINDOW / commits_without_a_liar()
+    return (WINDOW - other_waits) / (usual_round + wait_per_call)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lie", [take_no_part, say_that_somebody_else_has_called, say_that_an_earlier_one_has_called])
+def test_backoff_shortens_the_wait_for_a_peer_that_joins_no_call(lie: Lie) -> None:
+    """A call waits T/2 and a step for a penalised member, and checks that every T/10.
+
+    The bound allows each penalty to run out once. The peer's turn then costs 3T, and one call of each honest peer
+    takes T/2 longer.
+    """
+    least = commits_despite(wait_per_call=T / 2 + STEP + T / 10, other_waits=3 * T + len(HONEST) * T / 2)
+    assert commits_of_short_rounds(lie) >= least
+
+
+@pytest.mark.long
+def test_backoff_limits_the_calls_that_examine_a_false_head() -> None:
+    """A call waits T/5 for a peer at another head, and T/2 more to examine that head unless it is distrusted.
+
+    The distrust doubles, so each honest peer examines the head at most three times in the window.
+    """
+    least = commits_despite(wait_per_call=T / 5, other_waits=3 * len(HONEST) * T / 2)
+    assert commits_of_short_rounds(claim_heads_in_all_it_says_and_take_no_part) >= least
 
 
 def trained_until_the_end(lie: Lie | None) -> int:
