@@ -18,8 +18,8 @@ from atoll.protocol.watch.poller import Poller
 from atoll.protocol.watch.service import describe_run
 from atoll.protocol.wire.identity import FastSigner
 
-from .. import sizes
 from ..lanes import staged_manifest
+from ..real_scale import RealScale
 from ..steered import SIGNER
 from ..support.slow_links import LINK, shaped
 from ..support.surveyed import ledger_shares, serving_reports, snapshot_of
@@ -137,6 +137,11 @@ def test_a_run_with_stages_is_refused():
 @pytest.mark.long
 @pytest.mark.parametrize("codec", ["int8", "float32"])
 def test_a_newcomer_with_the_advised_rates_gets_all_its_work_averaged(codec):
+    """A model of 34 million parameters, on links of 100 Mbit/s.
+
+    The transfers must take seconds, because latency and the simulated links' queues delay each receipt by tenths of
+    a second (docs/dev/link-rates.md, The advised upload).
+    """
     run = manifest(
         parameters=1 << 15,
         state={"chunk": 1024, "checkpoint_every": 10},
@@ -144,7 +149,8 @@ def test_a_newcomer_with_the_advised_rates_gets_all_its_work_averaged(codec):
         budget={"rounds": 1000},
         round={"pace": "majority"},
     )
-    swarm = Swarm(run, bandwidth=LINK, steps=dict.fromkeys("abcd", 0.3))
+    scale = RealScale(run, 1024)
+    swarm = Swarm(run, bandwidth=100e6 / 8, steps=dict.fromkeys("abcd", 1.5), scale=scale.network)
 
     def told(name):
         return [fields for _, teller, event, fields in swarm.events if (teller, event) == (name, "link")][-1]
@@ -157,11 +163,12 @@ def test_a_newcomer_with_the_advised_rates_gets_all_its_work_averaged(codec):
     async def main():
         for name in "abc":
             swarm.add(name)
-        await asyncio.sleep(130)
-        swarm.add("d", upload=told("a")["needed_upload"], download=told("a")["needed_download"])
-        await asyncio.sleep(200)
+        await asyncio.sleep(650)
+        advice = told("a")
+        swarm.add("d", upload=scale.factor * advice["needed_upload"], download=scale.factor * advice["needed_download"])
+        await asyncio.sleep(1000)
 
-    with sizes.scaled(16):  # The lowest rate that is ever advised would be more than this small model needs.
+    with scale.applied():
         swarm.network.run(main())
     own, other = (statistics.fmean(shares_of(name)) for name in "da")
     assert own > 0.9 * other
