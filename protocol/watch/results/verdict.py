@@ -19,6 +19,8 @@ NOTICEABLE_IN_TRAINING = 0.03
 """The same for the training loss, which differs from batch to batch."""
 NEGLIGIBLE = 0.002
 """The share of the run's whole fall that a gain must exceed. After a start at 4, a step from 0.002 to 0.001 is none."""
+MEMORISED = 0.05
+"""The nats per token below which a language model recites its data. Varied text never gets that low."""
 PARTS = 5
 """The trend compares so many equal parts of the run."""
 MAX_EPOCHS = 4
@@ -81,6 +83,9 @@ def verdict_of(
         verdict = _judge_training(training, decay)
     else:
         return Verdict("unknown", "Too few losses were reported to tell whether the model was still improving.")
+    if run.unit == "tokens" and points[-1][1] < MEMORISED:
+        caution = "The model knows its data by heart, and may give the same answers to unrelated questions."
+        verdict = Verdict(verdict.trend, f"{verdict.text} {caution}", verdict.command)
     if verdict.trend != "falling":
         return verdict
     advice, command = _advice(run, phases, outer_step, tokens, is_stopped)
@@ -99,10 +104,11 @@ def _points(curves: Curves, series: str, after: int) -> list[Point]:
 def _judge_validation(
     run: RunInfo, points: list[Point], restorable: Sequence[tuple[int, int]], decay: Decay
 ) -> Verdict:
+    first_step, first = points[0]
     last_step, last = points[-1]
     change = _before_and_after("validation", points)
 
-    better = [(loss, step) for step, loss in points if _has_fallen(last, loss, NOTICEABLE)]
+    better = [(loss, step) for step, loss in points if _is_worthwhile(last - loss, first, last, NOTICEABLE)]
     if better:
         lowest, lowest_step = min(better)
         text = f"{change} It has risen since outer step {lowest_step:,}, where it was {lowest:.3g}."
@@ -117,7 +123,6 @@ def _judge_validation(
             which += ", which needs a server with an archive"
         return Verdict("risen", f"{text} Export {which}.", run.export and f"{run.export} --step {step}")
 
-    first_step, first = points[0]
     fifths = [first_step + (last_step - first_step) * part / PARTS for part in range(1, PARTS + 1)]
     if decay != "none" and run.restart and first_step <= run.restart < last_step:
         # The rate had decayed at both ends of the extension, so their difference is what it has learnt.
@@ -142,7 +147,7 @@ def _judge_training(points: list[Point], decay: Decay) -> Verdict:
     starts = [max(len(points) - part * size, 0) for part in range(PARTS, 0, -1)]
     means = [sum(loss for _, loss in points[start : start + size]) / size for start in starts]
     change = f"There is no curve of the validation loss. {_before_and_after('training', points)}"
-    if _has_fallen(means[-1], means[-2], NOTICEABLE_IN_TRAINING):
+    if _is_worthwhile(means[-1] - means[-2], points[0][1], means[-1], NOTICEABLE_IN_TRAINING):
         return Verdict("risen", f"{change} It has risen since about outer step {points[-size - 1][0]:,}.")
     gain = expected_gain(means, decay if len(points) >= len(means) else "none")
     if _is_worthwhile(gain, points[0][1], means[-1], NOTICEABLE_IN_TRAINING):
@@ -151,7 +156,7 @@ def _judge_training(points: list[Point], decay: Decay) -> Verdict:
 
 
 def _is_worthwhile(gain: float, first: float, last: float, share: float) -> bool:
-    if last >= 0:
+    if last >= 0:  # The loss of a user's own loop may be negative.
         gain = min(gain, last)
     return gain > max(share * abs(last), NEGLIGIBLE * (first - last))
 
@@ -202,10 +207,6 @@ def _before_and_after(kind: str, points: list[Point]) -> str:
     (first_step, first), (last_step, last) = points[0], points[-1]
     start = f"at outer step {first_step:,}" if first_step else "before training"
     return f"The {kind} loss went from {first:.3g} {start} to {last:.3g} at outer step {last_step:,}."
-
-
-def _has_fallen(before: float, after: float, share: float) -> bool:
-    return before - after > share * abs(before)  # The loss of a user's own loop may be negative.
 
 
 def _is_held(outer_step: int, restorable: Sequence[tuple[int, int]]) -> bool:
