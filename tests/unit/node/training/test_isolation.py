@@ -184,7 +184,7 @@ def test_the_validation_loss_of_a_new_run_on_conversations_is_that_of_transforme
     for name in ("train", "val"):
         (tmp_path / f"{name}.jsonl").write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in chats))
     data = ["--data", tmp_path / "train.jsonl", "--val-data", tmp_path / "val.jsonl"]
-    manifest = signed(tmp_path, "--model", folder, *data)
+    manifest = signed(tmp_path, "--model", folder, *data, "--batch", 2)  # Otherwise so few chats stay unpacked.
     tables, losses = Tables.of(manifest.model_dump()), []
     assert (tables.data.packing, ModelShape.from_manifest(manifest).is_packed) == (packing, packing == "best-fit")
     for chat in chats:
