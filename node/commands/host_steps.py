@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import sys
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager
@@ -22,6 +23,7 @@ from atoll.node.hosting.startup.steps import ReadyHost, prepared
 from atoll.node.hosting.summary import paragraphs
 from atoll.node.models.login import expiry_warning
 from atoll.node.monitor.command_warnings import hand_over, print_warning
+from atoll.node.monitor.terminal import wrap
 from atoll.protocol.base import child_process
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.printable import harmless, repair_text
@@ -42,7 +44,11 @@ class _Terminal:
         self._is_json = is_json
 
     def say(self, line: str) -> None:
-        typer.echo(harmless(repair_text(line), keep=""), err=self._is_json)
+        line = harmless(repair_text(line), keep="")
+        has_command = line.startswith(" ") or "`" in line  # A command stays whole, to be copied.
+        if sys.stdout.isatty() and not has_command:
+            line = wrap(line, shutil.get_terminal_size().columns)
+        typer.echo(line, err=self._is_json)
 
     def show_result(self, fields: dict[str, Any], lines: Iterable[str]) -> None:
         if self._is_json:

@@ -73,16 +73,13 @@ class Summary:
         blocks += self._tasks(fields, is_brief=True)
         if self.key is not None:
             blocks.append([f"Move the owner's key, {self.key}, off this server (docs/host.md)."])
-        closing = "Keep this terminal open too, or use --service systemd." if os.isatty(0) else "--verbose says more."
+        closing = "--service systemd frees this terminal." if os.isatty(0) else "--verbose says more."
         blocks.append([f"{self._firewall(fields)} {closing}"])
         join = self._short_join(fields)
-        page = f" at {fields['url']}" if fields["url"] else ""
-        if fields["url"] and fields["url"].rstrip("/") in join:
-            page = " at the web page below,"
-        online = f"The run is online{page} and trains with {self._needed} or more nodes."
+        online = f"Watch it at {fields['url']}" if fields["url"] else "It trains"
         if not os.isatty(1) and fields["address"] not in join:  # Scripts search the output or a service's log for it.
             blocks.append([f"Address: {fields['address']}"])
-        blocks.append([f"{online} Volunteers run:", _install(fields), join])
+        blocks.append([f"{online} once {self._needed} or more volunteers run:", _install(fields), join])
         return [line for line in paragraphs(blocks) if line]
 
     def lines(self, fields: dict[str, Any]) -> list[str]:

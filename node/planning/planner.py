@@ -221,7 +221,7 @@ class Plan:
             return []
         epochs = min(self.found.job.tokens / self.epoch.tokens, MANY_EPOCHS)
         return [
-            "The run ends before further friends can join. To train it on one machine, give the same model and data to "
+            "So short a run also fits one machine. Give the same model and data to "
             f"`atoll swarm --nodes 2 --epochs {epochs:.2g} --out run`, with `--device cuda` for a GPU."
         ]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import shlex
 import time
 from dataclasses import replace
@@ -97,7 +98,8 @@ def _changing_the_run(host: Host, planned: RunOptions, *, is_starting: bool) -> 
 
 def _new_runs(host: Host, planned: RunOptions) -> list[str]:
     """Return the commands for another run. They repeat the options, so that a private run stays private."""
-    folders = (f"{host.folder.path}-{number}" for number in itertools.count(2))
+    first = re.sub(r"(?<=/host)-\d+$", "", str(host.folder.path))  # host-2 is followed by host-3.
+    folders = (f"{first}-{number}" for number in itertools.count(2))
     server = {name: value for name, value in host.given.server.by_name().items() if not name.startswith(_OF_THE_RUN)}
     server["public_name"] = host.options.public_name
     if host.options.http != ServerOptions().http_or_default:

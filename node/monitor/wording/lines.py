@@ -72,7 +72,7 @@ class Wording:
         news = detailed.partition(": ")[2]
         if kind in OF_A_STEP and self._outer_steps:
             position = self._position(event, event.get("tokens"), self._seconds_left)
-            return f"{position}: {news} (outer step {event.get('outer_step')})"
+            return f"{position}: {news} (step {event.get('outer_step')})"
         if kind == "void":
             return f"a round was {news}"
         if kind == "phase":

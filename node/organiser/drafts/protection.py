@@ -29,7 +29,7 @@ def describe_protection(manifest: Manifest, most_nodes: int | None = None) -> li
             quorum = max(nodes // 4 + 1, 3)
             remedy = f"Against a quarter of {nodes} nodes, give --quorum {quorum}; fewer then train nothing"
         elif most_nodes is not None and most_nodes < 4:
-            remedy = "This data is too small for enough nodes to outvote one, so invite only people whom you trust"
+            remedy = "This data is too small for enough nodes, so invite only trusted people"
         else:
             remedy = f"For a public run, plan for --nodes {4 * manifest.stages.count} or more"
         lines.append(f"not protected: {weakness}. {remedy}")

@@ -96,6 +96,8 @@ def test_a_small_fine_tune_fits_a_screen_and_gets_no_useless_advice(say):
     Path("facts.jsonl").write_text("\n".join(rows))
     options = "--model model --lora 2 --data facts.jsonl --nodes 8"
     hosted = check_commands(say, options)
+    rows = [line for line in hosted.replace(str(Path.cwd()), "").splitlines() if "reading the data" not in line]
+    assert sum(math.ceil(len(row) / 80) for row in rows) <= 24, hosted
     assert "too small for enough nodes" in hosted
     assert "--nodes 4" not in hosted
     printed = say(f"plan {options} --json")
@@ -145,7 +147,7 @@ def test_the_plan_of_a_live_run_fits_a_screen(homes):
 def test_volunteers_get_the_url_only_if_it_lets_them_join(say, options, entry):
     said = say(f"host --preset demo --data private --skip-check {options}")
     assert f"atoll node {entry}" in said
-    assert said.count("http://127.0.0.1:8080") == 1
+    assert said.count("Watch it at http://127.0.0.1:8080/ ") == 1
 
 
 def test_a_run_for_older_nodes_gets_a_command_that_they_understand(say):

@@ -117,8 +117,8 @@ def test_a_peer_that_ends_without_a_signal_reports_that_it_has_finished(state):
 def test_the_organiser_sees_only_the_observers_results_and_failures_under_its_name(serve, capsys):
     serve(FINISHED)
     assert [line.partition(" ")[2] for line in capsys.readouterr().err.splitlines()] == [
-        "25.0 % done: held-out loss 1.5000 (outer step 2)",
-        "25.0 % done: uploaded to hub/model (outer step 2)",
+        "25.0 % done: held-out loss 1.5000 (step 2)",
+        "25.0 % done: uploaded to hub/model (step 2)",
         "observer: now lacking data: no peer has it",
         "observer: warning: --publish has failed",
         "observer: error: no disk",
