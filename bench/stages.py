@@ -267,7 +267,7 @@ def link(options: argparse.Namespace) -> bool:
 
 
 def peak_memory(model: dict[str, Any], stages: int, cap: float = float("inf")) -> int:
-    """Train two outer steps, and return the peak memory of the largest node. A node above ``cap`` is killed."""
+    """Train two outer steps, and return the peak memory of the largest node. Exits if one exceeds ``cap``."""
     manifest = new_manifest(
         model=model | {"context": 128}, optimizer="adamw", inner_steps=1, rounds=2, quorum=1, stages={"count": stages},
         round={"silence": 3.0},
@@ -280,7 +280,7 @@ def peak_memory(model: dict[str, Any], stages: int, cap: float = float("inf")) -
             for node in nodes:
                 peak = max(peak, used := node.memory())
                 if used > cap:
-                    node.process.kill()
+                    raise SystemExit(f"a node needs {used / 1e6:,.0f} MB, above its cap of {cap / 1e6:,.0f} MB")
             return all(node.process.poll() == 0 for node in nodes)
 
         watch(nodes, has_ended)
@@ -288,7 +288,9 @@ def peak_memory(model: dict[str, Any], stages: int, cap: float = float("inf")) -
 
 
 def memory(options: argparse.Namespace) -> bool:
-    least, large = {"width": 16, "heads": 2, "ffn": 16, "layers": 4}, {"preset": options.preset}
+    # A node with a still smaller model would not load numba, which belongs to the fixed part.
+    least = {"width": 128, "heads": 2, "ffn": 256, "layers": 4}
+    large = {"preset": options.preset}
     fixed, fixed_stage, whole = peak_memory(least, 1), peak_memory(least, 2), peak_memory(large, 1)
     cap = (fixed + whole) / 2
     stage = peak_memory(large, 4, cap)

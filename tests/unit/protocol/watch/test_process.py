@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import re
+import select
 import shutil
 import subprocess
 import time
@@ -221,7 +222,7 @@ def test_tensorboard_and_offline_wandb_receive_the_losses(tmp_path):
 def test_a_failing_logger_causes_only_a_warning(tmp_path):
     (tmp_path / "file").touch()
     with serving(tmp_path, tensorboard=os.fsencode(tmp_path / "file")) as monitor:
-        pass
+        select.select([monitor.channel], [], [], 120)  # An exiting monitor would not wait for a slow import.
     assert monitor.popen.returncode == 0
     assert "logging to TensorBoard has stopped" in json.loads(monitor.notices)["fields"]["message"]
 
