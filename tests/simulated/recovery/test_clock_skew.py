@@ -270,4 +270,6 @@ def test_a_freeze_during_a_time_request_is_not_taken_for_clock_skew() -> None:
 
     swarm.network.run(main())
     told = [fields["message"] for _, name, fields in swarm.named("warning") if name == "p3"]
-    assert [message.split(" for ")[0] for message in told] == ["this process was held up"]
+    assert told[0].startswith("this process was held up")
+    # It also tries a commit from before the freeze, whose averages the others have dropped since.
+    assert [message for message in told[1:] if not message.startswith("could not fetch a chunk")] == []
