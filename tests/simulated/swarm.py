@@ -680,8 +680,11 @@ class Swarm:
                     tokens, steps = tokens * member.steps // steps, member.steps
                 if tokens > cap:  # of what is above it, the steps that as many tokens took
                     tokens, steps = cap, -(-steps * cap // tokens)
-                rounded = self.life(self.name_of(member.peer)).partial.get(body.fragment, 0)
-                if member.weight and abs(member.weight - tokens) > 10 * rounded:
+                life = self.life(self.name_of(member.peer))
+                rounded = life.partial.get(body.fragment, 0)
+                # With rounds in flight, half a unit of a rounding can reach a later contribution: 965, then 955.
+                remainder = 5 if self.manifest.round.in_flight > 1 and any(life.rounded.values()) else 0
+                if member.weight and abs(member.weight - tokens) > max(10 * rounded, remainder):
                     self.violations.append(f"round {body.round}: weight {member.weight} for {tokens} tokens")
                 if member.weight and abs(member.steps - steps) > rounded:
                     self.violations.append(f"round {body.round}: {member.steps} steps stated, {steps} made")
