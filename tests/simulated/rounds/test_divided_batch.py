@@ -6,6 +6,7 @@ import asyncio
 import re
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from atoll.protocol.membership import seats
@@ -300,6 +301,8 @@ def test_a_reversed_update_is_removed_from_its_own_stage_only(monkeypatch):
     async def reversing(self, *arguments):
         before = self.local.copy()
         await update(self, *arguments)
+        # Without noise, all updates lie on one line. If most then coincide, the clipping radius is nearly 0.
+        self.local += np.random.default_rng(self.attempt).normal(0, 0.04, len(before))
         if self.name == "a1":
             self.local[:] = 2 * before - self.local
 
