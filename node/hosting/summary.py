@@ -73,7 +73,7 @@ class Summary:
         blocks += self._tasks(fields, is_brief=True)
         if self.key is not None:
             blocks.append([f"Move the owner's key, {self.key}, off this server (docs/host.md)."])
-        closing = "--service systemd frees this terminal." if os.isatty(0) else "--verbose says more."
+        closing = "Closing this terminal stops the server." if os.isatty(0) else "--verbose says more."
         blocks.append([f"{self._firewall(fields)} {closing}"])
         join = self._short_join(fields)
         online = f"Watch it at {fields['url']}" if fields["url"] else "It trains"

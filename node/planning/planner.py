@@ -221,8 +221,8 @@ class Plan:
             return []
         epochs = min(self.found.job.tokens / self.epoch.tokens, MANY_EPOCHS)
         return [
-            "So short a run also fits one machine. Give the same model and data to "
-            f"`atoll swarm --nodes 2 --epochs {epochs:.2g} --out run`, with `--device cuda` for a GPU."
+            "This run is short. To train it on one machine, give the same model and data to "
+            f"`atoll swarm --nodes 2 --epochs {epochs:.2g} --out run` (`--device cuda` for a GPU)."
         ]
 
     def draft_options(self) -> DraftOptions:

@@ -20,7 +20,7 @@ NOTICEABLE_IN_TRAINING = 0.03
 NEGLIGIBLE = 0.002
 """The share of the run's whole fall that a gain must exceed. After a start at 4, a step from 0.002 to 0.001 is none."""
 MEMORISED = 0.05
-"""The nats per token below which a language model recites its data. Varied text never gets that low."""
+"""The nats per token below which a model is taken to recite its data. It then gives a typical token over 95 %."""
 PARTS = 5
 """The trend compares so many equal parts of the run."""
 MAX_EPOCHS = 4
@@ -108,7 +108,7 @@ def _judge_validation(
     last_step, last = points[-1]
     change = _before_and_after("validation", points)
 
-    better = [(loss, step) for step, loss in points if _is_worthwhile(last - loss, first, last, NOTICEABLE)]
+    better = [(loss, step) for step, loss in points if _is_noticeable(last - loss, first, last, NOTICEABLE)]
     if better:
         lowest, lowest_step = min(better)
         text = f"{change} It has risen since outer step {lowest_step:,}, where it was {lowest:.3g}."
@@ -147,7 +147,7 @@ def _judge_training(points: list[Point], decay: Decay) -> Verdict:
     starts = [max(len(points) - part * size, 0) for part in range(PARTS, 0, -1)]
     means = [sum(loss for _, loss in points[start : start + size]) / size for start in starts]
     change = f"There is no curve of the validation loss. {_before_and_after('training', points)}"
-    if _is_worthwhile(means[-1] - means[-2], points[0][1], means[-1], NOTICEABLE_IN_TRAINING):
+    if _is_noticeable(means[-1] - means[-2], points[0][1], means[-1], NOTICEABLE_IN_TRAINING):
         return Verdict("risen", f"{change} It has risen since about outer step {points[-size - 1][0]:,}.")
     gain = expected_gain(means, decay if len(points) >= len(means) else "none")
     if _is_worthwhile(gain, points[0][1], means[-1], NOTICEABLE_IN_TRAINING):
@@ -158,7 +158,11 @@ def _judge_training(points: list[Point], decay: Decay) -> Verdict:
 def _is_worthwhile(gain: float, first: float, last: float, share: float) -> bool:
     if last >= 0:  # The loss of a user's own loop may be negative.
         gain = min(gain, last)
-    return gain > max(share * abs(last), NEGLIGIBLE * (first - last))
+    return _is_noticeable(gain, first, last, share)
+
+
+def _is_noticeable(change: float, first: float, last: float, share: float) -> bool:
+    return change > max(share * abs(last), NEGLIGIBLE * (first - last))
 
 
 def _advice(

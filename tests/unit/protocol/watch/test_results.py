@@ -58,6 +58,7 @@ def test_a_risen_loss_gives_the_best_step_that_the_archive_holds():
     thinned = judge(losses, restorable=[(0, 1), (3, 5)])
     assert ("risen since outer step 2" in thinned.text, thinned.command[-8:]) == (True, "--step 3")
     assert judge(losses, restorable=[(5, 5)]).command is None
+    assert judge([3.0, -1.0, 0.001]).trend == "risen"
     worse = judge([1.0, 1.5, 2.0])
     assert (worse.trend, worse.command, "made the model worse" in worse.text) == ("risen", None, True)
 
