@@ -24,6 +24,8 @@ AS_PLANNED = 1.1
 """A round went as planned if it took at most this multiple of its ideal transfer time and spare time, and latency."""
 LONGEST_ON_TIME = 1.5
 """A round is on time if it takes at most this multiple of its ideal transfer time and spare time."""
+BUSY = 0.8
+"""A link was busy throughout a round if its mean rate was at least this fraction of its best."""
 _MIN_SECONDS = 1e-3
 """The shortest time by which bytes are divided, so that every rate is finite."""
 
@@ -164,6 +166,9 @@ class LinkMeter:
             upload = max(upload, self._late_portion_rate(account, due, delivered))
         elif is_upload_late and not upload:
             upload = self._unacknowledged_rate(account, due)
+        elif is_slow and is_download_late and delivered == due == self._chunk_count:
+            # Its whole contribution was in time, and the receipts have only waited in its slow downlink.
+            upload = max(upload, self._seal.members[self._me].upload / account.load)
         elif not (is_upload_late or is_download_late or is_slow):
             # This member kept up, so its link is at least as fast as the round needed.
             download = max(download, self._round_rate(account, self._mean_partition()))
@@ -178,11 +183,25 @@ class LinkMeter:
 
         # A short round is easily distorted, for example by a new connection.
         is_sure = is_slow or account.seconds > waits.COLD_START(self._silence)
+        is_bottleneck = commit is not None and self._has_downlink_held_up(account)
         # Other rounds in flight have shared the link, which has carried `load` times the bytes of this one.
         return (
             Reading(upload * account.load, is_sure, is_limit=is_upload_late, is_portion=is_portion),
-            Reading(download * account.load, is_sure, is_limit=is_download_late),
+            Reading(download * account.load, is_sure, is_limit=is_download_late, is_bottleneck=is_bottleneck),
         )
+
+    def _has_downlink_held_up(self, account: Account) -> bool:
+        """Return whether the round was late because the contributions to our partition could not arrive any faster.
+
+        A reducer that waits for a slow member instead gets those of the others at once, and then idles. With a single
+        sender, the two cases look alike.
+        """
+        seal = self._seal
+        is_reducer = any(part.reducer == self._me for part in seal.parts)
+        senders = {number for number, member in enumerate(seal.members) if member.weight} - {self._me, *seal.slow}
+        is_late = account.seconds > LONGEST_ON_TIME * self._allowed + waits.LATENCY(self._silence)
+        was_busy = account.received >= BUSY * self._download * account.seconds
+        return is_reducer and len(senders) > 1 and is_late and was_busy
 
     def _is_as_planned(self) -> bool:
         return self.committed_at <= AS_PLANNED * self._allowed + waits.LATENCY(self._silence) < math.inf

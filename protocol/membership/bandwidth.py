@@ -97,6 +97,8 @@ class Reading:
     """Whether the link failed to keep up, so that earlier readings may be out of date."""
     is_portion: bool = False
     """Whether it comes from the portion of a slow member."""
+    is_bottleneck: bool = False
+    """Whether the round has waited for this link, which therefore seemed to keep up."""
 
 
 @dataclass
@@ -334,11 +336,11 @@ class Rates:
         """Take a reading of the download, unless it shows only how long this peer has waited for a slower member.
 
         Hardly any downlink is half as fast as its uplink. Stating such a rate would stretch every wait of the next
-        round, so it is believed only if this peer did not keep up, or if it raises a rate that was found that way.
+        round, so it is believed only if this link was too slow for the round, or if it raises a rate found that way.
         """
         is_implausible = 2 * reading.rate < self._up.stated
         raises_stated = 0 < self._down.stated < reading.rate
-        if is_implausible and not reading.is_limit and not raises_stated:
+        if is_implausible and not (reading.is_limit or reading.is_bottleneck or raises_stated):
             return
         if is_implausible and was_upload_late:
             # Both directions were late, which may be a brief outage. State this rate only after a second reading.

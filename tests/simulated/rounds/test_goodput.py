@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from statistics import median
 
 import pytest
 
@@ -124,23 +125,58 @@ def test_a_seat_that_was_yielded_is_taken_at_once(monkeypatch):
     assert trial.result.progress.vacant < 0.01
 
 
-def first_round_seconds(cards, *, has_helper):
-    """Return how long the first round that averages takes, with or without a helper."""
-    trial = trial_of(cards, rounds=3)
+def first_rounds(cards, *, has_helper, rounds=3):
+    """Return the remarks on a short run, and the roster and the seconds of each round that has averaged."""
+    trial = trial_of(cards, rounds=rounds)
     swarm = trial.swarm
     trial.server.caps = replace(trial.server.caps, is_helper=has_helper)
-    assert [text for text in trial.run().remarks if "penalised" in text] == []
-    first = next(commit.body for commit in swarm.chain(swarm.best.id) if commit.body.chunks)
-    assert bool(first.seal.helpers) == has_helper
-    return swarm.committed_at[hash_of(first)] - swarm.sealed_at[hash_of(first.seal)]
+    result = trial.run()
+    assert result.violations == []
+    bodies = [commit.body for commit in swarm.chain(swarm.best.id) if commit.body.chunks]
+    assert bool(bodies[0].seal.helpers) == has_helper
+    seconds = [swarm.committed_at[hash_of(body)] - swarm.sealed_at[hash_of(body.seal)] for body in bodies]
+    return result.remarks, [body.seal for body in bodies], seconds
+
+
+def with_unmeasured_slow_link(monkeypatch, *, has_helper, is_coordinator):
+    """Return :func:`first_rounds` of six peers, of which one needs two minutes for an update."""
+    monkeypatch.setattr(uplink_probe, "TRIES", 0)
+    # The run's id decides who coordinates first, so a run with equal links finds that out.
+    _, (first, *_), _ = first_rounds([USUAL] * 6, has_helper=has_helper)
+    coordinator = first.peers.index(first.coordinator)
+    cards = [USUAL] * 6
+    cards[coordinator if is_coordinator else coordinator - 1] = replace(USUAL, up=4 * MBIT)
+    remarks, seals, seconds = first_rounds(cards, has_helper=has_helper)
+    assert seals[0].coordinator == first.coordinator
+    return remarks, seals, seconds
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("has_helper", "most"), [(True, 75), (False, 90)], ids=["it contributes", "it also reduces"])
 def test_a_link_that_proves_slow_does_not_set_the_length_of_the_first_round(has_helper, most, monkeypatch):
-    monkeypatch.setattr(uplink_probe, "TRIES", 0)
-    slow = replace(USUAL, up=4 * MBIT)  # It needs two minutes for an update.
-    assert first_round_seconds([USUAL] * 5 + [slow], has_helper=has_helper) < most
+    remarks, _, seconds = with_unmeasured_slow_link(monkeypatch, has_helper=has_helper, is_coordinator=False)
+    assert [text for text in remarks if "penalised" in text] == []
+    assert seconds[0] < most
+
+
+@pytest.mark.long
+def test_an_unmeasured_slow_leader_holds_up_only_the_first_round(monkeypatch):
+    _, seals, seconds = with_unmeasured_slow_link(monkeypatch, has_helper=False, is_coordinator=True)
+    # Nobody reassigns a leader's partition. With its averages, the leader sends about two updates.
+    assert seconds[0] < 270
+    assert max(seconds[1:]) < 75
+    assert seals[0].coordinator not in {seal.peers[part.reducer] for seal in seals[1:] for part in seal.parts}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("megabits", [15, 25])
+def test_a_reducer_states_a_downlink_that_has_held_up_one_round(megabits):
+    cards = [USUAL] * 5 + [replace(USUAL, down=megabits * MBIT)]
+    remarks, seals, seconds = first_rounds(cards, has_helper=False, rounds=6)
+    assert remarks == []
+    slow = seals[1].members[5]
+    assert slow.download / slow.upload == pytest.approx(megabits / 100, rel=0.25)
+    assert median(seconds[1:]) < seconds[0] / 2
 
 
 def test_the_first_roster_knows_a_slow_uplink():

@@ -88,7 +88,8 @@ def test_a_slow_uplink_delays_nobody_and_sends_a_rotating_portion(alone, is_decl
     told = link_of(swarm, "d")
     assert told["share"] == pytest.approx(statistics.fmean(map(len, sent)) / 32, abs=0.04)
     assert (told["slow"], told["behind"]) == (True, False)
-    assert LINK / 16 < told["upload"] <= LINK / 8
+    # The first measurement is rough, and stands while the portions arrive. They leave a tenth of their time for that.
+    assert LINK / 16 < told["upload"] <= LINK / 8 * (1 if is_declared else 1.1)
     assert LINK / 3 < told["needed_upload"] < LINK
     assert told["pacer"] is None
 

@@ -26,6 +26,7 @@ def readings(
     me=3,
     *,
     weight=1,
+    portion=4,
     stated=0.0,
     download=0.0,
     others=None,
@@ -47,7 +48,7 @@ def readings(
     uploads = [stated if number == me or others is None else others for number in range(5)]
     members = [Member(str(n), bytes(16), weight, 1, 0, upload, download, True) for n, upload in enumerate(uploads)]
     parts = [Part(reducer, 4 * reducer, 4) for reducer in range(3)]
-    limit = Limit(Pace(60.0, 2.0, [Portion(SLOW, 4)]), 0)
+    limit = Limit(Pace(60.0, 2.0, [Portion(SLOW, portion)]), 0)
     seal = Seal(bytes(32), 1, 0, GENESIS, "0", bytes(16), members, parts, False, limit)
     meter = link_meter.LinkMeter(seal, me, silence=5.0, allowed=8.0)
     for reducer, (at, size) in enumerate(receipts):
@@ -60,7 +61,8 @@ def readings(
         contributors = [[me]] * delivered + [[]] * empty + [[(me + 1) % 5]] * (12 - delivered - empty)
         chunks = [ChunkEntry(bytes(32), bitmap(members, 5)) for members in contributors]
         commit = SimpleNamespace(body=SimpleNamespace(chunks=chunks))
-    account = Account(seal, me, 1000.0, 1000.0, seconds, 0, 0, whole=commit is not None, load=load)
+    total = received[-1][1] if received else 0
+    account = Account(seal, me, 1000.0, 1000.0, seconds, 0, total, whole=commit is not None, load=load)
     return meter.readings(account, commit, **causes)
 
 
@@ -128,6 +130,29 @@ def test_a_portion_counts_as_a_whole_with_a_roster_for_each_stream(case, rate, i
 def test_the_download(case, rate, is_limit):
     _, download = readings(**case)
     assert download == Reading(rate, is_sure=True, is_limit=is_limit)
+
+
+@pytest.mark.parametrize(("delivered", "seconds", "rate"), [(12, 20.0, 50_000), (11, 20.0, 8000), (12, 6.0, 8000)])
+def test_receipts_that_wait_in_a_slow_downlink_do_not_lower_the_upload(delivered, seconds, rate):
+    upload, _ = readings(SLOW, portion=12, stated=5e4, receipts=RECEIPTS, delivered=delivered, seconds=seconds)
+    assert upload.rate == rate
+
+
+@pytest.mark.parametrize(
+    ("case", "is_bottleneck"),
+    [
+        pytest.param({}, True, id="a reducer has received at one rate throughout a late round"),
+        pytest.param({"received": [(1.0, 8000), (20.0, 20_000)]}, False, id="it has waited for a member"),
+        pytest.param({"me": 3}, False, id="without a partition it has only waited for averages"),
+        pytest.param({"weight": 0}, False, id="too few members send"),
+        pytest.param({"received": [(10.0, 20_000)], **LONG}, False, id="the round was on time"),
+        pytest.param({"committed_at": None}, False, id="the round was aborted"),
+    ],
+)
+def test_a_downlink_that_has_held_up_the_round(case, is_bottleneck):
+    steady = {"me": 0, "received": [(1.0, 1000), (20.0, 20_000)], "seconds": 20.0, "committed_at": 20.0}
+    _, download = readings(**steady | case)
+    assert download.is_bottleneck == is_bottleneck
 
 
 @pytest.mark.parametrize(("me", "seconds", "is_sure"), [(3, 2.5, False), (3, 2.6, True), (SLOW, 2.5, True)])
