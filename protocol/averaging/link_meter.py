@@ -194,13 +194,14 @@ class LinkMeter:
         """Return whether the round was late because the contributions to our partition could not arrive any faster.
 
         A reducer that waits for a slow member instead gets those of the others at once, and then idles. With a single
-        sender, the two cases look alike.
+        sender, the two cases look alike. So do an outage and senders that are all slow, but a better reading of the
+        last rounds or the next one overrules those.
         """
         seal = self._seal
         is_reducer = any(part.reducer == self._me for part in seal.parts)
         senders = {number for number, member in enumerate(seal.members) if member.weight} - {self._me, *seal.slow}
         is_late = account.seconds > LONGEST_ON_TIME * self._allowed + waits.LATENCY(self._silence)
-        was_busy = account.received >= BUSY * self._download * account.seconds
+        was_busy = account.received / account.load >= BUSY * self._download * account.seconds
         return is_reducer and len(senders) > 1 and is_late and was_busy
 
     def _is_as_planned(self) -> bool:

@@ -61,7 +61,7 @@ def readings(
         contributors = [[me]] * delivered + [[]] * empty + [[(me + 1) % 5]] * (12 - delivered - empty)
         chunks = [ChunkEntry(bytes(32), bitmap(members, 5)) for members in contributors]
         commit = SimpleNamespace(body=SimpleNamespace(chunks=chunks))
-    total = received[-1][1] if received else 0
+    total = load * received[-1][1] if received else 0
     account = Account(seal, me, 1000.0, 1000.0, seconds, 0, total, whole=commit is not None, load=load)
     return meter.readings(account, commit, **causes)
 
@@ -143,6 +143,7 @@ def test_receipts_that_wait_in_a_slow_downlink_do_not_lower_the_upload(delivered
     [
         pytest.param({}, True, id="a reducer has received at one rate throughout a late round"),
         pytest.param({"received": [(1.0, 8000), (20.0, 20_000)]}, False, id="it has waited for a member"),
+        pytest.param({"received": [(1.0, 2000), (20.0, 20_000)], "load": 2.0}, False, id="even beside another round"),
         pytest.param({"me": 3}, False, id="without a partition it has only waited for averages"),
         pytest.param({"weight": 0}, False, id="too few members send"),
         pytest.param({"received": [(10.0, 20_000)], **LONG}, False, id="the round was on time"),
