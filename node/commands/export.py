@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json as json_module
+import math
 import time
 from functools import partial
 from pathlib import Path
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
     from atoll.node.models.export import Checkpoint
     from atoll.node.models.module import Inventory
     from atoll.node.organiser.exports.past_weights import Wanted
+
+STATE_LINE_EVERY = 30.0
+"""The least seconds between two lines about the run's state, which may arrive in several downloads."""
 
 
 def export(
@@ -217,7 +221,7 @@ def _download(address: str, state: Path | None, timeout: float, wanted: Wanted) 
     found: list[Checkpoint] = []
 
     async def download(folder: Path) -> int:
-        on_event = partial(_show_progress, Downloads())
+        on_event = _Progress().show
         choose = partial(download_wanted, wanted, timeout)
         found.append(await download_weights(address, folder, timeout, on_event, choose))
         return 0
@@ -229,10 +233,24 @@ def _download(address: str, state: Path | None, timeout: float, wanted: Wanted) 
     return found[0]
 
 
-def _show_progress(downloads: Downloads, event: dict[str, Any]) -> None:
-    if event["event"] in DOWNLOADS:
-        shown = downloads.note(event, time.monotonic())
-    else:
-        shown = event if event["event"] in ("looking", "unreached", "warning") else None
-    if shown is not None and (text := describe(shown)):
-        typer.echo(printable(text), err=True)
+class _Progress:
+    """Prints how the download of a run's weights goes."""
+
+    def __init__(self) -> None:
+        self._downloads = Downloads()
+        self._state_told_at = -math.inf
+
+    def show(self, event: dict[str, Any]) -> None:
+        now = time.monotonic()
+        if event["event"] in DOWNLOADS:
+            shown = self._downloads.note(event, now)
+        else:
+            shown = event if event["event"] in ("looking", "unreached", "warning") else None
+        if shown is None:
+            return
+        if event["event"] == "transfer":
+            if now - self._state_told_at < STATE_LINE_EVERY:
+                return
+            self._state_told_at = now
+        if text := describe(shown):
+            typer.echo(printable(text), err=True)

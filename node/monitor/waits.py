@@ -39,7 +39,7 @@ AFTER = {
 IN_STATE = {
     "starting": "this node is getting ready",
     "joining": "this node is catching up with the run",
-    "waiting": "this node needs a round, which gives it samples to train on",
+    "waiting": "this node gets samples to train on in the next round",
     "averaging": "the nodes are averaging their work in a round",
     "paused": "the run is paused until its organiser resumes it",
     "finished": "the run is over, and this node stays so that others can fetch the result",

@@ -169,7 +169,9 @@ async def replace_prompts(
     if "taken" in results.values():
         return {"run_id": phase.first.run_id.hex(), "prompts": len(prompts), "servers": results}
     if "refused" in results.values():
-        raise UsageError("no server has a page and an observer to answer prompts; start `atoll host` with --observer")
+        raise UsageError(
+            "no server has a page and an observer to answer prompts; add --observer to your `atoll host` command"
+        )
     raise NetworkError("no server has answered; check that it is up, and that it runs atoll 0.6.0 or later")
 
 

@@ -22,7 +22,7 @@ from atoll.protocol.base.child_process import line as encode
 from atoll.protocol.base.printable import printable, repair_text
 
 from .alerts.conditions import Finding
-from .alerts.messages import describe_change, describe_day, describe_end, describe_news
+from .alerts.messages import describe_change, describe_day, describe_end, describe_news, with_address_file
 from .alerts.receivers import Outbox, open_receivers
 from .alerts.tracker import Alerts
 from .attendance.recorder import Recorder
@@ -78,7 +78,7 @@ async def serve(notify: Notify) -> None:
             if row.kind == "finished" and row.text != printed_verdict:
                 printed_verdict = row.text
                 text = describe_end(Finding(row.text, row.command), board.run.export, address, shown_folder)
-                notify(Notice("verdict", {"message": text}))
+                notify(Notice("verdict", {"message": with_address_file(text, shown_folder)}))
 
     def tell(update: Update) -> None:
         changes = board.judge(update.expiries)

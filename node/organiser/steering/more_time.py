@@ -68,7 +68,8 @@ async def _round_seconds(
     if pace is None:
         raise UsageError(
             "--days needs the run's pace, which neither its server nor a node knows now; try again while the run "
-            "trains, give --tokens or --rounds, or move only the date by restarting `atoll host` with --until"
+            "trains, give --tokens or --rounds, or move only the date by restarting your `atoll host` command "
+            "with --until"
         )
     seconds = step_seconds(pace, phase.manifest, settings) * settings.round.fragments
     return seconds, "at the present pace, if the nodes never stop"
@@ -95,7 +96,7 @@ def _warnings(proposal: Proposal) -> list[str]:
     if "budget.rounds" in set(settings.tuning.keep) - set(proposal.phase.manifest.tuning.keep):
         warnings.append(
             f"no date is moved, because that needs protocol {DATE_PROTOCOL} and a server that names one. The budget is "
-            "then fixed; to keep following a date, restart `atoll host` with --until instead"
+            "then fixed; to keep following a date, restart your `atoll host` command with --until instead"
         )
     if DECAY_FROM < float(settings.inner.get("schedule_done", 0)) < 1:
         warnings.append(f"the learning rate is decaying, and stays low for all that time; {RESTART}")

@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Literal, NamedTuple
 
 from ..compute.server_traffic import TrafficTotal
@@ -50,6 +51,16 @@ def describe_end(finding: Finding, export: str | None, address: str, folder: str
     if export:
         parts.append(_with_command("To export the model:", export, address, folder))
     return "\n\n".join(parts)
+
+
+def with_address_file(text: str, folder: str) -> str:
+    """Shorten the commands in a text for a server's own terminal, by naming the file that holds the run's address."""
+    file = Path(folder, "address")
+    try:
+        address = file.read_text(errors="replace").strip()
+    except OSError:
+        return text
+    return text.replace(f" {shlex.quote(address)} ", f" {shlex.quote(f'@{file}')} ")
 
 
 def _with_command(text: str, command: str | None, address: str, folder: str = STATE_FOLDER) -> str:

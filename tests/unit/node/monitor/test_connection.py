@@ -3,6 +3,7 @@
 import io
 import re
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import asdict
@@ -10,6 +11,7 @@ from msgspec.structs import replace as change
 from rich.cells import cell_len
 from rich.console import Console
 
+from atoll.node.commands import export
 from atoll.node.monitor.console import ConsoleEcho, LogStyle, describe_progress
 from atoll.node.monitor.offline import LASTS, OfflineDetector
 from atoll.node.monitor.status import _local_lines
@@ -41,6 +43,15 @@ def test_a_resumed_download_shows_its_total_and_remaining_time_now_and_then():
     ]
     assert (len(shown), shown[-1]) == (13, "downloading model: 1.0 GB of 1.0 GB")
     assert len(lines((second, event | {"done": second, "background": True}) for second in range(100))) == 2
+
+
+@pytest.mark.parametrize(("times", "count"), [([0, 6, 7, 13], 1), ([0, 6, 7, 40], 2)])
+def test_an_export_repeats_its_line_about_the_state_only_in_a_long_wait(monkeypatch, capsys, times, count):
+    monkeypatch.setattr(export, "time", SimpleNamespace(monotonic=iter(times).__next__))
+    progress = export._Progress()
+    for done in (1e6, 8e6, 1e6, 8e6):
+        progress.show({"event": "transfer", "done": done, "total": 8e6})
+    assert capsys.readouterr().err.count("downloading the run's state") == count
 
 
 def test_a_slow_link_is_told_with_the_sufficient_rate_and_not_every_round():

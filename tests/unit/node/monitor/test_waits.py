@@ -42,7 +42,7 @@ def told(events, seconds, every_second=lambda now: None, step=1):
         ([{"event": "looking"}], "connecting to the run's peers"),
         ([{"event": "state", "state": "starting"}, {"event": "preparing", "task": "trainer"}], "loading PyTorch"),
         ([{"event": "start"}], "loading the run's weights"),
-        ([{"event": "state", "state": "waiting", "reason": "1 of 2 peers"}], "needs a round.*1 of 2 peers"),
+        ([{"event": "state", "state": "waiting", "reason": "1 of 2 peers"}], "next round.*1 of 2 peers"),
         ([{"event": "state", "state": "averaging"}], "averaging"),
         ([TRAINING, progress()], "computing a step"),
         ([TRAINING, progress(leased=0)], "used up its samples"),

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from atoll.protocol.base.errors import TransportError
 from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.watch.alerts.conditions import HOUR, MINUTE, Finding
-from atoll.protocol.watch.alerts.messages import describe_end
+from atoll.protocol.watch.alerts.messages import describe_end, with_address_file
 from atoll.protocol.watch.history import History
 from atoll.protocol.watch.results import answers
 from atoll.protocol.watch.results.answers import Answer, Answers, Prompt, Turn
@@ -114,6 +114,15 @@ def test_the_verdicts_command_names_a_key_that_is_still_on_the_server(tmp_path, 
     finding = Finding("It is over.", "atoll run extend ADDRESS --key owner.key")
     text = describe_end(finding, None, ADDRESS, str(tmp_path))
     assert text.endswith(f"--key {tmp_path}/owner.key" if is_on_server else "--key owner.key")
+
+
+def test_the_terminal_names_the_address_file_only_if_it_holds_the_whole_address(tmp_path):
+    text = f"atoll export {ADDRESS} -o x"
+    assert with_address_file(text, str(tmp_path)) == text
+    (tmp_path / "address").write_text(ADDRESS[:-1])
+    assert with_address_file(text, str(tmp_path)) == text
+    (tmp_path / "address").write_text(f"{ADDRESS}\n")
+    assert with_address_file(text, str(tmp_path)) == f"atoll export @{tmp_path}/address -o x"
 
 
 def test_the_terminal_gets_the_real_folder_and_several_lines():
