@@ -161,6 +161,7 @@ def test_a_paused_node_follows_the_run_in_silence_and_exits_at_its_end(tmp_path)
         assert other.all("state", state="finished")
         assert node.all("progress")[-1]["outer_step"] == 25
         shown = node.out.read_text().partition("takes no part in rounds")[2].splitlines()[1:]
+        shown = [line for line in shown if " now: this node is paused " not in line]  # The reminder of any long wait.
         assert [line[9:] for line in shown[:2]] == [
             "the run has finished without this node",
             "this peer has left the run",
