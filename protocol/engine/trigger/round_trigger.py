@@ -153,8 +153,6 @@ class RoundTrigger:
         now = self._transport.now()
         everyone = self._peer_progress.live()
         live = self._without_penalised(everyone)
-        if len(live) > 1:
-            self.in_company()
 
         # Only the work that the round will average makes it due, so leave out the peers that will not fit into it.
         group = live
@@ -163,6 +161,8 @@ class RoundTrigger:
             group = {peer: live[peer] for peer in in_turn[: self._rules.max_group]}
         if self._manifest.has_seats:
             live = group  # The others stand by, so they need no samples either.
+        if len(live) > 1:
+            self.in_company()
         working = {peer: report for peer, report in group.items() if report.leased or report.tokens}
         trainers = dict(zip(working, self._rosters.counted(working), strict=True))
         seconds_left = self._seconds_until_due(trainers)

@@ -315,3 +315,11 @@ def test_a_reversed_update_is_removed_from_its_own_stage_only(monkeypatch):
     assert counted.pop("a1") < 0.05
     assert len(counted) == 9
     assert min(counted.values()) > 0.7
+
+
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize(("places", "present"), [(1, 2), (1, 4), (2, 4)])
+def test_a_run_finishes_if_more_nodes_start_at_once_than_it_has_seats(places, present):
+    run = planned(places, rounds=4, max_group=places, quorum=places)
+    bodies = play(started(run, [0.2] * present))
+    assert [len(body.seal.members) for body in bodies] == [places] * 4
