@@ -75,6 +75,8 @@ if TYPE_CHECKING:
 
 IDENTITY_FILE = "identity.key"
 MANIFEST_FILE = "manifest.toml"
+NEWS_WITHIN = 5.0
+"""The seconds for which a starting peer waits for a server before it goes on with the changes that it knows."""
 
 
 @dataclass
@@ -245,6 +247,9 @@ async def open_session(
                 async with naming_dropped_packets(run.peers):
                     manifest = await manifest_of(transport, run, timeout)
                 admitted.append(PhaseLog(manifest, signer))
+            elif manifest.access.steerable:
+                # A server can be asked only once it has been dialled, and the saved changes may end with a lifted ban.
+                await transport.first_answers(run.peer_ids, NEWS_WITHIN)
             first, phases, disks = manifest, admitted[0], FolderDisks(folder)
             transport.add_runs(chain.run_id for chain in first.chains)
             model = read_model_table(first.model)
@@ -256,7 +261,7 @@ async def open_session(
             if first.access.admit == "ticket":
                 with contextlib.suppress(OSError):
                     phases = admitted[0] = PhaseLog.read(folder, first, signer)
-                await fetch_phases(transport, phases, phases.newest.address(run).peer_ids, 5.0)
+                await fetch_phases(transport, phases, phases.newest.address(run).peer_ids, NEWS_WITHIN)
             await open_admission(
                 transport, signer, first, role, run.peer_ids, invitation=run.invitation, folder=folder,
                 events=log.write, timeout=timeout,

@@ -18,7 +18,9 @@ from atoll.node.islands.ranks.world import World
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
+from atoll.node.runtime.session import open_session
 from atoll.node.training.learner import Learner
+from atoll.protocol.libp2p.peers.discovery import Discovery
 from atoll.protocol.wire.messages import Span
 
 from ...support.api_models import count_up, counter, floats
@@ -144,6 +146,30 @@ def test_nodes_follow_every_kind_of_change(tmp_path):
         assert answer(here, "verify", swarm.address)["digest"] == last["digest"]
         for number, source in enumerate((swarm.address, b.state)):
             assert answer(here, "export", source, "-o", tmp_path / f"model-{number}")["digest"] == last["digest"]
+
+
+@pytest.mark.long
+def test_a_returning_node_learns_the_changes_before_it_acts_on_its_saved_settings(tmp_path, monkeypatch):
+    greet = Discovery._greet
+
+    async def greet_from_afar(self, item):
+        await asyncio.sleep(1)
+        return await greet(self, item)
+
+    async def announcements(address):
+        async with open_session(
+            address=address, state=tmp_path / "node", prefix="node", listen=(LOOPBACK,), announce=(), client_mode=True,
+            seed=0, timeout=START, data=None, echo=None, needs_data=False, defers_model=True,
+        ) as session:  # fmt: skip
+            return [told.text for told in session.phases.announcements]
+
+    monkeypatch.setattr(Discovery, "_greet", greet_from_afar)
+    key(tmp_path / "owner.key", OWNER)
+    with place(tmp_path) as here:
+        swarm = ArchivedSwarm(here, small_manifest(text_folder(tmp_path / "text"), **STEERABLE))
+        assert asyncio.run(announcements(swarm.address)) == []
+        steer(here, swarm.address, "announce", "Welcome back")
+        assert asyncio.run(announcements(swarm.address)) == ["Welcome back"]
 
 
 @pytest.mark.long
