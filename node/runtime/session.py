@@ -247,9 +247,6 @@ async def open_session(
                 async with naming_dropped_packets(run.peers):
                     manifest = await manifest_of(transport, run, timeout)
                 admitted.append(PhaseLog(manifest, signer))
-            elif manifest.access.steerable:
-                # A server can be asked only once it has been dialled, and the saved changes may end with a lifted ban.
-                await transport.first_answers(run.peer_ids, NEWS_WITHIN)
             first, phases, disks = manifest, admitted[0], FolderDisks(folder)
             transport.add_runs(chain.run_id for chain in first.chains)
             model = read_model_table(first.model)
@@ -258,10 +255,16 @@ async def open_session(
                 require_known_model(first.model)
                 if not first.access.steerable or first.data.get("source") == "private":
                     local_data(first)  # Fail before taking a ticket's badge, where no later phase can help.
-            if first.access.admit == "ticket":
+            if first.access.steerable:
                 with contextlib.suppress(OSError):
                     phases = admitted[0] = PhaseLog.read(folder, first, signer)
-                await fetch_phases(transport, phases, phases.newest.address(run).peer_ids, NEWS_WITHIN)
+                servers = phases.newest.address(run).peer_ids
+                if kept is not None:
+                    # The saved changes may end with a lifted ban, and a server can be asked only once it is dialled.
+                    await fetch_phases(transport, phases, ())  # This dials the servers that the owner has added.
+                    await transport.first_answers(servers, NEWS_WITHIN)
+                if first.access.admit == "ticket":
+                    await fetch_phases(transport, phases, servers, NEWS_WITHIN)
             await open_admission(
                 transport, signer, first, role, run.peer_ids, invitation=run.invitation, folder=folder,
                 events=log.write, timeout=timeout,
