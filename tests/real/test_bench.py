@@ -100,7 +100,7 @@ TINY = {
     "volunteers.simulated_tuning": ("full-relay --rounds 5", ""),
     "volunteers.speeds": ("--factor 2 --rounds 1", "bench.SETTLING = 1"),
     "volunteers.rehearsal": (
-        "--preset demo --tokens 400000 --rates 1 --momenta 0.85",
+        "--preset demo --tokens 200000 --rates 1 --momenta 0.85",
         "bench.PRESENT = 3, 4; sys.argv += ['--plot', MODEL + '.png']",
     ),
     "web": ("--peers 3 --commits 20", "bench.measure = lambda *given, measure=bench.measure: measure(*given[:4], 1)"),
