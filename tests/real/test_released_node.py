@@ -80,7 +80,8 @@ def test_released_nodes_and_a_current_node_reach_the_same_state(tmp_path, source
         pytest.param("0.3.0", 4, marks=pytest.mark.long),
         pytest.param("0.4.0", 5, marks=pytest.mark.long),
         pytest.param("0.5.0", 6, marks=pytest.mark.long),
-        ("0.6.0", 7),
+        pytest.param("0.6.0", 7, marks=pytest.mark.long),
+        ("0.7.0", 8),
     ],
 )
 def test_a_released_node_and_a_current_node_follow_a_change_of_a_run_that_the_release_has_planned(
@@ -205,6 +206,18 @@ def test_a_released_node_follows_a_server_that_tunes_a_run_of_that_release(tmp_p
     assert runs.outputs["run history"][0]["phases"][1]["delegated"]
     assert runs.outputs["verify"][0]["ok"]
     assert lost_fields("unattended", runs.outputs, "0.6.0") == []
+
+
+@pytest.mark.long
+def test_a_released_node_and_a_current_node_join_by_url_and_follow_a_signed_date(tmp_path, sources):
+    with runs_in(tmp_path, sources) as runs:
+        nodes = runs.attended({"first": CURRENT, "0.7.0": "0.7.0"}, maker="0.7.0")
+    commit = nodes[0].all("commit", phase=1, averaged=True)[0]
+    assert len({node.all("digest", commit=commit["id"])[0]["digest"] for node in nodes}) == 1
+    assert [contributors(node) for node in nodes] == [{each.peer for each in nodes}] * 2
+    assert runs.outputs["run extend"][0]["until"]
+    assert runs.outputs["verify"][0]["ok"]
+    assert lost_fields("attended", runs.outputs, "0.7.0") == []
 
 
 @pytest.mark.long

@@ -59,6 +59,12 @@ def write_rows(file, rows):
     Path(file).write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
+def page_of(peer):
+    """Return the URL of a peer's web page."""
+    said = peer.out.read_text() + peer.err.read_text() + json.dumps(peer.poll())
+    return re.search(r"http://127\.0\.0\.1:\d+", said)[0]
+
+
 def reach(peers, outer_step, phase):
     """Wait until every peer has the state of an outer step in a phase."""
     for peer in peers:
@@ -150,8 +156,7 @@ class Driver:
 
     def browse(self, peer, is_ready):
         """Keep the answers of a peer's web API, once ``is_ready`` holds for ``/api/run``."""
-        said = peer.out.read_text() + peer.err.read_text() + json.dumps(peer.poll())
-        base = re.search(r"http://127\.0\.0\.1:\d+", said)[0]
+        base = page_of(peer)
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
         def get(route):

@@ -14,6 +14,7 @@ COMMITS = {
     "0.4.0": "765dc3cc",
     "0.5.0": "7df790eb",
     "0.6.0": "ed6e9ebb",
+    "0.7.0": "5814e47a",
 }
 FIXTURES = {
     "0.1.0": TREE / "tests/fixtures/v1",
@@ -22,6 +23,7 @@ FIXTURES = {
     "0.4.0": TREE / "tests/fixtures/v5",
     "0.5.0": TREE / "tests/fixtures/v6",
     "0.6.0": TREE / "tests/fixtures/v7",
+    "0.7.0": TREE / "tests/fixtures/v8",
 }
 
 

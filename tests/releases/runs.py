@@ -7,16 +7,19 @@ code and compares.
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import shutil
 import tomllib
 from pathlib import Path
 from unittest import mock
 
+import numpy as np
+
 from ..real.harness import LOOPBACK, START, place, until
 from ..support.mock_hub_uploads import TOKEN, UploadHub
 from ..support.receiver import receiver
-from .driver import HERE, ROUNDS, SMALL, Driver, reach, write_rows
+from .driver import HERE, ROUNDS, SMALL, Driver, page_of, reach, write_rows
 from .released import CURRENT, TREE
 
 RUNS = {
@@ -32,6 +35,7 @@ RUNS = {
     "replanned": "0.5.0",
     "loops": "0.5.0",
     "unattended": "0.6.0",
+    "attended": "0.7.0",
 }
 """The first release that can perform each run."""
 STAGES = 'robust = true\n[stages]\ncount = 2\n[access]\nadmit = "ticket"\n'
@@ -42,6 +46,8 @@ TEMPLATE = (
 """A chat template whose markers the base model of the run ``tuned`` lacks."""
 COUNTED_ROUNDS = 24
 """The budget of the run ``counted``, in planned rounds."""
+SHORT_DAY = 192
+"""The seconds of a day in the run ``attended``, whose server then records the attendance every two seconds."""
 CARD = """\
 ---
 configs:
@@ -67,6 +73,24 @@ def write_quiz():
     write_rows("quiz/part-nested.jsonl", nested)
     write_rows("quiz/extra.jsonl", [{"text": "In a split that is not loaded."}])
     write_rows("quiz/__old/part-old.jsonl", [{"text": "In a folder that no pattern enters."}])
+
+
+def write_bases():
+    """Write the folder ``bases``, a corpus that is sorted into 20 files."""
+    Path("bases").mkdir()
+    for base in range(2, 22):
+        rows = ({"text": f"{number} is {np.base_repr(number, base)} in base {base}."} for number in range(100, 160))
+        write_rows(f"bases/{base:02}.jsonl", rows)
+
+
+def short_days(here):
+    """Return a context in which the new processes of a place have days of :data:`SHORT_DAY` seconds."""
+    usual = here.environment
+
+    def environment():
+        return usual() | {"ATOLL_TEST_DAY": str(SHORT_DAY)}
+
+    return mock.patch.object(here, "environment", environment)
 
 
 @contextlib.contextmanager
@@ -364,6 +388,35 @@ class Runs(Driver):
             host.wait("a pack of the first phase", lambda: list(host.state.glob("history/lineage/*.pack")))
             self.stop("a host", host)
         self.json("verify", "verify", "host")
+        return nodes
+
+    def attended(self, versions, maker=None):
+        """Train mixed files in a run with expected hours, with nodes that join by URL, and sign a later date.
+
+        Returns the nodes.
+        """
+        write_bases()
+        plan = ("--data", f"{HERE}/bases", "--set=data.mix_mb=1", "--set=round.quorum=2", "--no-observer")
+        plan += ("--days", "8min", "--step-time", "500ms", "--overlap", 0)
+        plan += ("--expected-hours", "mon-fri 6-23; sat,sun", "--no-auto-tune")
+        with short_days(self.here):
+            host, address = self.host(maker=maker, rounds=None, plan=plan)
+            nodes = [
+                self.join("node", name, page_of(host), "--max-upload", "128kbit", version=version, data=())
+                for name, version in versions.items()
+            ]
+            nodes[0].wait_for("digest", 2 * START, round=6)
+            record = host.state / "attendance.json"
+            host.wait("its attendance", lambda: record.exists() and len(json.loads(record.read_text())["slots"]) > 2)
+            self.steer("extend", address, "--days", "2min")
+            commit = nodes[0].wait_for("commit", phase=1, averaged=True)
+            reach([host, *nodes], commit["outer_step"], phase=1)
+            self.json("status ADDRESS", "status", page_of(host))
+            self.browse(host, lambda run: run["train_loss"])
+            self.stop("a node", *nodes)
+            self.stop("a host", host)
+        self.json("verify", "verify", "host")
+        self.json("export", "export", "host", "-o", f"{HERE}/export")
         return nodes
 
     def tools(self, versions=None):
