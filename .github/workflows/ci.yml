@@ -64,6 +64,13 @@ jobs:
         run: |
           make install
           .venv/bin/python -c 'from tests import cuda; raise SystemExit(cuda.why_unavailable() or None)'
+      - name: Install the newest Python for the run that mixes it with the oldest
+        if: matrix.steps == 'long'
+        run: |
+          python3 -m venv /tmp/uv
+          /tmp/uv/bin/pip install --quiet uv
+          /tmp/uv/bin/uv python install 3.14
+          make install PYTHON="$(/tmp/uv/bin/uv python find 3.14)" VENV=.venv/python3.14
       - run: .ci/run ${{ matrix.steps }}
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         if: ${{ !cancelled() }}

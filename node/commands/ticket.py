@@ -13,7 +13,7 @@ from atoll.node.runtime.joining import read_address
 from atoll.options import JsonOption, option
 from atoll.protocol.base import units
 from atoll.protocol.base.errors import UsageError
-from atoll.protocol.base.printable import printable, repair_text
+from atoll.protocol.base.printable import is_printable, printable, repair_text
 from atoll.protocol.base.shutdown import run_to_end
 
 from .options.arguments import AddressArgument, KeyOption, TimeoutOption, print_json
@@ -105,7 +105,7 @@ def issue(
         raise UsageError(f"a ticket admits at most {MAX_USES} identities, found --uses {uses}; issue several tickets")
     if speed > 1 and not uses:
         raise UsageError("--speed has no effect with --uses 0, which only allows reading; leave out one of them")
-    if len(label) > MAX_LABEL or not label.isprintable():
+    if len(label) > MAX_LABEL or not is_printable(label):
         raise UsageError(f"--label takes up to {MAX_LABEL} printable characters; choose another label")
     row = _as_owner(
         address,

@@ -51,6 +51,7 @@ from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.box import remember_box
 from atoll.protocol.wire.identity import Ed25519Signer, open_identity
 from atoll.protocol.wire.passes import Passes
+from atoll.protocol.wire.peer_records import published_name
 
 from .fetching.model_download import fetch_model
 from .names import public_name
@@ -514,6 +515,12 @@ def started(session: Session, name: str, device: str) -> None:
         "start", run=session.run_id.hex(), name=name, run_name=session.manifest.name, version=atoll.__version__,
         pid=os.getpid(), addresses=session.transport.addresses(), device=device, rounds=session.manifest.outer_steps,
     )  # fmt: skip
+    if name and (published := published_name(name)) != name:
+        session.event(
+            "warning",
+            message=f"the others see this node as '{published}', because atoll 0.7.0 and earlier may ignore a node "
+            "whose name has characters from after Unicode 14; choose another --name to avoid the question mark",
+        )
 
 
 def log_exit(session: Session) -> None:

@@ -1,9 +1,44 @@
-"""Sanitises text from peers, manifests and models so that it cannot control a terminal or forge log lines."""
+"""Defines printable text, and sanitises other text so that it cannot control a terminal or forge log lines.
+
+:func:`is_printable` is consensus (docs/spec/records.md). ``str.isprintable`` cannot be, because it refuses every
+character that is newer than the interpreter.
+"""
 
 from __future__ import annotations
 
+import re
 import unicodedata
 
+
+def _character_class(ranges: str) -> str:
+    """Return the inside of a regular expression's character class, for hexadecimal ranges such as ``0-1F AD``."""
+    return "".join("-".join(f"\\U{end:0>8}" for end in span.split("-")) for span in ranges.split())
+
+
+UNPRINTABLE = _character_class(
+    """
+    0000-001F 007F-00A0 00AD 0600-0605 061C 06DD 070F 0890-0891 08E2 1680 180E 2000-200F 2028-202F 205F-206F 3000
+    D800-F8FF FDD0-FDEF FEFF FFF0-FFFB FFFE-FFFF 110BD 110CD 13430-1343F 1BCA0-1BCA3 1D173-1D17A E0000-E00FF
+    E01F0-E0FFF F0000-10FFFF
+    """
+    + " ".join(f"{plane:X}FFFE-{plane:X}FFFF" for plane in range(1, 15))
+)
+"""A character class: the control, format, private and surrogate characters and the separators of Unicode 16 except the
+space, the noncharacters, and the code points that are reserved for invisible characters. It never changes."""
+AFTER_UNICODE_14 = _character_class(
+    """
+    0897 0CF3 0ECE 1B4E-1B4F 1B7F 1C89-1C8A 2427-2429 2FFC-2FFF 31E4-31E5 31EF A7CB-A7CD A7DA-A7DC 105C0-105F3
+    10D40-10D65 10D69-10D85 10D8E-10D8F 10EC2-10EC4 10EFC-10EFF 1123F-11241 11380-11389 1138B 1138E 11390-113B5
+    113B7-113C0 113C2 113C5 113C7-113CA 113CC-113D5 113D7-113D8 113E1-113E2 116D0-116E3 11B00-11B09 11BC0-11BE1
+    11BF0-11BF9 11F00-11F10 11F12-11F3A 11F3E-11F5A 1342F 13440-13455 13460-143FA 16100-16139 16D40-16D79 18CFF 1B132
+    1B155 1CC00-1CCF9 1CD00-1CEB3 1D2C0-1D2D3 1DF25-1DF2A 1E030-1E06D 1E08F 1E4D0-1E4F9 1E5D0-1E5FA 1E5FF 1F6DC
+    1F774-1F776 1F77B-1F77F 1F7D9 1F8B2-1F8BB 1F8C0-1F8C1 1FA75-1FA77 1FA87-1FA89 1FA8F 1FAAD-1FAAF 1FABB-1FABF 1FAC6
+    1FACE-1FACF 1FADA-1FADC 1FADF 1FAE8-1FAE9 1FAF7-1FAF8 1FBCB-1FBEF 2B739 2EBF0-2EE5D 31350-323AF
+    """
+)
+"""A character class: what the newest supported Python prints, and Python 3.11 does not. It grows with each Python."""
+_UNPRINTABLE = re.compile(f"[{UNPRINTABLE}]")
+_AFTER_UNICODE_14 = re.compile(f"[{AFTER_UNICODE_14}]")
 _JOINERS = "\u200c\u200d"
 """They shape emoji, Persian and Indic scripts."""
 _BLACK_FLAG = "\U0001f3f4"
@@ -11,20 +46,32 @@ _TAGS = range(0xE0020, 0xE0080)
 """After a black flag, they spell the region whose flag it is, such as Scotland."""
 
 
+def is_printable(text: str) -> bool:
+    """Return whether ``text`` has no character of :data:`UNPRINTABLE`. The answer is the same on every Python."""
+    return _UNPRINTABLE.search(text) is None
+
+
+def is_too_new(character: str) -> bool:
+    """Return whether a printable character is missing from Unicode 14.
+
+    Releases up to 0.7.0 refuse a name with such a character if their Python does not know it.
+    """
+    if _AFTER_UNICODE_14.match(character):
+        return True
+    return is_printable(character) and not character.isprintable()
+
+
 def harmless(text: str, keep: str = "\n\t") -> str:
     """Replace unprintable characters, such as control codes and bidirectional overrides, with U+FFFD.
 
     The characters in ``keep`` are left unchanged.
     """
-    if text.isprintable():
-        return text
-    return "".join(character if character.isprintable() or character in keep else "\ufffd" for character in text)
+    return _UNPRINTABLE.sub(lambda found: found[0] if found[0] in keep else "\ufffd", text)
 
 
 def readable(text: str) -> str:
-    """Like :func:`harmless`, for a document. It keeps all kinds of spaces, joined emoji, and characters that are newer
-    than Python. What is invisible or would control the terminal is written as an escape, so that it is not taken for
-    damage."""
+    """Like :func:`harmless`, for a document. It keeps all kinds of spaces and joined emoji. What is invisible or would
+    control the terminal is written as an escape, so that it is not taken for damage."""
     shown: list[str] = []
     is_in_flag = False
     for character in text:
@@ -32,9 +79,8 @@ def readable(text: str) -> str:
             is_in_flag = True
         elif ord(character) not in _TAGS:
             is_in_flag = False
-        # "Zs" are the spaces, and "Cn" the characters that this Python does not know.
-        is_text = character in f"\n\t{_JOINERS}" or unicodedata.category(character) in ("Zs", "Cn")
-        if character.isprintable() or is_text or is_in_flag:
+        is_text = character in f"\n\t{_JOINERS}" or unicodedata.category(character) == "Zs"  # "Zs" are the spaces.
+        if is_printable(character) or is_text or is_in_flag:
             shown.append(character)
         else:
             shown.append(ascii(character)[1:-1])

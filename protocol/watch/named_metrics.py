@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.printable import is_printable
 
 MAX_METRICS = 64
 """The most names in a run. A monitor takes as many again if most nodes report them, and ignores others."""
@@ -15,7 +16,7 @@ LARGEST = 1e30
 
 def is_metric_name(name: object) -> bool:
     """Return whether ``name`` is 1 to :data:`MAX_METRIC_NAME` printable characters without space at its ends."""
-    return isinstance(name, str) and 0 < len(name) <= MAX_METRIC_NAME and name.isprintable() and name == name.strip()
+    return isinstance(name, str) and 0 < len(name) <= MAX_METRIC_NAME and is_printable(name) and name == name.strip(" ")
 
 
 def check_metrics(values: Mapping[Any, Any]) -> dict[str, float]:

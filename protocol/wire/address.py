@@ -40,6 +40,7 @@ _MAX_FILE = 8 * MAX_ADDRESS
 """The bytes read from an address file, which exceed the longest address in any encoding."""
 _HOSTS = ("ip4", "ip6", "dns4", "dns6", "dns")
 _EXAMPLE = "/ip4/203.0.113.7/tcp/31337/p2p/12D3KooW…"
+_MULTICAST = {"ip4": ipaddress.ip_network("224.0.0.0/4"), "ip6": ipaddress.ip_network("ff00::/8")}
 _LABEL = re.compile(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 """One label of a host name. Underscores are excluded because the encoder for binary multiaddresses rejects them."""
 _WITHOUT_VALUE = ("ws", "wss", "tls", "quic", "quic-v1", "p2p-circuit")
@@ -157,9 +158,10 @@ def _check_host(where: str, host: str, name: str, listen: bool) -> None:
             raise AddressError(f"{where}: expected an IPv{host[2]} address, found {name!r}") from None
         if "%" in name:
             raise AddressError(f"{where}: expected an IPv6 address without a zone, found {name!r}")
-        if ip.is_unspecified and not listen:
+        # Newer Pythons also call ::ffff:0.0.0.0 unspecified and ::ffff:224.0.0.1 multicast, so the bits decide.
+        if int(ip) == 0 and not listen:
             raise AddressError(f"{where}: {name} means every interface of a machine; expected the address to dial")
-        if ip.is_multicast:
+        if ip in _MULTICAST[host]:
             raise AddressError(f"{where}: {name} is a multicast address; expected the address of one machine")
     elif len(name) > 253 or not all(_LABEL.fullmatch(label) for label in name.removesuffix(".").split(".")):
         raise AddressError(f"{where}: expected a host name, found {name!r}")

@@ -17,7 +17,7 @@ import msgspec
 from blake3 import blake3
 
 from atoll.protocol.base.errors import PeerMisbehaved, UsageError
-from atoll.protocol.base.printable import repair_text
+from atoll.protocol.base.printable import is_printable, is_too_new, repair_text
 
 from .address import is_multiaddr
 from .anchor import SealedAnchor
@@ -126,21 +126,28 @@ def check_name(name: str) -> str:
     name = repair_text(name)
     if len(name) > MAX_NAME:
         raise UsageError(f"the name may have {MAX_NAME} characters at most, found {len(name)}; choose a shorter one")
-    if not name.isprintable():
+    if not is_printable(name):
         raise UsageError("the name may have printable characters only; choose another one")
     return name
+
+
+def published_name(name: str) -> str:
+    """Return a name with "?" for each character that would make older peers drop the whole record."""
+    return "".join("?" if is_too_new(character) else character for character in name)
 
 
 def seal_record(record: Record, signer: Signer) -> bytes:
     """Sign and encode a record in at most :data:`MAX_RECORD` bytes.
 
-    Addresses that cannot be dialled are omitted, and the last ones are dropped until the record fits.
+    Addresses that cannot be dialled are omitted, and the last ones are dropped until the record fits. The name
+    becomes its :func:`published_name`.
 
     Raises:
         ValueError: Other peers would reject the record.
     """
     if record.peer != signer.peer_id:
         raise ValueError(f"expected a record of {signer.peer_id}, found one of {record.peer}")
+    record = msgspec.structs.replace(record, name=published_name(record.name))
     if signer.box_pass:
         record = BoxRecord(**msgspec.structs.asdict(record) | {"box_pass": signer.box_pass})
     addresses = [address for address in record.addresses if len(address) <= 256 and is_multiaddr(address)]
@@ -204,7 +211,7 @@ def _parse(data: bytes) -> tuple[_Sealed, Record]:
     record = decode(sealed.body, _KINDS.get(sealed.body[:3], Record))
     if encode(sealed) != data or encode(record) != sealed.body:
         raise PeerMisbehaved("a record that is not in canonical form")
-    if not (record.name.isprintable() and record.version.isprintable()):
+    if not (is_printable(record.name) and is_printable(record.version)):
         raise PeerMisbehaved("a record whose name or version is not printable")
     if not all(map(is_multiaddr, record.addresses)):
         raise PeerMisbehaved("a record with an address that is not a multiaddress")

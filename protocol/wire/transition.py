@@ -11,6 +11,7 @@ import msgspec
 from blake3 import blake3
 
 from atoll.protocol.base.errors import PeerMisbehaved
+from atoll.protocol.base.printable import UNPRINTABLE
 
 from .anchor import Verifier
 from .cursor import Cursor
@@ -64,13 +65,17 @@ class Transition(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fi
     reason: Message
 
 
+_DIGIT = rf"([0-9]|[^\x00-\x7f{UNPRINTABLE}])"
+"""Releases up to 0.7.0 accept the digits of every script that their Python knows. This includes all of those."""
+
+
 class Announcement(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="announcement"):
     """A message from the owner to all volunteers. It changes no chain."""
 
     run: Digest
     time: Natural
     text: Message
-    min_version: Annotated[str, msgspec.Meta(max_length=32, pattern=r"^(\d+(\.\d+)*)?\Z")] = ""
+    min_version: Annotated[str, msgspec.Meta(max_length=32, pattern=rf"^({_DIGIT}+(\.{_DIGIT}+)*)?\Z")] = ""
     """The oldest release of atoll that the owner asks for, or empty."""
 
 

@@ -135,11 +135,12 @@ class Process:
 
     network: a network namespace of ``ip netns`` to live in.
     module: what is run, and the arguments that it takes out before ``atoll`` has the others.
+    python: the interpreter, whose environment has atoll.
     """
 
     def __init__(
         self, here: Place, name: str, arguments: Iterable[str], state: Path | None = None, *,
-        network: str | None = None, module: Sequence[str] = ("atoll",),
+        network: str | None = None, module: Sequence[str] = ("atoll",), python: str = sys.executable,
     ) -> None:  # fmt: skip
         self.name, self.state = name, state if state is not None else here.folder / name
         here.folder.mkdir(parents=True, exist_ok=True)
@@ -151,7 +152,7 @@ class Process:
         self._tail.poll()  # what an earlier process of this folder wrote is not this one's
         with self.out.open("wb") as out, self.err.open("wb") as err:
             self.popen = subprocess.Popen(
-                [sys.executable, "-m", *module, *arguments], stdin=subprocess.DEVNULL, stdout=out, stderr=err,
+                [python, "-m", *module, *arguments], stdin=subprocess.DEVNULL, stdout=out, stderr=err,
                 env=here.environment(), start_new_session=True, preexec_fn=partial(_prepare, network),
             )  # fmt: skip
         here.processes.append(self)

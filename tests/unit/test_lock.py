@@ -67,6 +67,7 @@ def test_a_marker_selects_exactly_its_targets():
 def test_the_nightly_workflow_tries_every_python_and_the_newest_versions():
     jobs = set(re.findall(r'"python": "(.+)", "versions": "(\w+)"', (TREE / ".github/workflows/ci.yml").read_text()))
     assert jobs == {(python, "locked") for python in lock.pythons()} | {(lock.pythons()[-1], "newest")}
+    assert f"VENV=.venv/python{lock.pythons()[-1]}" in (TREE / ".github/workflows/ci.yml").read_text()
 
 
 @locked_environment

@@ -10,6 +10,7 @@ import string
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from .characters import DIGIT, is_digits, lower
 from .columns import Values
 from .conversations import is_empty
 from .nested import structured
@@ -24,7 +25,7 @@ KEYS = (
 """The usual names of the column that says which choice is right."""
 FIRST_POSITION = {"index": 0, "number": 1}
 """The roles of an answer that is a position, each with the position of the first choice."""
-_SERIES = re.compile(r"(|op|opt|option|choice|sol|ending|ans|answer)[ _]?([a-j]|\d)")
+_SERIES = re.compile(rf"(|op|opt|option|choice|sol|ending|ans|answer)[ _]?([a-j]|{DIGIT})")
 """Matches the name of a column with one choice, such as "b" or "sol2". Its groups are the stem and the mark."""
 _MARK_ORDERS = ("abcdefghij", "0123456789", "123456789")
 
@@ -43,7 +44,7 @@ def choice_columns(values: Values) -> list[str]:
     series: dict[str, dict[str, str]] = {}  # For each stem, the column of each mark.
     for key in values:
         match = _SERIES.fullmatch(key)
-        if match and not key.isdigit():  # The columns of a CSV file without a header are named 1, 2 and so on.
+        if match and not is_digits(key):  # The columns of a CSV file without a header are named 1, 2 and so on.
             stem, mark = match.groups()
             series.setdefault(stem, {})[mark] = key
     for columns in series.values():
@@ -94,14 +95,14 @@ def right_choice(choices: Choices, cell: Any, role: str) -> int | None:
     """Return the position of the choice that a cell with this role names, or None if it names none."""
     answer = _answer_in(cell)
     if role in FIRST_POSITION:
-        match = re.fullmatch(r"(\d{1,2})(\.0)?", answer)
+        match = re.fullmatch(rf"({DIGIT}{{1,2}})(\.0)?", answer)
         if match is None:
             return None
         position = int(match[1]) - FIRST_POSITION[role]
         return position if 0 <= position < len(choices) else None
-    labels = [label.lower() for label, _ in choices]
+    labels = [lower(label) for label, _ in choices]
     texts = [text.strip() for _, text in choices]
-    as_label = answer.strip("().").lower()
+    as_label = lower(answer.strip("()."))
     by_label = labels.index(as_label) if as_label in labels else None
     by_text = texts.index(answer) if answer in texts else None
     # Among "the", "a" and "an", the answer "a" is the second text, and not the label A.

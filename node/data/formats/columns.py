@@ -13,6 +13,7 @@ from atoll.node.models.data_config import COLUMN_ROLES, DataConfig, parse_column
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 
+from .characters import is_digits
 from .conversations import decoded, is_empty, is_turns
 from .rows import column_key
 
@@ -201,7 +202,7 @@ def _text_column(values: Values) -> str:
             "--columns prompt=prompt,completion=NAME, or train on the prompts with --text-field prompt"
         )
     others = [key for key in texts if key in prose or not ABOUT_ROW.fullmatch(key)]
-    others = [key for key in others if not all(_is_number(value) for value in values[key]) or key.isdigit()]
+    others = [key for key in others if not all(_is_number(value) for value in values[key]) or is_digits(key)]
     if len({*others, *answers}) != 1 or len(prose) != 1:
         raise ValueError(f"has no text column that stands out; {_HOW}")
     return prose[0]

@@ -6,6 +6,7 @@ import json
 import re
 from typing import Any
 
+from .characters import lower
 from .report import LeftOut, Report, Unsupported
 
 Turn = dict[str, Any]
@@ -16,7 +17,7 @@ ROLES = {
 }  # fmt: skip
 """Other names for the roles in a conversation."""
 REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
-MADE_ID = re.compile(r"c\d{8}")
+MADE_ID = re.compile("c[0-9]{8}")
 """The form of the ids that atoll gives to calls that have none."""
 CHAT_ROLES = ("system", "developer", "user", "assistant", "tool")
 IS_EMPTY = "\0is_empty"
@@ -48,7 +49,7 @@ def is_turns(value: Any) -> bool:
         turns = decoded(value)
         if not isinstance(turns, list) or not turns or not isinstance(turn := turns[0], dict):
             return False
-        role = str(turn.get("role", turn.get("from"))).lower()
+        role = lower(str(turn.get("role", turn.get("from"))))
         return ROLES.get(role, role) in CHAT_ROLES and bool(turn.keys() & _CONTENT_KEYS)
     first = value[0] if isinstance(value, list) and value else value
     return isinstance(first, dict) and ("role" in first or ("from" in first and "value" in first))
@@ -100,7 +101,7 @@ def _turn(given: Any, report: Report) -> Turn:
         if key in keys:
             raise Unsupported(f"messages.{key} is not supported")
     content = keys.pop(next((key for key in ("content", "value", "refusal") if key in keys), ""), "")
-    name = role.strip().lower()
+    name = lower(role.strip())
     turn: Turn = {"role": ROLES.get(name, name)}
     if turn["role"] not in CHAT_ROLES:
         report.note(f"turns with the unknown role {name[:40]!r} are passed to the chat template, and are not answers")

@@ -23,6 +23,7 @@ from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 
 from .answers import as_instruction, choose_with_answers, may_hide_answers
+from .characters import lower
 from .columns import KNOWN, cells_of, choose_columns, is_examples, looks_like_prose
 from .columns import NoTextColumn as NoTextColumn
 from .conversations import is_empty, is_turns
@@ -451,7 +452,7 @@ def _turns(value: Any) -> list[dict[str, Any]]:
         content = "" if content is None and calls else content
         if not isinstance(role, str) or not isinstance(content, str) or _is_undecodable(role + content):
             return []
-        turns.append({"role": ROLES.get(role.lower(), role.lower()), "content": content, **calls})
+        turns.append({"role": ROLES.get(lower(role), lower(role)), "content": content, **calls})
     return turns
 
 

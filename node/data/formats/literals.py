@@ -6,10 +6,14 @@ import ast
 import re
 from typing import Any
 
+from atoll.protocol.base.printable import is_too_new
+
+from .characters import WORD, is_digits
 from .report import Report
 
 _TOKEN = re.compile(
-    r"""'(?:[^'\\\n]|\\[\\'"nrtxuU])*+'|"(?:[^"\\\n]|\\[\\'"nrtxuU])*+"|dtype=[^()]*+|<NA>|[\w.+-]++\(?|[^\s,:]"""
+    r"""'(?:[^'\\\n]|\\[\\'"nrtxuU])*+'|"(?:[^"\\\n]|\\[\\'"nrtxuU])*+"|dtype=[^()]*+|<NA>|"""
+    rf"(?:{WORD}|[.+-])++\(?|[^\s,:]"
 )
 """Matches a string, numpy's ``dtype=…`` or ``<NA>``, a word or number with any "(" after it, or a bracket."""
 _WORDS = {"None": None, "<NA>": None, "True": True, "False": False, "np.True_": True, "np.False_": False}
@@ -49,8 +53,10 @@ def read_literal(text: str) -> Any:
                 value = ast.literal_eval(token)
             elif token in _WORDS:
                 value = _WORDS[token]
-            elif token.lstrip("+-").isdigit():
+            elif is_digits(token.lstrip("+-")):
                 value = int(token)
+            elif is_too_new(token[0]):  # float() would read the digits that this Python knows.
+                raise ValueError(f"{token!r} is not a number")
             else:
                 value = float(token)
             stack[-1][1].append(value)

@@ -20,6 +20,7 @@ from typing import IO, Any
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 
+from .characters import DIGIT, is_digits, lower
 from .streams import HEAD, Source, compression_of, damaged, open_bytes, open_text, plain_name
 
 BROKEN = object()
@@ -32,13 +33,13 @@ TITLE_ROWS = 20
 
 Rows = Generator[Any, None, None]
 _DECODER = json.JSONDecoder(strict=False)
-_NUMBER = re.compile(r"[-+]?\d[\d.,:/ -]*")
+_NUMBER = re.compile(rf"[-+]?{DIGIT}(?:{DIGIT}|[.,:/ -])*+")
 _BETWEEN_VALUES = re.compile(r"[\s,]*")
 
 
 def column_key(name: object) -> str:
     """Return a column name without the differences in case and surrounding space that do not matter."""
-    return str(name).strip().lower()
+    return lower(str(name).strip())
 
 
 def is_json_lines(source: Source) -> bool:
@@ -198,7 +199,7 @@ def _find_columns(lines: list[str], delimiters: str, wanted: Collection[str]) ->
 
     # Of two delimiters that fit equally, the one that is always followed by a space is punctuation.
     delimiters = "".join(sorted(delimiters, key=lambda delimiter: _is_spaced(lines, delimiter)))
-    names = {name for name in wanted if not name.isdigit()}
+    names = {name for name in wanted if not is_digits(name)}
     delimiter, skip = _find_header(lines, delimiters, names)
     above, (first, *_) = table(delimiter, lines[:skip]), table(delimiter, lines[skip : skip + 1]) or [[]]
     # A known name is only a value, such as the label "code", if full rows come directly before it.

@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from .characters import is_digits, lower
 from .columns import NAMES, cells_of
 from .conversations import CHAT_ROLES, IS_EMPTY, ROLES, Turn, decoded, is_empty, is_turns
 from .literals import count_spelled, read_literal
@@ -40,10 +41,10 @@ def rows_of(table: Any) -> list[Any]:
         case {"columns": list(names), "data": list(rows)}:
             return [dict(zip(map(str, names), row, strict=False)) if isinstance(row, list) else row for row in rows]
         case dict() if table and all(isinstance(part, dict) for part in table.values()):
-            if all(map(str.isdigit, table)):  # {"0": {"text": "a"}, "1": {"text": "b"}}
+            if all(map(is_digits, table)):  # {"0": {"text": "a"}, "1": {"text": "b"}}
                 return list(table.values())
             row_numbers = next(iter(table.values()))
-            if all(map(str.isdigit, row_numbers)):  # {"text": {"0": "a", "1": "b"}}
+            if all(map(is_digits, row_numbers)):  # {"text": {"0": "a", "1": "b"}}
                 return [{key: column.get(number) for key, column in table.items()} for number in row_numbers]
     return [table]
 
@@ -99,7 +100,7 @@ def has_one_turn_each(values: Mapping[str, list[Any]]) -> bool:
 
 
 def _role(name: Any) -> str:
-    word = str(name).strip().lower()
+    word = lower(str(name).strip())
     return _ROLES.get(word, word)
 
 

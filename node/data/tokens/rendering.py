@@ -19,6 +19,7 @@ from jinja2.ext import Extension, loopcontrols
 from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
+from ..formats.characters import WORD, with_fixed_repr
 from ..formats.conversations import MADE_ID, REASONING_KEYS, Turn
 from ..formats.examples import shared_length
 from .templates import Rendered, Span
@@ -78,7 +79,7 @@ class Renderer:
         environment.globals.update(raise_exception=_raise_exception, strftime_now=TODAY.strftime)
         del environment.filters["random"], environment.globals["lipsum"]
         self._template = environment.from_string(source)
-        self._words = frozenset(re.findall(r"\w+", source))
+        self._words = frozenset(re.findall(f"{WORD}+", source))
         self._form: Callable[[Turn], Turn] = dict
         self._is_corrected = is_corrected
         self._knows_reasoning = _THINK_END in source
@@ -162,8 +163,8 @@ class Renderer:
         # An ending and a continuation differ from the name of the next role on.
         shared = tail[: shared_length(tail, continued)]
         cut = max(shared.rfind(character) for character in ">]\n") + 1
-        role_name = re.search(r"\w+", tail[cut:])
-        answer_words = set(re.findall(r"\w+", header)) - set(re.findall(r"\w+", continued))
+        role_name = re.search(f"{WORD}+", tail[cut:])
+        answer_words = set(re.findall(f"{WORD}+", header)) - set(re.findall(f"{WORD}+", continued))
         if not cut or not role_name or role_name[0] not in answer_words:
             return ""
 
@@ -214,7 +215,8 @@ class Renderer:
         ]
         fixed = {"messages": turns, "add_generation_prompt": is_prompt}
         try:
-            text = self._template.render({"tools": None, "documents": None} | variables | fixed)
+            # Some templates write the arguments of a tool call as Python spells a dictionary.
+            text = self._template.render(with_fixed_repr({"tools": None, "documents": None} | variables | fixed))
             return text if is_prompt else text.removesuffix(self._trailer)
         except MemoryError:
             raise
@@ -281,7 +283,7 @@ class Renderer:
         written = self._render(marked, variables)
         if self._form is _with_parts and "{'type': 'text'" in written:
             raise Rejected("the chat template does not understand parts")
-        shown = set(re.findall(rf"{mark}\d+[crt]", written))
+        shown = set(re.findall(rf"{mark}[0-9]+[crt]", written))
         for what in dict.fromkeys(what for sign, what in expected.items() if sign not in shown):
             if what not in ("reasoning", "text beside tool calls", "system turns"):
                 raise Rejected(f"the chat template leaves out {what}; choose another with --chat-template")

@@ -11,7 +11,7 @@ from atoll.protocol.archive.influence import Influence
 from atoll.protocol.archive.restore_points import segments
 from atoll.protocol.archive.verifier import Report
 from atoll.protocol.base.errors import NetworkError, UsageError
-from atoll.protocol.base.printable import printable, repair_text
+from atoll.protocol.base.printable import is_printable, printable, repair_text
 from atoll.protocol.membership.admission import TicketAdmission, ticket_state
 from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.rules.phases import GRANTERS_PROTOCOL, Phase
@@ -75,7 +75,7 @@ async def propose_ban(
         closes: Whether their tickets admit nobody new from now on.
     """
     reason = " ".join(repair_text(reason).split())
-    if len(reason) > MAX_MESSAGE or not reason.isprintable():
+    if len(reason) > MAX_MESSAGE or not is_printable(reason):
         raise UsageError(f"--reason has at most {MAX_MESSAGE} printable characters; shorten or retype it")
     phase, transport, bootstrap = await steering.look(), steering.client.transport, steering.bootstrap()
     remembered, lies = await asyncio.gather(fetch_names(transport, bootstrap, PATIENCE), ask_lies(transport, bootstrap))

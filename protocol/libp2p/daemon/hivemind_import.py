@@ -93,9 +93,13 @@ def _isolated_import() -> Iterator[None]:
     start_method = multiprocessing.get_start_method(allow_none=True)
     for package in ("hivemind", "hivemind.utils", "hivemind.dht"):
         open_package(package)
-    yield
-    if start_method is None:
-        multiprocessing.set_start_method(None, force=True)
+    # hivemind creates a lock at import. With "fork", its semaphore has no name. With another method, such as Python
+    # 3.14's default, a tracker process starts, and warns of a leak if this process ends by a signal or os._exit().
+    multiprocessing.set_start_method("fork", force=True)
+    try:
+        yield
+    finally:
+        multiprocessing.set_start_method(start_method, force=True)
     logging.addLevelName(logging.WARNING, "WARNING")
 
 

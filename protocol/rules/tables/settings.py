@@ -8,6 +8,7 @@ from typing import Annotated, Any
 from pydantic import Field, SerializerFunctionWrapHandler, field_validator, model_serializer
 
 from atoll.protocol.base.errors import VersionError
+from atoll.protocol.base.printable import is_printable
 from atoll.protocol.base.validation_errors import shown
 from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.layout import ChunkLayout
@@ -72,7 +73,7 @@ class Settings(Section):
     @field_validator("name")
     @classmethod
     def _printable(cls, value: str) -> str:
-        if not value.isprintable() or value.strip() != value or "/" in value or "\\" in value:
+        if not is_printable(value) or value.strip(" ") != value or "/" in value or "\\" in value:
             raise ValueError(
                 f"expected printable characters without slashes or surrounding spaces, found {shown(value)}"
             )
