@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from atoll.protocol.base.printable import is_too_new, printable
+from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import human_bytes, several
 
 if TYPE_CHECKING:
@@ -77,19 +77,9 @@ def model_notes(manifest: Manifest, tables: Tables, most_nodes: int | None = Non
         length = f", about {budget:,.0f} tokens" if budget else ""
         lines.append(f"training: {inner.optimizer} with a peak learning rate of {rate:g}, batch {inner.batch}{length}")
     notes = Notes(lines, details=stages[:-1])  # The last line sums up the stages.
-    notes.add(Notes(_pause_lines(manifest), _name_warnings(manifest.name)))
+    notes.add(Notes(_pause_lines(manifest)))
     notes.add(Notes.caution(*describe_protection(manifest, most_nodes)))
     return notes
-
-
-def _name_warnings(name: str) -> list[str]:
-    too_new = [character for character in name if is_too_new(character)]
-    if not too_new:
-        return []
-    return [
-        f"the run's name has {too_new[0]} (U+{ord(too_new[0]):04X}), for which atoll 0.7.0 and earlier refuse the run "
-        "on Python 3.11; choose another name if volunteers may have such a release"
-    ]
 
 
 def _pause_lines(manifest: Manifest) -> list[str]:

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 
 from atoll.node.models.config import InnerConfig
 from atoll.node.monitor.command_warnings import print_warning
+from atoll.protocol.base.printable import is_too_new
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest
 
@@ -18,7 +19,10 @@ from .model_pins import inner_defaults, muon_rate
 
 
 def unused_settings(manifest: Manifest) -> list[str]:
-    """Return one message for each setting of ``manifest`` that has no effect, or none on a mixture's experts."""
+    """Return one message for each setting of ``manifest`` that has no effect, or none on a mixture's experts.
+
+    A name that older releases refuse gets one too.
+    """
     inner, default = InnerConfig.from_table(manifest.inner), InnerConfig()
     found = []
     if inner.optimizer != "muon":
@@ -61,7 +65,17 @@ def unused_settings(manifest: Manifest) -> list[str]:
             for key in ("loss_on", "overlong")
             if key in manifest.data
         ]
-    return found + expert_warnings(manifest)
+    return found + expert_warnings(manifest) + _name_warnings(manifest.name)
+
+
+def _name_warnings(name: str) -> list[str]:
+    too_new = next(filter(is_too_new, name), None)
+    if too_new is None:
+        return []
+    return [
+        f"the run's name has {too_new} (U+{ord(too_new):04X}), for which atoll 0.7.0 and earlier refuse the run on "
+        "Python 3.11; choose another name if volunteers may have such a release"
+    ]
 
 
 def warn(messages: Iterable[str], where: object = None) -> None:

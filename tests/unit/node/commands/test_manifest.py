@@ -331,6 +331,13 @@ def test_values_that_signing_replaces_are_told(tmp_path: Path, capsys: pytest.Ca
     assert "codec.rank = 8 (it was 0)" in capsys.readouterr().out
 
 
+def test_a_name_that_older_releases_refuse_is_signed_with_a_warning(tmp_path, capsys):
+    path = tmp_path / "reef.toml"
+    path.write_text(draft(new_manifest("reef \U0001fabc")), encoding="utf-8")
+    assert run(["manifest", "sign", str(path), "--key", str(tmp_path / "k")]) == 0
+    assert "(U+1FABC), for which atoll 0.7.0" in capsys.readouterr().err
+
+
 def test_only_what_a_manifest_has_can_be_left_open(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "reef.toml"
     path.write_text(draft(new_manifest("reef")).replace("quorum = 2", 'quorun = "auto"'))
