@@ -193,7 +193,7 @@ def node(
         left_out = defaults_of(node) | {"service": service}
         words = as_words(ctx.command, {key: value for key, value in ctx.params.items() if value != left_out.get(key)})
         run_id = RunAddress.parse(options.address).run_id.hex()
-        unit = write_user_unit(run_id, [*words, "--", address], state)
+        unit = write_user_unit(run_id, [*words, "--", address], state, has_hours=bool(hours))
         typer.echo(f"Wrote {unit.file}. Start it with:\n  {unit.start}\nFollow it with:\n  {unit.logs}")
         return 0
     from atoll.node.models.login import expiry_warning

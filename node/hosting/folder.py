@@ -63,7 +63,7 @@ class Settings(msgspec.Struct):
     moved_by: DateOptions | None = None
     """The ``--days`` or ``--until`` that has last replaced the planned one."""
     hours: str = ""
-    """The ``--expected-hours`` that were given last."""
+    """The ``--expected-hours`` that were given last, with their time zone unless 0.7.0 has stored them."""
     signed_until: int = 0
     """The run's ``tuning.until`` at the last start. Another value is newer than ``until``."""
 

@@ -8,7 +8,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import sys
 import zlib
 from collections.abc import Iterable, Mapping
@@ -25,7 +24,9 @@ from atoll.protocol.base.filesystem import set_aside
 from atoll.protocol.base.state_folder import folder_error
 
 from .folder import HostFolder
+from .service_files import checksum_file, copy_sources, write_editable
 from .service_login import login_for_container, login_for_unit
+from .time_zone import ZONE_FILE, local_zone
 
 CERTIFICATES = ("SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE")
 """The variables that name the authorities of a proxy or a mirror."""
@@ -38,7 +39,7 @@ NETWORK_VARIABLES = (*HUB_SETTINGS, *NO_PROXY, *CERTIFICATES)
 TOKENS = ("WANDB_API_KEY",)
 """What a private file gets besides the Hub's token and the proxies, whose URLs may hold a password."""
 VARIABLES = (
-    "PATH", "PYTHONPATH", "ATOLL_CACHE", "ATOLL_DEBUG", "XDG_CACHE_HOME", "XDG_STATE_HOME",
+    "PATH", "PYTHONPATH", "ATOLL_CACHE", "ATOLL_DEBUG", "XDG_CACHE_HOME", "XDG_STATE_HOME", "TZ",
     "HF_HOME", "HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_XET_CACHE", "HF_HUB_OFFLINE", "HF_TOKEN_PATH",
     *NETWORK_VARIABLES,
 )  # fmt: skip
@@ -55,6 +56,8 @@ LOAD_DRIVER = "command -v nvidia-smi || exit 0; nvidia-smi -L; nvidia-modprobe -
 """The shell command that loads NVIDIA's modules and creates their device files, on a machine that has the driver."""
 ROOT_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 """Where root looks for those programs. A user can write to the folders in their own PATH, which may lack modprobe."""
+INSTALL = "sudo install -CDv --backup=numbered"
+"""Copies a file to /etc. One that differs may have been edited there, so it is kept, and its new name is printed."""
 
 UNIT = """\
 # Written by `atoll host --service systemd`. The server's options are in host.json in its state folder.
@@ -114,7 +117,7 @@ WantedBy=default.target
 """
 
 SIGNATURE = "# Written by `atoll host --service compose`"
-"""How the Compose file and the Dockerfile begin."""
+"""How the Dockerfile begins."""
 COMPOSE = """\
 # Written by `atoll host --service compose`. The server's options are in host.json in this folder.
 name: {name}
@@ -189,18 +192,6 @@ def _environment_file(variables: Mapping[str, str]) -> str:
     return "".join(f'{key}="{value}"\n' for key, value in escaped.items())
 
 
-def _write_private(file: Path, text: str) -> Path:
-    """Write a file that nobody else can read at any moment, even if they could read the one that it replaces."""
-    try:
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.unlink(missing_ok=True)
-        file.touch(0o600, exist_ok=False)
-        file.write_bytes(os.fsencode(text))
-    except OSError as error:
-        raise ResourceError(f"cannot write {file}: {error.strerror}; check that folder") from None
-    return file
-
-
 def _unit(
     template: str, run_id: str, words: list[str], variables: Mapping[str, str], private: Path, **more: str
 ) -> str:
@@ -219,10 +210,11 @@ def _unit(
     )
 
 
-def write_user_unit(run_id: str, words: list[str], state: Path | None = None) -> Service:
+def write_user_unit(run_id: str, words: list[str], state: Path | None = None, *, has_hours: bool = False) -> Service:
     """Write a user unit that runs ``atoll node`` with these arguments. It is private, as they may hold a ticket.
 
-    Each ``state`` folder gets its own unit, so that a machine can run several nodes of a run.
+    Each ``state`` folder gets its own unit, so that a machine can run several nodes of a run. With ``has_hours``,
+    the unit keeps the present time zone, because systemd may give it another one.
     """
     name = f"atoll-node-{run_id[:12]}"
     if state:
@@ -230,9 +222,12 @@ def write_user_unit(run_id: str, words: list[str], state: Path | None = None) ->
     file = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config", "systemd", "user", f"{name}.service")
     for_gpus = [key for key in sorted(os.environ) if GPU_VARIABLES.fullmatch(key) and not SECRET.search(key)]
     login = login_for_unit()
-    variables = _public((*VARIABLES, *for_gpus, "TZ")) | login.variables
-    private = _write_private(file.absolute().with_suffix(".env"), _environment_file(_secrets(TOKENS) | login.secrets))
-    _write_private(file, _unit(USER_UNIT, run_id, ["node", *words], variables, private))
+    variables = _public((*VARIABLES, *for_gpus)) | login.variables
+    if has_hours and "TZ" not in variables:
+        variables["TZ"] = local_zone() or f":{ZONE_FILE}"
+    secrets = _environment_file(_secrets(TOKENS) | login.secrets)
+    private = write_editable(file.absolute().with_suffix(".env"), secrets, is_private=True)
+    write_editable(file, _unit(USER_UNIT, run_id, ["node", *words], variables, private), is_private=True)
     # `enable` reloads the unit, but its `--now` would leave a running node with its old options.
     start = f"systemctl --user enable {name} && systemctl --user restart {name} && loginctl enable-linger"
     return Service(file, start, f"journalctl --user -f -u {name}")
@@ -246,7 +241,8 @@ def write_unit(folder: HostFolder, run_id: str) -> Service:
     writable = [str(folder.path)]
     if login.file is not None:  # A renewal writes there. With the dash, the folder need not exist.
         writable.append(f"-{login.file.parent}")
-    private = _write_private(folder.path / f"{name}.env", _environment_file(_secrets(TOKENS) | login.secrets))
+    secrets = _environment_file(_secrets(TOKENS) | login.secrets)
+    private = write_editable(folder.path / f"{name}.env", secrets, is_private=True)
     installed = Path("/etc/atoll", private.name)
     text = _unit(
         UNIT,
@@ -260,10 +256,11 @@ def write_unit(folder: HostFolder, run_id: str) -> Service:
         load_driver=LOAD_DRIVER,
         root_path=ROOT_PATH,
     )
-    file = folder.write(f"{name}.service", text)
+    file = write_editable(folder.path / f"{name}.service", text)
     start = (
-        f"sudo install -D -m 600 {shlex.quote(str(private))} {installed} && "
-        f"sudo cp {shlex.quote(str(file))} /etc/systemd/system/ && sudo systemctl enable --now {name}"
+        f"{INSTALL} -m 600 {shlex.quote(str(private))} {installed} && "
+        f"{INSTALL} -m 644 {shlex.quote(str(file))} /etc/systemd/system/{file.name} && "
+        f"sudo systemctl enable --now {name}"
     )
     return Service(file, start, f"sudo journalctl -f -u {name}")
 
@@ -282,8 +279,6 @@ def write_compose(
     def entries(variables: Mapping[str, str]) -> str:
         return "".join(f"      {key}: {quoted(value)}\n" for key, value in variables.items())
 
-    dockerfile = DOCKERFILE.format(python=f"{sys.version_info.major}.{sys.version_info.minor}")
-    _keep_users_files(folder.path, dockerfile)
     public = _public((*NETWORK_VARIABLES, "ATOLL_DEBUG"))
     for key in public.keys() & CERTIFICATES:  # The container sees neither the working directory nor links.
         paths = [Path(os.path.realpath(path)) for path in public[key].split(os.pathsep) if path]
@@ -298,7 +293,7 @@ def write_compose(
             "to avoid that, set HF_TOKEN to a token that does not expire"
         )
     secrets = entries(_secrets(TOKENS) | login.secrets) or "      {}\n"
-    _write_private(folder.path / "private.yaml", f"services:\n  host:\n    environment:\n{secrets}")
+    write_editable(folder.path / "private.yaml", f"services:\n  host:\n    environment:\n{secrets}", is_private=True)
     build = "image"
     if proxies():  # pip needs them too. Compose takes their values from the shell, and keeps them out of the image.
         build = json.dumps({"context": "image", "network": "host", "args": [*sorted(proxies()), *_public(NO_PROXY)]})
@@ -307,9 +302,7 @@ def write_compose(
         VOLUME.format(path=quoted(path), is_read_only=json.dumps(not is_written))
         for path, is_written in {folder.path: True, **outside}.items()
     ]
-    folder.write("image/requirements.txt", _requirements())
-    folder.write("image/Dockerfile", dockerfile)
-    _copy_sources(folder.path / "image" / "atoll")
+    _write_image(folder.path / "image")
     text = COMPOSE.format(
         name=f"atoll-{run_id[:12]}",
         folder=quoted(folder.path),
@@ -321,30 +314,24 @@ def write_compose(
         build=build,
         environment=entries(public),
     )
-    file = folder.write("compose.yaml", text)
+    file = write_editable(folder.path / "compose.yaml", text)
     compose = f"docker compose -f {shlex.quote(str(file))}"
     return Service(file, f"{compose} up -d --build", f"{compose} logs -f")
 
 
-def _keep_users_files(folder: Path, dockerfile: str) -> None:
-    """Rename what the files for Compose would replace and atoll has not written. Users may also edit the Dockerfile."""
-
-    def content(name: str) -> str:
-        return (folder / name).read_text("utf-8", "replace") if (folder / name).is_file() else ""
-
+def _write_image(image: Path) -> None:
+    """Write the build context. A folder of that name that is not from atoll is renamed."""
+    dockerfile = image / "Dockerfile"
+    sources = image / "atoll"
     try:
-        foreign = []
-        if not content("compose.yaml").startswith(SIGNATURE):
-            foreign += ["compose.yaml", "private.yaml"]
-        if not content("image/Dockerfile").startswith(SIGNATURE):
-            foreign.append("image")
-        elif content("image/Dockerfile") != dockerfile:
-            foreign.append("image/Dockerfile")
-        for name in foreign:
-            if os.path.lexists(folder / name):
-                print_warning(set_aside(folder / name))
+        has_signature = dockerfile.is_file() and SIGNATURE in dockerfile.read_text("utf-8", "replace")
+        if os.path.lexists(image) and not (has_signature or checksum_file(sources).exists()):
+            print_warning(set_aside(image))
     except OSError as error:
-        raise folder_error(folder, error) from None
+        raise folder_error(image.parent, error) from None
+    write_editable(dockerfile, DOCKERFILE.format(python=f"{sys.version_info.major}.{sys.version_info.minor}"))
+    write_editable(image / "requirements.txt", _requirements())
+    copy_sources(Path(atoll.__file__).parent, sources)
 
 
 def _requirements() -> str:
@@ -365,13 +352,3 @@ def _requirements() -> str:
             if is_direct:
                 lines.append(text)
     return "".join(f"{line}\n" for line in dict.fromkeys(lines))
-
-
-def _copy_sources(target: Path) -> None:
-    if target.resolve() == Path(atoll.__file__).parent.resolve():  # This process runs from the copy.
-        return
-    try:
-        shutil.rmtree(target, ignore_errors=True)
-        shutil.copytree(Path(atoll.__file__).parent, target, ignore=shutil.ignore_patterns("__pycache__"))
-    except OSError as error:
-        raise folder_error(target, error) from None

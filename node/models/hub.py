@@ -59,6 +59,12 @@ def cache_home() -> Path:
     return _other_cache.get() or Path(os.environ.get("ATOLL_CACHE") or state_home() / "cache").absolute()
 
 
+def noted_digest(note: Path) -> str | None:
+    """Return the hash in a file of the cache, or None if it is missing or damaged. A power cut may leave zeros."""
+    content = note.read_bytes() if note.exists() else b""
+    return content.decode() if re.fullmatch(rb"[0-9a-f]{64}", content) else None
+
+
 @contextlib.contextmanager
 def temporary_cache() -> Iterator[None]:
     """Within the block, the cache is an empty folder on the same disk, which is removed afterwards."""

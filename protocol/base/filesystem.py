@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import hashlib
 import itertools
 import os
 from pathlib import Path
@@ -52,6 +53,16 @@ def check_visible(path: Path) -> None:
     """
     with contextlib.suppress(FileNotFoundError, NotADirectoryError, ValueError):
         os.lstat(path)
+
+
+def folder_digest(folder: Path) -> str:
+    """Return a SHA-256 of the names and contents of a folder's files, without Python's bytecode."""
+    hasher = hashlib.sha256()
+    for file in sorted(folder.rglob("*")):
+        name = file.relative_to(folder)
+        if file.is_file() and "__pycache__" not in name.parts:
+            hasher.update(bytes(name) + hashlib.sha256(file.read_bytes()).digest())
+    return hasher.hexdigest()
 
 
 def unused_path(path: Path) -> Path:

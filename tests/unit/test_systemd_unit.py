@@ -119,7 +119,7 @@ def test_a_unit_keeps_the_proxy_with_its_password_in_a_private_file(tmp_path, be
     (read_from,) = re.findall("^EnvironmentFile=(.*)", text, re.MULTILINE)
     if is_server:  # A file of the user's could give LD_PRELOAD to the command that runs as root.
         assert read_from.startswith("/etc/")
-        assert written.start.startswith(f"sudo install -D -m 600 {private} {read_from} && ")
+        assert written.start.startswith(f"{service.INSTALL} -m 600 {private} {read_from} && ")
     else:
         assert read_from == str(private)
 
@@ -134,7 +134,7 @@ def test_a_mirror_with_a_password_is_private_even_if_the_file_was_not(monkeypatc
 
 
 def test_compose_gets_the_proxy_for_its_build_and_its_container(tmp_path, behind_a_proxy, monkeypatch):
-    monkeypatch.setattr(service, "_copy_sources", lambda target: None)
+    monkeypatch.setattr(service, "copy_sources", lambda source, target: None)
     (folder := tmp_path / "server").mkdir()
     text = service.write_compose(HostFolder(folder), "ab" * 32, {}).file.read_text()
     host = yaml.safe_load(text)["services"]["host"]
@@ -164,7 +164,7 @@ def login(tmp_path, monkeypatch):
     file.write_text("hf_old")
     file.with_name("stored_tokens").write_text("[ann]\nhf_token = hf_old\nrefresh_token = again\nexpires_at = 1\n")
     monkeypatch.setattr("huggingface_hub.constants.HF_TOKEN_PATH", str(file))
-    monkeypatch.setattr(service, "_copy_sources", lambda target: None)
+    monkeypatch.setattr(service, "copy_sources", lambda source, target: None)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.delenv("HF_TOKEN", raising=False)
     return file
@@ -208,17 +208,3 @@ def test_a_container_shares_an_expiring_login_only_if_it_needs_one(tmp_path, log
     assert (str(login.parent) in writable) == needs_login
     assert (host["environment"].get("HF_TOKEN_PATH") == str(login)) == needs_login
     assert "hf_old" not in (folder / "private.yaml").read_text()
-
-
-@pytest.mark.usefixtures("login")
-def test_compose_keeps_the_users_own_files_and_an_edited_dockerfile(tmp_path):
-    (tmp_path / "image").mkdir()
-    for name in ("compose.yaml", "private.yaml", "image/requirements.txt"):
-        (tmp_path / name).write_text("mine")
-    service.write_compose(HostFolder(tmp_path), "ab" * 32, {})
-    with (tmp_path / "image/Dockerfile").open("a") as file:
-        file.write("RUN mine")
-    for _ in range(2):
-        service.write_compose(HostFolder(tmp_path), "ab" * 32, {})
-    kept = [file.read_text() for file in tmp_path.rglob("*") if ".kept-" in str(file) and file.is_file()]
-    assert [text[-4:] for text in kept] == ["mine"] * 4

@@ -18,6 +18,7 @@ from atoll.protocol.wire.address import Multiaddr, announce_addresses
 from .. import notifying, service
 from ..options import BootstrapOptions, OptionGroup, ServerOptions, local_paths
 from ..server import Server
+from ..time_zone import with_zone
 from ..tuner import Dates
 from .context import Host
 from .observer_setup import observer_options
@@ -90,6 +91,7 @@ def write_service(ready: ReadyHost) -> service.Service:
     manifest = ready.summary.manifest
     if options.publish is not None:
         check_upload(options.publish, "--publish")
+    _give_old_hours_a_zone(host)
     host.remember()
     if host.given.call.service == "systemd":
         return service.write_unit(host.folder, manifest.run_id.hex())
@@ -99,6 +101,14 @@ def write_service(ready: ReadyHost) -> service.Service:
     if options.on_checkpoint:
         print_warning(f"the image lacks the program of --on-checkpoint; add it in {host.folder.path}/image/Dockerfile")
     return written
+
+
+def _give_old_hours_a_zone(host: Host) -> None:
+    """Up to 0.7.0, hours were stored without their zone. A plain start leaves them so, as it may be in a container."""
+    hours = with_zone(host.settings.hours)
+    if hours != host.settings.hours:
+        print_warning(f"the expected hours had no time zone, and are now {hours!r}; --expected-hours changes them")
+        host.settings.hours = hours
 
 
 def _mounts(options: ServerOptions, manifest: Manifest) -> dict[Path, bool]:

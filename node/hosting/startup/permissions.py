@@ -10,11 +10,11 @@ from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.watch.attendance.hours import read_hours
 from atoll.protocol.wire.address import Multiaddr
 from atoll.protocol.wire.identity import load_identity
 
 from .. import auto_tuning
+from ..time_zone import with_zone
 from .context import Host
 
 
@@ -62,7 +62,7 @@ def set_up_tuning(host: Host, newest: Phase, key: Path | None) -> auto_tuning.Tu
     if settings.until is not None and settings.since is None:
         settings.since = time.time()
     if host.given.run.expected_hours is not None:
-        settings.hours = read_hours(host.given.run.expected_hours).text
+        settings.hours = with_zone(host.given.run.expected_hours)
     status = auto_tuning.TuningStatus(newest, folder.peer_id(), settings.until, host.options.auto_tune)
     if host.given.server.auto_tune and status.obstacle:
         raise auto_tuning.refusal(status.obstacle)

@@ -22,6 +22,7 @@ from atoll.protocol.rules.versions import NEWEST_PROTOCOL
 
 from .. import auto_tuning, needs
 from ..options import RunOptions
+from ..time_zone import with_zone
 from .context import Host
 
 
@@ -99,7 +100,7 @@ def _keep_plan(host: Host, options: PlanOptions, plan: Plan) -> None:
     if plan.found.fits:
         host.room.fit_archive(size)
     host.settings.planned = host.given.run
-    host.settings.hours = options.hours.text
+    host.settings.hours = with_zone(options.hours.text)
     if options.deadline is not None:
         host.settings.until = options.deadline.at
         host.settings.since = options.deadline.since

@@ -1,5 +1,6 @@
 """Runs ``atoll host`` with a record in place of its processes."""
 
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -38,6 +39,19 @@ def host(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(host_steps, "serve", serve)
     monkeypatch.setattr(host_steps.os, "execv", lambda *_: None)
     return host
+
+
+@pytest.fixture
+def move_clock():
+    """Return a function that gives this process another time zone, until the test ends."""
+
+    def move_clock(zone):
+        patch.setenv("TZ", zone)
+        time.tzset()
+
+    with pytest.MonkeyPatch.context() as patch:
+        yield move_clock
+    time.tzset()
 
 
 @pytest.fixture

@@ -113,7 +113,8 @@ def test_writing_a_service_says_whether_it_will_keep_the_date(host):
 
 
 @pytest.mark.slow_after(3)
-def test_expected_hours_scale_the_first_budget_and_a_restart_keeps_or_replaces_them(host):
+def test_expected_hours_scale_the_first_budget_and_a_restart_keeps_or_replaces_them(host, move_clock):
+    move_clock("Asia/Tokyo")
     assert "cannot read 'evenings'" in host(*PRIVATE, "--days", "7", "--expected-hours", "evenings").errors[0]
     started = host(*PRIVATE, "--days", "7", "--expected-hours", "18-24 UTC")
     assert "42 hours a week" in " ".join(started.out.split())
@@ -122,6 +123,6 @@ def test_expected_hours_scale_the_first_budget_and_a_restart_keeps_or_replaces_t
     manifest = Manifest.load(folder().manifest)
     quarter = plan_for_host(PlanOptions.read({"preset": "demo", "gpu": "cpu", "data": ["private"], "days": 7 / 4}))
     assert manifest.budget.rounds * manifest.round_tokens == pytest.approx(quarter.found.job.tokens, rel=0.02)
-    for given, stored in [(None, "18-24 UTC"), ("sat,sun", "sat,sun"), ("always", "")]:
+    for given, stored in [(None, "18-24 UTC"), ("sat,sun", "sat,sun Asia/Tokyo"), ("always", "")]:
         assert host(*(["--expected-hours", given] if given else [])).code == 0
         assert (folder().load().hours, folder().load().until) == (stored, first.until)

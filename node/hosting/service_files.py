@@ -1,0 +1,90 @@
+"""Writes the files of a service without losing what a user has changed in them.
+
+Each file ends with the checksum of what atoll wrote. That shows whether it has been edited, and from which text.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+from pathlib import Path
+
+from atoll.node.models.hub import noted_digest
+from atoll.node.monitor.command_warnings import print_warning
+from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.filesystem import folder_digest, set_aside
+
+CHECKSUM = b"# atoll notices edits by this checksum: "
+
+
+def write_editable(file: Path, text: str, *, is_private: bool = False) -> Path:
+    """Write a file in which ``#`` begins a comment, and return its path. Raises :class:`ResourceError`.
+
+    An edited file stays if atoll has nothing to change in it, and is otherwise renamed. Both cause a warning.
+
+    Args:
+        file: Where to write.
+        text: Whole lines.
+        is_private: Whether nobody else may read the file at any moment, even if they could read the earlier one.
+    """
+    body = os.fsencode(text)
+    try:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        present = file.read_bytes() if file.is_file() else None
+        if present is not None and (present == body or _is_unedited(present)):  # Up to 0.7.0, there was no checksum.
+            if is_private:
+                file.unlink()
+        elif present is not None and _checksum_line(body).rstrip() in present:
+            if is_private:
+                file.chmod(0o600)
+            print_warning(f"{file} keeps your edits; to discard them, delete it and repeat this command")
+            return file
+        elif os.path.lexists(file):
+            _keep_edits(file)
+        if is_private:
+            file.touch(0o600, exist_ok=False)
+        replace_file(file, body + _checksum_line(body), durable=True)
+    except OSError as error:
+        raise _write_error(file, error) from None
+    return file
+
+
+def copy_sources(source: Path, target: Path) -> None:
+    """Replace ``target`` with a copy of a package. An edited copy is renamed. Raises :class:`ResourceError`."""
+    if target.resolve() == source.resolve():  # This process runs from the copy.
+        return
+    note = checksum_file(target)
+    try:
+        if os.path.lexists(target):
+            if target.is_dir() and not target.is_symlink() and folder_digest(target) == noted_digest(note):
+                shutil.rmtree(target)
+            else:
+                _keep_edits(target)
+        shutil.copytree(source, target, ignore=shutil.ignore_patterns("__pycache__"))
+        replace_file(note, folder_digest(target).encode())
+    except OSError as error:
+        raise _write_error(target, error) from None
+
+
+def checksum_file(copy: Path) -> Path:
+    """Return the file with the checksum of a folder from :func:`copy_sources`."""
+    return copy.with_name(f"{copy.name}.checksum")
+
+
+def _checksum_line(body: bytes) -> bytes:
+    return CHECKSUM + hashlib.sha256(body).hexdigest()[:16].encode() + b"\n"
+
+
+def _is_unedited(content: bytes) -> bool:
+    body = content.rpartition(CHECKSUM)[0]
+    return content == body + _checksum_line(body)
+
+
+def _keep_edits(path: Path) -> None:
+    print_warning(f"{set_aside(path)}; if you have edited it, repeat your edits in the new {path.name}")
+
+
+def _write_error(path: Path, error: OSError) -> ResourceError:
+    return ResourceError(f"cannot write {path}: {error.strerror or error}; check that folder and its free space")
