@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 
 from atoll.protocol.base.errors import ConfigError
 
-from .hub import OnProgress, Write, cache_home, check_space, download_files, list_files, read_range
+from .hub import OnProgress, Write, cache_home, check_space, download_files, list_files, noted_digest, read_range
 
 SINGLE_WEIGHTS = "model.safetensors"
 WEIGHTS_INDEX = "model.safetensors.index.json"
@@ -134,13 +134,13 @@ class WeightFiles:
         from huggingface_hub.utils import WeakFileLock
 
         paths = {layer: folder / file_of(layer) for layer in span.stored(self.layers)}
-        absent = [layer for layer, path in paths.items() if not path.exists()]
+        absent = [layer for layer, path in paths.items() if not self._is_saved(layer, path)]
         check_space(folder, sum(self.layers[layer].size for layer in absent), f"a stage of {self._name}")
         folder.mkdir(parents=True, exist_ok=True)
         with self._progress(absent, f"the layers of {self._name}", on_progress) as advance:
             for layer in absent:
                 with WeakFileLock(paths[layer].with_suffix(".lock")):
-                    if paths[layer].exists():
+                    if self._is_saved(layer, paths[layer]):
                         advance(self.layers[layer].size)
                         continue
                     with (unfinished := paths[layer].with_suffix(".part")).open("wb") as file:
@@ -148,10 +148,13 @@ class WeightFiles:
                     unfinished.replace(paths[layer])
         return {path.name: path for path in paths.values()}
 
+    def _is_saved(self, layer: str, path: Path) -> bool:
+        return path.exists() and path.stat().st_size == self.layers[layer].size
+
     def hashes(self) -> dict[str, str]:
         """Return the SHA-256 of each layer's file of a model on the Hub. A layer is read once, and is not kept."""
         notes = {layer: (self.cache / file_of(layer)).with_suffix(".sha256") for layer in self.layers}
-        absent = [layer for layer, note in notes.items() if not note.exists() or note.stat().st_size != 64]
+        absent = [layer for layer, note in notes.items() if noted_digest(note) is None]
         self.cache.mkdir(parents=True, exist_ok=True)
         with self._progress(absent, f"hashing {self._name}", None) as advance:
             for layer in absent:

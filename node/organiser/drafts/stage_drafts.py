@@ -14,7 +14,7 @@ from atoll.node.models import files
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, HFModelConfig, InnerConfig, read_model_table
 from atoll.node.models.cuts import parse_cuts
-from atoll.node.models.hub import cache_home, check_space, temporary_cache
+from atoll.node.models.hub import cache_home, check_space, noted_digest, temporary_cache
 from atoll.node.models.huggingface.hf import derived_file
 from atoll.node.models.layer_files import file_of
 from atoll.node.models.staged import StagedSpec, beyond_protocol_3, check_family, parts_of
@@ -224,7 +224,7 @@ def _stage_digest(stage: Manifest, digest: Digest) -> str:
     layout = stage.state.model_dump(exclude={"theta0"}), stage.round.fragments, stage.round.packing, stage.codec.rank
     note = derived_file(".digest", pins["config"], pins["weights"], layout, stage.model.get("added_rows"))
     with files.cache_errors():
-        if not note.exists() or note.stat().st_size != 64:
+        if noted_digest(note) is None:
             with files.new_file(note) as temporary, files.looking_in(files.stored("")), temporary_cache():
                 temporary.write_text(digest(model, stage.layout))
         return note.read_text()

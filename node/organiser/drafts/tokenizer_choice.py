@@ -8,10 +8,11 @@ from atoll.node.data.pinning import sharded_table
 from atoll.node.data.token_ids import holds_token_ids
 from atoll.node.models import files
 from atoll.node.models.data_config import DataConfig
-from atoll.node.models.hub import cache_home, download_files, list_files
+from atoll.node.models.hub import cache_home, download_files, list_files, noted_digest
 from atoll.node.models.presets import LICENCE
 from atoll.node.models.presets import TOKENIZER as TOKENIZER
 from atoll.protocol.base.errors import ConfigError, NetworkError
+from atoll.protocol.base.filesystem import folder_digest
 from atoll.protocol.rules.versions import FILES_PROTOCOL
 
 from .run_settings import NAMED_DATA, RunSettings
@@ -102,13 +103,19 @@ def _local_copy() -> Path:
     # Exports show only the last part of the path, so that part names the tokenizer.
     folder = cache_home() / "tokenizers" / REVISION / TOKENIZER.replace("/", "--")
     complete = folder.with_name(f"{folder.name}.complete")
-    if complete.exists() and folder.is_dir():
-        return folder
-    sizes = list_files(TOKENIZER, REVISION, "tokenizer").sizes
+    with files.cache_errors():
+        if folder.is_dir() and noted_digest(complete) == folder_digest(folder):
+            return folder
+    try:
+        sizes = list_files(TOKENIZER, REVISION, "tokenizer").sizes
+    except NetworkError:
+        if folder.is_dir() and complete.exists() and complete.stat().st_size == 0:  # 0.7.0 has noted no digest.
+            return folder
+        raise
     wanted = {name: sizes[name] for name in files.select("tokenizer", sizes)}
     paths = download_files(TOKENIZER, REVISION, wanted)
     with files.cache_errors():
         for name, path in paths.items():
             files.link(path, folder / name, copy=True)
-        complete.touch()
+        complete.write_text(folder_digest(folder))
     return folder

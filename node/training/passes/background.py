@@ -23,9 +23,10 @@ from ..blocks import reason_of
 from ..device import device_name, release_cache
 from ..learner import Learner, Loan
 from . import verdicts
+from .code_cache import keep_compiled_code
 from .compiled_code import CodeLoaded, CompiledCode, check_compiler
 from .compiler_process import CompilerProcess, Order
-from .compiling import UNCOMPILED_BLOCKS, CompileTrial, disagreement, keep_compiled_code
+from .compiling import UNCOMPILED_BLOCKS, CompileTrial, disagreement
 from .trial_passes import TrialPass
 from .verdicts import Verdict
 

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 from typing import Protocol
 
 import torch
 
-from atoll.protocol.base.errors import StateError
-
 from ..blocks import Blocks, reason_of
-from . import verdicts
 from .agreement import Outcome
+from .code_cache import keep_compiled_code, record_compiled_code
 from .compiled_code import check_compiler
 from .trial_passes import TrialPass
 
 UNCOMPILED_BLOCKS = "torch leaves the model's blocks uncompiled"
-CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
 
 
 class Subject(Protocol):
@@ -83,6 +78,7 @@ class CompileTrial:
         # A later length may happen to equal the size of a head, and marking that too would compile again.
         with self._subject.blocks.compiling(sizes if trial in self.first_of_kinds else ()):
             self._subject.try_pass(trial)
+        record_compiled_code()
 
     def outcome(self, trial: TrialPass) -> Outcome:
         """Return the result of a pass with the code that the model has now."""
@@ -98,14 +94,3 @@ def disagreement(compiled: Outcome, eager: Outcome) -> str:
     """Return an objection to compiled code whose outcome differs grossly, or else an empty string."""
     difference = compiled.difference_from(eager)
     return f"a compiled pass disagrees with an eager one: {difference}" if difference else ""
-
-
-def keep_compiled_code() -> None:
-    """Move torch's cache out of the temporary folder, which a reboot empties, unless the user has chosen a place."""
-    from torch._inductor.runtime.cache_dir_utils import default_cache_dir
-
-    if os.environ.get(CACHE_VARIABLE) in (None, default_cache_dir()):  # Importing the compiler sets the default.
-        with contextlib.suppress(OSError, StateError):
-            folder = verdicts.folder() / "code"
-            folder.mkdir(parents=True, exist_ok=True)
-            os.environ[CACHE_VARIABLE] = str(folder)

@@ -174,3 +174,21 @@ def test_bytes_are_refused_for_a_pretrained_model_and_a_folder_of_that_name_is_a
     assert json.loads(atoll("data show corpus --tokenizer bytes --json").out)["examples"]
     Path("bytes").mkdir()
     assert RunSettings.read({"tokenizer": "bytes"}).model.tokenizer == "bytes"
+
+
+@pytest.mark.parametrize("length", [0, 100])
+def test_a_damaged_copy_of_the_tokenizer_is_replaced(length):
+    file = tokenizer_choice._local_copy() / "tokenizer.json"
+    whole = file.read_bytes()
+    file.write_bytes(whole[:length])
+    assert (tokenizer_choice._local_copy() / file.name).read_bytes() == whole
+
+
+def test_a_copy_without_a_digest_still_serves_without_the_hub(monkeypatch):
+    def unreachable(*_):
+        raise tokenizer_choice.NetworkError("the Hub is down")
+
+    folder = tokenizer_choice._local_copy()
+    folder.with_name(f"{folder.name}.complete").write_text("")
+    monkeypatch.setattr(tokenizer_choice, "list_files", unreachable)
+    assert tokenizer_choice._local_copy() == folder

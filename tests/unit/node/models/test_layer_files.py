@@ -232,3 +232,19 @@ def test_continued_adapters_keep_their_base_although_its_folder_has_changed(sign
     continued = sign(**{"cuts": "2" if stages == 2 else None} | table)
     spec = spec_of(read_model_table(continued.model))
     torch.testing.assert_close(spec.build(torch.from_numpy(spec.initial())).eval()(TOKENS), logits)
+
+
+@pytest.mark.parametrize("damaged", [b"", b"half", bytes(64)])
+def test_damaged_layers_and_hashes_in_the_cache_are_made_again(tmp_path, monkeypatch, damaged):
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
+    save_file({"model.layers.0.weight": torch.ones(64)}, tmp_path / "model.safetensors")
+    source = WeightFiles(str(tmp_path))
+
+    def read():
+        return source.hashes(), [path.read_bytes() for path in source.save(Span(0, None), source.cache).values()]
+
+    whole = read()
+    assert whole[1]
+    for file in source.cache.iterdir():
+        file.write_bytes(damaged)
+    assert read() == whole

@@ -23,7 +23,14 @@ from atoll.node.training import device, device_model
 from atoll.node.training.blocks import Blocks
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions, Devices, Gpu
-from atoll.node.training.passes import agreement, background, compiled_code, compiler_process, compiling, verdicts
+from atoll.node.training.passes import (
+    agreement,
+    background,
+    code_cache,
+    compiled_code,
+    compiler_process,
+    verdicts,
+)
 from tests.support import tiny_models
 
 from .learners import CPU, MODEL, TEXT, compile_with, make, pinned, train
@@ -35,7 +42,7 @@ def card(monkeypatch, tmp_path):
     card = SimpleNamespace(seconds=0.5, factor=1.0, compilations=[], said=[])
     block = compiled_code.CompiledCode.block
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setenv(compiling.CACHE_VARIABLE, str(tmp_path))
+    monkeypatch.setenv(code_cache.CACHE_VARIABLE, str(tmp_path))
     monkeypatch.setattr(device_model, "SELF_COMPILING", ("cpu",))
     monkeypatch.setattr(compiled_code, "_compiled", lambda function: function)
     monkeypatch.setattr(compiled_code.CompiledCode, "_count_miss", lambda _: None)
@@ -218,7 +225,7 @@ def test_the_compilers_model_has_each_kind_of_block(family, depth, tmp_path, mon
 @pytest.mark.long
 def test_a_trainer_generates_no_code_that_the_cache_lacks(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setenv(compiling.CACHE_VARIABLE, str(tmp_path))
+    monkeypatch.setenv(code_cache.CACHE_VARIABLE, str(tmp_path))
     monkeypatch.setattr(background.BackgroundTrial, "_fill_cache", lambda *_: ())
     monkeypatch.setattr("torch._inductor.config.cpp.vec_isa_ok", False)  # Probing the CPU takes a C++ compiler.
     torch.compiler.reset()
