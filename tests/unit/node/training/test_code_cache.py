@@ -83,9 +83,11 @@ def test_a_process_that_could_not_repair_does_not_approve_the_damage(filled):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_chosen", [False, True])
 def test_a_folder_that_the_user_has_chosen_keeps_the_code_of_other_programs(tmp_path, monkeypatch, is_chosen):
+    from torch._inductor.runtime.cache_dir_utils import default_cache_dir
+
     fill(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setenv(CACHE_VARIABLE, str(tmp_path) if is_chosen else "")
+    monkeypatch.setenv(CACHE_VARIABLE, str(tmp_path) if is_chosen else default_cache_dir())
     expected = tmp_path / (SUBFOLDER if is_chosen else "atoll/compiled/code")
     for _ in ("a process", "its child"):
         monkeypatch.setattr(code_cache, "_opened", {})
