@@ -6,6 +6,7 @@ truncated library can crash the process. So atoll lists the files with their has
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import fcntl
 import os
@@ -48,7 +49,7 @@ class CodeCache:
             fcntl.flock(self._in_use, fcntl.LOCK_SH)
 
     def close(self) -> None:
-        """Let the next process repair the folder. The end of this process does so too."""
+        """Let the next process repair the folder."""
         self._in_use.close()
 
     def record(self) -> None:
@@ -97,6 +98,7 @@ def keep_compiled_code() -> None:
         with contextlib.suppress(OSError):
             if str(folder) not in _opened:
                 _opened[str(folder)] = CodeCache(folder)
+                atexit.register(_opened[str(folder)].close)
             os.environ[CACHE_VARIABLE] = str(folder)
             return
 
