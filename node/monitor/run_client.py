@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from atoll.protocol.libp2p.transport import HivemindTransport
     from atoll.protocol.phases.log import PhaseLog
     from atoll.protocol.rules.manifest import Manifest
+    from atoll.protocol.watch.attendance.outlook import Outlook
+    from atoll.protocol.watch.compute.proxy import Proxy
     from atoll.protocol.watch.follower import Follower
     from atoll.protocol.watch.messages import Status
     from atoll.protocol.wire.anchor import Anchor
@@ -246,7 +248,6 @@ class RunClient:
         """Read all valid peer records of the newest phase, waiting up to ``timeout`` seconds for the first."""
         from atoll.protocol.archive.restore_points import ask_ranges
         from atoll.protocol.pipeline.census import read_records, take_census
-        from atoll.protocol.watch.attendance.serving import ask_outlook
         from atoll.protocol.watch.phase_rows import announcement_row
         from atoll.protocol.watch.poller import bootstrap_records
 
@@ -281,7 +282,7 @@ class RunClient:
             self._snapshot(records, refused, patience),
             self._lies(),
             full_disks(self._transport, self.bootstrap),
-            ask_outlook(self._transport, self.bootstrap),
+            self.outlook(),
         )
         snapshot = replace(snapshot, full_disks=disks)
         if outlook is not None and phase is not None and outlook.phase == phase.number:
@@ -299,6 +300,18 @@ class RunClient:
         found = zip(self._stages, census.records, census.refused, strict=True)
         stages = await asyncio.gather(*(stage._snapshot(own, count, patience) for stage, own, count in found))
         return await self._with_last_vote(with_stages(snapshot, tuple(stages), census))
+
+    async def outlook(self) -> Outlook | None:
+        """Return the server's outlook. It is unsigned, and may be that of another phase than the newest."""
+        from atoll.protocol.watch.attendance.serving import ask_outlook
+
+        if (proxy := self._proxy()) is not None:
+            await proxy.vouch(POLL_TIMEOUT)
+        tuner = "" if self._log is None else self._log.newest.manifest.tuning.server
+        if self.key is not None and tuner in self.bootstrap:
+            # The answer may be signed, so no other server speaks for the one that the owner lets keep the date.
+            return await ask_outlook(self._transport, [PeerId(tuner)])
+        return await ask_outlook(self._transport, self.bootstrap)
 
     async def _with_last_vote(self, snapshot: Snapshot) -> Snapshot:
         """If no node votes, add what the servers' pages remember."""
@@ -385,17 +398,21 @@ class RunClient:
 
     def _way_to_nodes(self) -> Transport:
         """Return what ``watch/1`` requests are sent with."""
+        return cast("Transport", self._proxy() or self._transport)
+
+    def _proxy(self) -> Proxy | None:
+        """Return the way past the run's access list, if it has one and this client has a key."""
         from atoll.protocol.watch.compute.proxy import Proxy
 
         manifest = self._manifest if self._log is None else self._log.newest.manifest
         if self.key is None or manifest is None or manifest.access.admit != "list" or not self.bootstrap:
-            return self._transport
-        return cast("Transport", Proxy(self._transport, self.key, manifest, self.bootstrap))
+            return None
+        return Proxy(self._transport, self.key, manifest, self.bootstrap)
 
     async def _ask_time(self) -> None:
         """Compare clocks with other peers. With a clock that is half a minute off, all records look invalid."""
         if not self._asked or self._clock.applied:  # The user may have set the clock since.
-            self._asked = await self._clock.measure()
+            self._asked = await self._clock.measure(is_signing=self.key is not None)
 
     async def _with_rules(self, snapshot: Snapshot, timeout: float) -> Snapshot:
         """Add what needs the manifest or a commit log: the anchor, the quorum and the single-peer commits."""

@@ -17,7 +17,6 @@ from atoll.protocol.pipeline.network import chain_transports
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.sync.anchor_gossip import BringDelegated, exchange
-from atoll.protocol.watch.attendance.serving import ask_outlook
 from atoll.protocol.watch.follower import Follower
 from atoll.protocol.watch.poller import ask_commits
 from atoll.protocol.watch.updates import CommitRow
@@ -30,6 +29,8 @@ SPARE = 30 * DAY
 """What a ticket lasts beyond twice the predicted time. Volunteers leave, and organisers pause."""
 UNKNOWN_END = 365 * DAY
 """How long a ticket lasts if the end cannot be predicted, as before the first rounds."""
+MAX_PREDICTED = 365 * DAY
+"""The most time to the end for which a ticket or a delegation allows. Predictions rest on unsigned answers."""
 ASKED = 5
 """The number of nodes whose median pace counts."""
 COMMITS = 20
@@ -64,10 +65,10 @@ async def ticket_lifetime(client: RunClient, timeout: float) -> float:
         pace = await measure_pace(client, phase)
         if pace is not None:
             seconds = max(phase.manifest.outer_steps - pace.outer_step, 0) * pace.seconds
-            outlook = await ask_outlook(client.transport, client.bootstrap)
-            if outlook is not None and outlook.end is not None:  # Only the server knows of the standstills.
-                seconds = max(seconds, min(outlook.end - outlook.time, UNKNOWN_END))
-            return 2 * seconds + SPARE
+            outlook = await client.outlook()  # Only the server knows of the standstills.
+            if outlook is not None and outlook.phase == phase.number and outlook.end is not None:
+                seconds = max(seconds, outlook.end - outlook.time)
+            return 2 * min(seconds, MAX_PREDICTED) + SPARE
     return UNKNOWN_END
 
 
@@ -100,7 +101,7 @@ async def measure_pace(client: RunClient, phase: Phase) -> Pace | None:
 def pace_of(commits: Sequence[CommitRow]) -> Pace | None:
     """Return the pace of one node's commits, oldest first. Those with which it only caught up have other times."""
     own = [commit for commit in commits if commit.seconds is not None]
-    if not own or own[-1].outer_step == own[0].outer_step or own[-1].time <= own[0].time:
+    if not own or own[-1].outer_step <= own[0].outer_step or own[-1].time <= own[0].time:
         return None
     first, last = own[0], own[-1]
     return Pace(commits[-1].outer_step, (last.time - first.time) / (last.outer_step - first.outer_step))

@@ -134,14 +134,23 @@ class ClockWatch:
         answers = await asyncio.gather(*(self._ask(peer) for peer in peers))
         return [offset for offset in answers if offset is not None]
 
-    async def measure(self) -> bool:
-        """Ask other peers for the time and update the correction. Returns whether any peer answered."""
+    async def measure(self, *, is_signing: bool = False) -> bool:
+        """Ask other peers for the time and update the correction. Returns whether any peer answered.
+
+        With ``is_signing``, the time may be signed, so all peers together can move it only as far as a single one.
+        """
         offsets = await self.offsets()
         if not offsets:
             return False
         wanted = correction(offsets)
         change = abs(wanted - self.applied)
         if change < STEP:
+            return True
+        if is_signing and abs(wanted) > self._largest_correction(1):
+            self._warn(
+                f"{len(offsets)} peers claim that this machine's wall clock is {abs(wanted):.0f} s off, which is too "
+                "much to believe for a command with a key. If they are right, set the system clock"
+            )
             return True
         if min(change, abs(wanted)) > self._largest_correction(len(offsets)):
             return True

@@ -74,6 +74,7 @@ async def serve_disk(
     async def reply_forecast(peer: PeerId, request: None) -> bytes:
         return encode([forecast()])
 
+    # `atoll status` has no key, and must warn the organiser of a run with an access list too.
     await serve_requests(transport, PROTOCOL, None, reply, admits=anybody, limit=0, timeout=TIMEOUT)
     await serve_requests(transport, FORECAST_PROTOCOL, None, reply_forecast, admits=anybody, limit=0, timeout=TIMEOUT)
 

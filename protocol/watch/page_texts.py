@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,7 @@ from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Peer, encode
-from atoll.protocol.wire.requests import anybody, ask, serve_requests
+from atoll.protocol.wire.requests import ask, serve_requests
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .recruiting import Recruiting
@@ -56,7 +56,7 @@ class PageTexts:
             recruiting.check(self._manifest)
         return dict(list(texts.items())[-MAX_SERVERS:])
 
-    async def serve(self, transport: Transport) -> None:
+    async def serve(self, transport: Transport, admits: Callable[[PeerId], bool]) -> None:
         """Start answering. Only bootstrap peers get an invitation, because the page may not be public."""
 
         async def reply(peer: PeerId, request: None) -> bytes:
@@ -66,7 +66,7 @@ class PageTexts:
             public = replace(self.shown, invitation=None)
             return encode({transport.peer_id: public})
 
-        await serve_requests(transport, PROTOCOL, None, reply, admits=anybody, limit=0, timeout=TIMEOUT)
+        await serve_requests(transport, PROTOCOL, None, reply, admits=admits, limit=0, timeout=TIMEOUT)
 
     async def fetch(self, transport: Transport, servers: Iterable[PeerId]) -> None:
         """Ask other servers. What one says about a third counts only if nothing is known of that one yet."""

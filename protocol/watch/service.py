@@ -149,21 +149,27 @@ class Watch:
         """
         options, run = self._options, RunAddress.parse(address)
         options.recruiting.check(manifest)
-        await serve_names(transport, folder, may_watch(manifest, phases, run, transport.passes))
+        is_watcher = may_watch(manifest, phases, run, transport.passes)
+        await serve_names(transport, folder, is_watcher)
         texts = PageTexts(folder, manifest, options.recruiting)
+        is_host = feed is None and os.path.exists(folder / DATE_FILE)  # noqa: ASYNC240 - once, at the start
         if feed is None:
-            await texts.serve(transport)
+            await texts.serve(transport, is_watcher)
             await serve_disk(transport, folder, round_bytes(manifest), disk_forecast)
             await serve_prompts(transport, signer, manifest, folder)
-            await serve_proxy(transport, signer, manifest, may_watch(manifest, phases, run, transport.passes))
-        is_host = feed is None and os.path.exists(folder / DATE_FILE)  # noqa: ASYNC240 - once, at the start
-        if is_host:  # Its tuner and `atoll status` need the monitor's forecast, also without a page.
-            await serve_outlook(transport, lambda: self._outlook)
-        elif not options.is_enabled:
+            is_vouched = await serve_proxy(transport, signer, manifest, is_watcher)
+
+            def may_see_outlook(peer: PeerId) -> bool:
+                return is_watcher(peer) or is_vouched(peer) or peer == manifest.owner
+
+            if is_host:
+                await serve_outlook(transport, lambda: self._outlook, may_see_outlook)
+        # A host's tuner and `atoll status` need the monitor's forecast, also without a page.
+        if not is_host and not options.is_enabled:
             yield
             return
         if feed is None:  # Only a monitor that runs keeps its history up to date.
-            await serve_last_vote(transport, folder, may_watch(manifest, phases, run, transport.passes))
+            await serve_last_vote(transport, folder, is_watcher)
         poller = Poller(transport, signer, manifest, feed, phases)
 
         def current_address() -> RunAddress:

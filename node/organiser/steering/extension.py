@@ -22,12 +22,11 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import MAX_LIST
 from atoll.protocol.sync.files import fetch_file
-from atoll.protocol.watch.attendance.serving import ask_outlook
 from atoll.protocol.wire.ticket import LATEST, format_time
 
 from ..drafts.data_checks import epoch_of
 from ..drafts.manifest_draft import reads_bytes
-from ..expiry import DAY, UNKNOWN_END, Expiry, Pace, expiries, measure_pace
+from ..expiry import DAY, MAX_PREDICTED, UNKNOWN_END, Expiry, Pace, expiries, measure_pace
 from .changes import Change
 from .proposal import Proposal
 
@@ -62,11 +61,11 @@ async def predict_end(steering: Steering, proposal: Proposal) -> int | None:
     """Return the Unix time at which an extended run ends, and note it. Only the server knows of its standstills."""
     settings = proposal.settings
     assert settings is not None
-    outlook = await ask_outlook(steering.client.transport, steering.bootstrap())
-    if outlook is not None and outlook.mean_speed and settings.round_tokens:
+    outlook = await steering.client.outlook()
+    if outlook is not None and outlook.phase == proposal.phase.number and outlook.mean_speed and settings.round_tokens:
         rounds_left = settings.budget.rounds - proposal.outer_step / settings.round.fragments
         seconds = rounds_left * settings.round_tokens / outlook.mean_speed
-        basis = "with its usual attendance"
+        basis = "with the usual attendance that its server states"
     else:
         pace = await measure_pace(steering.client, proposal.phase)
         if pace is None:
@@ -141,10 +140,11 @@ def describe_expiring(expiring: Sequence[Expiry], end: int | None, now: float) -
     if len(tickets) > NAMED:
         warnings.append(f"the same holds for {several(len(tickets) - NAMED, 'more ticket')}; see `atoll ticket list`")
     for delegation in (expiry for expiry in expiring if expiry.kind == "delegation"):
-        days = math.ceil(max(2 * ((end or now) - now), UNKNOWN_END) / DAY)
+        seconds = min((end or now) - now, MAX_PREDICTED)
+        days = math.ceil(max(2 * seconds, UNKNOWN_END) / DAY)
         warnings.append(
             f"the server's permission to anchor lasts only until "
             f"{format_time(delegation.expires)}, {when}; renew it with `atoll anchor delegate ADDRESS --key KEYFILE "
-            f"--to {delegation.id} --days {min(days, 3650)}`, and keep any --pause-on-divergence"
+            f"--to {delegation.id} --days {days}`, and keep any --pause-on-divergence"
         )
     return warnings

@@ -50,6 +50,8 @@ RECENT = DAY
 """The seconds for which a change counts as recent."""
 RECENT_SHARE = 0.125
 """The same as a share of a run by date, if that is less. A run of two days has to follow its crowd within hours."""
+MAX_MEAN_OVER_PRESENT = 16
+"""The most by which the server's unsigned mean speed is believed to exceed the measured one."""
 
 
 class TooEarly(Exception):
@@ -135,7 +137,8 @@ async def examine(
     newest = window.commits[-1]
     # The record has the tokens that the commits credit, which can be more than reach the model.
     speed = max(newest.tokens - window.start.tokens, 0) / window.seconds or survey.use.merged_speed
-    attendance = _attendance(goal, snapshot, speed)
+    stated_speed = _stated_speed(goal, snapshot, speed)
+    attendance = Attendance(goal.record, goal.hours, stated_speed or speed)
     swarm = Swarm.of(survey)
     present_speed = min(speed, swarm.speed(swarm.seated))  # The measured rounds may have a crowd that has just left.
     choose = partial(
@@ -150,14 +153,19 @@ async def examine(
     )
     tuning = await aside(choose)
     lines = [*report.describe_measurement(tuning), "", *report.describe_advice(tuning)]
+    if stated_speed and goal.until is not None:
+        lines.append(
+            f"The budget assumes a mean speed of {stated_speed / speed:.2g} times the present one, on the server's "
+            "word. --expected-hours or --attendance replaces that."
+        )
     return Verdict(phase, lines, report.to_json(tuning), report.warnings(tuning)), tuning
 
 
-def _attendance(goal: Goal, snapshot: Snapshot, speed: float) -> Attendance:
-    """Without a record or hours, the server's mean over a week stands for all times, or else the present speed."""
-    if goal.record is None and not goal.hours.text and snapshot.outlook is not None:
-        speed = snapshot.outlook.mean_speed or speed
-    return Attendance(goal.record, goal.hours, speed)
+def _stated_speed(goal: Goal, snapshot: Snapshot, speed: float) -> float:
+    """Return the server's mean over a week, which stands for all times without a record or hours, or else 0."""
+    if goal.record is not None or goal.hours.text or snapshot.outlook is None:
+        return 0.0
+    return min(snapshot.outlook.mean_speed, MAX_MEAN_OVER_PRESENT * speed)
 
 
 def _check(manifest: Manifest) -> None:

@@ -9,7 +9,7 @@ from itertools import pairwise
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.messages import encode
-from atoll.protocol.wire.requests import anybody, ask, serve_requests
+from atoll.protocol.wire.requests import ask, serve_requests
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .outlook import Outlook, Timetable
@@ -49,13 +49,15 @@ def _decay_step(manifest: Manifest) -> int:
     return round(manifest.regular_steps * (start + (1 - start) * (DECAY_FROM - done) / (1 - done)))
 
 
-async def serve_outlook(transport: Transport, outlook: Callable[[], Outlook | None]) -> None:
-    """Start answering :func:`ask_outlook`."""
+async def serve_outlook(
+    transport: Transport, outlook: Callable[[], Outlook | None], admits: Callable[[PeerId], bool]
+) -> None:
+    """Start answering :func:`ask_outlook` for the peers that ``admits`` accepts."""
 
     async def reply(peer: PeerId, request: None) -> bytes:
         return encode([outlook()])
 
-    await serve_requests(transport, PROTOCOL, None, reply, admits=anybody, limit=0, timeout=TIMEOUT)
+    await serve_requests(transport, PROTOCOL, None, reply, admits=admits, limit=0, timeout=TIMEOUT)
 
 
 async def ask_outlook(transport: Transport, servers: Iterable[PeerId]) -> Outlook | None:

@@ -1,13 +1,15 @@
 """``watch-proxy/1``: a bootstrap peer asks a node on behalf of the owner, or of itself (docs/spec/watch.md).
 
 The nodes of a run with an access list answer only listed peers and bootstrap peers, and a command has a temporary
-identity. Its key therefore vouches for that identity to a bootstrap peer, which passes ``watch/1`` requests on.
+identity. Its key therefore vouches for that identity to a bootstrap peer, which passes ``watch/1`` requests on,
+and gives it the run's outlook.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Annotated
 
@@ -25,6 +27,8 @@ from .. import messages
 
 PROTOCOL = "watch-proxy/1"
 HEADER_LIMIT = 256
+MAX_VOUCHED = 64
+"""The most temporary identities that a bootstrap peer remembers."""
 
 
 class _Header(msgspec.Struct, array_like=True):
@@ -39,8 +43,13 @@ def _signed_bytes(manifest: Manifest, sender: PeerId) -> bytes:
 
 async def serve_proxy(
     transport: Transport, signer: Signer, manifest: Manifest, admits: Callable[[PeerId], bool]
-) -> None:
-    """Start answering a :class:`Proxy` on a bootstrap peer. It asks only the nodes that ``admits`` accepts."""
+) -> Callable[[PeerId], bool]:
+    """Start answering a :class:`Proxy` on a bootstrap peer. It asks only the nodes that ``admits`` accepts.
+
+    Returns:
+        The test of whether the owner's key, or this peer's own, has vouched for a peer.
+    """
+    vouched: deque[PeerId] = deque(maxlen=MAX_VOUCHED)
     keys = PeerId(manifest.owner), signer.peer_id
     chunks = max(chain.layout.count for chain in manifest.chains)
     limit = max(messages.STATUS_LIMIT, messages.PAGE_BYTES + message_limit(chunks))
@@ -53,7 +62,11 @@ async def serve_proxy(
             return
         node = PeerId(header.node)
         signed = _signed_bytes(manifest, stream.peer)
-        if not any(signer.verify(key, signed, header.signature) for key in keys) or not admits(node):
+        if not any(signer.verify(key, signed, header.signature) for key in keys):
+            return
+        if stream.peer not in vouched:
+            vouched.append(stream.peer)
+        if not node or not admits(node):
             return
 
         async def reply(peer: PeerId, request: bytes) -> bytes | None:
@@ -66,6 +79,7 @@ async def serve_proxy(
         await answer_over(stream, bytes, reply, limit=messages.REQUEST_LIMIT, timeout=messages.TIMEOUT)
 
     await transport.serve(PROTOCOL, handle)
+    return lambda peer: peer in vouched
 
 
 class Proxy:
@@ -82,6 +96,16 @@ class Proxy:
         self._transport = transport
         self._signature = key.sign(_signed_bytes(manifest, transport.peer_id))
         self._servers = [key.peer_id] if key.peer_id in servers else list(servers)
+
+    async def vouch(self, timeout: float) -> None:
+        """Show the key's signature to every server. One that has taken note ends the stream without a response."""
+        header = encode(_Header("", self._signature))
+
+        async def show(server: PeerId) -> None:
+            with contextlib.suppress(TransportError):
+                await ask(self._transport, server, PROTOCOL, header, bytes, limit=0, timeout=timeout)
+
+        await asyncio.gather(*map(show, self._servers))
 
     async def open(self, peer: PeerId, protocol: str, *, timeout: float) -> Stream:
         """Return a ``watch/1`` stream to a node. Raises :class:`TransportError`."""

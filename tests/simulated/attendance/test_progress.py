@@ -73,7 +73,7 @@ def test_a_node_takes_the_time_left_from_the_servers_forecast_of_its_phase():
         await terminal.reach(1)
         server = terminal.client.transport
         outlook = Outlook(phase=0, time=100.0, end=90_100.0)
-        await serve_outlook(server, lambda: outlook)
+        await serve_outlook(server, lambda: outlook, bool)
         (peer,) = terminal.run.peers["p0"]
         gossip = SimpleNamespace(transport=peer.transport, bootstrap=[server.peer_id])
         event = {}

@@ -36,7 +36,7 @@ def planned(nodes, quorum):
 
 async def start_server(terminal, outlook=None, names=None):
     async def program(transport):
-        await serve_outlook(transport, lambda: outlook)
+        await serve_outlook(transport, lambda: outlook, bool)
         if names is not None:
             await serve_names(transport, names, lambda peer: True)
         await asyncio.Event().wait()

@@ -20,6 +20,7 @@ def test_the_pace_leaves_out_the_commits_with_which_a_node_caught_up():
     assert pace_of(commits((1, 990, None), (7, 991, None), (8, 1000, 2), (11, 1180, 2))) == Pace(11, 60)
     assert pace_of(commits((1, 990, None), (7, 991, None), (8, 1000, 2))) is None
     assert pace_of([]) is None
+    assert pace_of(commits((11, 1000, 2), (8, 1180, 2))) is None
 
 
 @pytest.mark.parametrize(
@@ -27,6 +28,8 @@ def test_the_pace_leaves_out_the_commits_with_which_a_node_caught_up():
     [
         (Pace(100, DAY / 10), None, 2 * 90 + 30),
         (Pace(100, DAY / 10), Outlook(0, DAY, end=301 * DAY), 2 * 300 + 30),
+        (Pace(100, DAY / 10), Outlook(1, DAY, end=301 * DAY), 2 * 90 + 30),
+        (Pace(100, 1000 * DAY), None, 2 * 365 + 30),
         (Pace(1000, DAY), None, 30),
         (None, None, 365),
     ],
@@ -36,11 +39,11 @@ def test_a_ticket_outlasts_the_predicted_end(monkeypatch, pace, outlook, days):
         return pace
 
     async def phases(timeout):
-        return SimpleNamespace(newest=SimpleNamespace(manifest=SimpleNamespace(outer_steps=1000)))
+        return SimpleNamespace(newest=SimpleNamespace(number=0, manifest=SimpleNamespace(outer_steps=1000)))
 
     monkeypatch.setattr(expiry, "measure_pace", measure)
-    monkeypatch.setattr(expiry, "ask_outlook", AsyncMock(return_value=outlook))
-    assert asyncio.run(ticket_lifetime(SimpleNamespace(phases=phases, transport=None, bootstrap=[]), 1.0)) == days * DAY
+    client = SimpleNamespace(phases=phases, outlook=AsyncMock(return_value=outlook))
+    assert asyncio.run(ticket_lifetime(client, 1.0)) == days * DAY
 
 
 @pytest.mark.parametrize(
@@ -66,5 +69,5 @@ def test_the_warnings_are_bounded_and_give_the_command():
     assert "used by 3 peers, expires at 1970-01-01 00:00 UTC, before the new end" in named[0]
     assert "\x1b" not in named[0]
     assert "2 more tickets" in more
-    assert "--to 12D3 --days 800" in server
+    assert "--to 12D3 --days 730" in server
     assert "cannot be predicted" in describe_expiring(tickets, None, 0.0)[0]

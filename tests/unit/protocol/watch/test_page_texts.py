@@ -21,7 +21,7 @@ def copy(tmp_path, source, own, target, *, is_signed=True):
 
     async def serve(transport):
         transport.admission.add_bootstrap_peers([f"sim-{target}"] * is_signed)
-        await PageTexts(tmp_path / source, RUN, own).serve(transport)
+        await PageTexts(tmp_path / source, RUN, own).serve(transport, bool)
 
     async def main():
         await network.host(source).run(serve)
