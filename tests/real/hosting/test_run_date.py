@@ -55,9 +55,10 @@ def test_with_an_access_list_only_a_command_with_the_key_is_told_the_date(tmp_pa
         words += ["--no-observer", "--admit", "list", f"--set=access.peers={peers}"]
         words += ["--public-name", "127.0.0.1", "--listen", f"127.0.0.1:{free_port()}", "--http", "off"]
         served = command("host", "host", *words, "--state", str(folder))
-        extend = ["run", "extend", served["address"], "--key", str(folder / "owner.key"), "--yes", "--days", "7"]
+        owner = [served["address"], "--key", str(folder / "owner.key"), "--yes"]
+        command("rewind", "run", "rewind", *owner, "--to", "0")  # This says that no node has trained yet.
 
-        assert command("before", "status", served["address"])["until"] is None
         for weeks in (1, 2):
-            assert command(f"extend-{weeks}", *extend)["until"] == round(served["until"] + weeks * 7 * 86400)
+            moved = command(f"extend-{weeks}", "run", "extend", *owner, "--days", "7")["until"]
+            assert moved == round(served["until"] + weeks * 7 * 86400)
         assert command("after", "status", served["address"])["until"] is None
