@@ -26,6 +26,7 @@ from atoll.protocol.wire.transport import PeerId
 
 if TYPE_CHECKING:
     from atoll.protocol.rules.manifest import Manifest
+    from atoll.protocol.wire.peer_records import Record
     from atoll.protocol.wire.transport import Transport
 
 ASKED = 8
@@ -186,7 +187,10 @@ async def find(
                 raise UsageError(f"the stages are not all at outer step {outer_step}; try again after the next round")
         wanted = commit if commit is not None else _first(heads).id.hex()
         fits = [head for head in heads if head.id.hex().startswith(wanted)]
-        return _only(fits, heads, wanted, "is the head of none of the run's peers")
+        chosen = _only(fits, heads, wanted, "is the head of none of the run's peers")
+        if commit is None:
+            _check_vouched(chosen, records, manifest, snapshot)
+        return chosen
 
     reasons: list[str] = []
 
@@ -238,6 +242,16 @@ async def find(
 def _first(heads: Counter[Head]) -> Head:
     """Return the most common head. A tie goes to the better head."""
     return min(heads, key=lambda head: (-heads[head], -head.weight, -head.height, head.id))
+
+
+def _check_vouched(found: Found, records: list[Record], manifest: Manifest, snapshot: Snapshot) -> None:
+    """Raise :class:`UsageError` unless a server or a quorum reports a head whose commit could not be read."""
+    is_archived = any(record.head == found.head and record.peer in snapshot.address.peer_ids for record in records)
+    if not is_archived and found.reported < manifest.round.quorum:
+        raise UsageError(
+            f"only {found.reported} of the run's peers report commit {found.head.id.hex()[:8]}, and its quorum is "
+            f"{manifest.round.quorum}; start more nodes and try again, or name a commit from a node's log"
+        )
 
 
 def _only(fits: list[Head], reported: Counter[Head], wanted: str, otherwise: str) -> Found:

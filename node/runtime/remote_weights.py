@@ -21,8 +21,11 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.engine.catch_up import MAX_DONORS
 from atoll.protocol.engine.peer import Peer
+from atoll.protocol.phases.base_choice import peers_to_ask
 from atoll.protocol.phases.bases import replay
-from atoll.protocol.pipeline.census import Census, take_census
+from atoll.protocol.phases.pause_finder import PauseFinder
+from atoll.protocol.phases.unconfirmed import open_claim
+from atoll.protocol.pipeline.census import Census, read_records, take_census
 from atoll.protocol.pipeline.whole import StageState, WholeModel
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.phases import Phase
@@ -152,6 +155,8 @@ async def download_newest(
     async def on_idle(phase: Phase) -> None:
         if not phase.outer_step:
             raise NetworkError(f"the run was {phase.state} before its first outer step, so it has no trained weights")
+        if (finder := await pause_finder(session, session.bootstrap(bootstrap))) is not None:
+            await finder.check_named_state()
         whole = await base_model(session, phase)
         await fetch_stage_files(session, phase, bootstrap, timeout)
         found.append(await whole_checkpoint(session, phase, whole, session.bootstrap(bootstrap)))
@@ -171,6 +176,17 @@ async def download_newest(
         following.cancel()
         await asyncio.gather(following, return_exceptions=True)
     return found[-1]
+
+
+async def pause_finder(session: Session, servers: Sequence[PeerId]) -> PauseFinder | None:
+    """Return what checks the states of a run that is paused at a state which is only a claim, or None."""
+    pause = open_claim(session.phase)
+    if pause is None:
+        return None
+    records, _ = await read_records(session.transport, session.signer, session.phase.id)
+    others = [PeerId(record.peer) for record in records if record.peer != session.transport.peer_id]
+    asked = peers_to_ask(pause) * len(pause.bases)
+    return PauseFinder(session.transport, session.signer, pause, servers, others[:asked])
 
 
 async def download_model(session: Session, bootstrap: Sequence[PeerId], timeout: float) -> Checkpoint:

@@ -27,6 +27,7 @@ from .disks import Disks, store_folder
 from .gossip import PhaseGossip
 from .missed_commits import MissedCommits
 from .polling import poll
+from .unconfirmed import interrupted_by, unconfirmed_pause
 
 MAX_DONORS = 8
 """The most peers of each kind that are asked at once for a base."""
@@ -102,6 +103,9 @@ class Handover:
     async def enter(self, phase: Phase) -> None:
         """Serve the source of a phase, and store its base if this disk can rebuild it. No chain may be running."""
         source = self._source_of(phase)
+        if (pause := unconfirmed_pause(phase)) is not None:
+            # The owner checks such a pause against the interrupted chain, which a stolen server need not name.
+            source = interrupted_by(pause).manifest.chains[self.index]
         if self._source is None or self._source[0].run_id != source.run_id:
             await self._close_source()
             await self._try(partial(self._open_source, source))

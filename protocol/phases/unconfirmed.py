@@ -5,10 +5,10 @@ from __future__ import annotations
 from atoll.protocol.rules.phases import Phase
 
 UNCONFIRMED_WEIGHTS = (
-    "the run was paused at a state that its nodes have not confirmed. If the server may be stolen, do not use these "
-    "weights; export again after `atoll run resume` or `atoll run rewind`"
+    "the run was stopped at the state that its server's pause names. If atoll before 0.8.0 stopped it, and the server "
+    "or a node may be dishonest, export again after `atoll run resume` or `atoll run rewind`"
 )
-"""The warning for whoever exports such a state."""
+"""The warning for whoever exports a run that its owner has stopped there. Older releases did not check the state."""
 UNCONFIRMED = "no peer has confirmed the newest state"
 """The reason of an owner's pause whose base is a placeholder. It is part of the specification."""
 
@@ -23,6 +23,11 @@ def unconfirmed_pause(phase: Phase) -> Phase | None:
         if earlier.state == "paused" and is_claim and _states(earlier) == states:
             return earlier
     return None
+
+
+def open_claim(phase: Phase) -> Phase | None:
+    """Like :func:`unconfirmed_pause`, but only while the run is paused. The owner checks the state before a stop."""
+    return unconfirmed_pause(phase) if phase.state == "paused" else None
 
 
 def interrupted_by(pause: Phase) -> Phase:

@@ -21,7 +21,7 @@ from atoll.node.models.export import Checkpoint, Metadata, Provenance, obtain_mo
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.runtime.contributors import commits_of, credited, credits_at, whole_checkpoint
-from atoll.node.runtime.remote_weights import fetch_stage_files
+from atoll.node.runtime.remote_weights import fetch_stage_files, pause_finder
 from atoll.node.runtime.session import MANIFEST_FILE, Session
 from atoll.node.training.schedule import rate, schedule_progress
 from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
@@ -36,7 +36,8 @@ from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.base.errors import CheckpointError, StateError, TransportError
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
-from atoll.protocol.phases.unconfirmed import UNCONFIRMED_WEIGHTS, unconfirmed_pause
+from atoll.protocol.phases.pause_finder import PauseFinder
+from atoll.protocol.phases.unconfirmed import UNCONFIRMED_WEIGHTS, open_claim, unconfirmed_pause
 from atoll.protocol.pipeline.network import chain_transports
 from atoll.protocol.pipeline.whole import StageState, WholeModel
 from atoll.protocol.rules.commits import Position
@@ -139,8 +140,12 @@ class _FolderArchive:
 class _ServerArchive:
     transport: Transport
     peer: PeerId
+    finder: PauseFinder | None = None
+    """Checks the server's answers against signed commits, while the run is paused on the server's word."""
 
     async def points(self, outer_step: int | None) -> RestorePoints:
+        if self.finder is not None:
+            return await self.finder.points(self.peer, outer_step)
         return await ask_points(self.transport, self.peer, outer_step)
 
     def source(self, chain: Manifest) -> Source:
@@ -399,10 +404,12 @@ async def download_wanted(
     newest: Callable[[], Awaitable[Checkpoint]],
 ) -> Checkpoint:
     """Return weights of the session's run. The last three arguments are those of ``remote_weights.Choose``."""
-    if unconfirmed_pause(session.phase):
+    if session.phase.state == "stopped" and unconfirmed_pause(session.phase):
         print_warning(UNCONFIRMED_WEIGHTS)
     bootstrap = session.bootstrap(bootstrap)
-    if wanted.outer_step is None:
+    # No commit attests the state of a pause, so only the nodes can confirm it.
+    is_at_pause = open_claim(session.phase) is not None and wanted.outer_step == session.phase.outer_step
+    if wanted.outer_step is None or is_at_pause:
         found = await newest()
         if not wanted.is_mean(session.phase, found.metadata.outer_step):
             return found
@@ -419,8 +426,9 @@ async def download_wanted(
 async def _best_server(session: Session, bootstrap: Sequence[PeerId], outer_step: int) -> _ServerArchive | None:
     """Return the first archive that can restore an outer step, or else the first that answers."""
     answering = None
+    finder = await pause_finder(session, bootstrap)
     for peer in bootstrap:
-        archive = _ServerArchive(session.transport, peer)
+        archive = _ServerArchive(session.transport, peer, finder)
         with contextlib.suppress(TransportError):
             if (await archive.points(outer_step)).bases:
                 return archive

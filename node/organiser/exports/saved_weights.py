@@ -33,7 +33,7 @@ from atoll.protocol.base.errors import CheckpointError, StateError, StateLocked
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.phases.log import FOLDER
-from atoll.protocol.phases.unconfirmed import UNCONFIRMED_WEIGHTS, unconfirmed_pause
+from atoll.protocol.phases.unconfirmed import UNCONFIRMED_WEIGHTS, interrupted_by, open_claim, unconfirmed_pause
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
@@ -171,9 +171,11 @@ def _newest(path: Path, folders: list[Path], outer_step: int | None = None) -> C
         raise CheckpointError(f"{damage[0]}; start the peer once to fetch them again, or give the run's address")
     if not (phase := log.newest).number:
         return join_chains(path, log.first, folders, _from_store, outer_step)
-    if unconfirmed_pause(phase):
+    if (pause := open_claim(phase)) is not None:
+        phase = interrupted_by(pause)  # A folder also holds the state that the pause names, which may be any weights.
+    elif unconfirmed_pause(phase):
         print_warning(UNCONFIRMED_WEIGHTS)
-    sources = [_phase_sources(phase, index, folders) for index in range(len(phase.bases))]
+    sources = [_phase_sources(phase, index, folders) for index in range(len(phase.first.chains))]
     if outer_step is None and not any(sources):
         raise CheckpointError(
             f"the run has continued from outer step {phase.outer_step}, and {path} holds no trained weights from there "
@@ -261,32 +263,41 @@ def _trained_heads(store: Store) -> list[Head]:
 
 
 def _phase_sources(phase: Phase, index: int, folders: Sequence[Path]) -> _Sources:
-    """Find a chain's weights from the base of a later phase on. Exports are not read, because they name no phase."""
+    """Find a chain's weights from the start of a phase on. Exports are not read, because they name no phase."""
     found: _Sources = defaultdict(list)
-    chain, base, source = phase.manifest.chains[index], phase.bases[index], phase.holding(phase.bases[index])
-    assert source is not None
-    before = source.manifest.chains[index]
-
-    def from_base(state: Path) -> Checkpoint:
-        params, position = read_base(state, chain, base.digest).params, Position(base.head, base.cursor, base.tokens)
-        metadata = checkpoints.Metadata.at(chain, position, base.digest.hex())
-        provenance = replace(_provenance(state, before, position), commit=commit_of(phase, index, position))
-        return Checkpoint(params, read_model_table(chain.model), metadata, provenance)
-
+    chain = phase.manifest.chains[index]
     for state in folders:
         if phase.state == "running" and phase.error is None:
             store = open_unlocked(state, chain)
             for head in _trained_heads(store):
                 found[head.outer_step].append(partial(_from_store, store, chain, state / chain.subfolder, head.id))
-        if not base.head.outer_step:
-            continue
-        if open_bases(state, chain).get(base.digest) is not None:
-            found[base.head.outer_step].append(partial(from_base, state))
-        elif base.head.height and base.head.id in (store := open_unlocked(state, before)).restorable():
-            found[base.head.outer_step].append(
-                partial(_from_store, store, before, state / before.subfolder, base.head.id)
-            )
+        if phase.bases and (read := _base_reader(phase, index, state)) is not None:
+            found[phase.bases[index].head.outer_step].append(read)
     return found
+
+
+def _base_reader(phase: Phase, index: int, state: Path) -> Callable[[], Checkpoint] | None:
+    """Return what reads the base of a chain of a later phase, if it is trained and a state folder has it."""
+    chain = phase.manifest.chains[index]
+    base = phase.bases[index]
+    source = phase.holding(base)
+    assert source is not None
+    before = source.manifest.chains[index]
+
+    def from_base() -> Checkpoint:
+        params, position = read_base(state, chain, base.digest).params, Position(base.head, base.cursor, base.tokens)
+        metadata = checkpoints.Metadata.at(chain, position, base.digest.hex())
+        provenance = replace(_provenance(state, before, position), commit=commit_of(phase, index, position))
+        return Checkpoint(params, read_model_table(chain.model), metadata, provenance)
+
+    if not base.head.outer_step:
+        return None
+    if open_bases(state, chain).get(base.digest) is not None:
+        return from_base
+    store = open_unlocked(state, before)
+    if base.head.height and base.head.id in store.restorable():
+        return partial(_from_store, store, before, state / before.subfolder, base.head.id)
+    return None
 
 
 def _provenance(state: Path, chain: Manifest, position: Position) -> Provenance:

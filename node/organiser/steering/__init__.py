@@ -22,8 +22,10 @@ from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.base.printable import repair_text
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.membership.names import fetch_names
+from atoll.protocol.phases.base_choice import BaseFinder, peers_to_ask
 from atoll.protocol.phases.gossip import fetch_phases
 from atoll.protocol.phases.log import PhaseLog
+from atoll.protocol.phases.pause_finder import PauseFinder
 from atoll.protocol.phases.unconfirmed import interrupted_by, unconfirmed_pause
 from atoll.protocol.pipeline.census import read_records
 from atoll.protocol.rules.manifest import Manifest
@@ -39,16 +41,12 @@ from atoll.protocol.wire.transport import PeerId
 from ..drafts.protection import weak_quorum
 from ..drafts.scaling import crowding
 from ..drafts.unused_settings import unused_settings
-from .base_choice import BaseFinder
 from .changes import Change, revise, with_same_budget
 from .data_handover import check_sharing, hand_over
 from .extension import epoch_tokens
-from .pause_finder import PauseFinder
 from .proposal import Message, Proposal, Upload
 from .withdrawal import Withdrawal, propose_withdrawal
 
-ASKED = 16
-"""The most peers of each chain that are asked for their states, and are given the signed record directly."""
 POLL_EVERY = 1.0
 YOUNG = 600
 """Seconds after its transition for which it is no surprise that a phase has no commit."""
@@ -78,11 +76,17 @@ async def open_steering(
             return client, await client.phases(timeout)
 
         client, log = await connect(folder)
-        if log.newest.manifest.access.admit == "list" and unconfirmed_pause(log.newest):
-            # The pause is checked against commits, which these peers serve to the owner's id but to no temporary one.
+        if _needs_owners_id(log.newest, address):
             await stack.aclose()
             client, log = await connect(_link_identity(folder / "owner", key))
         yield Steering(client, address, owner, log, folder, timeout)
+
+
+def _needs_owners_id(phase: Phase, address: RunAddress) -> bool:
+    """Return whether to connect as the owner. With an access list, no temporary id gets the commits of a state."""
+    manifest = phase.manifest
+    is_in_use = manifest.owner in (*manifest.access.peers, *address.peer_ids)
+    return manifest.access.admit == "list" and (unconfirmed_pause(phase) is not None or not is_in_use)
 
 
 def _link_identity(folder: Path, key: Path) -> Path:
@@ -123,7 +127,7 @@ class Steering:
         self.timeout = timeout
         self._records: list[list[Record]] = []
         """The records of the peers that are present in each chain of the newest phase."""
-        self._finder = BaseFinder(self._transport, log.newest, self.bootstrap(), [])
+        self._finder = BaseFinder(self._transport, log.newest, self.bootstrap(), [], client.signer)
         self._distrusted: Collection[str] = ()
         """The peers that are about to be banned. They have no say in where the run continues."""
         self._disbelieved: Collection[str] = ()
@@ -157,7 +161,7 @@ class Steering:
     def _others(self) -> list[PeerId]:
         usable = ([record for record in records if record.addresses] for records in self._records)
         ranked = (sorted(records, key=lambda record: (not record.reachable, -record.tokens)) for records in usable)
-        return [PeerId(record.peer) for records in ranked for record in records[:ASKED]]
+        return [PeerId(record.peer) for records in ranked for record in records[: peers_to_ask(self._log.newest)]]
 
     async def _present(self, phase: Phase) -> list[list[Record]]:
         def is_present(record: Record) -> bool:
@@ -177,11 +181,12 @@ class Steering:
             for records in await self._present(phase)
         ]
         # Nodes that are still entering a phase have no record in it yet.
-        others = self._others() or [peer for peer in self._transport.contacts() if self._is_trusted(peer)][:ASKED]
+        contacts = [peer for peer in self._transport.contacts() if self._is_trusted(peer)]
+        others = self._others() or contacts[: peers_to_ask(phase)]
         servers = [peer for peer in self.bootstrap() if peer not in self._disbelieved]
         pause = unconfirmed_pause(phase)
         if pause is None:
-            self._finder = BaseFinder(self._transport, phase, servers, others)
+            self._finder = BaseFinder(self._transport, phase, servers, others, self.client.signer)
         else:
             self._finder = PauseFinder(self._transport, self.client.signer, pause, self.bootstrap(), others)
         return phase
@@ -192,16 +197,9 @@ class Steering:
         assert given is not None
         return given.delegation.expires
 
-    def pause_warnings(self, bases: Sequence[Base]) -> list[str]:
-        """Return what the organiser must know if these newest states follow a server's pause."""
-        pause = unconfirmed_pause(self._log.newest)
-        if pause is None or not pause.delegate or tuple(bases) == pause.bases:
-            return []
-        source = "the nodes confirm" if self.holders(bases[0]) else "the available commits attest"
-        return [
-            f"the state that the server's pause names for outer step {pause.outer_step} is not used. The run "
-            f"continues from the newest one that {source}, at outer step {bases[0].head.outer_step}"
-        ]
+    def state_warnings(self) -> list[str]:
+        """Return why the newest states, as :meth:`bases` last found them, may lack some of the run's work."""
+        return [self._finder.warning] if self._finder.warning else []
 
     # --- proposals
 
@@ -282,7 +280,7 @@ class Steering:
             raise UsageError(f"the run is {phase.state} already; `atoll run resume` continues it")
         proposal = Proposal(phase, kind, status, *await self.bases(None))
         proposal.check(self._transport.wall())
-        proposal.warnings += self.pause_warnings(proposal.bases)
+        proposal.warnings += self.state_warnings()
         if kind == "stop":
             proposal.notes.append("the nodes exit, so afterwards only an archive or an observer can serve the weights")
         return proposal
@@ -317,7 +315,7 @@ class Steering:
             await self._replace_servers(proposal, settings, change.peers)
         proposal.check(self._transport.wall())
         if to is None:
-            proposal.warnings += self.pause_warnings(bases)
+            proposal.warnings += self.state_warnings()
         elif proposal.outer_step != to:
             proposal.notes.append(
                 f"a long round skipped outer step {to}, so the run continues from the state before it, "
@@ -390,9 +388,9 @@ class Steering:
             reached = bases[0].head.outer_step
             if doubt := await self._doubt(bases):
                 raise NetworkError(
-                    f"the peers that answer offer only outer step {reached}, {doubt}; start a node or an archive whose "
-                    f"state folder is newer, or give up any later steps with `atoll run rewind --to {reached}`, which "
-                    "takes new settings too"
+                    f"the peers that answer confirm only outer step {reached}, {doubt}; start an archive or "
+                    f"{self._finder.quorum_in_words()} with newer state folders, or give up any later steps with "
+                    f"`atoll run rewind --to {reached}`, which takes new settings too"
                 )
             return bases, reached
         newest = list((interrupted_by(pause) if pause else self._log.newest).bases)

@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from atoll.protocol.base.errors import NetworkError, UsageError
+from atoll.protocol.phases.attested import start_of
 from atoll.protocol.phases.unconfirmed import UNCONFIRMED, unconfirmed_pause
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.ticket import format_time
 from atoll.protocol.wire.transition import Base, Transition
 
-from .attested import start_of
 from .proposal import RESTART, Proposal
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ async def propose_withdrawal(steering: Steering) -> Withdrawal:
     elif phase.state == "running" and withdrawal.has_finished:
         withdrawal.status = "stopped"
     if confirmed:
-        warnings += steering.pause_warnings(bases)
+        warnings += steering.state_warnings()
         rates = withdrawal.learning_rate()
         if rates and rates["after"] == rates["end"] == 0 and not withdrawal.has_finished:
             warnings.append(f"the learning rate is zero, so the run learns nothing; in `atoll run set`, {RESTART}")

@@ -33,6 +33,7 @@ from atoll.protocol.watch.history import HISTORY_FILE, History
 from ...real.harness import text_folder
 from ..lanes import staged_manifest
 from ..support.downloads import MODEL, download
+from ..support.paused_run import sealed_pause
 from ..support.served_run import ServedRun, simulated_signatures  # noqa: F401
 from ..swarm import start_params
 
@@ -177,6 +178,32 @@ def test_the_newest_phase_is_exported_when_running_rewound_paused_and_stopped(ru
     (run.folder / "phases" / "records").unlink()
     with pytest.raises(CheckpointError, match="damaged or incomplete"):
         read_weights(run.folder)
+
+
+@pytest.mark.parametrize("is_stolen", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_an_export_does_not_take_the_word_of_a_servers_pause(run, is_stolen):
+    async def main():
+        await run.train(4)
+        (early,) = (await run.points(2)).bases
+        assert await run.until(lambda: run.bases(run.log.newest)[0], 60)
+        (true,) = run.bases(run.log.newest)[0]
+        # Every peer can build the initial weights, and stores them as the state of the pause.
+        named = replace(true, digest=bytes.fromhex(run.manifest.state.theta0)) if is_stolen else true
+        await run.publish(sealed_pause(run, named), ["p0", "p1", "archive"])
+        await asyncio.sleep(30)
+        assert read_weights(run.folder).metadata.digest == true.digest.hex()
+        remote = await download(run)
+        if is_stolen:
+            assert "too few nodes confirm" in str(remote)
+        else:
+            assert remote.metadata.digest == true.digest.hex()
+
+        def earlier(session):
+            return download_wanted(Wanted(2), 30.0, session, [run.peer], None)
+
+        assert (await download(run, earlier)).metadata.digest == early.digest.hex()
+
+    run.play(main)
 
 
 def test_the_commit_is_found_behind_a_phase_without_commits(run):

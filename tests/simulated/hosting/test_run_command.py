@@ -7,11 +7,11 @@ import pytest
 
 from atoll.node.monitor.phase_history import describe_history, history_of
 from atoll.node.organiser.steering import Steering
-from atoll.node.organiser.steering.base_choice import BaseFinder
 from atoll.node.organiser.steering.changes import Change
 from atoll.node.organiser.steering.extension import propose_extension
 from atoll.node.runtime.checks.doctor import check_phases
 from atoll.protocol.base.errors import ManifestError, NetworkError, UsageError
+from atoll.protocol.phases.base_choice import BaseFinder
 from atoll.protocol.watch.board import Board
 from atoll.protocol.watch.history import History
 from atoll.protocol.watch.poller import Poller

@@ -3,28 +3,17 @@
 import asyncio
 
 import pytest
-from msgspec.structs import replace
 
 from atoll.node.organiser.steering.changes import Change
 from atoll.node.organiser.steering.withdrawal import propose_withdrawal
 from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, UsageError
-from atoll.protocol.wire.delegation import Delegation, grant
-from atoll.protocol.wire.transition import seal
 
-from ..steered import SIGNER
+from ..support.paused_run import EXPIRES, LIES, PausedRun, sealed_pause
 from ..support.served_run import simulated_signatures  # noqa: F401
 from ..support.terminal import NOTHING, Terminal, nothing_aside  # noqa: F401
 from ..support.threads import no_threads  # noqa: F401
-from ..support.tuned_run import NODES, TunedRun
+from ..support.tuned_run import NODES
 from ..tickets import BOOTSTRAP
-
-FALSE = b"x" * 32
-EXPIRES = 4 * 10**9
-LIES = {
-    "weights": lambda base: replace(base, digest=FALSE),
-    "counters": lambda base: replace(base, tokens=10**12, cursor=10**12),
-    "end": lambda base: replace(base, head=replace(base.head, id=FALSE, outer_step=10**6)),
-}
 
 
 def long(*values):
@@ -33,33 +22,6 @@ def long(*values):
 
 def slow(*values):
     return pytest.param(*values, marks=pytest.mark.slow)
-
-
-class PausedRun(TunedRun):
-    async def newest(self):
-        assert await self.until(lambda: self.bases(self.log.newest)[0], 60)
-        return self.bases(self.log.newest)[0][0]
-
-    def sealed_pause(self, base):
-        given = grant(Delegation(self.manifest.run_id, self.peer, 0, EXPIRES), SIGNER, pausing=True)
-        return seal(self.log.newest.next_transition("pause", [base], now=0), self.server, given)
-
-    async def pause(self, lie=lambda base: base):
-        """Pause as the server, and return the true state."""
-        base = await self.newest()
-        await self.publish(self.sealed_pause(lie(base)), [*NODES, "archive"])
-        await asyncio.sleep(10)
-        return base
-
-    async def restart_nodes(self):
-        for name in NODES:
-            self.restart(name)
-        await asyncio.sleep(20)
-
-    async def lose_nodes(self):
-        for name in NODES:
-            self.crash(name)
-        await asyncio.sleep(1)
 
 
 @pytest.fixture
@@ -159,7 +121,7 @@ def test_withdrawing_pauses_a_run_whose_state_nobody_offers(run, monkeypatch):
     async def scenario(terminal):
         true = await run.newest()
         with monkeypatch.context() as patch:
-            patch.setattr("atoll.node.organiser.steering.base_choice.ask_offers", nothing)
+            patch.setattr("atoll.protocol.phases.base_choice.ask_offers", nothing)
             shown = await propose_withdrawal(await terminal.open())
             assert "this pauses the run until `atoll run resume`" in shown.describe()
             assert (await terminal.do(propose_withdrawal))["status"] == "paused"
@@ -217,7 +179,7 @@ def test_a_server_can_neither_outrun_a_withdrawal_nor_keep_pausing(run):
         await terminal.do(propose_withdrawal)
         await terminal.do("resume", NOTHING)
         with pytest.raises(PeerMisbehaved, match="outside its delegation"):
-            run.log.add(run.sealed_pause(await run.newest()))
+            run.log.add(sealed_pause(run, await run.newest()))
 
     run.act(scenario)
 
@@ -247,6 +209,6 @@ def test_a_second_withdrawal_after_a_pause_ends_the_pausing(run):
             await terminal.do(propose_withdrawal)
         await terminal.do("resume", NOTHING)
         with pytest.raises(PeerMisbehaved, match="outside its delegation"):
-            run.log.add(run.sealed_pause(await run.newest()))
+            run.log.add(sealed_pause(run, await run.newest()))
 
     run.act(scenario)

@@ -4,8 +4,8 @@ import asyncio
 from collections import Counter
 from types import SimpleNamespace
 
-from atoll.node.organiser.steering import base_choice
 from atoll.protocol.base.errors import PeerUnreachable, StreamClosed
+from atoll.protocol.phases import base_choice
 from atoll.protocol.wire.messages import GENESIS, NO_DIGEST
 from atoll.protocol.wire.stream_quota import StreamQuota
 from atoll.protocol.wire.transition import Base
@@ -26,7 +26,10 @@ def test_the_states_of_many_stages_are_found_within_the_streams_that_a_stranger_
         return [Base(chain, GENESIS, NO_DIGEST, 0, 0)]
 
     monkeypatch.setattr(base_choice, "ask_offers", ask_offers)
-    phase = SimpleNamespace(state="running", chain_ids=[bytes([stage]) * 32 for stage in range(40)])
+    monkeypatch.setattr(base_choice, "start_of", lambda chain: None)
+    chains = [bytes([stage]) * 32 for stage in range(40)]
+    phase = SimpleNamespace(state="running", chain_ids=chains, manifest=SimpleNamespace(chains=chains), bases=())
+    phase.holding = lambda base: phase
     bases = asyncio.run(base_choice.BaseFinder(None, phase, ["archive"], ["gone"]).newest())
     assert [base.chain for base in bases] == phase.chain_ids
     assert asked == {"archive": 40, "gone": 1}

@@ -11,10 +11,10 @@ import atoll
 from atoll.node.organiser import steering
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.steering import check_owner
-from atoll.node.organiser.steering.base_choice import agreed, describe_ranges
 from atoll.node.organiser.steering.changes import Change, revise, with_same_budget
 from atoll.node.organiser.steering.proposal import Proposal
 from atoll.protocol.base.errors import AtollError, UsageError
+from atoll.protocol.phases.base_choice import agreed, describe_ranges
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.phase_rows import differences, phase_row, settings_of

@@ -42,20 +42,34 @@ class AttestedStates:
 
     async def newest(self) -> Base | None:
         """Return the state before a node's last commit, or None if the node does not prove one."""
-        with contextlib.suppress(TransportError, TimeoutError):
-            async with asyncio.timeout(PATIENCE):
-                tip, _ = await self._history.index()
-                return await self._read(tip, tip.height - 1) if tip.height else start_of(self._chain)
-        return None
+        tip = await self._tip()
+        if tip is None:
+            return None
+        return await self._below(tip, tip.height - 1) if tip.height else start_of(self._chain)
+
+    async def at(self, height: int) -> Base | None:
+        """Return the state at a height below a node's last commit, or None if the node does not prove it."""
+        tip = await self._tip()
+        return None if tip is None else await self._below(tip, height)
 
     async def below(self, tip: Head, height: int) -> Base | None:
         """Return the state at a height below a commit, or None if the peer does not prove it."""
+        return await self._below(self._history.note(tip.height, tip.id), height)
+
+    async def _tip(self) -> Key | None:
+        with contextlib.suppress(TransportError, TimeoutError):
+            async with asyncio.timeout(PATIENCE):
+                tip, _ = await self._history.index()
+                return tip
+        return None
+
+    async def _below(self, tip: Key, height: int) -> Base | None:
         if not 0 <= height < tip.height:
             return None
         seconds = min(PATIENCE * (1 + (tip.height - height) / PAGE_COMMITS), MAX_SECONDS)
         with contextlib.suppress(TransportError, TimeoutError):
             async with asyncio.timeout(seconds):
-                return await self._read(self._history.note(tip.height, tip.id), height)
+                return await self._read(tip, height)
         return None
 
     async def _read(self, tip: Key, height: int) -> Base:

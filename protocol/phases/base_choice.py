@@ -1,0 +1,306 @@
+"""Finds the states from which a run's next phase can start: the newest one, or that of an earlier outer step.
+
+An offer is only a claim, and the owner's signature makes it the run's state. So a state counts only if somebody
+*vouches* for it: the owner's archive, a quorum of nodes, or the signed commit that follows it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+from atoll.protocol.archive.restore_points import RestorePoints, ask_points, segments
+from atoll.protocol.archive.restore_points import describe_ranges as describe_ranges
+from atoll.protocol.base.errors import NetworkError, TransportError, UsageError
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import Phase
+from atoll.protocol.wire.identity import Ed25519Signer, Signer
+from atoll.protocol.wire.transition import Base
+from atoll.protocol.wire.transport import PeerId, Transport
+
+from .attested import AttestedStates, start_of
+from .offers import ask_offers
+
+PATIENCE = 10.0
+ASKED = 16
+KEPT_PHASES = 3
+"""The number of recent phases about which nodes are asked. Only an archive has the states of older ones."""
+MAX_UNPROVEN = 3
+"""The offers of a chain that a node may fail to prove before it is asked no more. An honest one fails for its head."""
+Answers = Mapping[PeerId, Sequence[Base]]
+Candidates = dict[int, list[Base]]
+"""By outer step, the states on offer, from the most to the least likely."""
+
+
+class BaseFinder:
+    """Asks a run's peers which states they can serve, and returns only those for which somebody vouches.
+
+    Args:
+        transport: The run's transport.
+        phase: The newest phase.
+        bootstrap: The bootstrap peers, whose word counts without that of others.
+        others: Further peers to ask.
+        verifier: Verifies the signatures of commits.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        phase: Phase,
+        bootstrap: Sequence[PeerId],
+        others: Sequence[PeerId],
+        verifier: Signer | None = None,
+    ) -> None:
+        self._transport = transport
+        self._phase = phase
+        self._bootstrap = bootstrap
+        self._archives = bootstrap
+        self._verifier = verifier or Ed25519Signer.generate()
+        self._turns = {peer: asyncio.Lock() for peer in [*bootstrap, *others]}
+        """A peer is asked about one chain at a time, because it accepts only a few streams from a stranger."""
+        self._silent: set[PeerId] = set()
+        self._offered: dict[tuple[PeerId, bytes], Sequence[Base]] = {}
+        """The last answer of each peer about each chain."""
+        self._unproven: Counter[tuple[PeerId, bytes]] = Counter()
+        """How many states of its last answer each peer has failed to prove."""
+        self._attested: set[Base] = set()
+        """The states that a signed commit has proven."""
+        self.has_archive = False
+        """Whether a bootstrap peer offered a state of every chain when :meth:`newest` last asked."""
+        self.warning = ""
+        """Why the last result of :meth:`newest` may lack some of the run's work, or an empty string."""
+
+    def holders(self, base: Base) -> list[PeerId]:
+        """Return the peers whose last answer offered this state."""
+        holders = []
+        for (peer, _), offers in self._offered.items():
+            if any(offer.digest == base.digest for offer in offers):
+                holders.append(peer)
+        return holders
+
+    async def newest(self) -> list[Base]:
+        """Return each chain's newest state at an outer step that all chains have reached.
+
+        Raises:
+            NetworkError: No peer offers a state for which somebody vouches.
+        """
+        self.warning = ""
+        if self._phase.state != "running":
+            return list(self._phase.bases)
+        offered = await self._agreed()
+        for bases in offered:
+            if all([await self._is_vouched(base) for base in bases]):
+                self._warn_of_few_nodes(bases, offered[0])
+                return bases
+        raise NetworkError(
+            f"no peer that answers proves the run's current state; start an archive or {self.quorum_in_words()} "
+            "with the state folders that have it; `atoll run rewind` continues from an earlier one"
+        )
+
+    async def _agreed(self) -> list[list[Base]]:
+        """Return the states of all chains at each step for which :func:`agreed` has them, newest first."""
+        answers = await asyncio.gather(*map(self._ask, self._phase.chain_ids))
+        self.has_archive = all(any(map(one.get, self._bootstrap)) for one in answers)
+        chains = [agreed(one, self._bootstrap) for one in answers]
+        steps = sorted(_common_steps(chains), reverse=True)
+        return [[offered[step] for offered in chains] for step in steps]
+
+    def _warn_of_few_nodes(self, chosen: Sequence[Base], newest: Sequence[Base]) -> None:
+        """Warn if only commits vouch for the chosen states. They do not show that there are no later ones."""
+        is_trained = any(base.head.height for base in newest)
+        if is_trained and not self.has_archive and not all(map(self._has_quorum, chosen)):
+            self.warning = (
+                f"too few nodes confirm the newest state, so the run continues from outer step "
+                f"{chosen[0].head.outer_step}, which signed commits attest. To keep any later work, first start "
+                f"{self.quorum_in_words()} that trained it"
+            )
+
+    def quorum_in_words(self) -> str:
+        """Return who has to offer a state that no commit follows, such as ``3 nodes``."""
+        manifest = self._phase.manifest
+        nodes = "a node" if manifest.round.quorum == 1 else f"{manifest.round.quorum} nodes"
+        return f"{nodes} of each stage" if manifest.stages.count > 1 else nodes
+
+    # --- earlier states
+
+    async def at(self, outer_step: int) -> list[Base]:
+        """Return each chain's state after an outer step. One that leads to the current model is preferred.
+
+        Raises:
+            UsageError: Nobody can serve that state, or vouches for it. The message lists the steps on offer.
+        """
+        ranges: list[tuple[int, int]] = []
+        has_archive = False
+        indices = range(self._phase.first.stages.count)
+        for peer in self._archives:
+            with contextlib.suppress(TransportError):
+                found = await self.points(peer, outer_step)
+                if found.bases:
+                    self._offered = {(peer, base.chain): [base] for base in found.bases}
+                    return list(found.bases)
+                ranges += found.ranges
+                has_archive = True
+        chains = await asyncio.gather(*map(self._along_line, indices))
+        steps = _common_steps(chains)
+        ranges += [(step, step) for step in steps - {outer_step}]
+        bases = await self._vouched_at(outer_step, chains)
+        if bases is None and all(last < outer_step for _, last in ranges):  # This undoes a rewind that went too far.
+            bases = await self._vouched_at(outer_step, await asyncio.gather(*map(self._abandoned, indices)))
+        if bases is not None:
+            return bases
+        choose = f"choose one of these: {describe_ranges(ranges)}"
+        if outer_step in steps:
+            raise UsageError(
+                f"outer step {outer_step} cannot be restored, because neither a signed commit nor enough nodes confirm "
+                f"it; start an archive or {self.quorum_in_words()} that trained it, or {choose}"
+            )
+        more = "" if has_archive else ". Nodes keep only their last checkpoints, and no archive has answered"
+        raise UsageError(f"outer step {outer_step} cannot be restored; {choose}{more}")
+
+    async def restorable(self, outer_step: int) -> int:
+        """Return the newest step up to ``outer_step`` that :meth:`at` can find. Step 0 can always be restored."""
+        archived = 0
+        for peer in self._archives:
+            with contextlib.suppress(TransportError):
+                for first, last in (await self.points(peer)).ranges:
+                    if first <= outer_step:
+                        archived = max(archived, min(last, outer_step))
+        chains = await asyncio.gather(*map(self._along_line, range(self._phase.first.stages.count)))
+        for step in sorted(_common_steps(chains), reverse=True):
+            if archived < step <= outer_step and await self._vouched_at(step, chains) is not None:
+                return step
+        return archived
+
+    async def points(self, peer: PeerId, outer_step: int | None = None) -> RestorePoints:
+        """Return what an archive can restore. Raises :class:`TransportError`."""
+        return await ask_points(self._transport, peer, outer_step)
+
+    async def _abandoned(self, index: int) -> Candidates:
+        """Return the offered states of the recent phases, including those that a later phase has left behind."""
+        found: Candidates = defaultdict(list)
+        running = [phase for phase in self._phase.line if phase.state == "running"]
+        for phase in reversed(running[-KEPT_PHASES:]):
+            for base in _by_votes(await self._ask(phase.chain_ids[index]), self._bootstrap):
+                found[base.head.outer_step].append(base)
+        return found
+
+    async def _along_line(self, index: int) -> Candidates:
+        """Return the offered states of one of the chains, without those that were abandoned."""
+        found: Candidates = defaultdict(list)
+        if self._phase.state != "running":
+            found[self._phase.bases[index].head.outer_step].append(self._phase.bases[index])
+        for chain, end in reversed(segments(self._phase, index)[-KEPT_PHASES:]):
+            for base in _by_votes(await self._ask(chain.run_id), self._bootstrap):
+                if end is None or base.head.outer_step <= end.head.outer_step:
+                    found[base.head.outer_step].append(base)
+        found[0].append(start_of(self._phase.first.chains[index]))  # Every node can build the initial weights.
+        return found
+
+    # --- who vouches for a state
+
+    async def _vouched_at(self, outer_step: int, chains: Sequence[Candidates]) -> list[Base] | None:
+        """Return the likeliest state of each chain for which somebody vouches, or None if a chain has none."""
+        found = []
+        for candidates in chains:
+            for base in candidates.get(outer_step, ()):
+                if await self._is_vouched(base):
+                    found.append(base)
+                    break
+            else:
+                return None
+        return found
+
+    async def _is_vouched(self, base: Base) -> bool:
+        if base == start_of(self._chain_of(base)):
+            return True
+        if base in self._phase.bases:  # A pause that is only a claim is never this finder's phase.
+            return True
+        if any(peer in self._bootstrap for peer in self._offering(base)):
+            return True
+        return self._has_quorum(base) or await self._is_attested(base)
+
+    def _has_quorum(self, base: Base) -> bool:
+        """Return whether as many owners offer a state as a commit needs members. They could sign any state anyway."""
+        chain = self._chain_of(base)
+        passes = self._transport.passes
+        boxes = {chain.box_of(peer, passes) for peer in self._offering(base) if chain.admits(peer, passes)}
+        return len(boxes) >= chain.round.quorum
+
+    async def _is_attested(self, base: Base) -> bool:
+        """Return whether a state is proven, if necessary by a node that offers it and has the next commit."""
+        for peer in self._offering(base):
+            if base in self._attested or self._unproven[peer, base.chain] >= MAX_UNPROVEN:
+                continue
+            async with self._turns[peer]:
+                proven = await self._attested_by(peer, self._chain_of(base)).at(base.head.height)
+            if proven == base:
+                self._attested.add(base)
+            else:
+                self._unproven[peer, base.chain] += 1
+        return base in self._attested
+
+    def _attested_by(self, peer: PeerId, chain: Manifest) -> AttestedStates:
+        return AttestedStates(self._transport, self._verifier, chain, peer, is_archive=peer in self._archives)
+
+    def _offering(self, base: Base) -> list[PeerId]:
+        """Return the peers whose last answer has exactly this base, with its commit and its counters."""
+        return [peer for peer in self._turns if base in self._offered.get((peer, base.chain), ())]
+
+    def _chain_of(self, base: Base) -> Manifest:
+        phase = self._phase.holding(base)
+        assert phase is not None
+        return phase.manifest.chains[phase.chain_ids.index(base.chain)]
+
+    async def _ask(self, chain: bytes) -> Answers:
+        answers: dict[PeerId, list[Base]] = {}
+
+        async def ask(peer: PeerId) -> None:
+            async with self._turns[peer]:
+                # The run goes on while an answer is awaited, so later questions skip the peers that gave none.
+                if peer not in self._silent:
+                    try:
+                        answers[peer] = await ask_offers(self._transport, peer, chain, PATIENCE)
+                    except TransportError:
+                        self._silent.add(peer)
+
+        if self._silent == self._turns.keys():
+            self._silent.clear()
+        await asyncio.gather(*map(ask, self._turns))
+        self._offered |= {(peer, chain): answers.get(peer, ()) for peer in self._turns}
+        for peer in answers:
+            del self._unproven[peer, chain]
+        return answers
+
+
+def peers_to_ask(phase: Phase) -> int:
+    """Return how many nodes of each chain to ask, so that a quorum answers although half of them do not."""
+    return max(ASKED, 2 * phase.manifest.round.quorum)
+
+
+def _common_steps(chains: Iterable[Iterable[int]]) -> set[int]:
+    return set.intersection(*map(set, chains))
+
+
+def _votes(answers: Answers, trusted: Collection[PeerId]) -> Counter[Base]:
+    """Count the peers that offer each state. A trusted peer counts as much as all peers together."""
+    votes: Counter[Base] = Counter()
+    for peer, bases in answers.items():
+        votes.update(dict.fromkeys(bases, len(answers) if peer in trusted else 1))
+    return votes
+
+
+def agreed(answers: Answers, trusted: Collection[PeerId]) -> dict[int, Base]:
+    """Return the states that a trusted peer offers, and later ones that most peers with a commit offer, by step."""
+    holders = sum(any(base.head.height for base in bases) for bases in answers.values())
+    vouched = [base for peer in trusted for base in answers.get(peer, ())]
+    reached = max((base.head.outer_step for base in vouched), default=-1)
+    votes = _votes(answers, ())
+    later = [base for base, count in votes.items() if 2 * count > holders and base.head.outer_step > reached]
+    accepted = sorted([*vouched, *later], key=lambda base: (base.head.weight, base.head.height, votes[base]))
+    return {base.head.outer_step: base for base in accepted}
+
+
+def _by_votes(answers: Answers, trusted: Collection[PeerId]) -> list[Base]:
+    return [base for base, _ in _votes(answers, trusted).most_common()]
