@@ -117,11 +117,14 @@ def test_nothing_is_committed_yet() -> None:
 
 def test_where_only_listed_peers_are_admitted_their_records_must_do() -> None:
     # The ids of simulated peers are none that a manifest could list.
-    listed: Any = SimpleNamespace(admits=lambda peer, passes=None: peer in ("sim-a", "sim-b"))
+    listed: Any = SimpleNamespace(admits=lambda peer, passes=None: peer in ("sim-a", "sim-b"), round=RUN.manifest.round)
     assert search(None, {"a": TIP, "b": TIP}, serving=False, manifest=listed) == Found(TIP, 2, 2)
     # Whoever is not listed has no voice.
     strangers = {"x": BEFORE, "y": BEFORE}
-    assert search(None, {"a": TIP, **strangers}, serving=False, manifest=listed) == Found(TIP, 1, 1)
+    assert search(TIP.id.hex(), {"a": TIP, **strangers}, serving=False, manifest=listed) == Found(TIP, 1, 1)
+    # No commit can be read here, so one peer's record must not choose what the owner signs.
+    with pytest.raises(UsageError, match="its quorum is 2"):
+        search(None, {"a": TIP, "b": BEFORE}, serving=False, manifest=listed)
     with pytest.raises(UsageError, match="head of none of the run's peers"):
         search(BEFORE.id.hex()[:12], {"a": TIP, **strangers}, serving=False, manifest=listed)
 
