@@ -19,7 +19,7 @@ from atoll.node.models.module_config import is_module
 from atoll.node.monitor.console import several
 from atoll.node.monitor.run_client import OVERDUE, TRAINERS, RunClient
 from atoll.protocol.base.errors import NetworkError, UsageError
-from atoll.protocol.base.printable import repair_text
+from atoll.protocol.base.printable import is_printable, repair_text
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.phases.base_choice import BaseFinder, peers_to_ask
@@ -287,7 +287,7 @@ class Steering:
 
     async def announce(self, text: str, min_version: str) -> Message:
         text, min_version = " ".join(repair_text(text).split()), min_version.strip().removeprefix("v")
-        if len(text) > MAX_MESSAGE or not text.isprintable():
+        if len(text) > MAX_MESSAGE or not is_printable(text):
             raise UsageError(f"an announcement has at most {MAX_MESSAGE} printable characters; shorten or retype it")
         if not re.fullmatch(r"([0-9]{1,7}(\.[0-9]{1,7}){0,3})?", min_version):
             raise UsageError(f"--min-version {min_version[:40]!r} is not a version; write one such as 0.3.0")
