@@ -259,9 +259,10 @@ async def _output(server: Server, words: Sequence[str], module: str = "atoll") -
     """
     async with _running(server, words, subprocess.PIPE, subprocess.PIPE, module) as process:
         assert process.stdout is not None
-        ending = asyncio.gather(process.stdout.read(), tail(process.stderr), process.wait())
         try:
-            output, errors, code = await asyncio.wait_for(ending, PLAN_WITHIN)
+            # If wait_for is cancelled, it leaves the result of gather unread, and asyncio prints a traceback.
+            async with asyncio.timeout(PLAN_WITHIN):
+                output, errors, code = await asyncio.gather(process.stdout.read(), tail(process.stderr), process.wait())
         except TimeoutError:
             raise ChildFailed(f"did not answer within {PLAN_WITHIN:.0f} s") from None
     log.debug("%s %s ended with code %d. %s", module, words[0], code, errors)

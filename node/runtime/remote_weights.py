@@ -110,7 +110,7 @@ async def download_weights(
 
     async with open_session(
         address=address, state=state, prefix="export-", listen=LISTEN, announce=(), client_mode=True, seed=None,
-        timeout=timeout, data=None, echo=echo, needs_data=False, role="guest",
+        timeout=timeout, data=None, echo=echo, needs_data=False, role="guest", is_observer=True,
     ) as session:  # fmt: skip
         await aside(partial(prepare, session.folder, session.manifest.state.parameters))
         bootstrap = RunAddress.parse(address).peer_ids

@@ -40,7 +40,7 @@ class BaseFinder:
     Args:
         transport: The run's transport.
         phase: The newest phase.
-        bootstrap: The bootstrap peers, whose word counts without that of others.
+        bootstrap: The bootstrap peers, whose word counts unless most nodes contradict it.
         others: Further peers to ask.
         verifier: Verifies the signatures of commits.
     """
@@ -89,28 +89,35 @@ class BaseFinder:
         self.warning = ""
         if self._phase.state != "running":
             return list(self._phase.bases)
-        offered = await self._agreed()
-        for bases in offered:
-            if all([await self._is_vouched(base) for base in bases]):
-                self._warn_of_few_nodes(bases, offered[0])
+        chains = await self._agreed()
+        steps = sorted(common_steps(chains), reverse=True)
+        for step in steps:
+            if (bases := await self._vouched_at(step, chains)) is not None:
+                self._warn_of_few_nodes(bases, [offered[steps[0]][0] for offered in chains])
                 return bases
         raise NetworkError(
             f"no peer that answers proves the run's current state; start an archive or {self.quorum_in_words()} "
             "with the state folders that have it; `atoll run rewind` continues from an earlier one"
         )
 
-    async def _agreed(self) -> list[list[Base]]:
-        """Return the states of all chains at each step for which :func:`agreed` has them, newest first."""
+    async def _agreed(self) -> list[Candidates]:
+        """Return, for each chain, the states that an archive or most nodes offer."""
         answers = await asyncio.gather(*map(self._ask, self._phase.chain_ids))
         self.has_archive = all(any(map(one.get, self._bootstrap)) for one in answers)
-        chains = [agreed(one, self._bootstrap) for one in answers]
-        steps = sorted(_common_steps(chains), reverse=True)
-        return [[offered[step] for offered in chains] for step in steps]
+        chains = []
+        for offers in answers:
+            found: Candidates = defaultdict(list)
+            by_nodes = {peer: bases for peer, bases in offers.items() if peer not in self._bootstrap}
+            # The nodes' own states come second, for the case that they contradict the archive.
+            for states in agreed(offers, self._bootstrap), agreed(by_nodes, ()):
+                for step, base in states.items():
+                    found[step].append(base)
+            chains.append(found)
+        return chains
 
     def _warn_of_few_nodes(self, chosen: Sequence[Base], newest: Sequence[Base]) -> None:
         """Warn if only commits vouch for the chosen states. They do not show that there are no later ones."""
-        is_trained = any(base.head.height for base in newest)
-        if is_trained and not self.has_archive and not all(map(self._has_quorum, chosen)):
+        if _has_commit(newest) and not self.has_archive and not all(map(self._has_quorum, chosen)):
             self.warning = (
                 f"too few nodes confirm the newest state, so the run continues from outer step "
                 f"{chosen[0].head.outer_step}, which signed commits attest. To keep any later work, first start "
@@ -143,7 +150,7 @@ class BaseFinder:
                 ranges += found.ranges
                 has_archive = True
         chains = await asyncio.gather(*map(self._along_line, indices))
-        steps = _common_steps(chains)
+        steps = common_steps(chains)
         ranges += [(step, step) for step in steps - {outer_step}]
         bases = await self._vouched_at(outer_step, chains)
         if bases is None and all(last < outer_step for _, last in ranges):  # This undoes a rewind that went too far.
@@ -168,7 +175,7 @@ class BaseFinder:
                     if first <= outer_step:
                         archived = max(archived, min(last, outer_step))
         chains = await asyncio.gather(*map(self._along_line, range(self._phase.first.stages.count)))
-        for step in sorted(_common_steps(chains), reverse=True):
+        for step in sorted(common_steps(chains), reverse=True):
             if archived < step <= outer_step and await self._vouched_at(step, chains) is not None:
                 return step
         return archived
@@ -217,9 +224,19 @@ class BaseFinder:
             return True
         if base in self._phase.bases:  # A pause that is only a claim is never this finder's phase.
             return True
-        if any(peer in self._bootstrap for peer in self._offering(base)):
-            return True
-        return self._has_quorum(base) or await self._is_attested(base)
+        return self._is_archived(base) or self._has_quorum(base) or await self._is_attested(base)
+
+    def _is_archived(self, base: Base) -> bool:
+        """Return whether an archive offers a state, and at most half of the nodes with a commit do not.
+
+        Its server may be stolen, so its word alone counts only while no such node answers.
+        """
+        offering = self._offering(base)
+        if not any(peer in self._bootstrap for peer in offering):
+            return False
+        nodes = [peer for peer in self._turns if peer not in self._bootstrap]
+        trained = [peer for peer in nodes if _has_commit(self._offered.get((peer, base.chain), ()))]
+        return 2 * sum(peer in offering for peer in trained) >= len(trained)
 
     def _has_quorum(self, base: Base) -> bool:
         """Return whether as many owners offer a state as a commit needs members. They could sign any state anyway."""
@@ -279,7 +296,12 @@ def peers_to_ask(phase: Phase) -> int:
     return max(ASKED, 2 * phase.manifest.round.quorum)
 
 
-def _common_steps(chains: Iterable[Iterable[int]]) -> set[int]:
+def _has_commit(bases: Iterable[Base]) -> bool:
+    return any(base.head.height for base in bases)
+
+
+def common_steps(chains: Iterable[Iterable[int]]) -> set[int]:
+    """Return the outer steps that all chains have."""
     return set.intersection(*map(set, chains))
 
 
@@ -293,7 +315,7 @@ def _votes(answers: Answers, trusted: Collection[PeerId]) -> Counter[Base]:
 
 def agreed(answers: Answers, trusted: Collection[PeerId]) -> dict[int, Base]:
     """Return the states that a trusted peer offers, and later ones that most peers with a commit offer, by step."""
-    holders = sum(any(base.head.height for base in bases) for bases in answers.values())
+    holders = sum(map(_has_commit, answers.values()))
     vouched = [base for peer in trusted for base in answers.get(peer, ())]
     reached = max((base.head.outer_step for base in vouched), default=-1)
     votes = _votes(answers, ())

@@ -17,7 +17,7 @@ from atoll.protocol.wire.transition import Base
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .attested import start_of
-from .base_choice import BaseFinder, Candidates
+from .base_choice import BaseFinder, Candidates, common_steps
 from .unconfirmed import interrupted_by
 
 
@@ -66,7 +66,8 @@ class PauseFinder(BaseFinder):
     async def check_named_state(self) -> None:
         """Raise :class:`NetworkError` unless a quorum of nodes confirms the state that the pause names."""
         bases = await self.newest()
-        if [base.digest for base in bases] != [base.digest for base in self._pause.bases]:
+        # An old commit attests a true state too, so commits alone would let the server choose among all of them.
+        if tuple(bases) != self._pause.bases or not all(map(self._has_quorum, bases)):
             raise NetworkError(
                 f"the run is paused at outer step {self._pause.outer_step}, and too few nodes confirm that state; "
                 f"start {self.quorum_in_words()} that trained it, export the state folder of a node or of your server, "
@@ -78,7 +79,9 @@ class PauseFinder(BaseFinder):
 
         A node that has restarted offers only the start of the chain, so a single liar can be most of the others.
         """
-        for bases in await self._agreed():
+        chains = await self._agreed()
+        for step in sorted(common_steps(chains), reverse=True):
+            bases = [offered[step][0] for offered in chains]
             if any(base.head.height for base in bases) and all(map(self._has_quorum, bases)):
                 return bases
         return []

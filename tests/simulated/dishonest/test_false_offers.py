@@ -135,6 +135,26 @@ def test_a_pause_that_names_an_earlier_phase_does_not_hide_the_commits(run):
     run.act(scenario)
 
 
+@pytest.mark.slow
+def test_a_stolen_archive_does_not_outvote_the_nodes_of_a_running_run(run, monkeypatch):
+    true_offers = OfferServer.offers
+
+    async def offers(server, chain):
+        found = await true_offers(server, chain)
+        if server._transport.peer_id != run.peer or not found:
+            return found
+        return [*with_initial_weights(found), LIES["end"](found[-1])]
+
+    async def scenario(terminal):
+        step = run.outer_step()
+        monkeypatch.setattr(OfferServer, "offers", offers)
+        await terminal.do("set", Change.read(["outer.lr=0.5"]))
+        assert_true(run, run.log.newest.bases[0])
+        assert run.log.newest.outer_step >= step
+
+    run.act(scenario)
+
+
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("command", ["set", "pause", "rewind"])
 def test_a_liar_that_answers_alone_chooses_no_weights_of_a_running_run(command, monkeypatch):

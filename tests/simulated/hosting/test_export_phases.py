@@ -180,28 +180,40 @@ def test_the_newest_phase_is_exported_when_running_rewound_paused_and_stopped(ru
         read_weights(run.folder)
 
 
-@pytest.mark.parametrize("is_stolen", [True, pytest.param(False, marks=pytest.mark.long)])
-def test_an_export_does_not_take_the_word_of_a_servers_pause(run, is_stolen):
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize("lie", ["none", "weights", "counters", "old commit"])
+def test_an_export_does_not_take_the_word_of_a_servers_pause(run, lie):
     async def main():
         await run.train(4)
         (early,) = (await run.points(2)).bases
         assert await run.until(lambda: run.bases(run.log.newest)[0], 60)
         (true,) = run.bases(run.log.newest)[0]
         # Every peer can build the initial weights, and stores them as the state of the pause.
-        named = replace(true, digest=bytes.fromhex(run.manifest.state.theta0)) if is_stolen else true
-        await run.publish(sealed_pause(run, named), ["p0", "p1", "archive"])
+        initial = bytes.fromhex(run.manifest.state.theta0)
+        (first,) = (await run.points(0)).bases
+        named = {
+            "none": true,
+            "weights": replace(true, digest=initial),
+            "counters": replace(true, tokens=10**12),
+            "old commit": replace(true, digest=initial, head=replace(first.head, outer_step=true.head.outer_step)),
+        }
+        await run.publish(sealed_pause(run, named[lie]), ["p0", "p1", "archive"])
         await asyncio.sleep(30)
+        if lie == "old commit":
+            run.crash("p0")
+            run.crash("p1")
         assert read_weights(run.folder).metadata.digest == true.digest.hex()
         remote = await download(run)
-        if is_stolen:
-            assert "too few nodes confirm" in str(remote)
-        else:
+        if lie == "none":
             assert remote.metadata.digest == true.digest.hex()
+        else:
+            assert "too few nodes confirm" in str(remote)
 
         def earlier(session):
             return download_wanted(Wanted(2), 30.0, session, [run.peer], None)
 
-        assert (await download(run, earlier)).metadata.digest == early.digest.hex()
+        if lie != "old commit":  # No commit below that one attests a later state.
+            assert (await download(run, earlier)).metadata.digest == early.digest.hex()
 
     run.play(main)
 
