@@ -33,9 +33,9 @@ from bench.support.options import at_least
 from atoll.node.data.cache import DEFAULT_LIMIT
 from atoll.node.data.index import Index, IndexedFile, Shard, shard_size
 from atoll.node.data.loader import open_samples
+from atoll.node.data.mixing.traffic import affordable_mix_mb
 from atoll.node.data.samples import ArraySamples
 from atoll.node.data.schedule import Schedule
-from atoll.node.data.spreading.traffic import affordable_mix_mb
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
 from atoll.node.organiser.drafts.new_draft import DraftOptions, make_draft

@@ -16,9 +16,9 @@ import torch
 from safetensors.torch import save_file
 from torch.nn.functional import pad
 
+from atoll.node.hub.access import cache_home, check_space
 from atoll.node.models import files
 from atoll.node.models.config import read_model_table, to_toml
-from atoll.node.models.hub import cache_home, check_space
 from atoll.node.models.huggingface.pretrained import pin_settings
 from atoll.node.models.module import GAP, INVENTORY_FILE, Inventory
 from atoll.node.organiser.drafts.manifest_draft import complete, verify

@@ -195,7 +195,7 @@ def reporting() -> Iterator[list[Survey]]:
     Steps that share a block also share one reading of the data.
     """
     from atoll.node.data.pinning import watching
-    from atoll.node.data.shortcuts.memory import remembering
+    from atoll.node.data.row_cache import remembering
 
     surveys: list[Survey] = []
     is_terminal = sys.stderr.isatty()  # There, each report replaces the previous one.

@@ -11,11 +11,11 @@ import typer
 
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.monitor.console import several
-from atoll.node.monitor.conversation import Messages, converse
 from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import printable, readable, repair_text
 
+from .conversation import Messages, converse
 from .data import ValDataOption, reporting
 from .export import read_source
 from .options.arguments import DeviceOption, ReaderStateOption, TimeoutOption, data_option, print_json, warn_unused

@@ -21,7 +21,7 @@ from atoll.node.hosting.startup.launch import server_for, write_service
 from atoll.node.hosting.startup.new_run import PlanDoesNotFit
 from atoll.node.hosting.startup.steps import ReadyHost, prepared
 from atoll.node.hosting.summary import paragraphs
-from atoll.node.models.login import expiry_warning
+from atoll.node.hub.login import expiry_warning
 from atoll.node.monitor.command_warnings import hand_over, print_warning
 from atoll.node.monitor.terminal import wrap
 from atoll.protocol.base import child_process

@@ -196,7 +196,7 @@ def node(
         unit = write_user_unit(run_id, [*words, "--", address], state, has_hours=bool(hours))
         typer.echo(f"Wrote {unit.file}. Start it with:\n  {unit.start}\nFollow it with:\n  {unit.logs}")
         return 0
-    from atoll.node.models.login import expiry_warning
+    from atoll.node.hub.login import expiry_warning
     from atoll.node.monitor.command_warnings import print_warning
     from atoll.node.runtime.daemon import run_node
 

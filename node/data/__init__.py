@@ -8,7 +8,7 @@ Start at :func:`.loader.open_samples`, which returns the samples of any run. The
   shards, and :mod:`.shards` tokenises those into a :mod:`.cache`. :mod:`.sequences` packs whole examples
   into sequences, and :mod:`.counting` records their number in the index.
 
-This package may import ``atoll.node.models`` and ``atoll.protocol``.
+This package may import ``atoll.node.hub``, ``atoll.node.models`` and ``atoll.protocol``.
 """
 
 from __future__ import annotations

@@ -22,10 +22,10 @@ from .formats.overlap import Overlap
 from .formats.report import Report
 from .formats.streams import Source
 from .index import Member, Shard
+from .row_cache import RememberingEncoder, RememberingReader
 from .schedule import HELD_OUT_SHARE, VALIDATION_PARTS, Part
 from .sequences import Tally
 from .shards import ShardTokenizer
-from .shortcuts.memory import RememberingEncoder, RememberingReader
 from .survey import Survey
 from .tokens.packing import Encoded, Encoder
 from .tokens.tokenizer import ByteTokenizer, Tokenizer

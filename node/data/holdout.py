@@ -13,7 +13,7 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from .spreading.validation import Split
+from .mixing.validation import Split
 
 HELD_OUT = 56
 SMALLEST, LARGEST = 1 << 10, 6 << 10

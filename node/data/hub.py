@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from atoll.node.hub.access import REPOSITORY, REVISION, download_checked, hub_errors, retried
 from atoll.node.models.data_config import DataConfig
-from atoll.node.models.hub import REPOSITORY, REVISION, download_checked, hub_errors, retried
 from atoll.protocol.base.errors import DataError, DataUnavailable
 from atoll.protocol.base.installation import hf
 from atoll.protocol.base.printable import printable

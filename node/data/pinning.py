@@ -16,8 +16,8 @@ from typing import Any
 import msgspec
 from blake3 import blake3
 
+from atoll.node.hub.access import cache_home
 from atoll.node.models.config import AnyModelConfig, DataConfig
-from atoll.node.models.hub import cache_home
 from atoll.protocol.base.errors import DataError, UsageError
 from atoll.protocol.sync.file_list import SEPARATOR, OnProgress, local_paths, locate, parse_index
 
@@ -30,11 +30,11 @@ from .formats.documents import Reader, find_columns, format_of
 from .formats.streams import Source, compression_of
 from .index import Index
 from .mixture import Mixture
+from .row_cache import survey_once
 from .samples import bos_of
 from .schedule import FEW_PARTS as FEW_PARTS
 from .selection import local_candidates, select
 from .shards import schedule_of
-from .shortcuts.memory import survey_once
 from .sources import has_sources, survey_sources
 from .survey import Survey, survey_local
 from .tokens.tokenizer import Tokenizer

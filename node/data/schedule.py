@@ -3,7 +3,7 @@
 Each part has a fixed number of slots, which the index gives or which follows from its token count, and an epoch visits
 every slot once.
 Each epoch puts the parts in an order and cuts that into small groups, whose slots are shuffled together. The order is
-that of :mod:`.spreading.interleaving`, or in older runs one shuffled shard after another. All nodes compute the same
+that of :mod:`.mixing.interleaving`, or in older runs one shuffled shard after another. All nodes compute the same
 mapping from the index, the context and the seed. docs/spec/samples.md specifies it.
 """
 
@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .index import Index
-from .spreading.interleaving import Circle, Interleaving
-from .spreading.validation import choose_parts
+from .mixing.interleaving import Circle, Interleaving
+from .mixing.validation import choose_parts
 from .units import permute
 
 MANY_EPOCHS = 4

@@ -26,11 +26,11 @@ from .formats.overlap import Overlap
 from .formats.report import Report
 from .formats.streams import Source
 from .index import Index, Member
+from .mixing.validation import PLACES, Split
 from .mixture import Mixture
 from .samples import Batch, with_bos
 from .schedule import HELD_OUT_SHARE, Part, Schedule
 from .sequences import HELD_OUT_MAGIC, Layout, Sequences, Tally, batch_of, held_out_rows, token_file
-from .spreading.validation import PLACES, Split
 from .survey import source_of
 from .tokens.packing import NO_LOSS, Encoded, Encoder, Packed
 from .tokens.tokenizer import ByteTokenizer, Tokenizer

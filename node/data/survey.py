@@ -22,9 +22,9 @@ from .formats.report import Report
 from .formats.rows import MAX_ROW, is_json_lines
 from .formats.streams import Source, compression_of, detect_encoding, head_of
 from .index import Index, IndexedFile, Member, Shard, group, shard_size
+from .row_cache import RememberingReader
 from .selection import Adjust, Candidate, Selection, check_all_used, local_candidates, select
 from .sequences import Tally
-from .shortcuts.memory import RememberingReader
 from .tokens.packing import Encoder, check_ids
 from .tokens.tokenizer import ByteTokenizer, Tokenizer
 
@@ -69,7 +69,7 @@ class Survey:
     warnings: list[str] = field(default_factory=list)
     """What concerns the data set as a whole, and so is in no report on its rows."""
     sampled: int = 0
-    """The examples that were read if the counts are scaled up from them (:mod:`.shortcuts.estimate`), or else 0."""
+    """The examples that were read if the counts are scaled up from them (:mod:`.estimation.estimate`), or else 0."""
 
     def count(self, split: str) -> int | None:
         """Return the number of documents in a split."""

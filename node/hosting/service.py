@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import atoll
-from atoll.node.models.proxy import proxies
+from atoll.node.hub.proxy import proxies
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.child_process import command
 from atoll.protocol.base.errors import ResourceError

@@ -10,7 +10,7 @@ import os
 import shutil
 from pathlib import Path
 
-from atoll.node.models.hub import noted_digest
+from atoll.node.hub.access import noted_digest
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ResourceError

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from atoll.node.models.login import expiry_warning, given_token, is_expiring, login_file, stored_token
+from atoll.node.hub.login import expiry_warning, given_token, is_expiring, login_file, stored_token
 from atoll.node.monitor.command_warnings import print_warning
 
 

@@ -9,7 +9,7 @@ from concurrent.futures import Future
 
 import httpx2
 
-from atoll.node.models.proxy import accept_socks, proxy_error
+from atoll.node.hub.proxy import accept_socks, proxy_error
 from atoll.protocol.base.errors import AddressError, NetworkError, PageDown
 from atoll.protocol.base.printable import printable
 from atoll.protocol.wire.ticket import without_secrets

@@ -1,4 +1,4 @@
 """Model configuration, presets, tensor specifications, model implementations and checkpoint files.
 
-The entry point is :mod:`.config`. It may import ``atoll.protocol``.
+The entry point is :mod:`.config`. It may import ``atoll.node.hub`` and ``atoll.protocol``.
 """

@@ -16,6 +16,7 @@ from typing import Any, Literal, Self
 from pydantic import Field, model_validator
 from pydantic.fields import FieldInfo
 
+from atoll.node.hub.access import REPOSITORY, REVISION
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.rules.field_marks import fields_of
 from atoll.protocol.rules.manifest import Manifest
@@ -24,7 +25,6 @@ from atoll.protocol.rules.manifest_file import render_toml
 from .cuts import parse_cuts
 from .data_config import DataConfig
 from .files import SHA256, Pin
-from .hub import REPOSITORY, REVISION
 from .layer_files import Span
 from .module_config import ModuleConfig, is_module
 from .presets import DEFAULT_PRESET, INNER, PRESETS

@@ -10,7 +10,8 @@ from typing import Any, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from .hub import REVISION
+from atoll.node.hub.access import REVISION
+
 from .table import Table, validated
 
 SHARDED = ("files", "hub", "private")

@@ -22,9 +22,17 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from atoll.node.hub.access import (
+    OnProgress,
+    Write,
+    cache_home,
+    check_space,
+    download_files,
+    list_files,
+    noted_digest,
+    read_range,
+)
 from atoll.protocol.base.errors import ConfigError
-
-from .hub import OnProgress, Write, cache_home, check_space, download_files, list_files, noted_digest, read_range
 
 SINGLE_WEIGHTS = "model.safetensors"
 WEIGHTS_INDEX = "model.safetensors.index.json"

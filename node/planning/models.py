@@ -9,10 +9,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from atoll.node.hub.access import hub_errors, retried
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.node.models.files import add_part, read_settings
-from atoll.node.models.hub import hub_errors, retried
 from atoll.node.models.huggingface.hf import HFSpec
 from atoll.node.models.huggingface.lora import ALL_LINEAR
 from atoll.node.models.presets import PRESETS

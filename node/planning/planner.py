@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.data.mixture import Epoch
+from atoll.node.data.row_cache import remembering
 from atoll.node.data.schedule import MANY_EPOCHS
-from atoll.node.data.shortcuts.memory import remembering
 from atoll.node.organiser.drafts import fine_tuning
 from atoll.node.organiser.drafts.data_checks import check_length, describe_epochs, tokens_for
 from atoll.node.organiser.drafts.flags import EXAMPLE_FLAGS

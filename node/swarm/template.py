@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from atoll.node.data.pinning import collecting
-from atoll.node.data.shortcuts.memory import remembering
+from atoll.node.data.row_cache import remembering
 from atoll.node.data.survey import Survey
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table

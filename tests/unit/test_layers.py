@@ -29,6 +29,7 @@ ORDER = {
         "watch",
     ],
     "node": [
+        "hub",
         "models",
         "sizing",
         "data",

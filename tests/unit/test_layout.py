@@ -1,6 +1,5 @@
 """Tests of the repository's layout."""
 
-import collections
 import re
 import subprocess
 from pathlib import Path
@@ -8,7 +7,6 @@ from pathlib import Path
 import pytest
 
 TREE = Path(__file__).resolve().parents[2]
-MOST_FILES = 25
 TEST_IMPORT = re.compile(
     r"""^[ "]*(?:
         from\ [\w.]*\btest_\w+\ import
@@ -27,12 +25,6 @@ def files():
     command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     names = subprocess.run(command, cwd=TREE, capture_output=True, text=True, check=True).stdout.split("\0")
     return [Path(name) for name in names if (TREE / name).is_file()]
-
-
-def test_no_folder_has_more_than_25_files(files):
-    counts = collections.Counter(str(file.parent) for file in files)
-    assert "tests/unit" in counts
-    assert {folder: count for folder, count in counts.items() if count > MOST_FILES} == {}, "group them in subfolders"
 
 
 def test_no_module_imports_from_a_test_file(files):

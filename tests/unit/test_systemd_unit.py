@@ -16,7 +16,7 @@ from atoll.__main__ import app
 from atoll.node.hosting import service
 from atoll.node.hosting.folder import HostFolder
 from atoll.node.hosting.service import LOAD_DRIVER, write_unit, write_user_unit
-from atoll.node.models.login import login_advice
+from atoll.node.hub.login import login_advice
 
 UNIT = Path(__file__).parents[2] / "docker" / "systemd" / "atoll-node.service"
 

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from atoll.node.hub.access import REPOSITORY, download_files, list_files
 from atoll.node.models.data_config import MAX_TEMPLATE, DataConfig
 from atoll.node.models.files import read_settings
-from atoll.node.models.hub import REPOSITORY, download_files, list_files
 from atoll.protocol.base.errors import ConfigError, DataError
 from atoll.protocol.base.printable import printable
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import msgspec
 
+from atoll.node.hub.access import cache_home, check_space
 from atoll.node.models.config import read_model_table
 from atoll.node.models.files import MissingFile, cache_errors, new_file, obtain, stored
-from atoll.node.models.hub import cache_home, check_space
 from atoll.protocol.base.errors import AtollError, NetworkError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.shutdown import aside

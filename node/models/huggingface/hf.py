@@ -19,13 +19,13 @@ import msgspec
 import numpy as np
 
 import atoll
+from atoll.node.hub.access import cache_home, check_space
 from atoll.protocol.base.errors import ConfigError
 from atoll.protocol.base.vectors import pieces
 from atoll.protocol.diloco.initial_weights import TensorSpec
 
 from ..config import HFModelConfig
 from ..files import Pin, cache_errors, folder_of, new_file
-from ..hub import cache_home, check_space
 from ..layer_files import Span
 from ..spec import ROUTED, Floats, ModelSpec
 

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import msgspec
 
+from atoll.node.hub.access import REPOSITORY, REVISION, list_files
 from atoll.protocol.base.errors import ConfigError, NetworkError, UsageError
 
 from .. import files
-from ..hub import REPOSITORY, REVISION, list_files
 from ..spec import Floats
 from .lora import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 

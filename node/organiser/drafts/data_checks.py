@@ -10,16 +10,16 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.data import load
+from atoll.node.data.estimation.estimate import estimate_of
 from atoll.node.data.formats.streams import Source
 from atoll.node.data.index import Index
+from atoll.node.data.mixing.advice import mixing_warnings, validation_lines, validation_warnings
+from atoll.node.data.mixing.traffic import affordable_mix_mb
 from atoll.node.data.mixture import Epoch, Mixture
 from atoll.node.data.pinning import as_list, old_faults, read_pinned, repeat_warnings, survey_of
 from atoll.node.data.schedule import MANY_EPOCHS as MANY_EPOCHS
 from atoll.node.data.selection import local_candidates
 from atoll.node.data.shards import schedule_for, schedule_of
-from atoll.node.data.shortcuts.estimate import estimate_of
-from atoll.node.data.spreading.advice import mixing_warnings, validation_lines, validation_warnings
-from atoll.node.data.spreading.traffic import affordable_mix_mb
 from atoll.node.data.survey import Survey
 from atoll.node.data.tokens.templates import pin_template
 from atoll.node.data.tokens.tokenizer import load_tokenizer

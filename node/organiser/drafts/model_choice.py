@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from atoll.node.hub.access import REVISION, cache_home
 from atoll.node.models.config import AnyModelConfig, HFModelConfig
 from atoll.node.models.export import Checkpoint
 from atoll.node.models.files import cache_errors, folder_of, read_settings
-from atoll.node.models.hub import REVISION, cache_home
 from atoll.node.models.huggingface.hf import HFSpec
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from atoll.node.models.module_config import is_module

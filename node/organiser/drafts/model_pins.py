@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.data.tokens.tokenizer import load_tokenizer
+from atoll.node.hub.access import REPOSITORY, Snapshot, cache_home, check_space, list_files
 from atoll.node.models import files
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, HFModelConfig, read_model_table
 from atoll.node.models.faults import balancing_weight
 from atoll.node.models.files import Part
-from atoll.node.models.hub import REPOSITORY, Snapshot, cache_home, check_space, list_files
 from atoll.node.models.huggingface.hf import HFSpec, derived_file
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, default_targets
 from atoll.node.models.layer_files import EMBEDDING, HEAD, NORM, Span, WeightFiles, file_of

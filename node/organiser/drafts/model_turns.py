@@ -18,9 +18,9 @@ import numpy as np
 from atoll.node.data.formats.report import LeftOut
 from atoll.node.data.tokens.templates import Chat, pin_template, stop_tokens, template_of
 from atoll.node.data.tokens.tokenizer import PretrainedTokenizer
+from atoll.node.hub.access import cache_home
 from atoll.node.models import files
 from atoll.node.models.config import DataConfig, HFModelConfig, read_model_table
-from atoll.node.models.hub import cache_home
 from atoll.node.models.huggingface.lora import LoraSpec
 from atoll.node.models.staged import uncut
 from atoll.protocol.base.errors import DataError

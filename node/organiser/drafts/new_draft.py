@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from atoll.node.data.apart import check_apart, outside
 from atoll.node.data.pinning import collecting, sharded_table, survey_of
-from atoll.node.data.shortcuts.memory import remembering
+from atoll.node.data.row_cache import remembering
 from atoll.node.models.cuts import parse_cuts
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import UsageError

@@ -10,11 +10,11 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from atoll.node.hub.access import cache_home, check_space, noted_digest, temporary_cache
 from atoll.node.models import files
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, HFModelConfig, InnerConfig, read_model_table
 from atoll.node.models.cuts import parse_cuts
-from atoll.node.models.hub import cache_home, check_space, noted_digest, temporary_cache
 from atoll.node.models.huggingface.hf import derived_file
 from atoll.node.models.layer_files import file_of
 from atoll.node.models.staged import StagedSpec, beyond_protocol_3, check_family, parts_of

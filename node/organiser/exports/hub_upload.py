@@ -11,8 +11,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from atoll.node.hub.access import REPOSITORY
 from atoll.node.models.files import SINGLE_WEIGHTS, read_settings
-from atoll.node.models.hub import REPOSITORY
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.runtime.model_jobs.hub_access import refusal_in, writing

@@ -15,11 +15,11 @@ from typing import Any
 
 from atoll.node.data.tokens.templates import stop_tokens, template_of
 from atoll.node.data.tokens.tokenizer import PretrainedTokenizer, Tokenizer, load_tokenizer
+from atoll.node.hub.access import check_space
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, HFModelConfig, ModelConfig
 from atoll.node.models.export import Checkpoint
 from atoll.node.models.files import folder_of, read_settings
-from atoll.node.models.hub import check_space
 from atoll.node.models.huggingface.hf import HFSpec
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, LoraSpec
 from atoll.node.models.huggingface.pretrained import BASE_FOLDER, BaseCheck, PretrainedExport, Written

@@ -13,8 +13,8 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
+from atoll.node.hub.access import check_space
 from atoll.node.models.files import WEIGHTS_INDEX, read_settings
-from atoll.node.models.hub import check_space
 
 from .base_files import CONFIG, write_json
 

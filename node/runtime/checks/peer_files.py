@@ -13,9 +13,9 @@ from atoll.node.data import hub, load, text
 from atoll.node.data.cache import FOLDER, ShardCache
 from atoll.node.data.index import Index
 from atoll.node.data.pinning import read_pinned, survey_of
+from atoll.node.hub.access import list_files
 from atoll.node.models.config import AnyModelConfig, DataConfig
 from atoll.node.models.files import MAX_LISTING, Pin, PinnedFile, listing, looking_in, obtain, stored
-from atoll.node.models.hub import list_files
 from atoll.protocol.base.errors import DataError, NetworkError, StateError
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.sync.data_pieces import hasher_of, locate_pieces, piece_digests

@@ -14,11 +14,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, cast
 
+from atoll.node.hub.access import cache_home
 from atoll.node.islands.device_survey import Survey, may_have_gpu, survey_devices
 from atoll.node.islands.encoding.device_encoder import coding_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig, read_model_table
 from atoll.node.models.files import listing, stored
-from atoll.node.models.hub import cache_home
 from atoll.node.monitor.console import human_bytes
 from atoll.node.sizing import host
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit

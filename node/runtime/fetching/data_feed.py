@@ -12,14 +12,14 @@ from pathlib import Path
 
 from atoll.node.data.cache import DEFAULT_LIMIT, FOLDER, RESERVE, ShardCache
 from atoll.node.data.index import Index
+from atoll.node.data.mixing.advice import mixing_remedy
 from atoll.node.data.pinning import read_pinned
 from atoll.node.data.prefetch import Speed, parts_ahead
 from atoll.node.data.schedule import MANY_EPOCHS, MIXED, Part
 from atoll.node.data.shards import schedule_of
-from atoll.node.data.spreading.advice import mixing_remedy
 from atoll.node.data.worker import Reply
+from atoll.node.hub.access import check_space
 from atoll.node.models.faults import model_faults
-from atoll.node.models.hub import check_space
 from atoll.protocol.base.errors import AtollError, DataError, NetworkError, ResourceError, StateError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.shutdown import aside

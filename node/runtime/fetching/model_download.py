@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from atoll.node.hub.access import OnProgress, cache_home, check_space
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig
 from atoll.node.models.files import MissingFile, Pin, cache_errors, link, obtain, stored
-from atoll.node.models.hub import OnProgress, cache_home, check_space
 from atoll.protocol.base.child_process import ChildFailed, call
 from atoll.protocol.base.errors import ManifestError, NetworkError, ResourceError
 from atoll.protocol.base.event_log import EventLog

@@ -7,8 +7,8 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from atoll.node.models.hub import MAX_EXPLANATION, hub_errors
-from atoll.node.models.login import login_advice
+from atoll.node.hub.access import MAX_EXPLANATION, hub_errors
+from atoll.node.hub.login import login_advice
 from atoll.protocol.base.errors import AtollError, ResourceError, UsageError
 from atoll.protocol.base.printable import printable
 

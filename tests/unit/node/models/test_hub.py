@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 from huggingface_hub import close_session, constants
 
+from atoll.node.hub.access import download_files, list_files, read_range
 from atoll.node.models import files
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
-from atoll.node.models.hub import download_files, list_files, read_range
 from atoll.node.organiser.drafts.model_pins import pin_model
 from atoll.protocol.base.errors import ConfigError, DiskFull, NetworkError
 

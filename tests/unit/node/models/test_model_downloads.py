@@ -9,7 +9,7 @@ import huggingface_hub
 import pytest
 from huggingface_hub import constants
 
-from atoll.node.models.hub import download_files
+from atoll.node.hub.access import download_files
 from atoll.protocol.base.errors import ModelUnavailable, NetworkError
 from tests.support.mock_hub import ALLOWANCE, COMMIT, MODEL, MockHub
 

@@ -9,7 +9,7 @@ import pytest
 
 from atoll.node.data.cache import ShardCache
 from atoll.node.data.index import Index, IndexedFile, Shard
-from atoll.node.data.spreading.interleaving import Interleaving
+from atoll.node.data.mixing.interleaving import Interleaving
 from atoll.node.models.config import DataConfig
 from atoll.node.runtime.fetching.data_feed import DataFeed
 from atoll.protocol.sync.file_list import Piece

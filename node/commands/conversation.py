@@ -8,10 +8,9 @@ from collections.abc import Callable, Generator
 
 import typer
 
+from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import readable, repair_text
-
-from .command_warnings import print_warning
 
 Messages = list[dict[str, str]]
 

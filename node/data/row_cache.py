@@ -22,13 +22,13 @@ from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError, why_unreadable
 from atoll.protocol.sync.file_list import local_paths
 
-from ..formats.columns import is_examples
-from ..formats.documents import Chunk, Reader
-from ..formats.report import Report
-from ..formats.streams import Source
-from ..selection import local_candidates
-from ..tokens.packing import Encoded, Encoder
-from ..tokens.tokenizer import PretrainedTokenizer, Tokenizer
+from .formats.columns import is_examples
+from .formats.documents import Chunk, Reader
+from .formats.report import Report
+from .formats.streams import Source
+from .selection import local_candidates
+from .tokens.packing import Encoded, Encoder
+from .tokens.tokenizer import PretrainedTokenizer, Tokenizer
 
 _Survey = TypeVar("_Survey")
 

@@ -6,12 +6,13 @@ from collections import Counter
 
 import pytest
 
+from atoll.node.data import row_cache
+from atoll.node.data.estimation import estimate, sampling
+from atoll.node.data.estimation.estimate import estimate_of
 from atoll.node.data.formats.documents import Reader
 from atoll.node.data.pinning import survey_of
+from atoll.node.data.row_cache import remembering
 from atoll.node.data.shards import schedule_for
-from atoll.node.data.shortcuts import estimate, memory, sampling
-from atoll.node.data.shortcuts.estimate import estimate_of
-from atoll.node.data.shortcuts.memory import remembering
 from atoll.node.data.tokens import template_pool, templates
 from atoll.node.data.tokens.packing import Encoder
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
@@ -81,7 +82,7 @@ def test_remembering_saves_work_and_changes_no_result(tmp_path, monkeypatch, wor
     assert expected[0].broken
     assert expected[0].report.dropped
     if not has_room:
-        monkeypatch.setattr(memory, "MAX_BYTES", 1000)
+        monkeypatch.setattr(row_cache, "MAX_BYTES", 1000)
     with remembering():
         assert [survey_of(data, BYTES, context) for data, context in cases] == expected
         work.clear()

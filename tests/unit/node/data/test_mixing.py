@@ -12,12 +12,12 @@ from atoll.__main__ import run
 from atoll.node.data import load
 from atoll.node.data.cache import ShardCache
 from atoll.node.data.index import Index, IndexedFile, Shard
+from atoll.node.data.mixing.advice import mixing_warnings, validation_lines, validation_warnings
+from atoll.node.data.mixing.validation import Split
 from atoll.node.data.pinning import open_index, recipe_of, sharded_table
 from atoll.node.data.samples import ArraySamples
 from atoll.node.data.selection import Candidate, Selection
 from atoll.node.data.shards import ShardSamples, ShardTokenizer, schedule_for
-from atoll.node.data.spreading.advice import mixing_warnings, validation_lines, validation_warnings
-from atoll.node.data.spreading.validation import Split
 from atoll.node.data.survey import Survey
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.models.data_config import DataConfig
