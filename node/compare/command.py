@@ -14,6 +14,7 @@ from typing import Any
 from rich.console import Console
 
 from atoll.node.data.apart import check_apart
+from atoll.node.models.config import InnerConfig
 from atoll.node.monitor.command_warnings import with_warnings
 from atoll.node.monitor.console import several
 from atoll.node.monitor.terminal import LastingConsole
@@ -140,8 +141,10 @@ def _warn_unused(rows: list[Row], terms: Terms, options: CompareOptions) -> None
     reported: set[str] = set()
     for row in rows:
         found = unused_settings(row.manifest) if options.study is not None else []
-        if options.study is not None and row.manifest.inner["optimizer"] != "muon":
-            found += [f"the sweep of {key} has no effect without Muon" for key in row.sweep if key in MUON_KEYS]
+        if options.study is not None:
+            optimizer = InnerConfig.from_table(row.manifest.inner).optimizer_spec
+            ignored = set(MUON_KEYS) - {f"inner.{optimizer.rate}", f"inner.{optimizer.momentum}"}
+            found += [f"the sweep of {key} has no effect without Muon" for key in row.sweep if key in ignored]
         if row.against in named and not row.scenario.real:
             own, other = row.manifest.model_dump(), named[row.against].model_dump()
             found += [

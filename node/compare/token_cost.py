@@ -12,6 +12,8 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Literal, NamedTuple
 
+from atoll.node.models.config import InnerConfig
+
 from .analysis import Line
 from .jobs import BASELINE, job
 from .rows import Row
@@ -39,7 +41,7 @@ def process_rows(baseline: Row, tokens: int | None) -> list[Row]:
         baseline: The result of :func:`.jobs.baseline_row`.
         tokens: As for :func:`.jobs.job`.
     """
-    key = "inner.momentum" if baseline.manifest.inner["optimizer"] == "muon" else "inner.beta1"
+    key = f"inner.{InnerConfig.from_table(baseline.manifest.inner).optimizer_spec.momentum}"
     tuned = replace(baseline, sweep={**baseline.sweep, key: MOMENTA})
     whole = job(baseline, 0, tokens).tokens
     return [tuned, *(replace(tuned, name=name, tokens=whole // divisor) for name, divisor in SHORTER.items())]

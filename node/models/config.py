@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Mapping
 from functools import cache
-from typing import Any, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 from pydantic import Field, model_validator
 from pydantic.fields import FieldInfo
@@ -19,6 +19,7 @@ from pydantic.fields import FieldInfo
 from atoll.node.hub.access import REPOSITORY, REVISION
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.rules.field_marks import fields_of
+from atoll.protocol.rules.inner_optimizers import INNER_OPTIMIZERS, OptimizerSpec, inner_optimizer
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.manifest_file import render_toml
 
@@ -275,11 +276,17 @@ def read_model_table(table: Mapping[str, Any]) -> AnyModelConfig:
     return validated(HFModelConfig, table, "model") if "source" in table else ModelConfig.from_table(table)
 
 
+if TYPE_CHECKING:
+    OptimizerName = str
+else:
+    OptimizerName = Literal[tuple(INNER_OPTIMIZERS)]
+
+
 class InnerConfig(Table):
     """The inner optimizer. The learning rates are peak values, which :func:`atoll.node.training.optim.rate` scales over
     the run."""
 
-    optimizer: Literal["muon", "adamw", "adamw8bit"] = INNER["optimizer"]
+    optimizer: OptimizerName = INNER["optimizer"]
     """The inner optimizer. ``muon`` and ``adamw8bit`` apply to the weight matrices, with AdamW for the embedding, norms
     and head."""
     lr: float = Field(default=INNER["lr"], gt=0, le=10)
@@ -316,6 +323,15 @@ class InnerConfig(Table):
     def from_table(cls, table: Mapping[str, Any]) -> InnerConfig:
         """Return the validated ``[inner]`` table. Raises :class:`ManifestError`."""
         return validated(cls, table, "inner")
+
+    @property
+    def optimizer_spec(self) -> OptimizerSpec:
+        return inner_optimizer(self.optimizer)
+
+    @property
+    def peak_rate(self) -> float:
+        """The peak learning rate of the chosen optimizer."""
+        return float(getattr(self, self.optimizer_spec.rate))
 
     def to_table(self) -> dict[str, str | int | float | bool]:
         return {key: value for key, value in super().to_table().items() if value or not key.startswith("schedule_")}

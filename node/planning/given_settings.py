@@ -20,6 +20,7 @@ from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.codecs import DENSITIES
 from atoll.protocol.codecs.sparse import KEPT
+from atoll.protocol.rules.inner_optimizers import inner_optimizer
 from atoll.protocol.rules.manifest import MAX_FRAGMENTS, Manifest
 
 from .models import shape_of
@@ -165,7 +166,7 @@ def learning_rates(given: RunSettings, prediction: Prediction) -> dict[str, floa
     own = as_tables(given.with_continued().values)
     if "lora_alpha" in own.get("model", {}):
         model["lora_alpha"] = own["model"]["lora_alpha"]
-    keys = ("lr", "adamw_lr") if job.optimizer == "muon" else ("adamw_lr",)
+    keys = list(dict.fromkeys((inner_optimizer(job.optimizer).rate, "adamw_lr")))
     inner = own.get("inner", {}) | {"optimizer": job.optimizer}
     if given.lr is not None:
         rate = read_value(f"inner.{keys[0]}", str(given.lr), {}, "--lr")

@@ -14,6 +14,7 @@ from atoll.node.sizing.device import DEVICE_CODECS, Fit
 from atoll.node.sizing.passes import most_sequences
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.sizing.step_time import computed_tokens, launch_seconds
+from atoll.protocol.rules.inner_optimizers import inner_optimizer
 from atoll.protocol.rules.manifest import rounds_in_flight
 
 from .job import Job, Settings
@@ -29,8 +30,6 @@ LOGIT_TRAFFIC = 48
 """The same for each logit."""
 REACHED = 0.8
 """The assumed share of a GPU's peak speed, or of its memory bandwidth, that a single large operation reaches."""
-MUON_OPERATIONS = 25
-"""The operations of Muon's orthogonalisation, per parameter and unit of the model's width."""
 ACTIVATION_BYTES = 1.03
 """The bytes of an int8 activation with its share of the block's scale."""
 MACHINE_GPUS = 8
@@ -138,8 +137,9 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
         for seconds, stage in zip(passes, stages, strict=True)
     ]
     updates = [0.0]
-    if job.optimizer == "muon" and not shape.frozen and not job.step_time:
-        updates = [MUON_OPERATIONS * shape.width * stage.trained / _speed(job, peer, device) for stage in stages]
+    operations = inner_optimizer(job.optimizer).operations
+    if operations and not shape.frozen and not job.step_time:
+        updates = [operations * shape.width * stage.trained / _speed(job, peer, device) for stage in stages]
     in_passes = settings.batch * statistics.fmean(passes)
     launching = _launch_seconds(job, shape, peer, device) if settings.stages == 1 else 0.0
     compute = max(in_passes, launching) + statistics.fmean(updates)

@@ -31,7 +31,6 @@ from .needs import BLOCK_TRAFFIC as BLOCK_TRAFFIC
 from .needs import FLOAT32_SLOWDOWN as FLOAT32_SLOWDOWN
 from .needs import LOGIT_TRAFFIC as LOGIT_TRAFFIC
 from .needs import MACHINE_GPUS as MACHINE_GPUS
-from .needs import MUON_OPERATIONS as MUON_OPERATIONS
 from .needs import REACHED as REACHED
 from .needs import Needs as Needs
 from .needs import needs_of as needs_of

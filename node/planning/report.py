@@ -12,6 +12,7 @@ from atoll.node.monitor.console import several
 from atoll.protocol.archive.quota import checkpoints_within, kept_steps
 from atoll.protocol.base.units import format_rate, human_bytes
 from atoll.protocol.rules.counting.work import OPEN_SPEED
+from atoll.protocol.rules.inner_optimizers import inner_optimizer
 from atoll.protocol.rules.pace import acceptable
 from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED
 
@@ -150,10 +151,11 @@ def _describe_ports(job: Job) -> str:
 
 
 def _describe_optimizer(job: Job, rates: Mapping[str, float]) -> str:
-    if "lr" in rates:
-        return f"Muon with a peak learning rate of {rates['lr']:g}, and {rates['adamw_lr']:g} for its AdamW part"
-    name = "AdamW" if job.optimizer == "adamw" else job.optimizer
-    return f"{name} with a peak learning rate of {rates['adamw_lr']:g}"
+    optimizer = inner_optimizer(job.optimizer)
+    words = f"{optimizer.title} with a peak learning rate of {rates[optimizer.rate]:g}"
+    if optimizer.rate != "adamw_lr":
+        words += f", and {rates['adamw_lr']:g} for its AdamW part"
+    return words
 
 
 def _describe_speed(job: Job) -> str:

@@ -7,6 +7,7 @@ import sys
 from dataclasses import dataclass, field, replace
 
 from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.rules.inner_optimizers import inner_optimizer
 
 from .device import RUNTIME, Fit, Precision, Settings, fit
 from .shape import ModelShape
@@ -66,7 +67,10 @@ class Hardware:
 
     def has_8bit_state(self, optimizer: str) -> bool:
         """Return whether the optimizer's state can be kept in 8 bits."""
-        return optimizer == "muon" or (self.kind != "mps" and self.has_bitsandbytes)
+        spec = inner_optimizer(optimizer)
+        if spec.needs_bitsandbytes and (self.kind == "mps" or not self.has_bitsandbytes):
+            return False
+        return 8 in spec.state_bits
 
 
 def choose_fit(run: Workload, shape: ModelShape, card: Hardware, *, limit: int | None = None, shards: int = 1) -> Fit:

@@ -12,6 +12,7 @@ from dataclasses import astuple, dataclass, replace
 from typing import Literal
 
 from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.rules.inner_optimizers import ADAMW, inner_optimizer
 
 from .precision import Precision as Precision
 from .shape import ModelShape
@@ -47,7 +48,7 @@ class Settings:
     optimizer: str = "muon"
     """The manifest's ``inner.optimizer``."""
     optimizer_bits: Literal[8, 32] = 32
-    """The size of the optimizer state of the weight matrices. ``adamw8bit`` always has 8 bits."""
+    """The size of the optimizer state of the weight matrices, if the optimizer offers it."""
     precision: Precision = "bfloat16"
     shards: int = 1
     """The number of devices across which FSDP divides the weights, gradients and optimizer state."""
@@ -68,6 +69,11 @@ class Settings:
     batch: int | None = None
     """The sequences of a step on one device. If one pass takes them all, no gradients exist during its forward pass."""
 
+    @property
+    def state_bits(self) -> int:
+        """The size that the optimizer state of the weight matrices really has."""
+        return inner_optimizer(self.optimizer).bits(self.optimizer_bits)
+
     def __str__(self) -> str:
         parts = [self.precision, f"micro-batch {self.micro_batch}"]
         if self.chunked_loss:
@@ -76,7 +82,7 @@ class Settings:
             parts.append("repeated forward passes")
         if self.checkpointing:
             parts.append("activation checkpointing")
-        if self.optimizer_bits == 8 or self.optimizer == "adamw8bit":
+        if self.state_bits == 8:
             parts.append("8-bit optimizer state")
         return ", ".join(parts)
 
@@ -165,9 +171,10 @@ def device_memory(shape: ModelShape, settings: Settings) -> DeviceMemory:
     element = 4 if settings.precision == "float32" else 2
     tables = 0 if shape.frozen else shape.embeddings
     matrices = shape.trained - tables
-    is_small = settings.optimizer_bits == 8 or settings.optimizer == "adamw8bit"
-    moments = 1 if settings.optimizer == "muon" else 2
-    optimizer = 8 * tables + moments * (1.016 if is_small else 4) * matrices  # 8-bit state has a scale per 256 values.
+    spec = inner_optimizer(settings.optimizer)
+    is_small = settings.state_bits == 8
+    value_bytes = 1.016 if is_small else 4  # 8-bit state has a scale per 256 values.
+    optimizer = 4 * ADAMW.moments * tables + spec.moments * value_bytes * matrices
     encoding = 0.0
     if settings.encoding_vectors:
         vectors = settings.encoding_vectors + settings.snapshot_share
@@ -181,7 +188,7 @@ def device_memory(shape: ModelShape, settings: Settings) -> DeviceMemory:
         # FSDP holds the embeddings, the current block and the next one in full, with their gradients.
         gathered = shape.embeddings + 2 * (shape.total - shape.embeddings) // shape.layers
         temporaries += gathered * (element if shape.frozen else element + 4)
-    if settings.optimizer == "muon":
+    if spec.needs_whole_matrices:
         largest = 0 if shape.frozen else shape.width * shape.ffn
         each = 12 if element == 2 and not is_small and settings.shards == 1 else 20
         temporaries = max(temporaries, each * min(max(MUON_AT_ONCE, largest), matrices) - activations)

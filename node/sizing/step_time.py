@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from atoll.protocol.rules.inner_optimizers import inner_optimizer
+
 from .device import Settings
 from .passes import SHORTEST
 from .shape import ModelShape
@@ -67,7 +69,7 @@ def step_seconds(shape: ModelShape, settings: Settings, batch: int, speed: float
     gathered = shape.trained if shape.frozen_dtype == "nf4" else shape.total  # Each device keeps a 4-bit base whole.
     # A pass gathers the weights twice, and reduces the gradients in float32.
     traffic = passes * (2 * bytes_per_weight * gathered + 4 * shape.trained)
-    if settings.optimizer == "muon":  # A matrix travels to one device and back.
+    if inner_optimizer(settings.optimizer).needs_whole_matrices:  # A matrix travels to one device and back.
         traffic += 8 * shape.trained // shards
     transfer = traffic * (shards - 1) / shards / link  # A device has its own shard already.
     overhead = passes * shape.layers * BLOCK_SECONDS

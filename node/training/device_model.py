@@ -232,7 +232,7 @@ class DeviceModel(ABC):
             **({"recompute": settings.recompute} if settings.in_flight else {}),
             "chunked_loss": settings.chunked_loss,
             "checkpointing": settings.checkpointing,
-            "optimizer_bits": 8 if settings.optimizer == "adamw8bit" else settings.optimizer_bits,
+            "optimizer_bits": settings.state_bits,
             "compiled": self.blocks.is_compiled,
             "memory_needed": self.fit.memory.total,
             "memory_free": None if capacity == UNLIMITED else capacity,
@@ -307,8 +307,8 @@ class DeviceModel(ABC):
             self._on_notice(f"the memory of {self.device} ran out, so activation checkpointing is now on")
             return True
         # After a first step, the shortage is another program's doing, and is no reason to discard the state.
-        is_open = not self._has_stepped and self.fit.capacity != UNLIMITED and self.inner.optimizer != "adamw8bit"
-        if is_open and self._bits != 8 and has_8bit_state(self.inner, self.device):
+        is_open = not self._has_stepped and self.fit.capacity != UNLIMITED
+        if is_open and self.inner.optimizer_spec.bits(self._bits) != 8 and has_8bit_state(self.inner, self.device):
             del self.optimizer
             self._bits = 8
             self._start_optimizer()

@@ -1,4 +1,4 @@
-"""The inner optimizer: AdamW for all parameters, or Muon or 8-bit AdamW for the matrices and AdamW for the rest.
+"""The inner optimizer: the one that the manifest names for the weight matrices, and AdamW for the rest.
 
 Each peer keeps its own optimizer state across rounds, and only the weights are averaged (DiLoCo, arXiv:2311.08105). The
 learning rate follows the progress of the whole run, so a peer that joins late uses the same rate as the others.
@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from pkgutil import resolve_name
+from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -19,6 +20,7 @@ from torch.optim.adamw import adamw
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.network import Network
 from atoll.node.sizing.device import MUON_AT_ONCE as AT_ONCE
+from atoll.protocol.rules.inner_optimizers import ADAMW, OptimizerSpec
 
 from .device import training_precision
 from .optim8bit import AdamW8bit, Int8State
@@ -27,29 +29,67 @@ from .schedule import progress_of_run as progress_of_run
 from .schedule import rate as rate
 
 
+class UpdateRule(Protocol):
+    """What an optimizer's builder returns. It updates some of the parameters, and keeps their state."""
+
+    def step(self, lr: float) -> None:
+        """Update the parameters from their ``grad``, which is clipped and never None, and apply the weight decay."""
+
+    def configure(self, config: InnerConfig) -> None:
+        """Use these settings from now on, and keep the state."""
+
+    def state(self) -> Iterator[Tensor]:
+        """Yield the tensors of the state in a fixed order. They are saved, overwritten, and zeroed to start afresh."""
+
+
+class Group(NamedTuple):
+    """Parameters that one optimizer updates."""
+
+    rule: UpdateRule
+    spec: OptimizerSpec
+    has_decay: bool = True
+
+
 class InnerOptimizer:
     """Updates a model from its gradients: it clips them, sets the learning rates, steps and clears them.
 
-    With ``bits=8``, the state of the weight matrices is kept in 8 bits whichever optimizer ``config`` names.
+    With ``bits=8``, the state of the weight matrices is kept in 8 bits if the optimizer that ``config`` names can.
     """
 
     def __init__(self, model: Network, config: InnerConfig, bits: int = 32) -> None:
         self.config = config
         self.parameters = list(model.named.values())
-        taken = model.matrices if config.optimizer == "muon" else {}
-        self.muon = Muon([(model.named[n], rows) for n, rows in taken.items()], config, bits) if taken else None
-        rest = [(n, p) for n, p in model.named.items() if n not in taken]
-        embeddings = model.embeddings
-        decayed = [p for n, p in rest if p.dim() > 1 and n not in embeddings]
-        others = [p for n, p in rest if p.dim() < 2 or n in embeddings]
-        self.adamw: list[AdamW | AdamW8bit] = []
-        self._decays = bool(decayed)
-        """Whether the first group has weight decay."""
-        if decayed:
-            self.adamw.append(_kind(config, bits)(decayed, config, config.weight_decay))
+        self._groups: list[Group] = []
+        """Their order is that of a saved state."""
+        spec, embeddings = config.optimizer_spec, model.embeddings
+        whole = model.matrices if spec.needs_whole_matrices else {}
+        rest = [(name, p) for name, p in model.named.items() if name not in whole]
+        decayed = [p for name, p in rest if p.dim() > 1 and name not in embeddings]
+        others = [p for name, p in rest if p.dim() < 2 or name in embeddings]
+        if decayed and spec.needs_whole_matrices:  # These are no plain matrices, such as a stack of experts.
+            self._add(ADAMW, decayed)
+        elif decayed:
+            self._add(spec, decayed, bits)
         if others:
             # This group includes the embeddings, whose state should not be kept in 8 bits (arXiv:2110.02861).
-            self.adamw.append(AdamW(others, config, 0.0))
+            self._add(ADAMW, others, has_decay=False)
+        if whole:
+            self._add(spec, [(model.named[name], rows) for name, rows in whole.items()], bits)
+
+    def _add(self, spec: OptimizerSpec, parameters: Sequence[object], bits: int = 32, has_decay: bool = True) -> None:
+        config = self.config if has_decay else _without_decay(self.config)
+        rule = resolve_name(spec.builder)(parameters, config, spec.bits(bits))
+        self._groups.append(Group(rule, spec, has_decay))
+
+    @property
+    def adamw(self) -> list[AdamW | AdamW8bit]:
+        """The groups that AdamW updates."""
+        return [group.rule for group in self._groups if isinstance(group.rule, AdamW | AdamW8bit)]
+
+    @property
+    def muon(self) -> Muon | None:
+        """The group that Muon updates, if there is one."""
+        return next((group.rule for group in self._groups if isinstance(group.rule, Muon)), None)
 
     def norm(self) -> Tensor:
         """Return the norm of the gradients, without waiting for the device."""
@@ -76,10 +116,8 @@ class InnerOptimizer:
             divisor = loss_scale * max((norm + 1e-6) / (self.config.grad_clip or math.inf), 1.0)
             if divisor != 1:
                 torch._foreach_mul_(gradients, 1 / divisor)
-            for group in self.adamw:
-                group.step(self.config.adamw_lr * factor)
-            if self.muon is not None:
-                self.muon.step(self.config.lr * factor)
+            for group in self._groups:
+                group.rule.step(getattr(self.config, group.spec.rate) * factor)
         self.zero_grad()
         return finite
 
@@ -91,21 +129,13 @@ class InnerOptimizer:
     def configure(self, config: InnerConfig) -> None:
         """Use other settings of the same optimizer from now on. The state is kept."""
         self.config = config
-        for number, group in enumerate(self.adamw):
-            decay = config.weight_decay if number == 0 and self._decays else 0.0
-            if isinstance(group, AdamW):
-                group.config, group.weight_decay = config, decay
-            else:
-                group.optimizer.param_groups[0].update(betas=(config.beta1, config.beta2), weight_decay=decay)
-        if self.muon is not None:
-            self.muon.momentum, self.muon.weight_decay = config.momentum, config.weight_decay
+        for group in self._groups:
+            group.rule.configure(config if group.has_decay else _without_decay(config))
 
     def state(self) -> Iterator[Tensor]:
         """Yield the tensors of the state in a fixed order. The caller may overwrite each before it takes the next."""
-        for group in self.adamw:
-            yield from (*group.averages, *group.squares, *group.steps) if isinstance(group, AdamW) else _state_of(group)
-        for momentum in self.muon.momenta() if self.muon is not None else ():
-            yield from (momentum.levels, momentum.scales) if isinstance(momentum, Int8State) else (momentum,)
+        for group in self._groups:
+            yield from group.rule.state()
 
     def reset(self) -> None:
         """Return to the state before the first step."""
@@ -113,20 +143,14 @@ class InnerOptimizer:
             tensor.zero_()
 
 
-def _state_of(group: AdamW8bit) -> Iterator[Tensor]:
-    """Implement :meth:`InnerOptimizer.state` for bitsandbytes, which allocates its state at the first step."""
-    settings = group.optimizer.param_groups[0]
-    for number, parameter in enumerate(settings["params"]):
-        state = group.optimizer.state[parameter]
-        if not state:
-            group.optimizer.init_state(settings, parameter, 0, number)
-        yield (steps := torch.tensor(state["step"]))
-        state["step"] = int(steps)
-        yield from (state[name] for name in ("state1", "state2", "absmax1", "absmax2") if name in state)
+def _without_decay(config: InnerConfig) -> InnerConfig:
+    return config.model_copy(update={"weight_decay": 0.0})
 
 
-def _kind(config: InnerConfig, bits: int = 32) -> type[AdamW] | type[AdamW8bit]:
-    return AdamW8bit if config.optimizer == "adamw8bit" or (config.optimizer == "adamw" and bits == 8) else AdamW
+def build_adamw(parameters: list[nn.Parameter], config: InnerConfig, bits: int) -> AdamW | AdamW8bit:
+    """Return AdamW with a state of so many bits."""
+    kind = AdamW8bit if bits == 8 else AdamW
+    return kind(parameters, config, config.weight_decay)
 
 
 class AdamW:
@@ -153,6 +177,12 @@ class AdamW:
             fused=True, amsgrad=False, beta1=self.config.beta1, beta2=self.config.beta2, lr=lr,
             weight_decay=self.weight_decay, eps=1e-8, maximize=False,
         )  # fmt: skip
+
+    def configure(self, config: InnerConfig) -> None:
+        self.config, self.weight_decay = config, config.weight_decay
+
+    def state(self) -> Iterator[Tensor]:
+        yield from (*self.averages, *self.squares, *self.steps)
 
 
 class _Slice(NamedTuple):
@@ -212,6 +242,13 @@ class Muon:
     def momenta(self) -> list[Tensor | Int8State]:
         """Return the optimizer's state."""
         return [stack.momentum for stack in self.stacks]
+
+    def configure(self, config: InnerConfig) -> None:
+        self.momentum, self.weight_decay = config.momentum, config.weight_decay
+
+    def state(self) -> Iterator[Tensor]:
+        for momentum in self.momenta():
+            yield from (momentum.levels, momentum.scales) if isinstance(momentum, Int8State) else (momentum,)
 
     @torch.no_grad()
     def step(self, lr: float) -> None:

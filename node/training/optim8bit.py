@@ -6,6 +6,7 @@ parameter. It is designed for CUDA and works slowly on a CPU. Muon's momentum ne
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -68,6 +69,20 @@ class AdamW8bit:
         for group in self.optimizer.param_groups:
             group["lr"] = lr
         self.optimizer.step()
+
+    def configure(self, config: InnerConfig) -> None:
+        self.optimizer.param_groups[0].update(betas=(config.beta1, config.beta2), weight_decay=config.weight_decay)
+
+    def state(self) -> Iterator[Tensor]:
+        settings = self.optimizer.param_groups[0]
+        for number, parameter in enumerate(settings["params"]):
+            state = self.optimizer.state[parameter]
+            if not state:  # bitsandbytes allocates it at the first step.
+                self.optimizer.init_state(settings, parameter, 0, number)
+            steps = torch.tensor(state["step"])
+            yield steps
+            state["step"] = int(steps)  # The caller may have overwritten it.
+            yield from (state[name] for name in ("state1", "state2", "absmax1", "absmax2") if name in state)
 
 
 def _library() -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from pkgutil import resolve_name
 from types import SimpleNamespace
 from typing import cast
 
@@ -13,7 +14,7 @@ from atoll.node.models.config import InnerConfig
 from atoll.node.models.network import Network
 
 from .collectives import Ranks
-from .optim import InnerOptimizer, Muon, orthogonalise
+from .optim import Group, InnerOptimizer, Muon, orthogonalise
 from .optim8bit import Int8State
 from .sharding import ShardedNetwork
 
@@ -22,12 +23,15 @@ class ShardedOptimizer(InnerOptimizer):
     """Updates this rank's shards as :class:`.optim.InnerOptimizer` updates the whole model."""
 
     def __init__(self, model: ShardedNetwork, config: InnerConfig, ranks: Ranks, bits: int = 32) -> None:
-        taken = model.matrices if config.optimizer == "muon" else {}
+        spec = config.optimizer_spec
+        taken = model.matrices if spec.needs_whole_matrices else {}
         rest = {name: shard for name, shard in model.named.items() if name not in taken and shard.numel()}
         elementwise = SimpleNamespace(named=rest, matrices={}, embeddings=model.embeddings)
         super().__init__(cast(Network, elementwise), config, bits)
         self.parameters = list(model.named.values())
-        self.muon = ShardedMuon(model, config, ranks, bits) if taken else None
+        if taken and spec.sharded_builder is not None:
+            rule = resolve_name(spec.sharded_builder)(model, config, ranks, spec.bits(bits))
+            self._groups.append(Group(rule, spec))
         self._model, self._ranks = model, ranks
 
     def norm(self) -> torch.Tensor:

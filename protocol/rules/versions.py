@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from .field_marks import Since, marked
+from .inner_optimizers import INNER_OPTIMIZERS
 from .manifest_sections import (
     AccessSection,
     BudgetSection,
@@ -83,6 +84,11 @@ FEATURES: tuple[Feature, ...] = (
         Feature(since.version, section, key, since.value, usual=since.usual, above=since.above)
         for section, table in TYPED_TABLES.items()
         for key, since in marked(table, Since)
+    ),
+    *(
+        Feature(optimizer.version, "inner", "optimizer", name)
+        for name, optimizer in INNER_OPTIMIZERS.items()
+        if optimizer.version > PROTOCOL
     ),
     # The node declares the other tables, but every peer must know their versions.
     Feature(3, "inner", "decay", "wsd"),

@@ -23,6 +23,7 @@ from atoll.protocol.membership.names import serve_names
 from atoll.protocol.membership.server_disks import Forecast, full_disks, own_disk_warning, serve_disk
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.deadline import encoded_size
+from atoll.protocol.rules.inner_optimizers import INNER_OPTIMIZERS, MUON
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import RunAddress, peer_of
@@ -439,11 +440,12 @@ def published_address(info: RunInfo, run: RunAddress, *, is_server: bool) -> str
 
 def _lower_rate(manifest: Manifest) -> str:
     """Return the setting that halves the main learning rate. A user's own loop has only the outer one."""
-    key = "adamw_lr" if str(manifest.inner.get("optimizer")).startswith("adamw") else "lr"
-    rate = manifest.inner.get(key)
-    if has_own_loop(manifest) or not isinstance(rate, int | float):
-        return f"outer.lr={manifest.outer.lr / 2:.3g}"
-    return f"inner.{key}={rate / 2:.3g}"
+    optimizer = INNER_OPTIMIZERS.get(str(manifest.inner.get("optimizer", MUON.name)))
+    if optimizer is not None and not has_own_loop(manifest):
+        rate = manifest.inner.get(optimizer.rate)
+        if isinstance(rate, int | float):
+            return f"inner.{optimizer.rate}={rate / 2:.3g}"
+    return f"outer.lr={manifest.outer.lr / 2:.3g}"
 
 
 @lru_cache(maxsize=1)

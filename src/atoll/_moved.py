@@ -437,6 +437,7 @@ NAMES: dict[str, dict[str, str]] = {
 """For an old module name, the names that have left it: ``"module"``, or ``"module:NewName"`` after a rename."""
 
 RENAMED: dict[str, dict[str, str]] = {
+    "node.planning.prediction": {"MUON_OPERATIONS": "protocol.rules.inner_optimizers:MUON.operations"},
     "protocol.engine.commits.apply_commit": {"Applying": "CommitApplier"},
     "protocol.engine.trigger.call_state": {"Engagement": "CallState"},
     "protocol.engine.catch_up": {"CatchingUp": "CatchUp"},

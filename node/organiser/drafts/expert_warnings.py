@@ -35,10 +35,11 @@ def expert_warnings(manifest: Manifest) -> list[str]:
         warnings.append(_unbalanced(whole))
     inner = InnerConfig.from_table(manifest.inner)
     stacked = sum(math.prod(tensor.shape) for tensor in experts if len(tensor.shape) > 2)
-    if inner.optimizer == "muon" and stacked:
+    optimizer = inner.optimizer_spec
+    if optimizer.needs_whole_matrices and stacked:
         warnings.append(
-            f"Muon does not train the experts, which are {stacked / whole.parameters:.0%} of the trained weights; "
-            "AdamW does, so set their rate with inner.adamw_lr"
+            f"{optimizer.title} does not train the experts, which are {stacked / whole.parameters:.0%} of the trained "
+            "weights; AdamW does, so set their rate with inner.adamw_lr"
         )
     return warnings
 

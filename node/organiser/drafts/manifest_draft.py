@@ -20,6 +20,7 @@ from atoll.node.models.module_config import require_known_model
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ManifestError, VersionError
+from atoll.protocol.rules.inner_optimizers import MUON, inner_optimizer
 from atoll.protocol.rules.manifest import Manifest, automatic, read_manifest_file, read_toml
 from atoll.protocol.sync.files import files_beside
 
@@ -293,8 +294,8 @@ def naming(file: str | os.PathLike[str]) -> Iterator[None]:
 
 def rate_key(model: Mapping[str, Any], inner: Mapping[str, Any]) -> str:
     """Return the field of ``[inner]`` that holds the peak learning rate of the optimizer that these tables choose."""
-    optimizer = inner.get("optimizer") or inner_defaults(model).get("optimizer")
-    return "adamw_lr" if optimizer in ("adamw", "adamw8bit") else "lr"
+    optimizer = inner.get("optimizer") or inner_defaults(model).get("optimizer", MUON.name)
+    return inner_optimizer(optimizer).rate
 
 
 def reads_bytes(model: Mapping[str, Any]) -> bool:

@@ -13,6 +13,7 @@ from atoll.node.models.export import newest_provenance
 from atoll.node.models.files import read_settings
 from atoll.node.runtime.session import MANIFEST_FILE
 from atoll.protocol.base.errors import AtollError
+from atoll.protocol.rules.inner_optimizers import inner_optimizer
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.versions import NEWEST_PROTOCOL
 
@@ -20,7 +21,6 @@ from ..exports.model_export import RECORD_FILE, read_record
 from .unused_settings import warn
 
 _ADAMW = ("adamw_lr", "beta1", "beta2", "weight_decay", "grad_clip")
-_MUON = ("lr", "momentum")
 
 
 def continued_settings(values: Mapping[str, Any], lr: float | None) -> dict[str, Any]:
@@ -52,9 +52,10 @@ def continued_settings(values: Mapping[str, Any], lr: float | None) -> dict[str,
     optimizer = values.get("inner.optimizer", inner["optimizer"])
     has_adapters = "model.lora_rank" in values or ("lora_rank" in model and not os.path.isfile(path / "config.json"))
     if optimizer == inner["optimizer"] and has_adapters == ("lora_rank" in model):
-        keys += _ADAMW + _MUON if optimizer == "muon" else _ADAMW
+        spec = inner_optimizer(optimizer)
+        keys += dict.fromkeys((*_ADAMW, spec.rate, spec.momentum))
         if lr is not None:
-            keys.remove("lr" if optimizer == "muon" else "adamw_lr")
+            keys.remove(spec.rate)
     return kept | {f"inner.{key}": inner[key] for key in keys if key in inner}
 
 

@@ -20,6 +20,7 @@ from atoll.node.models.module_config import is_module
 from atoll.node.models.presets import INNER
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs.sparse import KEPT
+from atoll.protocol.rules.inner_optimizers import MUON, inner_optimizer
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import MAX_MEMBERS
 
@@ -105,8 +106,9 @@ def batch_size(shape: ModelShape, tokens: int, peers: int, optimizer: str) -> in
     """
     each = suited_batch(tokens) / peers
     sequences = round(each / shape.context)
-    if optimizer == "muon" and shape.trained > SMALL:
-        least = min(MUON_TOKENS_PER_WIDTH * shape.width, tokens // (MIN_STEPS * peers))
+    operations = inner_optimizer(optimizer).operations
+    if operations and shape.trained > SMALL:
+        least = min(MUON_TOKENS_PER_WIDTH * shape.width * operations // MUON.operations, tokens // (MIN_STEPS * peers))
         sequences = max(sequences, math.ceil(least / shape.context))
     return min(max(sequences, 1), MAX_BATCH)
 
@@ -170,9 +172,9 @@ def inner_settings(
         inner["adamw_lr"] = lora_rate(shape.frozen, alpha, steps)
     elif is_pretraining(model):
         inner |= learning_rates(shape, tokens, steps, optimizer)
-        if optimizer == "muon":
+        if optimizer == MUON.name:
             inner |= muon_settings(inner["lr"], steps, peers, given.get("momentum", MUON_MOMENTUM))
-        key = "lr" if optimizer == "muon" else "adamw_lr"
+        key = inner_optimizer(optimizer).rate
         inner["weight_decay"] = weight_decay(given.get(key, inner[key]), steps)
     return inner
 
@@ -230,7 +232,7 @@ def learning_rates(shape: ModelShape, tokens: float, steps: float, optimizer: st
     adamw = 0.3118 * (6 * shape.trained * tokens) ** -0.125  # arXiv:2401.02954
     # Muon's updates have a fixed spectral norm, so its rate depends on their number and not on the model's size.
     muon = min(0.6 / math.sqrt(steps), INNER["lr"])
-    if optimizer != "muon":
+    if inner_optimizer(optimizer).rate == "adamw_lr":
         return {"adamw_lr": _rounded(min(adamw, INNER["adamw_lr"]))}
     return {"lr": _rounded(muon), "adamw_lr": _rounded(min(adamw, ADAMW_PER_MUON * muon))}
 

@@ -72,7 +72,7 @@ def model_notes(manifest: Manifest, tables: Tables, most_nodes: int | None = Non
     if manifest.model.get("source") == "module":
         lines.append("training: each peer's own loop, which joins with atoll.join(address, model)")
     else:
-        rate = inner.lr if inner.optimizer == "muon" else inner.adamw_lr
+        rate = inner.peak_rate
         budget = manifest.round.every * manifest.budget.rounds if manifest.round.by == "tokens" else 0
         length = f", about {budget:,.0f} tokens" if budget else ""
         lines.append(f"training: {inner.optimizer} with a peak learning rate of {rate:g}, batch {inner.batch}{length}")

@@ -25,8 +25,8 @@ def unused_settings(manifest: Manifest) -> list[str]:
     """
     inner, default = InnerConfig.from_table(manifest.inner), InnerConfig()
     found = []
-    if inner.optimizer != "muon":
-        reason = f'has no effect with optimizer = "{inner.optimizer}"'
+    reason = f'has no effect with optimizer = "{inner.optimizer}"'
+    if inner.optimizer_spec.rate != "lr":
         harmless = [default.lr, inner.adamw_lr]
         if chosen := inner_defaults(manifest.model):
             harmless += [chosen["lr"], muon_rate(inner.adamw_lr)]
@@ -35,8 +35,8 @@ def unused_settings(manifest: Manifest) -> list[str]:
                 f"inner.lr = {inner.lr:g} {reason}, which trains with adamw_lr = {inner.adamw_lr:g}; set adamw_lr "
                 "instead, and remove lr"
             )
-        if inner.momentum != default.momentum:
-            found.append(f"inner.momentum = {inner.momentum:g} {reason}; set beta1 instead, and remove momentum")
+    if inner.optimizer_spec.momentum != "momentum" and inner.momentum != default.momentum:
+        found.append(f"inner.momentum = {inner.momentum:g} {reason}; set beta1 instead, and remove momentum")
     if inner.final_lr == 1 and inner.decay != default.decay:
         found.append(f'inner.decay = "{inner.decay}" has no effect with final_lr = 1; lower final_lr, or remove decay')
     if manifest.outer.group_scaling and manifest.outer.optimizer == "delayed-nesterov":

@@ -315,5 +315,4 @@ def _has_same_data(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
 def _rate(manifest: Manifest, outer_step: int) -> float:
     """Return the learning rate of a manifest's optimizer at an outer step."""
     inner = InnerConfig.from_table(manifest.inner)
-    peak = inner.lr if inner.optimizer == "muon" else inner.adamw_lr
-    return peak * rate(inner, outer_step / manifest.regular_steps)
+    return inner.peak_rate * rate(inner, outer_step / manifest.regular_steps)

@@ -19,7 +19,7 @@ from atoll.node.models.network import cross_entropy
 from atoll.node.models.tensor_specs import count_parameters
 from atoll.node.models.transformer import Transformer
 from atoll.node.training import optim
-from atoll.node.training.optim import AdamW, InnerOptimizer, Muon, _kind, orthogonalise, progress_of_run, rate
+from atoll.node.training.optim import AdamW, InnerOptimizer, Muon, build_adamw, orthogonalise, progress_of_run, rate
 from atoll.node.training.optim8bit import AdamW8bit
 from atoll.protocol.base.errors import ResourceError
 
@@ -223,7 +223,7 @@ def test_eight_bits_of_state_train_about_as_well() -> None:
     for name in ("adamw", "adamw8bit"):
         config = InnerConfig.from_table({"optimizer": name})
         parameter = nn.Parameter(torch.zeros(64, 128))
-        optimizer = _kind(config)([parameter], config, 0.0)
+        optimizer = build_adamw([parameter], config, config.optimizer_spec.bits(32))
         for _ in range(60):
             parameter.grad = parameter.detach() - target
             optimizer.step(0.05)
