@@ -9,7 +9,7 @@ import tempfile
 import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 import torch
@@ -26,7 +26,7 @@ from atoll.node.organiser.drafts.run_settings import RunSettings, new_features
 from atoll.node.organiser.drafts.scaling import swarm_settings
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ManifestError, NonFinite, StateError, UsageError
-from atoll.protocol.codecs import DENSITIES
+from atoll.protocol.codecs import DENSITIES, CodecName
 from atoll.protocol.codecs.sparse import NEW_DENSITY
 from atoll.protocol.diloco.robust import FEWEST
 from atoll.protocol.rules.manifest import Manifest
@@ -60,7 +60,7 @@ def create_run(
     batch_size: int | None = None,
     peers: int | None = None,
     quorum: int | None = None,
-    codec: Literal["float32", "float16", "int8", "int4", "sparse", "lowrank"] = "int8",
+    codec: CodecName = "int8",
     fragments: int = 1,
     overlap: int | None = None,
     settings: Mapping[str, Mapping[str, Any]] | None = None,

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 
 from atoll.node.organiser.drafts.scaling import LARGE_BATCH, suited_batch
+from atoll.protocol.codecs import get_codec
 
 from .prediction import Prediction
 
@@ -19,8 +20,6 @@ AVERAGING = 0.125
 """What rare averages add to :data:`CROWD`, times the square root of the rounds: 1.25 % with 100 rounds."""
 DELAY = 0.35
 """The share by which averages that arrive a whole round late raise the loss, times the square root of the rounds."""
-CODECS = {"int4": 0.02, "sparse-256": 0.125, "sparse-128": 0.3, "sparse": 0.7}
-"""The same for each lossy format. The trials cannot tell ``int4`` from ``int8``, so its cost only breaks a tie."""
 LOSS_EXPONENT = 0.08
 """The highest :func:`loss_exponent`. The scaling law was not fitted to short runs, and overstates their gains."""
 DELAY_SEATS = 8
@@ -115,7 +114,7 @@ def loss_cost(prediction: Prediction, rounds: float, codec_rounds: float | None 
 
 def _cost(seats: int, rounds: float, delay: float, codec: str, codec_rounds: float) -> float:
     timing = (AVERAGING * math.log(seats) + DELAY * delay) / math.sqrt(max(rounds, 1))
-    compression = CODECS.get(codec, 0.0) / math.sqrt(max(codec_rounds, 1))
+    compression = get_codec(codec).loss_cost / math.sqrt(max(codec_rounds, 1))
     return timing + compression + CROWD * math.log(seats)
 
 

@@ -12,6 +12,7 @@ from dataclasses import astuple, dataclass, replace
 from typing import Literal
 
 from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.codecs import CODECS
 from atoll.protocol.rules.inner_optimizers import ADAMW, inner_optimizer
 
 from .precision import Precision as Precision
@@ -27,7 +28,7 @@ MUON_AT_ONCE = 1 << 25
 """The most elements orthogonalised at a time, unless one matrix is larger. Temporaries take 12 to 20 bytes each."""
 NF4_BYTES = 0.516
 """The bytes per parameter of NF4 with double quantization (arXiv:2305.14314)."""
-DEVICE_CODECS = ("int8", "int4", "sparse", "float16", "float32")
+DEVICE_CODECS = tuple(name for name, codec in CODECS.items() if codec.device_encoder)
 """The codecs that a device can encode."""
 ENCODING_TEMPORARIES = 200 << 20
 """The bytes of the temporaries of the most demanding codec."""

@@ -6,6 +6,8 @@ A payload has no header: the manifest names the codec, and the enclosing frame g
 
 from __future__ import annotations
 
+from typing import Literal
+
 from atoll.protocol.base.errors import ConfigError
 
 from .base import MAX_MAGNITUDE, MAX_WEIGHT, Codec
@@ -18,9 +20,19 @@ from .lowrank import LowRank
 from .sparse import Sparse
 from .union import Union
 
-CODECS: dict[str, Codec] = {codec.name: codec for codec in (Float32(), Float16(), Int8(), Int4(), Sparse(), LowRank())}
+
+def _by_name(*codecs: Codec) -> dict[str, Codec]:
+    for codec in codecs:
+        # With an inherited version, an older node would call the manifest invalid instead of asking for an update.
+        if "protocol" not in vars(type(codec)):
+            raise TypeError(f"{type(codec).__name__} must set `protocol` to the version that introduces it")
+    return {codec.name: codec for codec in codecs}
+
+
+CodecName = Literal["float32", "float16", "int8", "int4", "sparse", "lowrank"]
+CODECS = _by_name(Float32(), Float16(), Int8(), Int4(), Sparse(), LowRank())
 """The codecs that a manifest can name. They encode contributions and, by default, averages too."""
-DENSER: dict[str, Codec] = {codec.name: codec for codec in map(Sparse, DENSITIES[1:])}
+DENSER = _by_name(*map(Sparse, DENSITIES[1:]))
 """The forms of ``sparse`` that ``codec.density`` selects. ``Manifest.codec.format`` gives the name for a run."""
 AVERAGES: dict[str, Codec] = {codec.name: codec for codec in (Union(),)}
 """The codecs that are used only for averages."""
@@ -34,6 +46,7 @@ __all__ = [
     "MAX_MAGNITUDE",
     "MAX_WEIGHT",
     "Codec",
+    "CodecName",
     "Float16",
     "Float32",
     "Int4",

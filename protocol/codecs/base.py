@@ -32,10 +32,16 @@ class Codec(ABC):
 
     Arrays must be float32, one-dimensional and C-contiguous, or :class:`ValueError` is raised. Encoding and decoding
     give the same bits on every machine.
+
+    The attributes and :meth:`encoded_size` are all that the manifest, the planner and the sizing know of a codec.
     """
 
     name: str
     """The name under which :func:`~atoll.protocol.codecs.get_codec` finds the codec."""
+    summary: ClassVar[str] = ""
+    """What the reference of the manifest says about the codec, if its name does not say enough."""
+    protocol: int
+    """The protocol version that introduced the codec. A manifest that names it gets at least this version."""
     version: ClassVar[int] = 1
     """The version of the wire format. The manifest pins it (``codec.version``), so that all peers of a run agree."""
     lossless: ClassVar[bool]
@@ -44,6 +50,13 @@ class Codec(ABC):
     """Whether the length of a payload depends only on the number of values."""
     averages: str = ""
     """The name of the codec that encodes averages of these contributions, or empty for this codec."""
+    loss_cost: float = 0.0
+    """The share by which the codec raises a run's final loss, times the square root of the rounds. Only plans use it.
+
+    0.1 means 1 % after 100 rounds. docs/reference/results.md has the trials.
+    """
+    device_encoder: ClassVar[str] = ""
+    """The module of ``node/islands/encoding`` that encodes on a GPU, or empty if only the host encodes."""
 
     @abstractmethod
     def encoded_size(self, n: int) -> int:

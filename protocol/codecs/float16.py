@@ -18,7 +18,9 @@ class Float16(Codec):
     """
 
     name = "float16"
+    protocol = 1
     lossless = False
+    device_encoder = "floats_torch"
 
     def encoded_size(self, n: int) -> int:
         return 2 * n

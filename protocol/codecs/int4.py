@@ -22,7 +22,12 @@ class Int4(Codec):
     """
 
     name = "int4"
+    summary = 'blockwise; 7.5 times less traffic than "float32"'
+    protocol = 1
     lossless = False
+    loss_cost = 0.02
+    """The trials cannot tell ``int4`` from ``int8``, so this only breaks a tie."""
+    device_encoder = "blocks_torch"
     _invalid = "a scale that is negative, NaN, infinite or too large, or padding that is not level 0"
 
     def encoded_size(self, n: int) -> int:

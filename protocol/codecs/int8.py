@@ -27,7 +27,9 @@ class Int8(Codec):
     """
 
     name = "int8"
+    protocol = 1
     lossless = False
+    device_encoder = "blocks_torch"
     _invalid = "a scale that is negative, NaN, infinite or too large, or a level of -128"
 
     def encoded_size(self, n: int) -> int:

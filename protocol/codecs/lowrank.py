@@ -13,3 +13,8 @@ class LowRank(Int4):
     """``int4`` applied to low-rank payloads. The caller projects a chunk before encoding and expands it afterwards."""
 
     name = "lowrank"
+    summary = "matrices as factors"
+    protocol = 1
+    loss_cost = 0.0
+    """Plans do not offer this codec, whose cost depends on the rank."""
+    device_encoder = ""

@@ -15,9 +15,13 @@ from .kernels_numba import DENSITIES
 
 STRETCH = 4096
 KEPT = 64
-"""The lowest density, and the only one before protocol 4."""
+"""The lowest density, and the only one of protocol 1."""
+DENSITY_PROTOCOL = 4
+"""The protocol version that introduced the other densities."""
 NEW_DENSITY = 256
 """The density of new runs. Lower ones cost more loss (docs/reference/results.md)."""
+LOSS_COSTS = {64: 0.7, 128: 0.3, 256: 0.125}
+"""The :attr:`~.base.Codec.loss_cost` of each density."""
 MAGNITUDE_LIMIT = 0xBF0
 """The exponent and top four mantissa bits of ``MAX_MAGNITUDE``. Infinities and NaN exceed it."""
 
@@ -39,10 +43,13 @@ class Sparse(Codec):
     """
 
     name = "sparse"
+    summary = "only the largest values; see density"
+    protocol = 1
     version = 2
     """Version 1 encoded averages as ``int8``."""
     lossless = False
     averages = "union"
+    device_encoder = "sparse_torch"
     _invalid = "indices out of order, repeated or out of range, a magnitude that is too large, or nonzero padding"
 
     def __init__(self, density: int = KEPT) -> None:
@@ -50,6 +57,9 @@ class Sparse(Codec):
             raise ValueError(f"expected a density among {DENSITIES}, found {density}")
         self.density = density
         self.name, self.averages = with_density(self.name, density), with_density(self.averages, density)
+        self.loss_cost = LOSS_COSTS[density]
+        if density != KEPT:
+            self.protocol = DENSITY_PROTOCOL
 
     def encoded_size(self, n: int) -> int:
         whole, rest = divmod(n, STRETCH)

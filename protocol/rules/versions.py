@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from atoll.protocol.codecs import CODECS
+
 from .field_marks import Since, marked
 from .inner_optimizers import INNER_OPTIMIZERS
 from .manifest_sections import (
@@ -90,6 +92,7 @@ FEATURES: tuple[Feature, ...] = (
         for name, optimizer in INNER_OPTIMIZERS.items()
         if optimizer.version > PROTOCOL
     ),
+    *(Feature(codec.protocol, "codec", "name", name) for name, codec in CODECS.items() if codec.protocol > PROTOCOL),
     # The node declares the other tables, but every peer must know their versions.
     Feature(3, "inner", "decay", "wsd"),
     Feature(4, "model", "layer_hashes"),

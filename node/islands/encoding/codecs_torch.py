@@ -1,6 +1,6 @@
-"""torch implementations of all codecs except ``lowrank``, so that only encoded bytes have to leave a GPU.
+"""Encodes with the torch module that a codec names, so that only encoded bytes have to leave a GPU.
 
-They produce the same bytes as :mod:`atoll.protocol.codecs` (docs/spec/codecs.md), using only operations that follow
+The modules give the same bytes as :mod:`atoll.protocol.codecs` (docs/spec/codecs.md), using only operations that follow
 IEEE 754 on both CPU and CUDA: one division, comparisons and integer arithmetic. Every divisor is a tensor on the
 device, because dividing a CUDA tensor by a Python number multiplies by the reciprocal. Nothing is compiled, because
 torch.compile may fuse and reorder operations.
@@ -10,26 +10,33 @@ The reducer and the outer step stay on the CPU, in the protocol's kernels.
 
 from __future__ import annotations
 
-import functools
-import itertools
+import importlib
+from typing import Any, Protocol, cast
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from atoll.node.sizing.device import DEVICE_CODECS
-from atoll.protocol.codecs import DENSER, Sparse, get_codec
+from atoll.protocol.codecs import DENSER, get_codec
 from atoll.protocol.codecs.base import LIMIT_BITS
-from atoll.protocol.codecs.float16 import MOST
 from atoll.protocol.codecs.int8 import BLOCK
 from atoll.protocol.codecs.kernels import probe, subnormals_on
-from atoll.protocol.codecs.kernels_numba import INT4_LEVELS
-
-from . import sparse_torch
 
 SUPPORTED = DEVICE_CODECS
 
-_LEVELS = [float(level) for level in INT4_LEVELS]
+
+class Encoder(Protocol):
+    """The functions of a module that a codec names as its ``device_encoder``. Neither may wait for the device."""
+
+    def encode_chunks(self, codec: Any, chunks: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the uint8 [count, size] payloads of float32 [count, n] chunks, and the bits of the largest magnitude.
+
+        The caller rejects the payloads if that magnitude is too large or NaN, so they may then hold anything.
+        """
+
+    def decode_chunks(self, codec: Any, payload: Tensor, n: int) -> Tensor:
+        """Decode uint8 [count, size] payloads of ``n`` values each to float32 [count, n]."""
 
 
 def encode_rows(name: str, rows: Tensor) -> tuple[Tensor, Tensor]:
@@ -54,7 +61,7 @@ def decode_rows(name: str, payload: Tensor, n: int) -> Tensor:
     """Decode the output of :func:`encode_rows` to float32 [count, n]. It is not validated, so never pass peer data."""
     _supported(name)
     _subnormals(payload)
-    return _decoded(name, payload, n)
+    return _encoder(name).decode_chunks(get_codec(name), payload, n)
 
 
 def defect(name: str, device: torch.device) -> str:
@@ -93,74 +100,13 @@ def payload_size(name: str, n: int) -> int:
     return get_codec(name).encoded_size(n)
 
 
-def _decoded(name: str, payload: Tensor, n: int) -> Tensor:
-    """Decode uint8 [count, size] payloads of ``n`` values each to float32 [count, n]."""
-    # Viewing bytes as a wider type requires alignment, which a row or slice may lack, so they are cloned.
-    if name == "float16":
-        return payload.clone(memory_format=torch.contiguous_format).view(torch.float16).to(torch.float32)
-    if name == "float32":
-        return payload.clone(memory_format=torch.contiguous_format).view(torch.float32)
-    if isinstance(codec := get_codec(name), Sparse):
-        return sparse_torch.decode(payload, n, codec.density)
-    count, blocks = len(payload), -(-n // BLOCK)
-    pairs = payload[:, : 2 * blocks].reshape(count, blocks, 2).to(torch.int32)
-    scales = ((pairs[:, :, 0] | (pairs[:, :, 1] << 8)) << 16).view(torch.float32)
-    data = payload[:, 2 * blocks :]
-    if name == "int8":
-        levels = data.contiguous().view(torch.int8).to(torch.float32)
-    else:
-        whole = n // BLOCK
-        rows = data[:, : whole * BLOCK // 2].reshape(count, whole, BLOCK // 2)
-        rest = data[:, whole * BLOCK // 2 :]
-        blocked = torch.cat([rows & 15, rows >> 4], dim=2).view(count, -1)
-        codes = torch.cat([blocked, rest & 15, rest >> 4], dim=1)[:, :n]
-        levels = _levels(payload.device)[codes.to(torch.int64)]
-    return levels * scales.repeat_interleave(BLOCK, dim=1)[:, :n]
-
-
 def _encoded(name: str, chunks: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the uint8 [count, size] payloads of ``chunks``, and the bits of the largest magnitude as a device
-    tensor."""
     _subnormals(chunks)
-    count, n = chunks.shape
-    if name not in ("int8", "int4"):
-        worst = (chunks.view(torch.int32) & 0x7FFFFFFF).amax()
-        if isinstance(codec := get_codec(name), Sparse):
-            return sparse_torch.encode(chunks, codec.density), worst
-        # Values that the caller rejects through ``worst`` may be encoded as anything.
-        values = chunks.clamp(-MOST, MOST).to(torch.float16) if name == "float16" else chunks.clone()
-        return values.view(torch.uint8), worst
-    blocks = -(-n // BLOCK)
-    rows = torch.nn.functional.pad(chunks, (0, blocks * BLOCK - n)) if n % BLOCK else chunks
-    rows = rows.reshape(count, blocks, BLOCK)
-    # Compare magnitudes as integers, because NaN and the infinities then rank above every finite number.
-    worst = (rows.view(torch.int32) & 0x7FFFFFFF).amax(dim=2)
-    exact = worst.view(torch.float32) / torch.full((1,), 127.0, device=chunks.device)
-    # Above the limit, these bits overflow or denote NaN. The caller then rejects the chunk through ``worst``.
-    bits = (exact.view(torch.int32) + 0xFFFF) >> 16
-    scales = torch.where(bits == 0, torch.ones_like(exact), (bits << 16).view(torch.float32))
-    quotients = rows / scales[:, :, None]
-    heads = torch.stack([bits & 0xFF, bits >> 8], dim=2).to(torch.uint8).view(count, 2 * blocks)
-    if name == "int8":
-        levels = quotients.round_().to(torch.int8).view(count, -1)[:, :n]
-        return torch.cat([heads, levels.contiguous().view(torch.uint8)], dim=1), worst.amax()
-    codes = _codes(quotients)
-    octets = codes[:, :, : BLOCK // 2] | (codes[:, :, BLOCK // 2 :] << 4)
-    whole = n // BLOCK
-    parts = [heads, octets[:, :whole].reshape(count, -1)]
-    if n % BLOCK:
-        half = (n % BLOCK + 1) // 2
-        parts.append(codes[:, whole, :half] | (codes[:, whole, half : 2 * half] << 4))
-    return torch.cat(parts, dim=1), worst.amax()
+    return _encoder(name).encode_chunks(get_codec(name), chunks)
 
 
-def _codes(quotients: Tensor) -> Tensor:
-    """Return the uint8 code of the nearest level for each value. Ties go to the level nearer to zero."""
-    code = torch.zeros_like(quotients, dtype=torch.uint8)
-    for low, high in itertools.pairwise(_LEVELS):
-        middle = (low + high) / 2
-        code += quotients > middle if middle > 0 else quotients >= middle
-    return code
+def _encoder(name: str) -> Encoder:
+    return cast(Encoder, importlib.import_module(f".{get_codec(name).device_encoder}", __package__))
 
 
 def _subnormals(tensor: Tensor) -> None:
@@ -176,12 +122,6 @@ def _flushes() -> bool:
     thread."""
     smallest = torch.full((torch.get_num_threads() << 16,), torch.finfo(torch.float32).tiny)
     return bool((smallest * 0.5 == 0).any())
-
-
-@functools.cache
-def _levels(device: torch.device) -> Tensor:
-    """Return the ``int4`` levels on a device, cached because each copy would make the host wait."""
-    return torch.tensor(_LEVELS, dtype=torch.float32, device=device)
 
 
 def _supported(name: str) -> None:

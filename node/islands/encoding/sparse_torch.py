@@ -13,8 +13,18 @@ from torch import Tensor
 
 from atoll.protocol.codecs.sparse import KEPT, STRETCH, Sparse
 
+from .floats_torch import magnitude_bits
+
 PER_KEPT = STRETCH // KEPT
 """One in this many values is kept at the lowest density."""
+
+
+def encode_chunks(codec: Sparse, chunks: Tensor) -> tuple[Tensor, Tensor]:
+    return encode(chunks, codec.density), magnitude_bits(chunks).amax()
+
+
+def decode_chunks(codec: Sparse, payload: Tensor, n: int) -> Tensor:
+    return decode(payload, n, codec.density)
 
 
 def encode(rows: Tensor, density: int = KEPT) -> Tensor:

@@ -7,16 +7,14 @@ from dataclasses import dataclass
 from itertools import product
 
 from atoll.node.organiser.drafts import scaling
-from atoll.protocol.codecs import DENSITIES
-from atoll.protocol.codecs.sparse import KEPT, with_density
+from atoll.protocol.codecs import DENSITIES, get_codec
+from atoll.protocol.codecs.sparse import KEPT, STRETCH, with_density
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.versions import lowest_version
 
 from ..search import FRAGMENTS, MAX_INNER_STEPS
 from .seats import Seats
 
-FORMATS = ("float32", "float16", "int8", "int4", "sparse-256", "sparse-128", "sparse")
-"""The codecs with their densities, from the most bytes to the fewest."""
 LENGTHS = (1 / 12, 1 / 8, 1 / 6, 1 / 4, 1 / 3, 1 / 2, 2 / 3, 1, 1.5, 2, 3, 4, 6, 8, 12)
 """The factors on the length of a round."""
 NEGLIGIBLE_EXACT = 0.02
@@ -96,7 +94,7 @@ def choices(manifest: Manifest, seating: Sequence[Seats], total_steps: float) ->
 
 def _rank(name: str) -> int:
     """Return a number that is higher for a format that compresses more."""
-    return FORMATS.index(name) if name in FORMATS else len(FORMATS)
+    return -get_codec(name).encoded_size(STRETCH)
 
 
 def _codecs(manifest: Manifest) -> list[tuple[str, int]]:

@@ -2,32 +2,35 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
 from atoll.protocol.base.errors import VersionError
-from atoll.protocol.codecs import CODECS, DENSITIES
-from atoll.protocol.codecs.sparse import KEPT, STRETCH, with_density
+from atoll.protocol.codecs import CODECS, DENSITIES, CodecName
+from atoll.protocol.codecs.sparse import DENSITY_PROTOCOL, KEPT, STRETCH, with_density
 from atoll.protocol.rules.field_marks import BelongsTo, Since
 
 from .values import Section
 
 
+def _choices() -> str:
+    """Return the codecs as a phrase for the reference."""
+    *others, last = (f'"{name}" ({codec.summary})' if codec.summary else f'"{name}"' for name, codec in CODECS.items())
+    return f"{', '.join(others)} or {last}"
+
+
 class CodecSection(Section):
     """The ``[codec]`` table: how pseudo-gradients are compressed."""
 
-    name: Literal["float32", "float16", "int8", "int4", "sparse", "lowrank"] = Field(
-        description='"float32", "float16", "int8", "int4" (blockwise; 7.5 times less traffic than "float32"), "sparse" '
-        '(only the largest values; see density) or "lowrank" (matrices as factors)'
-    )
+    name: CodecName = Field(description=_choices())
     version: Annotated[int, BelongsTo("codec.name")] = Field(
         default=1,
         ge=1,
         le=2**16,
         description='version of the codec\'s wire format, including averages: 2 for "sparse", 1 for the others',
     )
-    density: Annotated[int, Since(4, usual=KEPT), BelongsTo("codec.name")] = Field(
+    density: Annotated[int, Since(DENSITY_PROTOCOL, usual=KEPT), BelongsTo("codec.name")] = Field(
         default=KEPT,
         description='values of every 4096 that "sparse" sends: 64, 128 or 256. New runs get 256, which learns best',
     )
