@@ -1,0 +1,32 @@
+"""The same drafts, plans and calls of ``create_run`` give the manifests that 0.7.0 made of them."""
+
+import pytest
+
+from ...releases.manifest_grid import CASES, fields_of, recorded, write_inputs
+
+
+@pytest.fixture(scope="module")
+def inputs(tmp_path_factory):
+    folders = {}
+
+    def folder_of(group):
+        if group not in folders:
+            folders[group] = tmp_path_factory.mktemp("grid")
+            write_inputs(folders[group], group)
+        return folders[group]
+
+    return folder_of
+
+
+@pytest.mark.parametrize(
+    ("group", "case"),
+    [
+        pytest.param(group, case, id=case, marks=[pytest.mark.slow] if group == "pretrained" else [])
+        for group, cases in CASES.items()
+        for case in cases
+    ],
+)
+def test_a_case_gives_the_manifest_of_the_release(group, case, inputs, monkeypatch):
+    monkeypatch.setenv("ATOLL_CACHE", str(inputs(group) / "cache"))
+    monkeypatch.chdir(inputs(group))
+    assert fields_of(case) == recorded("0.7.0", group)[case]
