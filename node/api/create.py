@@ -21,15 +21,16 @@ from atoll.node.models import files
 from atoll.node.models.config import read_model_table, to_toml
 from atoll.node.models.huggingface.pretrained import pin_settings
 from atoll.node.models.module import GAP, INVENTORY_FILE, Inventory
+from atoll.node.organiser.drafts.given import check_rules, spelled
 from atoll.node.organiser.drafts.manifest_draft import complete, verify
-from atoll.node.organiser.drafts.run_settings import RunSettings, new_features
-from atoll.node.organiser.drafts.scaling import swarm_settings
+from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.organiser.drafts.settings import as_tables, as_values
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ManifestError, NonFinite, StateError, UsageError
 from atoll.protocol.codecs import DENSITIES, CodecName
 from atoll.protocol.codecs.sparse import NEW_DENSITY
 from atoll.protocol.diloco.robust import FEWEST
-from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest import Manifest, Scalar
 from atoll.protocol.rules.versions import COUNTING_PROTOCOL, lowest_version
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.wire.identity import load_or_create_identity
@@ -134,10 +135,9 @@ def create_run(
         raise UsageError("nodes and peers are two names for one number; give only one of them")
     if nodes is not None:
         peers = nodes
-    _add_rules(raw, peers, quorum)
-    if batch_size is None and isinstance(steps := raw["round"]["inner_steps"], int) and steps > 0:
-        room = 4 * steps * LARGEST_BATCH
-        raw["round"] = {"weight_cap": room, "max_lease": room} | raw["round"]
+    given = _run_settings(raw, peers, quorum, is_batch_known=batch_size is not None)
+    is_steerable = bool(given.values.get("access.steerable"))
+    codec_name = given.values.get("codec.name")
 
     marks = _find_marks(tensors, {"trained": trained, "averaged": averaged, "local": local})
     inventory = tensors.inventory(check_values=True, marks=marks)
@@ -153,30 +153,31 @@ def create_run(
             fingerprints=fingerprints(tensors, inventory.frozen),
         )
     if inventory.needs_protocol_4:
-        raw.setdefault("protocol", 4)
+        given = given.with_defaults({"protocol": 4})
     # A run that is not steerable stays open to older nodes, unless a codec could erase its buffers.
-    can_lose_buffers = bool(inventory.buffers) and raw["codec"]["name"] != "float32"
-    if "exact" not in raw.setdefault("state", {}) and (raw["access"]["steerable"] or can_lose_buffers):
-        inventory, raw["state"]["exact"] = inventory.with_small_last()
+    can_lose_buffers = bool(inventory.buffers) and codec_name != "float32"
+    if "state.exact" not in given.values and (is_steerable or can_lose_buffers):
+        inventory, exact = inventory.with_small_last()
+        given = given.with_defaults({"state.exact": exact})
     initial = {name: tensors.read_real(name).float() for name in inventory.averaged}
     frozen = {name: tensors.read(name) for name in inventory.frozen}
     for tensor, weights in initial.items():
         if not weights.isfinite().all():
             raise NonFinite(f"{tensor} contains NaN or infinite values; initialise the model before creating the run")
-    raw["model"] = {"source": "module", "name": tensors.class_name[:200]}
-    density = raw["codec"].setdefault("density", NEW_DENSITY) if raw["codec"]["name"] == "sparse" else 0
-    if density in DENSITIES and not raw["state"].get("exact") and (spacing := inventory.sparse_spacing(int(density))):
-        raw["model"]["buffer_spacing"] = spacing
+    table: dict[str, Scalar] = {"source": "module", "name": tensors.class_name[:200]}
+    density = given.values.get("codec.density") if codec_name == "sparse" else None
+    if density in DENSITIES and not given.values.get("state.exact") and (spacing := inventory.sparse_spacing(density)):
+        table["buffer_spacing"] = spacing
         initial[GAP.name] = torch.zeros(GAP.shape, dtype=torch.float32, device="cpu")
         initial |= {name: pad(initial[name][..., None], (0, spacing - 1)) for name in inventory.buffers}
 
     def write() -> str:
-        raw["model"] |= _store(inventory, initial, frozen)
+        table.update(_store(inventory, initial, frozen))
         # A run that is not steerable stays open to version 0.2.0, unless it asks for something new.
-        is_new = raw["access"]["steerable"] or inventory.needs_protocol_4 or tokenizer is not None
+        is_new = is_steerable or inventory.needs_protocol_4 or tokenizer is not None
         if is_new and (digest := pin_settings(tensors.module, tokenizer)):
-            raw["model"]["pretrained_hash"] = digest
-        manifest = _planned(raw, is_batch_known=batch_size is not None)
+            table["pretrained_hash"] = digest
+        manifest = _planned(given, table, is_batch_known=batch_size is not None)
         return _sign(manifest, path, Path(key).expanduser(), overwrite)
 
     manifest = Manifest.from_toml(world.on_leader(write, str))
@@ -199,56 +200,61 @@ def _do_buffers_hide_free_riders(manifest: Manifest) -> bool:
     return 3 * judges <= peers
 
 
-def _add_rules(raw: dict[str, Any], peers: int | None, quorum: int | None) -> None:
-    """Add a hosted run's rules to the tables that the caller has set.
+def _run_settings(
+    raw: Mapping[str, Any], peers: int | None, quorum: int | None, *, is_batch_known: bool
+) -> RunSettings:
+    """Return the tables that the caller has set as checked values by key, with a hosted run's rules.
 
     A run that is not steerable stays open to older nodes, and gets only the robust merging that ``peers`` asks for.
     """
-    rules = raw["round"]
-    is_steerable = raw["access"]["steerable"]
+    if peers is not None and (not isinstance(peers, int) or peers < 1):
+        raise UsageError(f"peers must be a whole number of at least 1, found {peers!r}")
     if quorum is not None:
-        rules.setdefault("quorum", quorum)
+        raw = {**raw, "round": {"quorum": quorum, **raw["round"]}}
+    tables = spelled(raw)
+    check_rules(tables)
     # Without a divided batch, robust merging would cost fast honest peers most of their weight.
-    rules.setdefault("robust", peers is not None)
+    given = RunSettings(as_values(tables)).with_defaults({"round.robust": peers is not None})
+    is_steerable = bool(given.values.get("access.steerable"))
+    if is_steerable:
+        given = given.with_features()
     if peers is not None:
-        if not isinstance(peers, int) or peers < 1:
-            raise UsageError(f"peers must be a whole number of at least 1, found {peers!r}")
-        if all(isinstance(rules.get(key, 0), int) for key in ("max_group", "nodes")):
-            raw["round"] = swarm_settings(peers, rules, may_divide=is_steerable) | rules
-    if not is_steerable:
-        return
-    for key, value in new_features(raw).items():
-        table, _, field = key.partition(".")
-        raw.setdefault(table, {}).setdefault(field, value)
-    raw["protocol"] = max(COUNTING_PROTOCOL, lowest_version(raw))
+        given = given.with_group(peers, may_divide=is_steerable)
+    if is_steerable:
+        given = given.with_defaults({"protocol": max(COUNTING_PROTOCOL, lowest_version(as_tables(given.values)))})
+    if given.values.get("codec.name") == "sparse":
+        given = given.with_defaults({"codec.density": NEW_DENSITY})
+    if not is_batch_known and "round.inner_steps" in given.values:
+        room = 4 * given.values["round.inner_steps"] * LARGEST_BATCH
+        given = given.with_defaults({"round.weight_cap": room, "round.max_lease": room})
+    return given
 
 
-def _planned(raw: dict[str, Any], *, is_batch_known: bool) -> Manifest:
-    """Return the checked manifest with these tables, which has a hosted run's rules where they fit."""
-    given = raw["round"]
-    if not raw["access"]["steerable"]:
-        return _completed(raw)
-    if given.get("merge", "carry") != "carry" and "overlap" not in given:
-        # Such a rule is invalid without an overlap, which a run that trains through its rounds only gets below.
-        with contextlib.suppress(ManifestError):
-            overlapping = _completed(raw | {"round": given | {"overlap": 1}})
-            planned = _counting_samples(overlapping, given, is_batch_known=is_batch_known)
-            if planned.trains_through:
-                return planned
-    return _counting_samples(_completed(raw), given, is_batch_known=is_batch_known)
+def _planned(given: RunSettings, model: Mapping[str, Scalar], *, is_batch_known: bool) -> Manifest:
+    """Return the checked manifest of a ``[model]`` table, which has a hosted run's rules where they fit."""
+    full = complete(as_tables(given.without_merge_rule().values) | {"model": model})
+    # The model's marks may have set a version, and the rules may need a higher one.
+    full["protocol"] = max(full["protocol"], lowest_version(full))
+    manifest = Manifest.from_dict(full)
+    if manifest.access.steerable:
+        manifest = _counting_samples(manifest, given, is_batch_known=is_batch_known)
+    manifest = given.with_merge_rule(manifest)
+    verify(manifest)
+    return manifest
 
 
-def _counting_samples(manifest: Manifest, given: Mapping[str, Any], *, is_batch_known: bool) -> Manifest:
+def _counting_samples(manifest: Manifest, given: RunSettings, *, is_batch_known: bool) -> Manifest:
     """Return ``manifest`` with a hosted run's budget and overlap, unless the ``given`` round settings rule them out.
 
     Rounds are then due by samples, which needs their number in a step.
     """
     with contextlib.suppress(ManifestError):
         planned = manifest
-        if is_batch_known and manifest.batch and "by" not in given:
-            rules = {"by": "tokens", "every": int(manifest.round_tokens), "grace": given.get("grace", 0.0)}
-            planned = manifest.replace(round=rules)
-        planned = RunSettings({f"round.{key}": value for key, value in given.items()}).counting_tokens(planned)
+        if is_batch_known and manifest.batch and "round.by" not in given.values:
+            grace = given.values.get("round.grace", 0.0)
+            planned = manifest.replace(round={"by": "tokens", "every": int(manifest.round_tokens), "grace": grace})
+        # The protocol of these settings is the least that they need, and no limit.
+        planned = given.without("protocol").counting_tokens(planned)
         verify(planned, digest=False)
         return planned
     return manifest
@@ -284,16 +290,6 @@ def _store(inventory: Inventory, initial: dict[str, torch.Tensor], frozen: dict[
                 save_file(frozen, Path(folder, files.SINGLE_WEIGHTS))
                 names["weights_hash"] = files.SINGLE_WEIGHTS
             return {field: files.add_part({name: Path(folder, name)}) for field, name in names.items()}
-
-
-def _completed(raw: dict[str, Any]) -> Manifest:
-    """Return the checked manifest with these tables, and with defaults for what they lack."""
-    full = complete(raw)
-    # The model's marks may have set a version, and the rules may need a higher one.
-    full["protocol"] = max(full["protocol"], lowest_version(full))
-    unsigned = Manifest.from_dict(full)
-    verify(unsigned)
-    return unsigned
 
 
 def _sign(unsigned: Manifest, path: Path, key: Path, overwrite: bool) -> str:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from atoll.node.data.mixture import Epoch
+from atoll.node.models.config import AnyModelConfig, HFModelConfig, read_model_table
 from atoll.node.models.presets import DEFAULT_PRESET, INNER, PRESETS
 from atoll.node.organiser.drafts import scaling
 from atoll.node.organiser.drafts.data_checks import broken_rows, measure_epoch, survey_for, survey_warnings
@@ -15,7 +16,7 @@ from atoll.node.organiser.drafts.fine_tuning import Examples
 from atoll.node.organiser.drafts.flags import FLAG_OF, FLAGS
 from atoll.node.organiser.drafts.model_turns import with_markers
 from atoll.node.organiser.drafts.run_settings import RunSettings
-from atoll.node.organiser.drafts.settings import as_tables, read_value
+from atoll.node.organiser.drafts.settings import read_value
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.codecs import DENSITIES
@@ -158,25 +159,37 @@ def check(given: RunSettings, found: Prediction, *, is_written: bool) -> Iterato
 def learning_rates(given: RunSettings, prediction: Prediction) -> dict[str, float]:
     """Return the peak rates that a plan's manifest gets, by their keys in ``[inner]``. No model is loaded for that."""
     job = prediction.job
-    choice = given.model
-    # A model of --parameters has no table of its own, and counts as the built-in one.
-    model = replace(choice, lora=None, base_dtype=None, context=None).table()
-    if choice.lora is not None:
-        model["lora_rank"] = choice.lora
-    own = as_tables(given.with_continued().values)
-    if "lora_alpha" in own.get("model", {}):
-        model["lora_alpha"] = own["model"]["lora_alpha"]
-    keys = list(dict.fromkeys((inner_optimizer(job.optimizer).rate, "adamw_lr")))
-    inner = own.get("inner", {}) | {"optimizer": job.optimizer}
+    own = given.with_continued().values
+    model = _recipe_model(given)
+    peak = inner_optimizer(job.optimizer).rate
+    keys = dict.fromkeys((peak, "adamw_lr"))
+    rates = {key: own[f"inner.{key}"] for key in keys if f"inner.{key}" in own}
     if given.lr is not None:
-        rate = read_value(f"inner.{keys[0]}", str(given.lr), {}, "--lr")
-        if given.values.get(f"inner.{keys[0]}", rate) != rate:
-            raise UsageError(f"--lr and --set give inner.{keys[0]} different values; leave out one of them")
-        inner[keys[0]] = rate
-    steps = max(job.tokens / prediction.step_tokens, 1)
-    scaled = scaling.inner_settings(job.shape, model, inner, tokens=job.tokens, steps=steps, peers=prediction.replicas)
-    rates = INNER | scaling.inner_defaults(model) | scaled | inner
-    return {key: rates[key] for key in keys}
+        rates[peak] = read_value(f"inner.{peak}", str(given.lr), {}, "--lr")
+        if given.values.get(f"inner.{peak}", rates[peak]) != rates[peak]:
+            raise UsageError(f"--lr and --set give inner.{peak} different values; leave out one of them")
+    scaled = scaling.inner_settings(
+        job.shape,
+        model,
+        job.optimizer,
+        tokens=job.tokens,
+        steps=max(job.tokens / prediction.step_tokens, 1),
+        peers=prediction.replicas,
+        momentum=own.get("inner.momentum"),
+    )
+    chosen = INNER | scaling.inner_defaults(model) | scaled | rates
+    return {key: chosen[key] for key in keys}
+
+
+def _recipe_model(given: RunSettings) -> AnyModelConfig:
+    """Return as much of ``[model]`` as decides the rates. A model of ``--parameters`` counts as the built-in one."""
+    choice = given.model
+    table = replace(choice, lora=None, base_dtype=None, context=None, bottleneck=None).table()
+    rank = choice.lora or table.get("lora_rank")
+    if rank is None:
+        return read_model_table(table)
+    alpha = given.values.get("model.lora_alpha", table.get("lora_alpha"))
+    return HFModelConfig.model_construct(source="hf", name="", lora_rank=rank, lora_alpha=alpha)
 
 
 def planned(given: RunSettings, found: Prediction, *, is_counted: bool = True) -> tuple[RunSettings, int | None]:

@@ -9,15 +9,15 @@ from atoll.node.data.pinning import collecting
 from atoll.node.data.row_cache import remembering
 from atoll.node.data.survey import Survey
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import read_model_table
+from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig, read_model_table
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
 from atoll.node.organiser.drafts import fine_tuning
 from atoll.node.organiser.drafts.data_checks import broken_rows, data_warnings, epoch_of, survey_warnings, tokens_for
-from atoll.node.organiser.drafts.manifest_draft import rate_key, read_template, with_inner_steps, with_token_budget
+from atoll.node.organiser.drafts.given import Given
+from atoll.node.organiser.drafts.manifest_draft import read_template, with_inner_steps, with_token_budget
 from atoll.node.organiser.drafts.model_turns import new_run
 from atoll.node.organiser.drafts.run_settings import RunSettings
-from atoll.node.organiser.drafts.scaling import is_pretraining, scaled_settings
-from atoll.node.organiser.drafts.settings import as_tables
+from atoll.node.organiser.drafts.scaling import is_pretraining, recipe
 from atoll.node.organiser.drafts.stage_drafts import untying_notice
 from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
 from atoll.node.sizing.shape import ModelShape
@@ -37,8 +37,6 @@ ROUND_SECONDS = 15.0
 MIN_INNER_STEPS = 2
 _TIED_TO_LENGTH = ("overlap", "fragments", "every", "least_steps", "weight_cap", "first_lease", "max_lease")
 """The fields of ``[round]`` that suit only the number of inner steps which their author assumed."""
-_MERGE_RULE = ("merge", "mix", "eager")
-"""The fields of ``[round]`` that are valid only with an overlap."""
 
 
 @remembering()
@@ -82,7 +80,7 @@ def template(options: SwarmOptions) -> Manifest:
     warn(untying_notice(table, manifest))
     model = read_model_table(manifest.model)
     if options.device == "cpu" and spec_of(model).total_parameters >= LARGE_MODEL:
-        is_chosen = options.model.context is not None or "source" not in manifest.model
+        is_chosen = options.model.context is not None or isinstance(model, ModelConfig)
         longest = max((survey.tally.longest for survey in surveys if survey.tally), default=0)
         # Speed is no reason to truncate an example.
         context = model.context if is_chosen else min(model.context, CPU_CONTEXT * max(-(-longest // CPU_CONTEXT), 1))
@@ -102,14 +100,15 @@ def template(options: SwarmOptions) -> Manifest:
 
 def _with_recipe(manifest: Manifest, given: RunSettings, tokens: int, lanes: int) -> Manifest:
     """Return ``manifest`` with the rates, the rounds and the outer step that a hosted run of this budget has."""
-    own = {"inner": {}, "round": {}, "outer": {}} | as_tables(given.values)
+    keys = set(given.values)
     if given.lr is not None:
-        own["inner"][rate_key(manifest.model, manifest.inner)] = given.lr
-    recipe = scaled_settings(ModelShape.from_manifest(manifest), manifest.model_dump(), own, tokens, lanes)
-    manifest = manifest.replace(inner=recipe["inner"] | own["inner"], outer=recipe["outer"] | own["outer"])
-    if own["round"].keys() & {"inner_steps", *_TIED_TO_LENGTH} - {"overlap"}:
+        keys.add(f"inner.{InnerConfig.from_table(manifest.inner).optimizer_spec.rate}")
+    draft = Given.from_fields(manifest.model_dump(), keys)
+    draft = draft.with_defaults(**recipe(ModelShape.from_manifest(manifest), draft, tokens, lanes))
+    manifest = manifest.replace(inner=draft.fields["inner"], outer=draft.fields["outer"])
+    if draft.has(*(f"round.{name}" for name in _TIED_TO_LENGTH if name != "overlap"), "round.inner_steps"):
         return manifest
-    return with_inner_steps(manifest, recipe["round"]["inner_steps"])
+    return with_inner_steps(manifest, draft.round.inner_steps)
 
 
 def _with_new_features(given: RunSettings, lanes: int) -> RunSettings:
@@ -125,17 +124,13 @@ def _with_new_features(given: RunSettings, lanes: int) -> RunSettings:
 
 def _before_budget(given: RunSettings) -> RunSettings:
     """Return the settings without those that need the token budget, which a swarm adds once it has measured a step."""
-    later = set() if "round.by" in given.values else {"budget.by"}
-    if "round.overlap" not in given.values:
-        later |= {f"round.{name}" for name in _MERGE_RULE}
-    return replace(given, values={key: value for key, value in given.values.items() if key not in later})
+    given = given.without_merge_rule()
+    return given if "round.by" in given.values else given.without("budget.by")
 
 
 def _with_budget(manifest: Manifest, given: RunSettings, tokens: int, lanes: int) -> Manifest:
     """Return ``manifest`` with a token budget, and with the settings that :func:`_before_budget` has left out."""
-    manifest = given.counting_tokens(with_token_budget(manifest, tokens, lanes))
-    rule = {name: given.values[key] for name in _MERGE_RULE if (key := f"round.{name}") in given.values}
-    return manifest.replace(round=rule)
+    return given.with_merge_rule(given.counting_tokens(with_token_budget(manifest, tokens, lanes)))
 
 
 def _warn_of_data(manifest: Manifest, surveys: list[Survey], folder: Path | None = None) -> None:
@@ -164,6 +159,7 @@ def fitted(manifest: Manifest, options: SwarmOptions, costs: Costs, cores: int) 
     if options.manifest is not None:
         return with_token_budget(manifest, options.tokens, lanes)
     given = options.run_settings()
-    if "packing" in manifest.data and not is_pretraining(manifest.model):  # Only a run with examples has a packing.
+    has_examples = DataConfig.from_table(manifest.data).packing is not None
+    if has_examples and not is_pretraining(manifest.model):
         given = fine_tuning.waiting_for_rounds(given)
     return _with_budget(manifest, given, options.tokens, lanes)

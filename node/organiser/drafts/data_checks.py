@@ -25,16 +25,17 @@ from atoll.node.data.tokens.templates import pin_template
 from atoll.node.data.tokens.tokenizer import load_tokenizer
 from atoll.node.data.units import Units
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig, read_model_table
+from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig, read_model_table
 from atoll.node.models.data_config import MIX_MB
 from atoll.node.models.faults import model_faults
-from atoll.node.models.module_config import is_module
+from atoll.node.models.module_config import ModuleConfig, is_module
 from atoll.protocol.base.errors import DataError, UsageError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import several
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import split_paths
 
+from .given import Given
 from .manifest_defaults import Tables, budget_units, with_packing
 from .model_pins import DEFAULT_CONTEXT, pin_model, pin_model_config
 
@@ -94,10 +95,19 @@ def tokens_for(epochs: float, epoch: Epoch | None) -> int:
 
 def epoch_of(manifest: Manifest, folder: Path | None = None) -> Epoch | None:
     """Return :func:`measure_epoch` for a manifest. ``folder`` holds its pinned files."""
-    if is_module(manifest.model):
+    return epoch_for(read_model_table(manifest.model), DataConfig.from_table(manifest.data), folder)
+
+
+def epoch_for(model: AnyModelConfig, data: DataConfig, folder: Path | None = None) -> Epoch | None:
+    """Return :func:`measure_epoch` for a pinned model and pinned data."""
+    if isinstance(model, ModuleConfig):
         return None
-    model, data = read_model_table(manifest.model), DataConfig.from_table(manifest.data)
     return measure_epoch(data, spec_of(model).tokenizer_folder(), model.context, _index(data, folder))
+
+
+def step_tokens(manifest: Manifest) -> int:
+    """Return the tokens in one step of one node that has the batch of ``[inner]``."""
+    return InnerConfig.from_table(manifest.inner).batch * read_model_table(manifest.model).context
 
 
 def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None = None) -> tuple[list[str], list[str]]:
@@ -115,7 +125,7 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
         tokens = manifest.round_tokens * manifest.budget.rounds
         lines, warnings = describe_epochs(tokens, epoch)
     else:
-        step = int(manifest.inner["batch"]) * int(manifest.model["context"]) * peers
+        step = step_tokens(manifest) * peers
         tokens = step * rules.inner_steps * manifest.budget.rounds
         trainers = several(peers, "lane" if manifest.stages.count > 1 else "node")
         lines, warnings = describe_epochs(tokens, epoch, f" with {trainers}")
@@ -147,7 +157,8 @@ def with_affordable_mixing(manifest: Manifest, peers: int | None) -> Manifest:
         return manifest
     schedule = schedule_of(data, index, read_model_table(manifest.model))
     nodes = manifest.round.nodes or peers or manifest.round.quorum
-    megabytes = affordable_mix_mb(schedule, budget_units(manifest.model_dump()), data.epoch_units, nodes)
+    units = budget_units(Given.from_fields(manifest.model_dump()))
+    megabytes = affordable_mix_mb(schedule, units, data.epoch_units, nodes)
     return manifest if megabytes == MIX_MB else manifest.replace(data={"mix_mb": megabytes})
 
 

@@ -67,7 +67,7 @@ def without_old_batch(continued: RunSettings, own: RunSettings) -> RunSettings:
     """Return the settings without a batch that only ``--init-from`` has brought, which suited other sequences."""
     if "inner.batch" in own.values:
         return continued
-    return replace(continued, values={key: value for key, value in continued.values.items() if key != "inner.batch"})
+    return continued.without("inner.batch")
 
 
 def count_examples(given: RunSettings, model: Mapping[str, Any]) -> Examples | None:

@@ -1,4 +1,8 @@
-"""Fills in the manifest fields that an author may leave out: derived values and defaults."""
+"""Fills in the manifest fields that an author may leave out.
+
+A draft goes one way. :meth:`.Given.read` types its values, :func:`pinned` reads its files, :func:`with_usual_values`
+and, for a new run, :func:`.scaling.recipe` choose the defaults, and :func:`derived` computes the rest.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +10,7 @@ import contextlib
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from atoll.node.data import pin
@@ -20,12 +23,9 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import (
     AnyModelConfig,
     DataConfig,
-    InnerConfig,
-    descriptions,
-    read_model_table,
 )
 from atoll.node.models.isolation import can_isolate
-from atoll.node.models.module_config import is_module
+from atoll.node.models.module_config import ModuleConfig
 from atoll.node.models.spec import ModelSpec
 from atoll.node.models.staged import StagedSpec
 from atoll.protocol.base.errors import ManifestError
@@ -38,7 +38,6 @@ from atoll.protocol.rules.manifest import (
     PROTOCOL,
     Manifest,
     StateSection,
-    automatic,
     rounds_in_flight,
     suggested_chunk,
     with_version,
@@ -46,11 +45,13 @@ from atoll.protocol.rules.manifest import (
 from atoll.protocol.rules.versions import FILES_PROTOCOL, lowest_version
 from atoll.protocol.wire.messages import NO_DIGEST
 
+from .given import Given, keys_of, spelled
+from .given import Tables as Tables
+from .given import without as without
 from .model_pins import pin_model
 from .scaling import SPARSE_OUTER as SPARSE_OUTER
-from .scaling import inner_defaults, seats
-from .spellings import normalised
-from .stage_drafts import complete_stages, cut_model, stage_count
+from .scaling import inner_defaults, seats, trains_through
+from .stage_drafts import complete_stages, cut_model
 
 DERIVED = (
     ("round", "weight_cap"),
@@ -103,44 +104,11 @@ SLOW_PARAMETERS = 50_000_000
 REPORT_EVERY = 5.0
 
 
-@dataclass(frozen=True)
-class Tables:
-    """The typed ``[model]``, ``[data]`` and ``[inner]`` tables of a manifest."""
-
-    model: AnyModelConfig
-    data: DataConfig
-    inner: InnerConfig
-
-    @classmethod
-    def of(cls, raw: Mapping[str, Any]) -> Tables:
-        """Validate the three tables. Raises one :class:`ManifestError` that lists the problems of all of them."""
-        found: list[Any] = []
-        problems = []
-        readers: dict[str, Callable[[Mapping[str, Any]], Any]] = {
-            "model": read_model_table,
-            "data": DataConfig.from_table,
-            "inner": InnerConfig.from_table,
-        }
-        for name, read in readers.items():
-            table = raw.get(name, {})
-            if not isinstance(table, Mapping):
-                problems.append(f"{name}: expected a table, found {table!r}")
-                continue
-            try:
-                found.append(read(table))
-            except ManifestError as error:
-                problems.append(str(error))
-        if problems:
-            raise ManifestError("; ".join(problems))
-        return cls(*found)
-
-
 def complete(raw: Mapping[str, Any], *, digest: bool = True) -> dict[str, Any]:
     """Return a copy of ``raw`` in which every missing or "auto" field has its derived or default value.
 
     Given values are kept, with one exception: the digest of the initial state is computed again when tensor shapes
-    have to be added. ``name`` has no default. The protocol's own tables are not validated here, and a field that
-    depends on an invalid one is left out.
+    have to be added. ``name`` has no default. The rules between the protocol's fields are left to :class:`Manifest`.
 
     Args:
         raw: The tables of a draft.
@@ -148,105 +116,128 @@ def complete(raw: Mapping[str, Any], *, digest: bool = True) -> dict[str, Any]:
             is all zeros, and the result must not be signed.
 
     Raises:
-        ManifestError: A field of ``[model]``, ``[data]`` or ``[inner]`` is invalid.
+        ManifestError: A field is invalid.
         DataError: There is no usable text.
     """
-    raw, full, tables = prepare(raw)
+    return derived(with_usual_values(pinned(Given.read(raw))), digest=digest)
+
+
+def pinned(given: Given) -> Given:
+    """Return a draft with the hashes of its data and its model, and with what else follows from reading them."""
     # The data comes first: its errors are found quickly, and the model may be a long download.
-    data = pin_template(tables.data)
+    data = pin_template(given.data)
     if data.chat_template is not None:
-        full["data"] = {**full["data"], "chat_template": data.chat_template}
+        given = given.with_tables(data={**given.fields["data"], "chat_template": data.chat_template})
     if data.files is None and data.source in ("stdlib", "text", "private"):
         data = pin(data)
     elif data.files is None and data.source == "hub" and not has_sources(data):
         survey_hub(data, None)
-    stages = full.get("stages", {}).get("count", 1)
-    full["model"] = cut_model(full.get("model", {}), stages, full) if stages > 1 else pin_model(full.get("model", {}))
-    model = read_model_table(full["model"])
-    if tables.data.files is None:
+
+    table = given.fields.get("model", {})
+    stages = given.stages.count
+    given = given.with_tables(model=cut_model(table, stages, given.fields) if stages > 1 else pin_model(table))
+    model = given.model
+    if given.data.files is None:
         data = with_packing(data, model)
     if data.files is None:  # The index of sharded data counts tokens, so it needs the model's tokenizer.
         data = pin_sharded(data, load_tokenizer(spec_of(model).tokenizer_folder()), model.context)
-    tables = Tables(model, data, tables.inner)
-    complete_rules(raw, full, tables)
-    if units := with_epoch_units(data, model, budget_units(full)).epoch_units:
-        full["data"]["epoch_units"] = units  # It must match the index, whatever the draft says.
-    if full["protocol"] in (PROTOCOL, FILES_PROTOCOL):
-        full["protocol"] = max(full["protocol"], protocol_needed(tables), lowest_version(full))
-    if isinstance(full["state"], dict):
-        spec = spec_of(tables.model)
-        _complete_state(full["state"], spec, full["round"], full["codec"], digest and stages == 1, stages)
-        if isinstance(spec, StagedSpec):
-            complete_stages(full, spec, initial_digest if digest else None)
+
+    table = {**data.to_table(), **given.fields.get("data", {})}
+    if units := with_epoch_units(data, model, budget_units(given)).epoch_units:
+        table["epoch_units"] = units  # It must match the index, whatever the draft says.
+    return given.with_tables(data=table)
+
+
+def with_usual_values(given: Given) -> Given:
+    """Return a draft with the defaults that suit its kind of model, its codec and what starts its rounds."""
+    rules: dict[str, float] = {}
+    outer: dict[str, float] = {}
+    codec: dict[str, float] = {}
+    if given.outer.optimizer == "sgd":
+        outer["momentum"] = 0.0
+    if given.round.by != "steps":
+        rules["grace"] = 0.0
+    if given.codec.name == "lowrank":
+        codec["error_feedback"] = LOW_RANK_FEEDBACK
+    if given.codec.name == "sparse":
+        codec["error_feedback"] = SPARSE_FEEDBACK
+        # A run that older nodes can join keeps the only density that they know.
+        if lowest_version({"codec": {"density": NEW_DENSITY}}) <= max(given.protocol, lowest_version(given.fields)):
+            codec["density"] = NEW_DENSITY
+        wants_momentum = given.has("outer.optimizer") and given.outer.optimizer != "sgd"
+        if not wants_momentum and not given.has("outer.momentum"):
+            outer |= SPARSE_OUTER
+    return given.with_defaults(inner=inner_defaults(given.model), round=rules, outer=outer, codec=codec)
+
+
+def derived(given: Given, *, digest: bool = True) -> dict[str, Any]:
+    """Return all tables of a :func:`pinned` draft that has its defaults. ``digest`` is that of :func:`complete`."""
+    full = with_rules(given)
+    if given.protocol in (PROTOCOL, FILES_PROTOCOL):
+        full["protocol"] = max(given.protocol, protocol_needed(given), lowest_version(full))
+    spec = spec_of(given.model)
+    if given.codec.name == "lowrank" and not given.codec.rank:
+        full["codec"]["rank"] = max(min(LOW_RANK, largest_rank(_matrix_shapes(spec))), 1)
+    state = full["state"]
+    _complete_state(state, given, spec)
+    if "theta0" not in state:
+        state["theta0"] = NO_DIGEST.hex()
+        if digest and given.stages.count == 1:
+            layout = _layout(state, given, spec, full["codec"].get("rank", 0))
+            if layout is not None:
+                state["theta0"] = initial_digest(spec.config, layout)
+    if isinstance(spec, StagedSpec):
+        complete_stages(full, spec, initial_digest if digest else None)
     return full
 
 
-def prepare(raw: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any], Tables]:
-    """Return the fields that a draft sets, a copy of them to complete, and its typed tables. No file is read."""
-    known = descriptions()
-    unknown = [(name, key) for name, key in automatic(raw) if key in known.get(name, ())]
-    raw = normalised(without(raw, unknown))
-    full: dict[str, Any] = {"protocol": PROTOCOL, **raw}
-    if isinstance(full.get("model"), Mapping) and isinstance(inner := full.get("inner", {}), Mapping):
-        full["inner"] = {**inner_defaults(full["model"]), **inner}
-    tables = Tables.of(full)
-    stage_count(full)
-    return raw, full, tables
+def with_rules(given: Given) -> dict[str, Any]:
+    """Return the tables of a draft with every field that needs neither the model's files nor the data."""
+    defaults = {"model": given.model.to_table(), "data": given.data.to_table(), **Manifest.SUGGESTED}
+    if not isinstance(given.model, ModuleConfig):  # A user's own loop brings its own optimizer.
+        defaults["inner"] = given.inner.to_table()
+    full = {name: dict(table) if isinstance(table, Mapping) else table for name, table in given.fields.items()}
+    for name, usual in defaults.items():
+        full[name] = {**usual, **given.fields.get(name, {})}
+    full["codec"] = with_version(full["codec"])
+    full["round"] |= {key: value for key, value in _round_sizes(given).items() if not given.has(f"round.{key}")}
+    return full
 
 
-def complete_rules(raw: Mapping[str, Any], full: dict[str, Any], tables: Tables) -> None:
-    """Add to ``full`` the defaults that need neither the model's files nor the data. ``raw`` has the given fields."""
-    full["model"] = {**tables.model.to_table(), **full["model"]}
-    full["data"] = {**tables.data.to_table(), **full.get("data", {})}
-    if not is_module(full["model"]):  # A user's own loop brings its own optimizer.
-        full["inner"] = {**tables.inner.to_table(), **full.get("inner", {})}
-    for section, usual in Manifest.SUGGESTED.items():
-        if isinstance(full.setdefault(section, {}), Mapping):
-            full[section] = {**usual, **full[section]}
-    given = raw.get("outer", {})
-    if isinstance(given, Mapping) and given.get("optimizer") == "sgd" and "momentum" not in given:
-        full["outer"]["momentum"] = 0.0
-    given = raw.get("round", {})
-    if isinstance(given, Mapping) and given.get("by", "steps") != "steps" and "grace" not in given:
-        full["round"]["grace"] = 0.0
-    given = raw.get("codec", {})
-    if isinstance(given, Mapping) and given.get("name") == "lowrank" and "error_feedback" not in given:
-        full["codec"]["error_feedback"] = LOW_RANK_FEEDBACK
-    if isinstance(given, Mapping) and given.get("name") == "sparse":
-        if "error_feedback" not in given:
-            full["codec"]["error_feedback"] = SPARSE_FEEDBACK
-        # A run that older nodes can join keeps the only density that they know.
-        stated = full["protocol"] if isinstance(full["protocol"], int) else PROTOCOL
-        if lowest_version({"codec": {"density": NEW_DENSITY}}) <= max(stated, lowest_version(full)):
-            full["codec"].setdefault("density", NEW_DENSITY)
-        outer = raw.get("outer", {})
-        if isinstance(outer, Mapping) and "momentum" not in outer and outer.get("optimizer", "sgd") == "sgd":
-            full["outer"] |= SPARSE_OUTER | dict(outer)
-    if isinstance(full["codec"], Mapping):
-        full["codec"] = with_version(full["codec"])
-    if isinstance(full["round"], dict):
-        nodes = full["round"].get("nodes")
-        if isinstance(nodes, int) and nodes > 0 and "max_group" not in raw["round"]:
-            full["round"]["max_group"] = seats(nodes, tables.inner.batch)
-        if "overlap" not in raw.get("round", {}):
-            _complete_overlap(full)
-        _complete_round(full["round"], tables)
-        _complete_stale(full["round"])
+def _round_sizes(given: Given) -> dict[str, int | str]:
+    """Return the defaults of ``[round]`` that follow from its length and its nodes."""
+    rules = given.round
+    sizes: dict[str, int | str] = {}
+    if rules.nodes:
+        sizes["max_group"] = seats(rules.nodes, given.inner.batch)
+    overlap = rules.inner_steps // rules.fragments if trains_through(given) else rules.overlap
+    sizes["overlap"] = overlap
+    # Stale contributions are shortened (docs/reference/results.md), which requires a single round in flight.
+    if rounds_in_flight(overlap, rules.fragments, rules.inner_steps) == 1:
+        sizes["stale"] = "shorten"
+
+    # The cap and the leases grow with the nodes, because one of them may take most of the batch.
+    units = rules.inner_steps * given.inner.batch
+    cap_rounds = CAP_ROUNDS
+    if rules.weights == "tokens2/steps":
+        cap_rounds = SQUARED_CAP_ROUNDS
+    elif rules.nodes and rules.allowance:
+        cap_rounds = GUARDED_CAP_ROUNDS
+    first_lease = rules.first_lease if given.has("round.first_lease") else LEASE_ROUNDS * units
+    sizes["weight_cap"] = max(cap_rounds, LEASE_ROUNDS * rules.nodes) * units * given.model.context
+    sizes["first_lease"] = first_lease
+    sizes["max_lease"] = max(LEASE_GROWTH, rules.nodes) * first_lease
+    return sizes
 
 
-def budget_units(tables: Mapping[str, Any]) -> int:
-    """Return the fewest sequences that a run trains, or 0 if its tables do not tell. They need not be valid."""
-    try:
-        rules = tables["round"]
-        rounds = int(tables["budget"]["rounds"])
-        if rules.get("by", "steps") == "steps":
-            nodes = rules.get("nodes") or rules["quorum"]
-            return rounds * int(rules["inner_steps"]) * int(tables["inner"]["batch"]) * int(nodes)
-        if rules["by"] == "tokens":
-            return rounds * int(rules["every"]) // tables["model"]["context"]
-        return 0
-    except (KeyError, TypeError, ValueError, AttributeError, OverflowError):
-        return 0
+def budget_units(given: Given) -> int:
+    """Return the fewest sequences that a run trains, or 0 if its rounds are due by time."""
+    rules = given.round
+    if rules.by == "steps":
+        return given.budget.rounds * rules.inner_steps * given.inner.batch * (rules.nodes or rules.quorum)
+    if rules.by == "tokens":
+        return given.budget.rounds * int(rules.every) // given.model.context
+    return 0
 
 
 def protocol_needed(tables: Tables) -> int:
@@ -270,91 +261,44 @@ def packing_problem(data: DataConfig, model: AnyModelConfig) -> str | None:
     return 'data.packing = "best-fit" needs a model that can keep the examples of a sequence apart; write "single"'
 
 
-def without(raw: Mapping[str, Any], fields: Collection[tuple[str, str]]) -> dict[str, Any]:
-    """Return a copy of ``raw`` without the given (table, key) fields."""
-    return {
-        name: {key: value for key, value in table.items() if (name, key) not in fields}
-        if isinstance(table, Mapping)
-        else table
-        for name, table in raw.items()
-    }
+def _matrix_shapes(model: ModelSpec) -> list[tuple[int, int]]:
+    return [(tensor.size // columns, columns) for tensor, columns in zip(model.tensors, model.columns, strict=True)]
 
 
-def _complete_round(section: dict[str, Any], tables: Tables) -> None:
-    """Set the default weight cap and lease sizes. They grow with ``round.nodes``: one may take most of the batch."""
-    steps = section["inner_steps"]
-    nodes = section.get("nodes")
-    if not isinstance(nodes, int) or nodes < 0:
-        nodes = 0
-    if isinstance(steps, int) and steps > 0:
-        units = steps * tables.inner.batch
-        rounds = SQUARED_CAP_ROUNDS if section.get("weights") == "tokens2/steps" else CAP_ROUNDS
-        if nodes and section.get("allowance") and rounds == CAP_ROUNDS:
-            rounds = GUARDED_CAP_ROUNDS
-        section.setdefault("weight_cap", max(rounds, LEASE_ROUNDS * nodes) * units * tables.model.context)
-        section.setdefault("first_lease", LEASE_ROUNDS * units)
-    first = section.get("first_lease")
-    if isinstance(first, int):
-        section.setdefault("max_lease", max(LEASE_GROWTH, nodes) * first)
+def _complete_state(state: dict[str, Any], given: Given, model: ModelSpec) -> None:
+    """Add the fields of ``[state]`` that describe the model's tensors. A digest of another layout is removed."""
+    rules = given.round
+    has_factors = given.codec.name == "lowrank"
+    is_radial = rules.average == "radial"
+    largest = max(rows * columns for rows, columns in _matrix_shapes(model)) if has_factors else 0
+    state.setdefault("parameters", model.parameters)
+    state.setdefault("buffers", model.buffers)
+    state.setdefault("chunk", suggested_chunk(model.parameters // given.stages.count, rules.fragments, largest))
+    state.setdefault("embeddings", model.embedding_numbers if is_radial else ())
+    state.setdefault("columns", ())
+    state["selective"] = model.selective if rules.minority else ()
+    if (rules.fragments > 1 or has_factors or is_radial) and not state["layers"]:
+        state["layers"] = model.layer_sizes
+        state.pop("theta0", None)
+    if has_factors and not state["columns"]:
+        state["columns"] = model.columns
+        state.pop("theta0", None)
 
 
-def _complete_overlap(full: dict[str, Any]) -> None:
-    """Let the nodes train through rounds if the run's rounds can grow longer; see ``Manifest.trains_through``."""
-    with contextlib.suppress(KeyError, TypeError, AttributeError, ZeroDivisionError):  # Validation reports those.
-        counts_steps = full.get("stages", {}).get("count", 1) > 1 or full["outer"]["period"] > 1
-        if full["budget"].get("by") == "tokens" and not (counts_steps or full["codec"].get("window")):
-            full["round"]["overlap"] = full["round"]["inner_steps"] // full["round"]["fragments"]
-
-
-def _complete_stale(section: dict[str, Any]) -> None:
-    """Shorten stale contributions by default (docs/reference/results.md), which requires a single round in flight."""
-    overlap, fragments, steps = (section.get(key) for key in ("overlap", "fragments", "inner_steps"))
-    if not (isinstance(overlap, int) and isinstance(fragments, int) and isinstance(steps, int)) or steps < 1:
-        return  # Validation reports these fields.
-    if rounds_in_flight(overlap, fragments, steps) == 1:
-        section.setdefault("stale", "shorten")
-
-
-def _complete_state(
-    section: dict[str, Any], model: ModelSpec, rules: Any, codec: Any, digest: bool, stages: int = 1
-) -> None:
-    parameters = model.parameters
-    several = dict(rules) if isinstance(rules, Mapping) else {}
-    packed = codec if isinstance(codec, dict) else {}
-    factors, radial = packed.get("name") == "lowrank", several.get("average") == "radial"
-    shapes = [(tensor.size // columns, columns) for tensor, columns in zip(model.tensors, model.columns, strict=True)]
-    section.setdefault("parameters", parameters)
-    section.setdefault("buffers", model.buffers)
-    largest = max(m * n for m, n in shapes) if factors else 0
-    section.setdefault("chunk", suggested_chunk(parameters // stages, several.get("fragments"), largest))
-    if several.get("fragments") == 1 and not factors and not radial:
-        section.setdefault("layers", ())
-    elif not section.get("layers"):
-        section["layers"] = model.layer_sizes
-        section.pop("theta0", None)  # The digest depends on the layout, which has changed.
-    section.setdefault("embeddings", model.embedding_numbers if radial else ())
-    section["selective"] = model.selective if several.get("minority") else ()
-    if not factors:
-        section.setdefault("columns", ())
-    else:
-        if not section.get("columns"):
-            section["columns"] = model.columns
-            section.pop("theta0", None)
-        if not packed.get("rank"):
-            packed["rank"] = max(min(LOW_RANK, largest_rank(shapes)), 1)
-    if "theta0" not in section:
-        section["theta0"] = NO_DIGEST.hex()
-        fragments = several.get("fragments")
-        # If the layout is invalid, keep the placeholder, so that validation reports the real cause.
-        if digest and isinstance(fragments, int) and 0 < fragments <= MAX_FRAGMENTS:
-            with contextlib.suppress(ValueError, TypeError, KeyError):
-                state = StateSection.model_validate(section)
-                layout = make_layout(
-                    parameters, state.chunk, state.layers, fragments, several["packing"],
-                    state.columns if factors else (), packed["rank"] if factors else 0,
-                    exact=state.exact, buffers=state.buffers,
-                )  # fmt: skip
-                section["theta0"] = initial_digest(model.config, layout)
+def _layout(table: Mapping[str, object], given: Given, model: ModelSpec, rank: int) -> ChunkLayout | None:
+    """Return the layout for a ``[state]`` table, or None if it has none. The manifest's validation then says why."""
+    rules = given.round
+    has_factors = given.codec.name == "lowrank"
+    if rules.fragments > MAX_FRAGMENTS:
+        return None
+    try:
+        state = StateSection.model_validate(table)
+        return make_layout(
+            model.parameters, state.chunk, state.layers, rules.fragments, rules.packing,
+            state.columns if has_factors else (), rank if has_factors else 0, exact=state.exact, buffers=state.buffers,
+        )  # fmt: skip
+    except ValueError:
+        return None
 
 
 def initial_digest(model: AnyModelConfig, layout: ChunkLayout) -> str:
@@ -386,3 +330,20 @@ def _progress(parameters: int) -> Iterator[None]:
     finally:
         done.set()
         thread.join()
+
+
+# --- The released forms of the steps above, on untyped tables
+
+
+def prepare(raw: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any], Tables]:
+    """Return the fields that a draft sets, a copy of them to complete, and its typed tables. No file is read."""
+    given = Given.read(raw)
+    given = given.with_defaults(inner=inner_defaults(given.model))
+    return spelled(raw), dict(given.fields), Tables(given.model, given.data, given.inner)
+
+
+def complete_rules(raw: Mapping[str, Any], full: dict[str, Any], tables: Tables) -> None:
+    """Add to ``full`` the defaults that need neither the model's files nor the data. ``raw`` has the given fields."""
+    given = Given.from_fields(full, keys_of(raw))
+    given = given.with_tables(data={**tables.data.to_table(), **full.get("data", {})})
+    full |= with_rules(with_usual_values(given))

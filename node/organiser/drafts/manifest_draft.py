@@ -14,7 +14,7 @@ from typing import Any
 
 from atoll.node.data.pinning import Paths, data_table, join_paths
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import to_toml
+from atoll.node.models.config import ModelConfig, to_toml
 from atoll.node.models.files import looking_in
 from atoll.node.models.module_config import require_known_model
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
@@ -24,8 +24,9 @@ from atoll.protocol.rules.inner_optimizers import MUON, inner_optimizer
 from atoll.protocol.rules.manifest import Manifest, automatic, read_manifest_file, read_toml
 from atoll.protocol.sync.files import files_beside
 
-from .data_checks import epoch_of, tokens_for
+from .data_checks import epoch_for, step_tokens, tokens_for
 from .flags import PLAIN_FLAGS
+from .given import Given
 from .manifest_defaults import (
     CAP_ROUNDS,
     CHOSEN,
@@ -41,12 +42,15 @@ from .manifest_defaults import (
     SQUARED_CAP_ROUNDS,
     Tables,
     complete,
+    derived,
     initial_digest,
+    pinned,
+    with_usual_values,
     without,
 )
 from .manifest_verify import anew, data_here, verify
 from .model_pins import MODEL_PINS
-from .scaling import inner_defaults, scaled_settings, seats
+from .scaling import inner_defaults, recipe, seats
 from .settings import as_tables
 from .stage_drafts import STAGE_FIELDS
 from .unused_settings import unused_settings, warn
@@ -179,18 +183,15 @@ def build_manifest(
 
     ``epochs`` sets ``tokens`` from the size of the data. The other arguments are those of :func:`new_manifest`.
     """
-    raw = {"name": "demo", "inner": {}, "round": {}, **tables}
-    manifest = Manifest.from_dict(complete(raw, digest=digest and not scaled))
-    peers = manifest.round.nodes or peers
+    given = with_usual_values(pinned(Given.read({"name": "demo", **tables})))
+    peers = given.round.nodes or peers or given.round.quorum
     if epochs is not None:
-        tokens = tokens_for(epochs, epoch_of(manifest))
+        tokens = tokens_for(epochs, epoch_for(given.model, given.data))
     if scaled:
-        shape = ModelShape.from_spec(spec_of(Tables.of(full := manifest.model_dump()).model))
-        for key, values in scaled_settings(shape, full, raw, tokens, peers or manifest.round.quorum).items():
-            raw[key] = {**values, **raw.get(key, {})}
-        raw |= {"model": full["model"], "data": full["data"]}  # They are pinned now, which can take long.
-        manifest = Manifest.from_dict(complete(raw, digest=digest))
-    return manifest if tokens is None else with_token_budget(manifest, tokens, peers or manifest.round.quorum)
+        shape = ModelShape.from_spec(spec_of(given.model))
+        given = given.with_defaults(**recipe(shape, given, tokens, peers))
+    manifest = Manifest.from_dict(derived(given, digest=digest))
+    return manifest if tokens is None else with_token_budget(manifest, tokens, peers)
 
 
 def with_inner_steps(manifest: Manifest, steps: int) -> Manifest:
@@ -209,7 +210,7 @@ def with_token_budget(manifest: Manifest, tokens: int, peers: int) -> Manifest:
     rules = manifest.round
     if rules.by == "time":
         raise ManifestError("rounds that are due by time cannot have a token budget; leave out --by or --tokens")
-    step = int(manifest.inner["batch"]) * int(manifest.model["context"])
+    step = step_tokens(manifest)
     if tokens < step * peers:
         raise ManifestError(
             f"a budget of {tokens:,} tokens is less than one step of {peers} nodes ({step * peers:,} tokens); raise "
@@ -225,9 +226,10 @@ def draft(manifest: Manifest, keep: Collection[str] = ()) -> str:
 
     ``keep`` names those that the author has set, such as ``round.max_lease``.
     """
-    preset = PRESETS.get(str(manifest.model.get("preset")), {})
+    tables = Tables.of(manifest.model_dump())
+    preset = PRESETS[tables.model.preset] if isinstance(tables.model, ModelConfig) else {}
     sized = [("model", key) for key, value in preset.items() if manifest.model.get(key) == value]
-    if manifest.batch and manifest.round.max_group == seats(manifest.round.nodes, int(manifest.inner["batch"])):
+    if manifest.batch and manifest.round.max_group == seats(manifest.round.nodes, tables.inner.batch):
         sized.append(("round", "max_group"))
     if manifest.trains_through:
         sized.append(("round", "overlap"))

@@ -8,7 +8,8 @@ from typing import Any
 
 from atoll.node.data import size
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import ModelConfig
+from atoll.node.models.config import HFModelConfig, ModelConfig
+from atoll.node.models.module_config import ModuleConfig
 from atoll.node.models.table import validated
 from atoll.protocol.base.errors import DataError, ManifestError
 from atoll.protocol.rules.manifest import AUTO, PROTOCOL, Manifest, automatic
@@ -16,7 +17,8 @@ from atoll.protocol.rules.versions import FILES_PROTOCOL, lowest_version
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.wire.messages import NO_DIGEST
 
-from .manifest_defaults import Tables, complete, complete_rules, prepare
+from .given import Given
+from .manifest_defaults import Tables, derived, pinned, with_rules, with_usual_values
 
 QUICK_PARAMETERS = 5_000_000
 QUICK_BYTES = 20_000_000
@@ -35,19 +37,19 @@ def preview(raw: Mapping[str, Any]) -> dict[str, Any] | None:
     """
     if raw.get("signature") or not automatic(raw):
         return None
-    given, full, tables = prepare(raw)
-    is_builtin = isinstance(tables.model, ModelConfig) and not tables.model.unpinned()
-    if is_builtin and _is_small(tables):
+    given = Given.read(raw)
+    is_builtin = isinstance(given.model, ModelConfig) and not given.model.unpinned()
+    if is_builtin and _is_small(given):
         return None
     if is_builtin:
-        full["data"] = {"files": NO_DIGEST.hex(), **full.get("data", {})}
-        fields = Manifest.from_dict(complete(given | {"data": full["data"]}, digest=False)).model_dump()
+        unread = given.with_defaults(data={"files": NO_DIGEST.hex()})
+        fields = Manifest.from_dict(derived(with_usual_values(pinned(unread)), digest=False)).model_dump()
     else:
-        fields = _without_model(given, full, tables)
+        fields = _without_model(given)
     pending = [("state", "theta0")] if fields["state"]["theta0"] == NO_DIGEST.hex() else []
     pending += [("stages", "theta0")] if pending and "stages" in fields else []
-    pending += [("data", "files")] if tables.data.files is None else []
-    pending += [("model", key) for key in tables.model.unpinned()]
+    pending += [("data", "files")] if given.data.files is None else []
+    pending += [("model", key) for key in given.model.unpinned()]
     pending += [(name, key) for name, key in automatic(raw) if name in ("model", "data") and key not in fields[name]]
     for name, key in pending:
         fields[name] = {**fields[name], key: AUTO}
@@ -56,10 +58,11 @@ def preview(raw: Mapping[str, Any]) -> dict[str, Any] | None:
 
 def missing_inputs(raw: Mapping[str, Any]) -> list[str]:
     """Return the Hub names and the paths that completing a draft would read, and that are not on this machine."""
-    tables = prepare(raw)[2]
-    model, data = tables.model.to_table(), tables.data
-    names = [str(model[key]) for key in ("name", "tokenizer", "init_from") if key in model]
-    names = [] if model.get("source") == "module" else names
+    given = Given.read(raw)
+    model, data = given.model, given.data
+    names = [model.name] if isinstance(model, HFModelConfig) else []
+    if not isinstance(model, ModuleConfig):
+        names += [name for name in (model.tokenizer, model.init_from) if name is not None]
     for paths in filter(None, (data.path, data.val_path) if data.files is None else ()):
         names += [paths] if data.source == "text" else split_paths(paths)
     return [name for name in names if not os.path.exists(os.path.expanduser(name))]
@@ -74,13 +77,11 @@ def _is_small(tables: Tables) -> bool:
     return is_quick and spec_of(tables.model).parameters <= QUICK_PARAMETERS
 
 
-def _without_model(given: Mapping[str, Any], full: dict[str, Any], tables: Tables) -> dict[str, Any]:
+def _without_model(given: Given) -> dict[str, Any]:
     """Return the fields of a draft whose model files are not here. Each table is validated on its own."""
-    complete_rules(given, full, tables)
+    full = with_rules(with_usual_values(given))
     if full["protocol"] in (PROTOCOL, FILES_PROTOCOL):
         full["protocol"] = max(FILES_PROTOCOL, lowest_version(full))
-    if unknown := full.keys() - Manifest.model_fields.keys():
-        raise ManifestError(f"{min(unknown)}: unknown key")
     if "name" not in full:
         raise ManifestError("name: missing; expected the name of the run")
     fields: dict[str, Any] = {}
@@ -93,8 +94,6 @@ def _without_model(given: Mapping[str, Any], full: dict[str, Any], tables: Table
         value: Any = full.get(name, field.default)
         section: Any = field.annotation
         if hasattr(section, "model_fields"):
-            if not isinstance(value, Mapping):
-                raise ManifestError(f"{name}: expected a table, found {value!r}")
             if name == "state" or (value.get("name") == "lowrank" and not value.get("rank")):
                 # These tables depend on the shapes of the model's tensors.
                 defaults = {key: item.default for key, item in section.model_fields.items() if name != "state"}

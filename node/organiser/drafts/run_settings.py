@@ -45,20 +45,12 @@ SAMPLING_PROTOCOL = lowest_version({"data": {"sampling": 2}})
 STEERING_PROTOCOL = lowest_version({"access": {"steerable": True}})
 WITH_ROBUST = tuple(key for key, new in marked(Manifest, NewRuns) if new.needs_robust)
 """The features of new runs that only robust merging uses."""
+MERGE_RULE = ("merge", "mix", "eager")
+"""The fields of ``[round]`` that are valid only with an overlap."""
 _PATHS = ("data.path", "data.val_path")
 _EXAMPLE_KEYS = (*EXAMPLE_FLAGS.values(), "data.examples", "data.packing", "data.overlong")
 _RESOLVED = {*MODEL_FLAGS.values(), *DATA_FLAGS.values(), "data.examples", "data.reader", "data.sampling", "protocol"}
 """The keys that are interpreted instead of copied: a path becomes absolute, and the protocol is a limit."""
-
-
-def new_features(tables: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the features of every new run by key, without those that the given fields in ``tables`` rule out."""
-    features = dict(NEW_RUN)
-    if tables.get("outer", {}).get("optimizer") == "delayed-nesterov":  # It has its own rule for groups.
-        features["outer.group_scaling"] = False
-    if not tables.get("round", {}).get("robust", True):
-        features = {key: value for key, value in features.items() if key not in WITH_ROBUST}
-    return features
 
 
 @dataclass(frozen=True)
@@ -148,15 +140,46 @@ class RunSettings:
         return all(feature.version <= limit for feature in FEATURES if f"{feature.section}.{feature.key}" == key)
 
     def with_new_features(self, peers: int | None = None) -> RunSettings:
-        """Return these settings with the :func:`new_features` that the protocol limit permits.
+        """Return these settings :meth:`with_features` and :meth:`with_group` for so many ``peers``."""
+        return self.with_features().with_group(peers)
 
-        The batch of all nodes and the quorum follow the number of ``peers`` (lanes, with stages) that it expects.
+    def with_features(self) -> RunSettings:
+        """Return these settings with the features of new runs that they and the protocol limit do not rule out."""
+        features = dict(NEW_RUN)
+        if self.values.get("outer.optimizer") == "delayed-nesterov":  # It has its own rule for groups.
+            features["outer.group_scaling"] = False
+        if not self.values.get("round.robust", True):
+            features = {key: value for key, value in features.items() if key not in WITH_ROBUST}
+        return self.with_defaults({key: value for key, value in features.items() if self.allows(key)})
+
+    def with_group(self, peers: int | None, *, may_divide: bool = True) -> RunSettings:
+        """Return these settings with the batch of all nodes and the quorum for ``peers`` nodes, or lanes."""
+        has_allowance = self.values.get("round.allowance", self.allows("round.allowance"))
+        found = swarm_settings(
+            peers,
+            nodes=self.values.get("round.nodes"),
+            quorum=self.values.get("round.quorum"),
+            max_group=self.values.get("round.max_group"),
+            is_guarded=bool(self.values.get("round.robust") and has_allowance),
+            may_divide=may_divide and self.allows("round.nodes"),
+        )
+        return self.with_defaults({f"round.{key}": value for key, value in found.items()})
+
+    def without(self, *keys: str) -> RunSettings:
+        """Return these settings without the values of ``keys``."""
+        return replace(self, values={key: value for key, value in self.values.items() if key not in keys})
+
+    def without_merge_rule(self) -> RunSettings:
+        """Return these settings without a rule for merging, if the overlap that it needs is to follow from the budget.
+
+        :meth:`with_merge_rule` adds it to the manifest once that has its budget.
         """
-        features = new_features(as_tables(self.values))
-        given = self.with_defaults({key: value for key, value in features.items() if self.allows(key)})
-        rules = {"allowance": 0} | as_tables(given.values).get("round", {})
-        found = swarm_settings(peers, rules, may_divide=self.allows("round.nodes"))
-        return given.with_defaults({f"round.{key}": value for key, value in found.items()})
+        return self if "round.overlap" in self.values else self.without(*(f"round.{name}" for name in MERGE_RULE))
+
+    def with_merge_rule(self, manifest: Manifest) -> Manifest:
+        """Return ``manifest`` with the given rule for merging."""
+        rule = {name: self.values[f"round.{name}"] for name in MERGE_RULE if f"round.{name}" in self.values}
+        return manifest.replace(round=rule) if rule else manifest
 
     def with_continued(self) -> RunSettings:
         """Return these settings with what they keep of the run that ``--init-from`` names, such as its optimizer."""
@@ -164,14 +187,14 @@ class RunSettings:
 
     def model_table(self) -> dict[str, Any]:
         """Return the ``[model]`` table. This may read a checkpoint. Raises :class:`UsageError`."""
-        given = as_tables({key: value for key, value in self.values.items() if key not in _RESOLVED}).get("model", {})
+        given = as_tables(self.without(*_RESOLVED).values).get("model", {})
         # A checkpoint's fields replace a flag, but not a --set.
         table = given | self.model.table() | {key: given[key] for key in given if f"model.{key}" in self.assigned}
         return table if self.values.get("protocol", NEWEST_PROTOCOL) < 4 else new_model_settings(table) | table
 
     def manifest(self, model: Mapping[str, Any], **options: Any) -> Manifest:
         """Return the manifest for a ``[model]`` table. ``options`` are those of :func:`.build_manifest`."""
-        raw = as_tables({key: value for key, value in self.values.items() if key not in _RESOLVED})
+        raw = as_tables(self.without_merge_rule().without(*_RESOLVED).values)
         raw |= {"model": model, "data": self.data_table(is_bytes=reads_bytes(model))}
         raw["stages"] = self.model.stages_table() | raw.get("stages", {})
         if self.lr is not None:
@@ -185,16 +208,10 @@ class RunSettings:
             raw["codec"].setdefault("density", NEW_DENSITY)
         if limit < LAYERS_PROTOCOL and raw["stages"].get("count", 1) != 1:
             check_cuttable(model, is_protocol_3=True)
-        # A rule for merging is valid only with an overlap, and the default overlap follows from the budget.
-        merge = {}
-        if "round.overlap" not in self.values:
-            merge = {key: raw["round"].pop(key) for key in ("merge", "mix", "eager") if f"round.{key}" in self.values}
         if (options.get("tokens") or options.get("epochs")) and "round.by" not in self.values:
             raw.get("budget", {}).pop("by", None)  # It needs rounds by tokens. `counting_tokens` sets both.
         manifest = self.counting_tokens(build_manifest(raw, **options))
-        manifest = with_affordable_mixing(manifest, options.get("peers"))
-        if merge:
-            manifest = manifest.replace(round=merge)
+        manifest = self.with_merge_rule(with_affordable_mixing(manifest, options.get("peers")))
         if manifest.protocol > limit:
             tables = manifest.model_dump()
             newer = (f"{f.section}.{f.key}" for f in FEATURES if f.version > limit and f.is_used(tables))
@@ -265,8 +282,7 @@ class RunSettings:
 
     def data_fields(self) -> dict[str, Any]:
         """Return the fields of ``[data]`` that do not depend on the files. Examples are whole unless ruled out."""
-        named = {*_PATHS, "data.text_field"}
-        fields = as_tables({key: value for key, value in self.values.items() if key not in named}).get("data", {})
+        fields = as_tables(self.without(*_PATHS, "data.text_field").values).get("data", {})
         limit = self.values.get("protocol", NEWEST_PROTOCOL)
         if limit < EXAMPLES_PROTOCOL and (keys := [key for key in _EXAMPLE_KEYS if self.values.get(key)]):
             cause = self._spelled(keys[0])

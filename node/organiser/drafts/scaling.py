@@ -6,7 +6,7 @@
 - The outer step: :func:`outer_settings`.
 - The group: :func:`swarm_settings`, :func:`seats` and :func:`most_trainers`.
 
-:func:`scaled_settings` combines them for a draft. The planner calls the same functions, and adds only what depends on
+:func:`recipe` combines them for a draft. The planner calls the same functions, and adds only what depends on
 the machines and their links. docs/reference/planner.md says at which sizes the rules have been checked.
 """
 
@@ -14,15 +14,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any
 
-from atoll.node.models.module_config import is_module
+from atoll.node.models.config import AnyModelConfig, HFModelConfig, ModelConfig, read_model_table
+from atoll.node.models.module_config import ModuleConfig
 from atoll.node.models.presets import INNER
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs.sparse import KEPT
-from atoll.protocol.rules.inner_optimizers import MUON, inner_optimizer
-from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.inner_optimizers import ADAMW, MUON, inner_optimizer
+from atoll.protocol.rules.manifest import Manifest, Scalar
 from atoll.protocol.wire.messages import MAX_MEMBERS
+
+from .given import Given, keys_of
 
 TOKENS_PER_PARAMETER = 20
 """The compute-optimal token budget (arXiv:2203.15556). It stands in for a budget that is not given."""
@@ -152,48 +154,56 @@ def inner_steps(steps: float) -> int:
 
 
 def inner_settings(
-    shape: ModelShape, model: Mapping[str, Any], given: Mapping[str, Any], *, tokens: float, steps: float, peers: int
-) -> dict[str, Any]:
+    shape: ModelShape,
+    model: AnyModelConfig,
+    optimizer: str,
+    *,
+    tokens: float,
+    steps: float,
+    peers: int,
+    rate: float | None = None,
+    momentum: float | None = None,
+) -> dict[str, Scalar]:
     """Return the rates, the schedule and the weight decay of ``[inner]``, where they replace :func:`inner_defaults`.
 
     Args:
         shape: The model.
         model: Its ``[model]`` table.
-        given: The fields of ``[inner]`` that the author has set, and the optimizer.
+        optimizer: The inner optimizer.
         tokens: The tokens of the run.
         steps: The steps that each peer takes.
         peers: The number of peers.
+        rate: The optimizer's peak rate, if the author has set it.
+        momentum: Muon's momentum, if the author has set it.
     """
-    optimizer = given["optimizer"]
-    inner: dict[str, Any] = {"warmup": _warmup(WARMUP_STEPS, steps)}
-    inner |= {"decay": "linear", "final_lr": 0.0}  # arXiv:2502.15938
-    if "lora_rank" in model:
-        alpha = model.get("lora_alpha") or 2 * model["lora_rank"]
-        inner["adamw_lr"] = lora_rate(shape.frozen, alpha, steps)
+    inner = {"warmup": _warmup(WARMUP_STEPS, steps)}
+    if isinstance(model, HFModelConfig) and model.lora_rank:
+        inner["adamw_lr"] = lora_rate(shape.frozen, model.lora_alpha or 2 * model.lora_rank, steps)
     elif is_pretraining(model):
         inner |= learning_rates(shape, tokens, steps, optimizer)
         if optimizer == MUON.name:
-            inner |= muon_settings(inner["lr"], steps, peers, given.get("momentum", MUON_MOMENTUM))
-        key = inner_optimizer(optimizer).rate
-        inner["weight_decay"] = weight_decay(given.get(key, inner[key]), steps)
-    return inner
+            inner |= muon_settings(inner["lr"], steps, peers, MUON_MOMENTUM if momentum is None else momentum)
+        inner["weight_decay"] = weight_decay(rate or inner[inner_optimizer(optimizer).rate], steps)
+    return {**inner, "decay": "linear", "final_lr": 0.0}  # arXiv:2502.15938
 
 
-def inner_defaults(model: Mapping[str, Any]) -> dict[str, Any]:
+def inner_defaults(model: AnyModelConfig | Mapping[str, object]) -> dict[str, Scalar]:
     """Return the ``[inner]`` values that suit a ``[model]`` table better than those of the demo."""
-    if is_module(model):
-        return {}
-    if "lora_rank" in model:
-        rate = USUAL_LORA_RATE
-    elif model.get("from_scratch") is True:
-        rate = 2e-4 if "init_from" in model else 6e-4
-    elif "source" in model:
-        rate = 5e-5
-    elif "init_from" in model:
-        rate = 3e-4
-    else:
-        return {}
-    return {"optimizer": "adamw", "adamw_lr": rate, "lr": muon_rate(rate)}
+    rate = usual_rate(_typed(model))
+    return {} if rate is None else {"optimizer": ADAMW.name, "adamw_lr": rate, "lr": muon_rate(rate)}
+
+
+def usual_rate(model: AnyModelConfig) -> float | None:
+    """Return AdamW's peak rate for a model, or None if it keeps the demo's optimizer or brings its own."""
+    if isinstance(model, ModuleConfig):
+        return None
+    if isinstance(model, ModelConfig):
+        return None if model.init_from is None else 3e-4
+    if model.lora_rank:
+        return USUAL_LORA_RATE
+    if model.from_scratch:
+        return 6e-4 if model.init_from is None else 2e-4
+    return 5e-5
 
 
 def muon_rate(adamw_rate: float) -> float:
@@ -296,37 +306,55 @@ def _harmless(nodes: int) -> int:
     return max(math.ceil(CROWD * nodes), nodes + SPARE_SEATS)
 
 
-def swarm_settings(peers: int | None, rules: Mapping[str, Any], *, may_divide: bool) -> dict[str, int]:
-    """Return the ``[round]`` fields of a new run that follow from the expected peers. ``rules`` has the given ones."""
-    peers, most = rules.get("nodes") or peers, rules.get("max_group")
-    planned = peers or rules.get("quorum", 2)
-    is_divided = may_divide and rules.get("nodes") != 0 and planned <= (most or MAX_MEMBERS // 2)
+def swarm_settings(
+    peers: int | None,
+    *,
+    nodes: int | None,
+    quorum: int | None,
+    max_group: int | None,
+    is_guarded: bool,
+    may_divide: bool,
+) -> dict[str, int]:
+    """Return the ``[round]`` fields of a new run that follow from the expected peers.
+
+    ``nodes``, ``quorum`` and ``max_group`` are None unless the author has set them.
+    """
+    usual = Manifest.SUGGESTED["round"]
+    peers = nodes or peers
+    planned = peers or (usual["quorum"] if quorum is None else quorum)
+    is_divided = may_divide and nodes != 0 and planned <= (max_group or MAX_MEMBERS // 2)
     found = {"nodes": planned} if is_divided else {}
-    if peers and rules.get("robust") and rules.get("allowance", 1):
-        usual = MAX_MEMBERS if is_divided else Manifest.SUGGESTED["round"]["max_group"]
-        found["quorum"] = default_quorum(peers, most or usual, is_divided=is_divided)
+    if peers and is_guarded:
+        group = max_group or (MAX_MEMBERS if is_divided else usual["max_group"])
+        found["quorum"] = default_quorum(peers, group, is_divided=is_divided)
     return found
+
+
+def trains_through(given: Given) -> bool:
+    """Return whether a draft gets the largest overlap, as its rounds can grow longer (``Manifest.trains_through``)."""
+    counts_steps = given.stages.count > 1 or given.outer.period > 1 or given.codec.window > 0
+    return given.budget.by == "tokens" and not counts_steps and not given.has("round.overlap")
 
 
 # --- The outer step
 
 
-def outer_settings(manifest: Mapping[str, Any], given: Mapping[str, Any], steps: float, peers: int) -> dict[str, float]:
-    """Return the fields of ``[outer]`` for the tables of a manifest. ``given`` are those that its author has set."""
-    if manifest["codec"]["name"] == "sparse":
-        is_scalable = manifest["codec"]["density"] > KEPT and not given.keys() & {"optimizer", "momentum"}
+def outer_settings(given: Given, steps: float, peers: int) -> dict[str, Scalar]:
+    """Return the fields of ``[outer]`` for a run in which each peer takes ``steps`` steps."""
+    has_own_step = given.has("outer.optimizer", "outer.momentum")
+    if given.codec.name == "sparse":
+        is_scalable = given.codec.density > KEPT and not has_own_step
         return {"lr": sparse_outer_rate(peers)} if is_scalable else {}
-    is_short_lora = "lora_rank" in manifest["model"] and steps < SHORT_LORA_STEPS
-    if is_short_lora and not given.keys() & {"optimizer", "momentum", "lr"}:
+    is_short_lora = is_lora(given.model) and steps < SHORT_LORA_STEPS
+    if is_short_lora and not has_own_step and not given.has("outer.lr"):
         return {"lr": LORA_OUTER_RATE, "momentum": 0.0}
-    if not _has_lora_step(manifest, given):
-        return {"lr": outer_rate(peers)}
-    return {"lr": LORA_OUTER_RATE}
+    return {"lr": LORA_OUTER_RATE if _has_lora_step(given) else outer_rate(peers)}
 
 
-def _has_lora_step(manifest: Mapping[str, Any], given: Mapping[str, Any]) -> bool:
-    is_plain = manifest["codec"]["name"] not in ("sparse", "lowrank") and not manifest["round"].get("overlap")
-    return "lora_rank" in manifest["model"] and is_plain and not given.keys() & {"optimizer", "momentum"}
+def _has_lora_step(given: Given) -> bool:
+    has_overlap = given.round.overlap > 0 or trains_through(given)
+    is_plain = given.codec.name not in ("sparse", "lowrank") and not has_overlap
+    return is_lora(given.model) and is_plain and not given.has("outer.optimizer", "outer.momentum")
 
 
 def outer_rate(peers: int) -> float:
@@ -342,12 +370,20 @@ def sparse_outer_rate(peers: int) -> float:
 # --- All of it, for a draft
 
 
-def is_pretraining(model: Mapping[str, Any]) -> bool:
+def is_lora(model: AnyModelConfig) -> bool:
+    """Return whether a run trains adapters."""
+    return isinstance(model, HFModelConfig) and model.lora_rank is not None
+
+
+def is_pretraining(model: AnyModelConfig | Mapping[str, object]) -> bool:
     """Return whether a ``[model]`` table starts from random weights."""
-    return "init_from" not in model and ("source" not in model or bool(model.get("from_scratch")))
+    config = _typed(model)
+    if isinstance(config, ModuleConfig) or config.init_from is not None:
+        return False
+    return isinstance(config, ModelConfig) or config.from_scratch
 
 
-def is_scaled(model: Mapping[str, Any], parameters: int) -> bool:
+def is_scaled(model: AnyModelConfig | Mapping[str, object], parameters: int) -> bool:
     """Return whether the defaults for a ``[model]`` table are scaled even without a token budget.
 
     The demo's settings were tuned directly, and fine-tuning has no budget that follows from the model's size.
@@ -355,45 +391,62 @@ def is_scaled(model: Mapping[str, Any], parameters: int) -> bool:
     return is_pretraining(model) and parameters > SMALL
 
 
-def scaled_settings(
-    shape: ModelShape, manifest: Mapping[str, Any], given: Mapping[str, Any], tokens: int | None, peers: int
-) -> dict[str, dict[str, Any]]:
+def recipe(shape: ModelShape, given: Given, tokens: int | None, peers: int) -> dict[str, dict[str, Scalar]]:
     """Return the recommended fields of ``[inner]``, ``[round]`` and ``[outer]``. They may repeat given fields.
 
     Args:
         shape: The model.
-        manifest: The tables of the manifest with its unscaled defaults.
-        given: The tables with only the fields that the author has set.
+        given: The draft, with its usual values.
         tokens: The token budget, or None if the number of rounds sets the length of the run.
         peers: The number of nodes that are expected.
     """
-    model = manifest["model"]
-    optimizer = manifest["inner"]["optimizer"]
-    given_outer = given.get("outer", {})
+    model, inner, rules = given.model, given.inner, given.round
     if tokens is None and not is_scaled(model, shape.trained):
-        return {"outer": {"lr": LORA_OUTER_RATE}} if _has_lora_step(manifest, given_outer) else {}
-    batch = manifest["inner"]["batch"]
-    steps_per_round = manifest["round"]["inner_steps"]
+        return {"outer": {"lr": LORA_OUTER_RATE}} if _has_lora_step(given) else {}
     budget = tokens or TOKENS_PER_PARAMETER * shape.trained
-    chosen = {key for key, value in given["round"].items() if value}
-    # These settings are only valid for some lengths of a round, so that length must stay what their author assumed.
-    if "batch" not in given["inner"] and "every" not in chosen:
-        batch = batch_size(shape, budget, peers, optimizer)
-        if "stages" in manifest:
-            batch = max(batch, SEQUENCES_PER_STAGE * manifest["stages"]["count"])
+
+    batch = inner.batch
+    if not given.has("inner.batch") and not rules.every:
+        batch = batch_size(shape, budget, peers, inner.optimizer)
+        if given.stages.count > 1:
+            batch = max(batch, SEQUENCES_PER_STAGE * given.stages.count)
     step_tokens = batch * shape.context * peers
-    if not chosen & {"inner_steps", "every", "overlap", "fragments"}:
+
+    # These settings are only valid for some lengths of a round, so that length must stay what their author assumed.
+    has_own_overlap = given.has("round.overlap") and rules.overlap > 0
+    steps_per_round = rules.inner_steps
+    if not (given.has("round.inner_steps", "round.fragments") or rules.every or has_own_overlap):
         steps_per_round = inner_steps(budget / step_tokens)
         if not is_pretraining(model):
             steps_per_round = min(steps_per_round, longest_round(budget / step_tokens, is_tuned=True))
-    steps = max(tokens / step_tokens, 1) if tokens else manifest["budget"]["rounds"] * steps_per_round
-    given_inner = {**given["inner"], "optimizer": optimizer}
-    inner = inner_settings(shape, model, given_inner, tokens=steps * step_tokens, steps=steps, peers=peers)
+    steps = max(tokens / step_tokens, 1) if tokens else given.budget.rounds * steps_per_round
+
+    schedule = inner_settings(
+        shape,
+        model,
+        inner.optimizer,
+        tokens=steps * step_tokens,
+        steps=steps,
+        peers=peers,
+        rate=inner.peak_rate if given.has(f"inner.{inner.optimizer_spec.rate}") else None,
+        momentum=inner.momentum if given.has("inner.momentum") else None,
+    )
     return {
-        "inner": {"batch": batch, **inner},
+        "inner": {"batch": batch, **schedule},
         "round": {"inner_steps": steps_per_round},
-        "outer": outer_settings(manifest, given_outer, steps, peers),
+        "outer": outer_settings(given, steps, peers),
     }
+
+
+def scaled_settings(
+    shape: ModelShape, manifest: Mapping[str, object], given: Mapping[str, object], tokens: int | None, peers: int
+) -> dict[str, dict[str, Scalar]]:
+    """Return the :func:`recipe` for the tables of a manifest, of which its author has set those in ``given``."""
+    return recipe(shape, Given.from_fields(manifest, keys_of(given)), tokens, peers)
+
+
+def _typed(model: AnyModelConfig | Mapping[str, object]) -> AnyModelConfig:
+    return read_model_table(model) if isinstance(model, Mapping) else model
 
 
 def _rounded(value: float) -> float:

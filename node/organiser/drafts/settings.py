@@ -97,6 +97,17 @@ def as_tables(settings: Mapping[str, Any]) -> dict[str, Any]:
     return tables
 
 
+def as_values(tables: Mapping[str, object]) -> dict[str, object]:
+    """Return the nested tables of a manifest as values by key. This undoes :func:`as_tables`."""
+    values: dict[str, object] = {}
+    for name, table in tables.items():
+        if isinstance(table, Mapping):
+            values |= {f"{name}.{key}": value for key, value in table.items()}
+        else:
+            values[name] = table
+    return values
+
+
 def choices_of(key: str) -> list[str]:
     """Return the choices of a field, or nothing if it is not a choice."""
     return _schema(key).get("enum", [])

@@ -14,17 +14,17 @@ from atoll.node.hub.access import cache_home, check_space, noted_digest, tempora
 from atoll.node.models import files
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, HFModelConfig, InnerConfig, read_model_table
-from atoll.node.models.cuts import parse_cuts
 from atoll.node.models.huggingface.hf import derived_file
 from atoll.node.models.layer_files import file_of
 from atoll.node.models.staged import StagedSpec, beyond_protocol_3, check_family, parts_of
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.stages import MAX_FRAME_VALUES, MAX_STAGES, initial_digest_of
+from atoll.protocol.rules.stages import MAX_FRAME_VALUES, initial_digest_of
 from atoll.protocol.rules.versions import NEWEST_PROTOCOL, lowest_version
 from atoll.protocol.wire.messages import NO_DIGEST
 
+from .given import stage_count as stage_count
 from .model_pins import check_model, pin_layers, pin_model, pin_model_config, pin_without_weights
 
 STAGE_FIELDS = (
@@ -44,28 +44,6 @@ _BY_LAYER = range(LAYERS_PROTOCOL, NEWEST_PROTOCOL + 1)
 _OWN_KEYS = ("cuts", "stage_hashes", "layer_hashes", "bottleneck", "init_from")
 
 Digest = Callable[[AnyModelConfig, ChunkLayout], str]
-
-
-def stage_count(full: dict[str, Any]) -> int:
-    """Return the number of stages that a draft asks for, and normalise its ``[stages]`` table."""
-    table, model = full.get("stages", {}), full.get("model", {})
-    if not isinstance(table, Mapping):
-        raise ManifestError(f"stages: expected a table, found {table!r:.80}")
-    if "stage" in model:
-        raise ManifestError("model.stage: each node chooses its stage, so a manifest cannot name one; remove the line")
-    cut = len(parse_cuts(model.get("cuts"))) + 1
-    count = table.get("count", cut)
-    if type(count) is not int or not 1 <= count <= MAX_STAGES:
-        raise ManifestError(f"stages.count: expected a whole number from 1 to {MAX_STAGES}, found {count!r:.80}")
-    if cut not in (1, count):
-        raise ManifestError(f'model.cuts makes {cut} stages, but stages.count = {count}; write cuts = "auto"')
-    if count > 1:
-        full["stages"] = {**table, "count": count}
-    elif "bottleneck" in model:
-        raise ManifestError("model.bottleneck applies between stages; set count in [stages], or remove it")
-    elif table.keys() <= {"count"}:
-        full.pop("stages", None)
-    return count
 
 
 def cut_model(table: Mapping[str, Any], count: int, draft: Mapping[str, Any] | None = None) -> dict[str, Any]:

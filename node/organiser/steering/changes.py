@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from atoll.node.data.pinning import absolute
+from atoll.node.models.config import InnerConfig
 from atoll.node.models.data_config import SHARDED
 from atoll.node.models.module_config import is_module
 from atoll.node.runtime.joining import read_address
@@ -20,7 +21,8 @@ from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.watch.phase_rows import settings_of
 from atoll.protocol.wire.address import RunAddress, is_page_url, trim_address
 
-from ..drafts.manifest_defaults import CHOSEN, PINNED, ROUNDS, Tables, complete, complete_rules, prepare, without
+from ..drafts.given import Given
+from ..drafts.manifest_defaults import CHOSEN, PINNED, ROUNDS, Tables, complete, with_rules, with_usual_values, without
 from ..drafts.manifest_draft import reads_bytes
 from ..drafts.manifest_verify import data_here, setting_problems
 from ..drafts.run_settings import EXAMPLES_PROTOCOL, RECLAIM_PROTOCOL, RunSettings
@@ -173,7 +175,7 @@ def _round_sizes(current: Manifest, values: Mapping[str, Any]) -> dict[str, Any]
     rules = current.round
     old: dict[str, Any] = {
         "round.inner_steps": rules.inner_steps,
-        "inner.batch": current.inner.get("batch"),
+        "inner.batch": InnerConfig.from_table(current.inner).batch,
         "round.nodes": rules.nodes,
     }
     new = {key: values.get(key, value) for key, value in old.items()}
@@ -247,8 +249,7 @@ def _with(tables: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any
 
 def _with_defaults(raw: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``raw`` with the defaults of its missing fields. The node's own tables stay as they are."""
-    given, full, tables = prepare(raw)
-    complete_rules(given, full, tables)
+    full = with_rules(with_usual_values(Given.read(raw)))
     return full | {name: raw[name] for name in ("model", "data", "inner")}
 
 

@@ -25,6 +25,7 @@ from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.transition import Base, Kind, Transition
 
 from ..drafts.data_checks import data_warnings, large_file_warnings
+from ..drafts.given import Given
 from ..drafts.manifest_defaults import budget_units
 
 RESTART = "add inner.schedule_done=0.5 to enter the schedule again at its middle, or raise inner.final_lr"
@@ -93,7 +94,8 @@ class Proposal:
         fields: dict[str, Any] = {"positions": positions_after(DataConfig.from_table(old_data), cursor, starts)}
         units = epoch_units(settings)
         if units and "data.epoch_units" not in self.given:
-            units_left = int(budget_units(settings.model_dump()) * (1 - self.outer_step / settings.outer_steps))
+            budget = budget_units(Given.from_fields(settings.model_dump()))
+            units_left = int(budget * (1 - self.outer_step / settings.outer_steps))
             data = DataConfig.from_table({**settings.data, **fields, "epoch_units": None})
             window = with_epoch_units(data, read_model_table(settings.model), units_left).epoch_units
             if not window:  # For example, the index of the data is not on this machine.

@@ -11,6 +11,7 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
+from atoll.node.models.config import DataConfig
 from atoll.node.monitor.console import several
 from atoll.node.monitor.run_client import RunClient, Snapshot
 from atoll.node.monitor.survey import Survey
@@ -255,12 +256,13 @@ async def _epoch_reader(client: RunClient, survey: Survey, folder: Path, goal: G
     has_waiting = any(volunteer.presence == "standby" for volunteer in survey.volunteers)
     # Only a date or new seats add tokens, so the index of the data is not needed otherwise.
     may_grow = (has_waiting or goal.until is not None) and not goal.keeps_budget
-    if may_grow and manifest.data.get("source") in ("files", "hub"):
+    source = DataConfig.from_table(manifest.data).source
+    if may_grow and source in ("files", "hub"):
         with contextlib.suppress(AtollError):  # The organiser's own cache may have the index too.
             await fetch_data_list(client.transport, client.bootstrap, manifest.data, folder)
 
     def epoch_tokens() -> float | None:
-        if has_own_loop(manifest) or manifest.data.get("source") == "private":
+        if has_own_loop(manifest) or source == "private":
             return math.inf  # Nobody can know it, and the plan of a new run by date sets no limit either.
         with contextlib.suppress(AtollError):
             epoch = epoch_of(manifest, folder)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
+from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.node.monitor.survey import Survey
 from atoll.node.sizing.shape import ModelShape
 
@@ -74,9 +75,8 @@ class Forecaster:
         # From protocol 5 on, each round makes up for the tokens that earlier ones have lacked.
         self._has_token_budget = self.manifest.round.by == "tokens" and self.manifest.protocol >= 5
         self._choice = Choice.of(self.manifest)
-        self._batch = int(self.manifest.inner["batch"])
-        context = self.manifest.model.get("context")
-        self._context = context if type(context) is int else 1  # A user's own loop counts samples.
+        self._batch = InnerConfig.from_table(self.manifest.inner).batch
+        self._context = read_model_table(self.manifest.model).context
         self._link_factor = self._fit_links()
         self._now = self._predict(self._choice, self.server, self._link_factor)
         self.current = self.forecast(self._choice)

@@ -442,8 +442,9 @@ def _long_decay(tuning: Tuning) -> list[str]:
         return []
     manifest = tuning.forecaster.manifest
     outer_step = tuning.forecaster.survey.testimony.window.commits[-1].outer_step
-    factor = rate(InnerConfig.from_table(manifest.inner), outer_step / manifest.regular_steps)
-    if factor > LOW_RATE or manifest.inner.get("decay") != "wsd":
+    inner = InnerConfig.from_table(manifest.inner)
+    factor = rate(inner, outer_step / manifest.regular_steps)
+    if factor > LOW_RATE or inner.decay != "wsd":
         return []
     return [
         f"The learning rate has already decayed to {factor:.0%} of its peak, and stays below that for the remaining "

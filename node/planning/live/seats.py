@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from atoll.node.models.config import InnerConfig
 from atoll.node.organiser.drafts import scaling
 from atoll.protocol.rules.manifest import Manifest
 
@@ -79,7 +80,7 @@ def _ladder(start: int, end: int) -> list[int]:
 def _nodes_for(seats: int, manifest: Manifest) -> int:
     """Return the smallest batch of all nodes that so many may divide. A smaller share would slow each node's steps."""
     now = manifest.round
-    batch = int(manifest.inner["batch"])
+    batch = InnerConfig.from_table(manifest.inner).batch
     least = now.nodes
     if seats <= now.max_group:
         least = min(manifest.first.round.nodes or now.nodes, now.nodes)

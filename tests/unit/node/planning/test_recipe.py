@@ -10,6 +10,7 @@ import pytest
 
 from atoll.__main__ import run
 from atoll.node.data.mixture import Epoch
+from atoll.node.models.config import ModelConfig
 from atoll.node.organiser.drafts import scaling
 from atoll.node.organiser.drafts.fine_tuning import Examples
 from atoll.node.organiser.drafts.model_choice import ModelChoice
@@ -111,11 +112,12 @@ def test_given_tokens_and_batches_keep_their_meaning_with_a_warning(plan_chats, 
 
 
 @pytest.mark.parametrize(
-    ("steps", "given", "decay"), [(3600, {}, 0), (95_000, {}, 0.00312), (95_000, {"lr": 0.01}, 0.00105)]
+    ("steps", "given", "decay"), [(3600, {}, 0), (95_000, {}, 0.00312), (95_000, {"rate": 0.01}, 0.00105)]
 )
 def test_long_pre_training_gets_weight_decay(steps, given, decay):
     shape = ModelShape.from_preset("150m")
-    inner = scaling.inner_settings(shape, {}, {"optimizer": "muon", **given}, tokens=1e11, steps=steps, peers=12)
+    model = ModelConfig.from_table({"preset": "150m"})
+    inner = scaling.inner_settings(shape, model, "muon", tokens=1e11, steps=steps, peers=12, **given)
     assert inner["weight_decay"] == pytest.approx(decay, rel=0.01)
 
 
