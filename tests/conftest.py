@@ -1,4 +1,4 @@
-"""Settings for the whole test suite: the order of the tests, their tiers, shared caches and ``--luck``."""
+"""Settings for the whole test suite: the order of the tests, their tiers, shared caches, forks and ``--luck``."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from hypothesis import HealthCheck, settings
 from atoll import hub_code
 from atoll.protocol.sim.network import SimNetwork
 
+from .forks.pool import ONE_THREAD, Pool
 from .support import kernel_cache
 
 # Shared helpers explain their failed assertions as tests do.
@@ -24,6 +25,7 @@ pytest.register_assert_rewrite("tests.simulated.support")
 
 HERE = Path(__file__).parent
 ORDER = ("unit", "simulated", "real")
+FORKS = pytest.StashKey[Pool]()
 
 # A busy machine must not fail a property test, so Hypothesis gets no time limits.
 settings.register_profile("busy", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -35,6 +37,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--luck", type=int, default=0, metavar="N",
         help="change the seed of every simulated network, to find tests that pass only with one seed",
     )  # fmt: skip
+    parser.addoption("--cold", action="store_true", help="start every process afresh, and none as a fork")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -43,8 +46,9 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("numprocesses", None) and "PYTEST_XDIST_WORKER" not in os.environ:
         kernel_cache.fill()  # Otherwise each worker would compile the kernels.
         # The workers already fill the cores. A second thread of torch or numpy would spin while it waits for its turn.
-        for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
-            os.environ.setdefault(name, "1")
+        os.environ.update(ONE_THREAD | dict(os.environ))
+    config.stash[FORKS] = Pool()
+    config.add_cleanup(config.stash[FORKS].close)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -63,6 +67,22 @@ def commands_built_once() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(typer.main, "get_command", functools.cache(typer.main.get_command))
         yield
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Choose which processes of a test and of its fixtures are forks (docs/dev/testing.md#forked-starts)."""
+    pool = item.config.stash[FORKS]
+    if item.config.getoption("--cold") or item.get_closest_marker("cold") or "/releases/" in _file(item):
+        return (yield)
+    if _folder(item) == "real":
+        pool.start()  # Later, it might block an event loop whose peers are waiting.
+        with pool.forking(lambda program: True):
+            return (yield)
+    if item.get_closest_marker("quick"):  # These few starts would not pay for the servers.
+        return (yield)
+    with pool.forking(lambda program: program.kind == "-m" and program.target.partition(".")[0] == "atoll"):
+        return (yield)
 
 
 @pytest.fixture(autouse=True)

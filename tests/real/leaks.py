@@ -13,6 +13,8 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from ..forks import SERVER_TITLE
+
 PROC = Path("/proc")
 MARK = "REAL_TEST_MARK"
 """Name of the variable. Not ``ATOLL_…``: a swarm takes those out of its children's environment."""
@@ -40,7 +42,7 @@ def marked(mark: str) -> dict[int, str]:
         try:
             if wanted in (folder / "environ").read_bytes().split(b"\0"):
                 command = (folder / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
-                if command:
+                if command and command != SERVER_TITLE:  # A fork server dies with the process that it serves.
                     found[int(folder.name)] = command[:160]
         except OSError:
             continue
@@ -49,7 +51,7 @@ def marked(mark: str) -> dict[int, str]:
 
 
 def below(pid: int) -> dict[int, str]:
-    """Live descendants of a process, by id, with their command lines."""
+    """Live descendants of a process, by id, with their command lines. The tests' fork servers do not count."""
     children: dict[int, list[int]] = {}
     for folder in PROC.glob("[0-9]*"):
         with contextlib.suppress(OSError, ValueError, IndexError):
@@ -64,7 +66,7 @@ def below(pid: int) -> dict[int, str]:
                 command = (PROC / str(child) / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
                 found[child] = command.strip()
                 queue.append(child)
-    return found
+    return {child: command for child, command in found.items() if command != SERVER_TITLE}
 
 
 def alive(pid: int) -> bool:

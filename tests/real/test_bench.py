@@ -15,7 +15,7 @@ import pytest
 
 from tests.support import tiny_models
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.cold, pytest.mark.real]
 ROOT = Path(__file__).parents[2]
 TINY = {
     "ageing": ("--commits 20 40 --repeats 1 --polls 1", "from bench.ageing import command as bench"),

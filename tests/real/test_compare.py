@@ -60,6 +60,7 @@ def test_compare_reports_two_manifests_and_reuses_finished_results(tmp_path: Pat
     assert (tmp_path / "out" / "results.jsonl").read_bytes() == before
 
 
+@pytest.mark.cold
 def test_ctrl_c_ends_a_comparison_and_says_how_to_continue(tmp_path: Path) -> None:
     manifest = new_manifest("x", model=SMALL, inner_steps=50, codec="float32", rounds=10_000)
     (tmp_path / "a.toml").write_text(manifest.to_toml())
@@ -104,6 +105,7 @@ def test_compare_runs_two_manifests_on_real_nodes(tmp_path: Path) -> None:
     assert (tmp_path / "out" / "results.jsonl").read_bytes() == before
 
 
+@pytest.mark.cold
 def test_ctrl_c_ends_real_nodes(tmp_path: Path) -> None:
     write_manifests(tmp_path)
     command = [sys.executable, "-m", "atoll", "compare", "a.toml", "--out", "out", "--real", "-n", "2", "--no-aa"]

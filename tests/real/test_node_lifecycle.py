@@ -351,6 +351,7 @@ def others(swarm: Swarm, process: Process) -> set[Path]:
     return {path for path in swarm.here.temporary.iterdir() if str(path) not in own}
 
 
+@pytest.mark.cold
 def test_sigint_while_training_shuts_the_node_down_cleanly(swarm: Swarm) -> None:
     victim = node(swarm, "d")
     before, since = others(swarm, victim), time.time()
@@ -362,6 +363,7 @@ def test_sigint_while_training_shuts_the_node_down_cleanly(swarm: Swarm) -> None
 
 
 @pytest.mark.long
+@pytest.mark.cold
 def test_sigterm_while_averaging_shuts_the_node_down_cleanly(swarm: Swarm) -> None:
     victim = node(swarm, "d")
     before = others(swarm, victim)
@@ -385,6 +387,7 @@ def test_sigterm_while_averaging_shuts_the_node_down_cleanly(swarm: Swarm) -> No
 
 
 @pytest.mark.long
+@pytest.mark.cold
 def test_repeated_signals_do_not_break_the_shutdown(swarm: Swarm) -> None:
     """Whoever presses Ctrl-C again, because leaving takes a second or two, must not break the leaving."""
     victim = node(swarm, "d")
@@ -419,6 +422,7 @@ def test_a_node_shuts_down_although_its_trainer_hangs(swarm: Swarm) -> None:
     [("starting", signal.SIGINT), ("looking for the run", signal.SIGTERM)],
     ids=["starting", "looking"],
 )
+@pytest.mark.cold
 def test_a_signal_while_joining_shuts_the_node_down_cleanly(swarm: Swarm, when: str, number: int) -> None:
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))  # bound and not listening: whoever dials is refused

@@ -20,7 +20,11 @@ from ..releases.released import COMMITS, CURRENT, FIXTURES, extract
 from ..releases.runs import RUNS, runs_in
 from .harness import disagreements
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
+pytestmark = [
+    pytest.mark.cold,
+    pytest.mark.slow,
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc"),
+]
 
 
 @pytest.fixture(scope="module")

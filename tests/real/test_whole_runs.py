@@ -44,6 +44,7 @@ pytestmark = [
 
 
 @pytest.mark.quick
+@pytest.mark.cold
 def test_three_nodes_finish_four_rounds_with_one_state_and_leave_nothing_behind(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         manifest = small_manifest(
@@ -153,6 +154,7 @@ def swarm_story(process: Process) -> str:
 
 
 @pytest.mark.long
+@pytest.mark.cold
 def test_ctrl_c_ends_a_swarm_with_a_report_and_leaves_nothing_behind(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         process = swarm_command(here, "whole")
@@ -171,6 +173,7 @@ def test_ctrl_c_ends_a_swarm_with_a_report_and_leaves_nothing_behind(tmp_path: P
         print(f"the swarm left after {took:.1f} s")
 
 
+@pytest.mark.cold
 def test_ctrl_c_before_a_swarm_has_begun_leaves_its_folder_as_it_was(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         process = swarm_command(here, "early")

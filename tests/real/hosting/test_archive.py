@@ -13,6 +13,7 @@ import pytest
 
 from atoll.node.organiser.exports.saved_weights import read_weights
 
+from ...forks.client import cold_starts
 from ..harness import LEAVE, LOOPBACK, OWNER, Process, Swarm, place, small_manifest, text_folder
 from .owner_commands import atoll, key
 
@@ -43,7 +44,8 @@ def test_a_run_survives_in_its_archive(tmp_path):
             assert done.returncode == 0, done.stdout + done.stderr
             return json.loads(done.stdout)
 
-        swarm, folder = ArchivedSwarm(here, manifest), tmp_path / "bootstrap"
+        with cold_starts():  # A fork would have torch mapped.
+            swarm, folder = ArchivedSwarm(here, manifest), tmp_path / "bootstrap"
         owner = key(tmp_path / "owner.key", OWNER)
         answer("anchor", "delegate", swarm.address, "--key", owner, "-o", str(folder / "delegation"))
         first = swarm.start("first")

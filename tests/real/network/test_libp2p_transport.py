@@ -1078,6 +1078,7 @@ def test_a_probe_measures_the_link_although_one_partner_is_silent(tmp_path: Path
     asyncio.run(run())
 
 
+@pytest.mark.cold
 def test_importing_hivemind_changes_nothing_else_and_brings_no_torch() -> None:
     script = (
         "import logging, multiprocessing, signal, sys\n"

@@ -16,7 +16,11 @@ from ...releases.driver import DRAFT, ROUNDS
 from ...releases.released import FIXTURES, TREE
 from ..harness import LOOPBACK, START, Process, disagreements, place
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
+pytestmark = [
+    pytest.mark.cold,
+    pytest.mark.long,
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc"),
+]
 
 OLDEST, *_, NEWEST = runpy.run_path(str(TREE / ".ci/lock.py"))["pythons"]()
 NAME = "reef \U0001fabc"

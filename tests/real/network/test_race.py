@@ -9,7 +9,7 @@ from bench.race.settings import Settings
 from bench.support.network import Unavailable
 from bench.volunteers.shaped_run import json_lines
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.cold, pytest.mark.long]
 
 
 @pytest.mark.parametrize("system", ["atoll", "torchft-balanced", "hivemind"])

@@ -13,7 +13,11 @@ from tests.support.mock_hub import COMMIT, MODEL, MockHub
 
 from ..harness import place
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs bitsandbytes")]
+pytestmark = [
+    pytest.mark.cold,
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="needs bitsandbytes"),
+]
 
 FAKE_CPU = """
 import importlib.machinery, pathlib

@@ -18,6 +18,7 @@ from atoll.node.models.files import publish
 from atoll.node.organiser.drafts.manifest_draft import Tables, new_manifest
 from tests.support import tiny_models
 
+from ...forks.client import cold_starts
 from ..harness import OWNER, SILENCE, START, Process, Swarm, disagreements, place
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
@@ -49,7 +50,8 @@ def test_peers_serve_a_local_model_and_every_source_exports_the_same_weights(tmp
 
         swarm = Swarm(here, manifest)
         on_machine("first")
-        first = swarm.start("first", "--finish", "stay")
+        with cold_starts():  # A fork would have torch mapped.
+            first = swarm.start("first", "--finish", "stay")
         first.wait_for("trainer")
         assert "model.safetensors" in " ".join(event["file"] for event in first.all("download"))
         assert "libtorch" not in Path(f"/proc/{first.pid}/maps").read_text()

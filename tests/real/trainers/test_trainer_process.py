@@ -489,6 +489,7 @@ def test_a_child_that_is_not_needed_ends_until_it_is(asked: bool) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.cold
 def test_a_child_that_is_only_starting_ends_too_when_it_is_not_needed() -> None:
     async def body(island: TrainerProcess, events: Events) -> None:
         first = island.pid
@@ -650,6 +651,7 @@ def test_it_gives_up_after_too_many_deaths(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.long
+@pytest.mark.cold
 def test_a_child_killed_while_it_starts_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     """A kill during start-up, usually by the out-of-memory killer, is no reason to give up."""
     monkeypatch.setattr(restarts, "RESTART_DELAY", 0.0)
@@ -770,6 +772,7 @@ asyncio.run(main())
 
 @pytest.mark.long
 @pytest.mark.parametrize("stopped", [False, True])
+@pytest.mark.cold
 def test_the_child_ends_when_its_parent_is_killed(stopped: bool) -> None:
     with subprocess.Popen([sys.executable, "-c", textwrap.dedent(PARENT)], stdout=subprocess.PIPE) as parent:
         assert parent.stdout is not None

@@ -16,6 +16,8 @@ from tests.support.source_tree import PACKAGES, sources
 
 REPORT = """
 import atexit, importlib.util, os
+
+pytestmark = pytest.mark.cold
 atexit.register(lambda: print(importlib.util.find_spec("kernels") is not None, os.environ["USE_HUB_KERNELS"]))
 """
 

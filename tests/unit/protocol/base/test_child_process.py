@@ -26,6 +26,8 @@ ONCE = """
 import os, sys, time
 from atoll.protocol.base.child_process import answer
 from atoll.protocol.base.errors import DataError
+
+pytestmark = pytest.mark.cold
 def compute(how):
     print("no line break", end="")
     if how == "refuse":

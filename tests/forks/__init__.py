@@ -1,0 +1,13 @@
+"""Starts Python processes by forking one that has the libraries loaded. See docs/dev/testing.md#forked-starts.
+
+- ``client`` replaces the system call behind ``subprocess.Popen``, so neither the tests nor atoll know of it.
+- ``server`` answers each request with a fork, which becomes a child of the process that asked.
+- ``attributes`` gives that fork what a new program would have inherited, and ``program`` runs its command line.
+- ``libraries`` loads the libraries, and hides torch until a program imports it.
+- ``pool`` holds the servers of one pytest process.
+
+All but ``pool`` import only the standard library.
+"""
+
+SERVER_TITLE = "fork server of the tests"
+"""The command line that the server of a fork shows."""

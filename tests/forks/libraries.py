@@ -1,0 +1,123 @@
+"""Loads the libraries into a server, notes which variables they read, and hides those that atoll looks for."""
+
+import contextlib
+import copy
+import importlib
+import os
+import pkgutil
+import sys
+import types
+
+LIGHT = ("atoll.protocol", "atoll.node", "atoll.bootstrap")
+"""The packages of which every module is loaded, unless it imports one of :data:`HEAVY`."""
+HEAVY = {
+    "torch", "transformers", "peft", "numba", "pyarrow", "matplotlib", "lightning", "pytorch_lightning", "lm_eval",
+    "huggingface_hub", "tokenizers", "datasets",
+}  # fmt: skip
+"""They start threads, read variables that tests set, or must stay out of some of atoll's processes."""
+OTHERS = ("numpy.random", "numpy.ma", "tomlkit")
+TORCH = ("torch", "torchgen", "functorch")
+
+NATIVE = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "MALLOC_", "GLIBC_", "OMP_", "GOMP_", "MKL_", "OPENBLAS_", "NPY_")
+NATIVE += ("TORCH", "PYTORCH", "ATEN_", "ONEDNN_", "DNNL_", "OPENSSL_", "COVERAGE_")
+"""How the variables begin that the interpreter and compiled libraries read while they load."""
+ADOPTED = {"PYTHONIOENCODING", "TMPDIR"}
+"""These are read again in each fork."""
+
+_read = set()
+_environment = dict(os.environ)
+
+
+def conflicts(environment):
+    """Return the variables with whose values in ``environment`` the libraries might have loaded differently."""
+    differing = {name for name, _ in _environment.items() ^ environment.items()} - ADOPTED
+    return sorted(name for name in differing if name in _read or name.startswith(NATIVE))
+
+
+class _Refused(BaseException):
+    """It is no ImportError, because a module might catch that, and then lack a feature."""
+
+
+class _Refuser:
+    def find_spec(self, name, path, target=None):
+        if name in HEAVY:
+            raise _Refused
+
+
+class _Hidden:
+    """Keeps loaded packages out of ``sys.modules`` until one of them is imported, and then calls ``on_import``."""
+
+    def __init__(self, packages, on_import):
+        names = [name for name in sys.modules if name.partition(".")[0] in packages]
+        self.modules = {name: sys.modules.pop(name) for name in names}
+        self.on_import = on_import
+        sys.meta_path.insert(0, self)
+
+    def find_spec(self, name, path, target=None):
+        if name not in self.modules:
+            return None
+        spec = copy.copy(self.modules[name].__spec__)
+        spec.loader = self
+        return spec
+
+    def create_module(self, spec):
+        return types.ModuleType(spec.name)
+
+    def exec_module(self, placeholder):
+        """The import system returns what it finds in ``sys.modules`` after this."""
+        modules, self.modules = self.modules, {}
+        sys.modules.update(modules)
+        self.on_import()
+
+
+@contextlib.contextmanager
+def _noting_variables():
+    kind = type(os.environ)
+    plain = kind.__getitem__
+
+    def noting(self, name):
+        _read.add(os.fsdecode(name))
+        return plain(self, name)
+
+    kind.__getitem__ = noting
+    try:
+        yield
+    finally:
+        kind.__getitem__ = plain
+
+
+def _load_package(name):
+    with contextlib.suppress(_Refused, ImportError):
+        module = importlib.import_module(name)
+        for found in pkgutil.iter_modules(getattr(module, "__path__", []), f"{name}."):
+            if not found.name.endswith(".__main__"):
+                _load_package(found.name)
+
+
+def _start_atoll():
+    """Run the package's own code again, because it looks at the command line."""
+    atoll = sys.modules["atoll"]
+    atoll.__spec__.loader.exec_module(atoll)
+
+
+def _seed_torch():
+    sys.modules["torch"].default_generator.seed()
+
+
+def load():
+    with _noting_variables():
+        sys.meta_path.insert(0, refuser := _Refuser())
+        for name in LIGHT:
+            _load_package(name)
+        sys.meta_path.remove(refuser)
+        for name in (*OTHERS, "torch"):
+            importlib.import_module(name)
+    _Hidden(TORCH, _seed_torch)
+    _Hidden(("atoll",), _start_atoll)
+
+
+def renew():
+    """In a fork, forget what a new process would find out for itself. Python seeds ``random`` after every fork."""
+    sys.modules["numpy.random"].seed()
+    sys.modules["tempfile"].tempdir = None
+    sys.path_importer_cache.clear()
