@@ -11,3 +11,5 @@ All but ``pool`` import only the standard library.
 
 SERVER_TITLE = "fork server of the tests"
 """The command line that the server of a fork shows."""
+LATE_SITE = "site-after-imports"
+"""The name of a folder in ``PYTHONPATH`` whose ``sitecustomize`` also works after the libraries have loaded."""

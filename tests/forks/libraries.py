@@ -8,6 +8,8 @@ import pkgutil
 import sys
 import types
 
+from . import LATE_SITE
+
 LIGHT = ("atoll.protocol", "atoll.node", "atoll.bootstrap")
 """The packages of which every module is loaded, unless it imports one of :data:`HEAVY`."""
 HEAVY = {
@@ -18,20 +20,37 @@ HEAVY = {
 OTHERS = ("numpy.random", "numpy.ma", "tomlkit")
 TORCH = ("torch", "torchgen", "functorch")
 
-NATIVE = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "MALLOC_", "GLIBC_", "OMP_", "GOMP_", "MKL_", "OPENBLAS_", "NPY_")
-NATIVE += ("TORCH", "PYTORCH", "ATEN_", "ONEDNN_", "DNNL_", "OPENSSL_", "COVERAGE_")
-"""How the variables begin that the interpreter and compiled libraries read while they load."""
+UNSEEN = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "MALLOC_", "GLIBC_", "OMP_", "GOMP_", "MKL_", "OPENBLAS_", "NPY_")
+UNSEEN += ("TORCH", "PYTORCH", "ATEN_", "ONEDNN_", "DNNL_", "OPENSSL_", "COVERAGE_", "TQDM_")
+"""How the variables begin that are read at the start, but not by name from ``os.environ``."""
 ADOPTED = {"PYTHONIOENCODING", "TMPDIR"}
 """These are read again in each fork."""
 
 _read = set()
+_loaded = set()
 _environment = dict(os.environ)
 
 
 def conflicts(environment):
     """Return the variables with whose values in ``environment`` the libraries might have loaded differently."""
     differing = {name for name, _ in _environment.items() ^ environment.items()} - ADOPTED
-    return sorted(name for name in differing if name in _read or name.startswith(NATIVE))
+    if not any(map(_changes_imports, search_path(environment))):
+        differing.discard("PYTHONPATH")
+    return sorted(name for name in differing if name in _read or name.startswith(UNSEEN))
+
+
+def search_path(environment):
+    text = environment.get("PYTHONPATH")
+    return text.split(os.pathsep) if text else []
+
+
+def _changes_imports(folder):
+    """Return whether a folder in ``PYTHONPATH`` may hold another version of something loaded, or start-up code."""
+    if folder in sys.path or os.path.basename(folder) == LATE_SITE:
+        return False
+    if not os.path.isabs(folder):
+        return True
+    return any(found.name in _loaded or found.name == "sitecustomize" for found in pkgutil.iter_modules([folder]))
 
 
 class _Refused(BaseException):
@@ -76,7 +95,8 @@ def _noting_variables():
     plain = kind.__getitem__
 
     def noting(self, name):
-        _read.add(os.fsdecode(name))
+        if sys._getframe(1).f_code.co_name != "__iter__":  # wsgiref and tqdm go through all variables.
+            _read.add(os.fsdecode(name))
         return plain(self, name)
 
     kind.__getitem__ = noting
@@ -112,6 +132,7 @@ def load():
         sys.meta_path.remove(refuser)
         for name in (*OTHERS, "torch"):
             importlib.import_module(name)
+    _loaded.update(sys.modules.keys() - {"tests"})
     _Hidden(TORCH, _seed_torch)
     _Hidden(("atoll",), _start_atoll)
 
@@ -120,4 +141,6 @@ def renew():
     """In a fork, forget what a new process would find out for itself. Python seeds ``random`` after every fork."""
     sys.modules["numpy.random"].seed()
     sys.modules["tempfile"].tempdir = None
+    own = [folder for folder in sys.path if folder not in search_path(_environment)]
+    sys.path[:] = dict.fromkeys([*map(os.path.abspath, search_path(os.environ)), *own])
     sys.path_importer_cache.clear()

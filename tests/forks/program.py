@@ -10,6 +10,8 @@ from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from typing import NamedTuple
 
+from . import LATE_SITE
+
 
 class Program(NamedTuple):
     """``kind`` is ``-m``, ``-c`` or ``file``, and ``target`` the module, the code or the path."""
@@ -55,6 +57,9 @@ def run(words):
     kind, target, arguments, has_safe_path = parse(words[1:])
     sys.orig_argv = list(words)
     sys.argv = [target if kind == "file" else kind, *arguments]
+    if LATE_SITE in map(os.path.basename, sys.path):
+        sys.modules.pop("sitecustomize", None)
+        __import__("sitecustomize")
     if not has_safe_path:
         sys.path.insert(0, {"-m": os.getcwd(), "-c": "", "file": os.path.dirname(os.path.realpath(target))}[kind])
     main = sys.modules["__main__"] = types.ModuleType("__main__")

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from ..forks import LATE_SITE
 from .harness import Swarm, disagreements, place, small_manifest, text_folder
 from .hosting.owner_commands import atoll
 
@@ -28,7 +29,7 @@ if "node" in sys.orig_argv:
 
 def start_with_numba(swarm, name, *options):
     """Start a node with the kernels of a large model. The models of most tests are too small for those."""
-    site = swarm.here.folder / "site"
+    site = swarm.here.folder / LATE_SITE
     site.mkdir()
     (site / "sitecustomize.py").write_text(ALWAYS_COMPILE)
     with pytest.MonkeyPatch.context() as patch:

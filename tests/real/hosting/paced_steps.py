@@ -2,6 +2,8 @@
 
 import os
 
+from ...forks import LATE_SITE
+
 PACED = """
 import pathlib, sys, time
 
@@ -23,7 +25,8 @@ def pace_steps(folder, monkeypatch, seconds):
     """Pace the nodes that start from now on, and return the file with their seconds for a step."""
     pace = folder / "pace"
     pace.write_text(str(seconds))
-    (folder / "site").mkdir()
-    (folder / "site" / "sitecustomize.py").write_text(f"PACE = {str(pace)!r}\n{PACED}")
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(folder / "site"), os.environ.get("PYTHONPATH", "")]))
+    site = folder / LATE_SITE
+    site.mkdir()
+    (site / "sitecustomize.py").write_text(f"PACE = {str(pace)!r}\n{PACED}")
+    monkeypatch.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
     return pace

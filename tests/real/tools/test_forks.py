@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from ...forks import pool
+from ...forks import LATE_SITE, linux, pool
 from ...forks.client import cold_starts
 from .. import leaks
-from ..harness import LEAVE, until
+from ..harness import LEAVE, place, until
 
 pytestmark = pytest.mark.slow
 
@@ -49,8 +49,6 @@ def output(code, *arguments, **options):
 
 
 def prepare():
-    from ...forks import linux
-
     os.nice(3)
     resource.setrlimit(resource.RLIMIT_NOFILE, (500, 600))
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -63,6 +61,7 @@ def prepare():
 @pytest.mark.parametrize("options", [{}, {"start_new_session": True, "umask": 0o27}, {"process_group": 0}])
 def test_a_fork_inherits_what_a_new_program_would(tmp_path, options, preexec_fn):
     environment = os.environ | {"TMPDIR": str(tmp_path), "WORD": "é=\udcff", "PYTHONIOENCODING": "ascii"}
+    environment["PYTHONPATH"] = str(tmp_path)
     with (tmp_path / "passed").open("w") as passed:
         options = options | {"env": environment, "cwd": pool.ROOT, "pass_fds": [passed.fileno()]}
         fork = json.loads(output(LOOK, "a b", preexec_fn=preexec_fn, **options).stdout)
@@ -107,6 +106,13 @@ def test_the_child_of_a_fork_is_a_fork_and_dies_with_it():
     until("the end of the child and of the servers", lambda: not any(map(leaks.alive, descendants)), LEAVE)
 
 
+def test_the_variables_of_the_harness_allow_forks(tmp_path):
+    """Otherwise all tests would still pass, only slowly."""
+    with place(tmp_path) as here:
+        others = {"HF_HOME": str(tmp_path), "ATOLL_CACHE": str(tmp_path)}
+        assert output(f"print({IS_FORK})", env=here.environment() | others).stdout == "True\n"
+
+
 def test_forks_differ_in_their_random_numbers_and_hashes():
     code = "import numpy, random, torch; print(hash('a'), random.random(), numpy.random.rand(), torch.initial_seed())"
     hashes, *numbers = zip(*(output(code).stdout.split() for _ in range(pool.SERVERS + 1)), strict=True)
@@ -117,6 +123,21 @@ def test_forks_differ_in_their_random_numbers_and_hashes():
 @pytest.mark.parametrize("name", ["OMP_NUM_THREADS", "PYTHONHASHSEED", "ATOLL_TEST_DAY"])
 def test_a_variable_that_is_read_at_import_gives_a_cold_start(name):
     assert output(f"print({IS_FORK})", env=os.environ | {name: "3"}).stdout == "False\n"
+
+
+@pytest.mark.parametrize(
+    ("folder", "module", "expected"),
+    [
+        ("a", "mine", "True\n"),
+        ("a", "numpy", "False\n"),
+        ("a", "sitecustomize", "ran\nFalse\n"),
+        (LATE_SITE, "sitecustomize", "ran\nTrue\n"),
+    ],
+)
+def test_a_search_path_gives_a_cold_start_if_it_would_change_the_imports(tmp_path, folder, module, expected):
+    (tmp_path / folder).mkdir()
+    (tmp_path / folder / f"{module}.py").write_text("print('ran')")
+    assert output(f"print({IS_FORK})", env=os.environ | {"PYTHONPATH": str(tmp_path / folder)}).stdout == expected
 
 
 def test_a_child_that_may_outlive_its_thread_starts_cold():
