@@ -1,7 +1,7 @@
 """Real processes of a small run on 127.0.0.1: started, followed by their event logs, killed, counted.
 
-Nothing here waits by the clock: :func:`until` waits for something that is named, with a limit that is generous
-because the machine may be busy; what the tests assert about durations comes from the events' own times.
+Nothing here waits by the clock: :func:`until` waits for something that is named. All limits are seconds of an idle
+machine, which the functions that wait multiply by the factor of ``tests/support/slowness.py``.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from atoll.protocol.wire.identity import Ed25519Signer
 from ..recomputed_averages import Found, Means, read_commit
 from ..stopping import stop
 from ..support.kernel_cache import STATE_HOME
+from ..support.slowness import Deadline, scaled
 from . import leaks
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
@@ -39,7 +40,7 @@ START = 180.0
 LEAVE = 10.0
 """Seconds within which a process must have ended after Ctrl-C or SIGTERM."""
 SILENCE = 2.0
-"""T of the small runs, in seconds."""
+"""T of the small runs on an idle machine, in seconds. A run's settings take :func:`silence`."""
 STEPS = 60
 """H of the small runs."""
 MODEL = {"width": 32, "heads": 2, "kv_heads": 2, "ffn": 64, "layers": 1, "context": 32}
@@ -59,12 +60,17 @@ class TooLate(AssertionError):
 
 def until(what: str, condition: Callable[[], T], seconds: float, *, state: Callable[[], str] = lambda: "") -> T:
     """Wait until ``condition`` is true and return its value; fails naming what did not come, and how things are."""
-    deadline = time.monotonic() + seconds
+    deadline = Deadline(seconds)
     while not (value := condition()):
-        if time.monotonic() > deadline:
-            raise TooLate(f"not within {seconds:.0f} s: {what}\n{state()}")
+        if deadline.is_over():
+            raise TooLate(f"not within {deadline.limit:.0f} s: {what}\n{state()}")
         time.sleep(0.02)
     return value
+
+
+def silence() -> float:
+    """Return T for a small run of the current test."""
+    return scaled(SILENCE)
 
 
 def text_folder(folder: Path) -> Path:
@@ -78,7 +84,7 @@ def text_folder(folder: Path) -> Path:
 
 def small_manifest(data: Path, **sections: Any) -> Manifest:
     """A signed manifest of a run whose rounds take a second or two."""
-    rules = {"inner_steps": STEPS, "silence": SILENCE, **sections.pop("round", {})}
+    rules = {"inner_steps": STEPS, "silence": silence(), **sections.pop("round", {})}
     state = {"chunk": 4096, "checkpoint_every": 4, **sections.pop("state", {})}
     manifest = new_manifest("small", data=data, model=MODEL, inner={"batch": 2}, round=rules, state=state, **sections)
     return manifest.sign(OWNER)
@@ -219,10 +225,8 @@ class Process:
 
     def ended(self, seconds: float) -> int:
         """Wait for its end; the exit code."""
-        try:
-            return self.popen.wait(seconds)
-        except subprocess.TimeoutExpired:
-            raise TooLate(f"{self.name} did not end within {seconds:.0f} s\n{self.story()}") from None
+        until(f"the end of {self.name}", lambda: self.code is not None, seconds, state=self.story)
+        return self.popen.returncode
 
     def signal(self, number: int) -> None:
         self.popen.send_signal(number)

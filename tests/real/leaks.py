@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ..forks import SERVER_TITLE
+from ..support.slowness import Deadline
 
 PROC = Path("/proc")
 MARK = "REAL_TEST_MARK"
@@ -114,11 +115,11 @@ def _rows(kind: str) -> list[list[str]]:
 
 def gone(mark: str, held: Sockets, *, seconds: float) -> list[str]:
     """Wait until no process carries ``mark`` and none of its sockets is open; what is left after ``seconds``."""
-    deadline = time.monotonic() + seconds
+    deadline = Deadline(seconds)
     while True:
         left = [f"process {pid}: {command}" for pid, command in marked(mark).items()]
         left += [f"socket: {text}" for text in held.still_open()]
-        if not left or time.monotonic() > deadline:
+        if not left or deadline.is_over():
             return left
         time.sleep(0.05)
 

@@ -34,6 +34,7 @@ from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.address import Multiaddr, RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer, load_identity
 
+from ..support.slowness import scaled
 from . import leaks
 from .harness import LOOPBACK, MODEL, OWNER, Place, Swarm, place, small_manifest, text_folder
 
@@ -42,7 +43,7 @@ pytestmark = [pytest.mark.real, pytest.mark.slow]
 USAGE, MANIFEST, NETWORK, DATA, STATE, RESOURCE, VERSION = 2, 3, 4, 5, 6, 7, 8
 """The documented exit codes (protocol/base/errors.py)."""
 PATIENCE = 180.0
-"""Seconds within which an error must have been said on a busy machine."""
+"""Seconds within which an error must have been said."""
 OFFLINE = ("manifest", "generate")
 STRANGER = Ed25519Signer.from_seed(bytes([9]) * 32)
 
@@ -70,7 +71,7 @@ class World:
         env = self.here.environment()
         return subprocess.run(
             [*before, sys.executable, "-m", "atoll", *arguments], env=env, cwd=self.folder, text=True,
-            stdin=subprocess.DEVNULL, capture_output=True, timeout=PATIENCE, check=False,
+            stdin=subprocess.DEVNULL, capture_output=True, timeout=scaled(PATIENCE), check=False,
         )  # fmt: skip
 
     def _run_here(self, arguments: Sequence[str]) -> subprocess.CompletedProcess[str]:
@@ -126,7 +127,7 @@ WRONG: list[tuple[str, str, int, list[str]]] = [
     ("[codec]", "[codek]", MANIFEST, ["codek", "'codec'"]),
     ("quorum = 2", 'quorum = "two"', MANIFEST, ["round.quorum", "an integer", "two"]),
     ("momentum = 0.6", "momentum = 1.5", MANIFEST, ["outer.momentum", "less than 1", "1.5"]),
-    ("silence = 2.0", "silence = nan", MANIFEST, ["round.silence", "finite"]),
+    ("silence = ", "silence = nan  # ", MANIFEST, ["round.silence", "finite"]),
     ("quorum = 2", "quorum = 20", MANIFEST, ["quorum = 20", "max_group = 16"]),
     ("momentum = 0.6", "momentum = 0.5", MANIFEST, ["signature", "changed after signing"]),
     ("protocol = 1", "protocol = 99", VERSION, ["version 99", "speaks 1", "update atoll"]),
@@ -527,7 +528,7 @@ def test_a_disk_that_fills_later_does_not_stop_a_node(world: World) -> None:
         assert rounds == 3, words
         assert "no space left" in full.lower(), full
         process.send_signal(signal.SIGINT)
-        out, err = process.communicate(timeout=15)
+        out, err = process.communicate(timeout=scaled(15))
         assert process.returncode == 130, out + err
         assert err == ""
     finally:

@@ -15,6 +15,8 @@ import pytest
 
 from tests.support import tiny_models
 
+from ..support.slowness import scaled
+
 pytestmark = [pytest.mark.cold, pytest.mark.real]
 ROOT = Path(__file__).parents[2]
 TINY = {
@@ -159,7 +161,8 @@ MODEL = {str(tmp_path / "model")!r}
 print("returned", bench.main() or 0)
 """
     done = subprocess.run(
-        [sys.executable, "-c", script, *words, *options.split()], cwd=ROOT, capture_output=True, text=True, timeout=600,
+        [sys.executable, "-c", script, *words, *options.split()], cwd=ROOT, capture_output=True, text=True,
+        timeout=scaled(600),
         env=os.environ | {"OMP_NUM_THREADS": "1", "ATOLL_CACHE": str(tmp_path / "cache")}, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr[-3000:]
@@ -176,7 +179,7 @@ def test_the_reduction_benchmark_reports_correct_rounds(tmp_path: Path) -> None:
     file = tmp_path / "rows.json"
     command = [sys.executable, "-m", "bench.reduction", "--peers", "2", "--params", "300000", "--codec", "int8"]
     command += ["--no-hivemind", "--repeats", "1", "--json", str(file)]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=800, check=False)
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=scaled(800), check=False)
     assert done.returncode == 0, done.stderr
     rows = {row["system"]: row for row in json.loads(file.read_text())}
     assert list(rows) == ["libp2p", "streams", "atoll", "atoll mean", "gloo float32"]

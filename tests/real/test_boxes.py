@@ -18,7 +18,7 @@ from atoll.protocol.watch.credits import read_credits
 from atoll.protocol.wire.identity import load_or_create_identity
 
 from . import leaks
-from .harness import LEAVE, LOOPBACK, MODEL, START, Process, place, text_folder
+from .harness import LEAVE, LOOPBACK, MODEL, START, Process, place, silence, text_folder
 from .namespaces import Internet
 
 pytestmark = pytest.mark.slow
@@ -33,7 +33,7 @@ class Run:
         self.here, self.key, self.network = here, here.folder / "owner.key", network
         self.manifest = new_manifest(
             data=text_folder(here.folder / "text"), model=MODEL | {"layers": 4}, batch=2, rounds=rounds,
-            stages={"count": stages}, round={"inner_steps": 20, "silence": 5.0, "quorum": 1},
+            stages={"count": stages}, round={"inner_steps": 20, "silence": silence(), "quorum": 1},
             access={"steerable": True, **access},
         ).sign(load_or_create_identity(self.key))  # fmt: skip
         (here.folder / "run.toml").write_text(self.manifest.to_toml())

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from ..support.slowness import scaled
+
 pytestmark = [
     pytest.mark.real,
     pytest.mark.slow,
@@ -36,12 +38,12 @@ def said_by(command: list[str], folder: Path, limit: float) -> str:
     ) as process:
         late = ""
         try:
-            text, _ = process.communicate(timeout=limit)
+            text, _ = process.communicate(timeout=scaled(limit))
         except subprocess.TimeoutExpired:
             late = f"not over after {limit:.0f} s: "
             process.send_signal(signal.SIGINT)
             try:
-                text, _ = process.communicate(timeout=LEAVING)
+                text, _ = process.communicate(timeout=scaled(LEAVING))
             except subprocess.TimeoutExpired:
                 process.kill()
                 text, _ = process.communicate()

@@ -13,6 +13,7 @@ import pytest
 
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 
+from ..support.slowness import scaled
 from . import leaks
 from .harness import START, until
 
@@ -23,7 +24,9 @@ SMALL = {"width": 16, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 32, "contex
 
 def compare(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "atoll", "compare", "a.toml", "b.toml", "--out", "out", "--seeds", "1", "--no-aa"]
-    return subprocess.run([*command, *arguments], cwd=folder, capture_output=True, text=True, timeout=800, check=False)
+    return subprocess.run(
+        [*command, *arguments], cwd=folder, capture_output=True, text=True, timeout=scaled(800), check=False
+    )
 
 
 def write_manifests(folder: Path) -> None:
@@ -70,7 +73,7 @@ def test_ctrl_c_ends_a_comparison_and_says_how_to_continue(tmp_path: Path) -> No
         assert process.stdout is not None
         assert "1 run," in process.stdout.readline()
         process.send_signal(signal.SIGINT)
-        rest, _ = process.communicate(timeout=30)
+        rest, _ = process.communicate(timeout=scaled(30))
         assert process.returncode == 130
         assert "repeat the command to continue" in rest
     finally:
@@ -83,7 +86,7 @@ def test_compare_runs_two_manifests_on_real_nodes(tmp_path: Path) -> None:
     refused = tmp_path / "study.toml"
     refused.write_text('[[row]]\nname = "x"\nscenario.deaths = [[0, 0.5, 1]]\n')
     command = [sys.executable, "-m", "atoll", "compare", "a.toml", "--study", "study.toml", "--real"]
-    said = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+    said = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=scaled(60), check=False)
     assert said.returncode == 3
     assert "real nodes do not support deaths (the comparison does not stop nodes)" in said.stderr
 
@@ -116,7 +119,7 @@ def test_ctrl_c_ends_real_nodes(tmp_path: Path) -> None:
         below = leaks.below(process.pid)
         assert sum("atoll node" in command for command in below.values()) == 2
         process.send_signal(signal.SIGINT)
-        rest, _ = process.communicate(timeout=40)
+        rest, _ = process.communicate(timeout=scaled(40))
         assert process.returncode == 130
         assert "repeat the command to continue" in rest
         until("the end of all processes", lambda: not any(map(leaks.alive, below)), 5)

@@ -11,7 +11,7 @@ from atoll.__main__ import run
 from tests.support.mock_hub import NAME, MockHub
 from tests.unit.node.data.inputs import DOCS, TEXT, jsonl, parquet, put
 
-from .harness import START, Process, place
+from .harness import START, Process, place, silence
 
 LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/0")
 pytestmark = pytest.mark.slow
@@ -68,7 +68,7 @@ def test_a_node_outlives_the_bootstrap_peer_and_the_loss_of_its_state_folder(her
     monkeypatch.setattr("atoll.node.data.index.SHARD_BYTES", 9000)
     files = {f"{n}.jsonl": b'{"text": "%d%s"}\n' % (n, b" ab" * 3000) for n in range(800)}
     corpus = put(here.folder / "corpus", files)
-    address = serve(here, corpus, "--share-data", settings=("-r", "10000", "--set", "round.silence=2"))
+    address = serve(here, corpus, "--share-data", settings=("-r", "10000", "--set", f"round.silence={silence()}"))
     bootstrap = here.processes[-1]
     holder, node = start(here, "node", address, "--data", str(corpus), name="holder"), start(here, "node", address)
     state = here.folder / "node"

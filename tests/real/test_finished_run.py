@@ -10,7 +10,7 @@ import pytest
 
 from atoll.node.monitor.health import check_health
 
-from .harness import Swarm, place, small_manifest, text_folder
+from .harness import LEAVE, Swarm, place, small_manifest, text_folder
 
 pytestmark = [
     pytest.mark.real,
@@ -32,8 +32,8 @@ def test_a_node_that_stays_after_the_run_serves_its_state_without_a_trainer(tmp_
         late.wait_for("digest", outer_step=2)  # It follows the change of state.
         assert late.digests()[late.round] == stays.digests()[late.round]
         late.signal(signal.SIGINT)
-        assert late.ended(10) in (0, 130)
+        assert late.ended(LEAVE) in (0, 130)
         assert len(stays.below()) == 1
         assert check_health(stays.state, 60, as_json=True) == 0
         stays.signal(signal.SIGTERM)
-        assert stays.ended(10) == 0
+        assert stays.ended(LEAVE) == 0

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import os
 import signal
-import time
 import tracemalloc
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -46,6 +45,8 @@ from ..hostile import (
 )
 from ..simulated.swarm import Swarm, manifest
 from ..straggler import Straggler
+from ..support.slowness import Deadline, scaled
+from .harness import silence
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
 
@@ -54,17 +55,15 @@ OF_THE_TRANSPORT = (
     "half_a_chunk", "trickle", "stall_before_the_hello", "huge_message", "two_streams", "pickle_without_a_frame",
     "bytes_after_the_end", "empty_frames", "half_an_average", "stall_after_half", "close_after_half", "huge_average",
 )  # fmt: skip
-SILENCE = 5.0
-"""With less, a busy machine makes honest peers look slow."""
 LIMIT = 60.0
-"""Seconds for one case on a busy machine; most take less than one."""
+"""Seconds for one case; most take less than one."""
 
 
 class RealSwarm(Swarm):
     """Four peers in this process, each with a p2p daemon of its own; the islands are the simulation's."""
 
     def __init__(self, folder: Path) -> None:
-        rules = {"quorum": 3, "silence": SILENCE, "inner_steps": 20}
+        rules = {"quorum": 3, "silence": silence(), "inner_steps": 20}
         self.folder = folder
         super().__init__(
             manifest(budget={"rounds": 10_000}, round=rules), steps=dict.fromkeys([*HONEST, HOSTILE], 0.01)
@@ -100,7 +99,7 @@ class RealSwarm(Swarm):
         for name in self.lives:
             self.life(name).peer.stop()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(scaled(20)):
                 await asyncio.gather(*self.running, return_exceptions=True)
         for transport in self.hosts.values():
             await transport.close()  # type: ignore[attr-defined]
@@ -110,11 +109,11 @@ class RealSwarm(Swarm):
             constant_where_it_is_told(current, self.contributions[(HOSTILE, current.roster_id.hex())].x)
 
     async def until(self, what: str, condition: Callable[[], Any], seconds: float = LIMIT) -> Any:
-        deadline = time.monotonic() + seconds
+        deadline = Deadline(seconds)
         while not (value := condition()):
             ended = [task for task in self.running if task.done()]
             assert not ended, f"{what}: {[task.exception() for task in ended]}"
-            assert time.monotonic() < deadline, f"{what}: {self.events[-20:]}"
+            assert not deadline.is_over(), f"{what}: {self.events[-20:]}"
             await asyncio.sleep(0.02)
         return value
 
@@ -150,7 +149,7 @@ class RealSwarm(Swarm):
 
         # The commit may come before the news of what was wrong beside it.
         with contextlib.suppress(AssertionError):
-            await self.until("its verdict", lambda: not wrong(), 3 * SILENCE)
+            await self.until("its verdict", lambda: not wrong(), 15)
         assert wrong() == []
         assert self.violations == []
 
@@ -226,7 +225,7 @@ def test_an_unknown_peer_gets_only_a_few_stream_slots(swarm: tuple[asyncio.Runne
         )  # fmt: skip
         try:
             outsider.learn(target.peer_id, target.addresses())
-            streams = [await outsider.open(target.peer_id, CONTROL, timeout=10) for _ in range(places + 5)]
+            streams = [await outsider.open(target.peer_id, CONTROL, timeout=scaled(10)) for _ in range(places + 5)]
             reading = [asyncio.create_task(stream.receive()) for stream in streams]
             closed = len(streams) - SPOKEN
             await swarm.until("the rest is closed", lambda: sum(task.done() for task in reading) >= closed)

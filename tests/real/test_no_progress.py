@@ -11,7 +11,19 @@ from atoll.node.monitor.console import describe
 from atoll.node.monitor.health import check_health
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 
-from .harness import LEAVE, MODEL, OWNER, SILENCE, START, STEPS, Process, Swarm, place, small_manifest, text_folder
+from .harness import (
+    LEAVE,
+    MODEL,
+    OWNER,
+    START,
+    STEPS,
+    Process,
+    Swarm,
+    place,
+    silence,
+    small_manifest,
+    text_folder,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
 
@@ -19,7 +31,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("
 def diverging(folder, rounds, steps, **inner):
     return new_manifest(
         "diverging", data=text_folder(folder / "text"), model=MODEL, inner={"batch": 2, "lr": 10.0, **inner},
-        round={"inner_steps": steps, "silence": SILENCE, "quorum": 1}, budget={"rounds": rounds},
+        round={"inner_steps": steps, "silence": silence(), "quorum": 1}, budget={"rounds": rounds},
         outer={"lr": 10.0},
     ).sign(OWNER)  # fmt: skip
 

@@ -22,11 +22,11 @@ from atoll.protocol.wire.address import Multiaddr, RunAddress
 from atoll.protocol.wire.identity import load_identity
 
 from ..stopping import stop
+from ..support.slowness import is_within, scaled
 from ..time_until_round import BUSY, inner_seconds
 from . import leaks
 from .harness import (
     LEAVE,
-    SILENCE,
     START,
     Process,
     Swarm,
@@ -48,7 +48,7 @@ pytestmark = [
 ]
 
 BACK = 60.0
-"""Seconds within which a node that has started contributes again, on a busy machine."""
+"""Seconds within which a node that has started contributes again."""
 
 
 @pytest.fixture(scope="module")
@@ -119,7 +119,7 @@ def next_commit(swarm: Swarm, since: float, without: str = "") -> float:
     took, voids = commit["t"] - since, 0
     for start, end, inner in ((since, begins, 0.0), (begins, commit["t"], due)):
         voids = sum(start < event["t"] <= end for event in survivor.all("void"))
-        assert end - start <= (voids + 1) * bound + inner + BUSY, survivor.story()
+        assert end - start <= (voids + 1) * bound + inner + scaled(BUSY), survivor.story()
     # Every roster ended within its own bound, too: void, or with a commit of its round or of a later one.
     now = survivor.poll()[-1]["t"]
     commits = survivor.all("commit") + survivor.all("resync")
@@ -241,7 +241,7 @@ def test_a_suspended_node_rejoins_when_it_is_resumed(swarm: Swarm, daemon: bool)
     try:
         next_commit(swarm, since, without=peer)
         # Longer than T, so that it counts as dead and knows so itself.
-        until("more than T", lambda: time.time() - since > 1.6 * SILENCE, 10)
+        until("more than T", lambda: time.time() - since > 1.6 * swarm.manifest.round.silence, BACK)
         count = len(a.all("commit"))
         a.wait("two more rounds without it", lambda: len(a.all("commit")) >= count + 2, 60)
         assert all(peer not in event["members"] for event in a.all("commit")[count:])
@@ -336,7 +336,7 @@ def left(
     expected = 0 if number == signal.SIGTERM else 130
     assert code == expected, process.story()
     assert all(event["code"] == expected for event in process.all("exit"))
-    assert took < LEAVE
+    assert is_within(took, LEAVE)
     nothing_left(process, pids, held, 1.0)
     assert set(swarm.here.temporary.iterdir()) <= before
     assert half_written(process.state) == []
@@ -396,7 +396,7 @@ def test_repeated_signals_do_not_break_the_shutdown(swarm: Swarm) -> None:
     began = time.monotonic()
     victim.signal(signal.SIGINT)
     victim.wait_for("state", LEAVE, state="leaving")
-    while victim.code is None and time.monotonic() - began < LEAVE:
+    while victim.code is None and time.monotonic() - began < scaled(LEAVE):
         victim.signal(signal.SIGINT)
         victim.signal(signal.SIGTERM)
         victim.poll()

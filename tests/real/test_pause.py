@@ -30,6 +30,7 @@ from .harness import (
     disagreements,
     lies_at,
     place,
+    silence,
     small_manifest,
     text_folder,
 )
@@ -64,7 +65,7 @@ def contributed(node, since, peer=None):
 )
 def test_a_paused_node_hands_in_its_work_and_comes_back(tmp_path, monkeypatch, device, rules, access):
     monkeypatch.chdir(cuda.ROOT)
-    rules = {"inner_steps": 300, "silence": 5.0, "quorum": 1} | rules
+    rules = {"inner_steps": 300, "silence": silence(), "quorum": 1} | rules
     with place(tmp_path) as here:
         swarm = Swarm(here, small_manifest(text_folder(tmp_path / "text"), round=rules, access=access, rounds=10_000))
         other = swarm.start("other")
@@ -125,7 +126,7 @@ def test_a_parked_trainer_serves_a_round_without_a_child_and_continues(tmp_path)
 
 @pytest.mark.long
 def test_the_node_of_a_stage_is_paused_and_rejoins_its_lane(tmp_path):
-    data, rules = text_folder(tmp_path / "text"), {"inner_steps": 10, "silence": 5.0, "quorum": 1}
+    data, rules = text_folder(tmp_path / "text"), {"inner_steps": 10, "silence": silence(), "quorum": 1}
     manifest = new_manifest(data=data, model=MODEL | {"layers": 2}, batch=2, round=rules, stages={"count": 2})
     with place(tmp_path) as here:
         swarm = Swarm(here, manifest.sign(OWNER))
@@ -151,7 +152,7 @@ def test_the_doctor_states_the_traffic_of_a_day(tmp_path):
 
 @pytest.mark.long
 def test_a_paused_node_follows_the_run_in_silence_and_exits_at_its_end(tmp_path):
-    rules = {"inner_steps": 100, "silence": 5.0, "quorum": 1}
+    rules = {"inner_steps": 100, "silence": silence(), "quorum": 1}
     with place(tmp_path) as here:
         swarm = Swarm(here, small_manifest(text_folder(tmp_path / "text"), round=rules, rounds=25))
         node, other = swarm.start("node", "--log", "plain"), swarm.start("other")

@@ -30,7 +30,8 @@ from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.identity import FastSigner, load_or_create_identity
 
 from ..stopping import stop
-from .harness import LEAVE, LOOPBACK, MODEL, OWNER, START, Process, Swarm, place, text_folder
+from ..support.slowness import scaled
+from .harness import LEAVE, LOOPBACK, MODEL, OWNER, START, Process, Swarm, place, silence, text_folder
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +46,7 @@ def exact_manifest(data, **stages):
     lease = STEPS * BATCH
     return new_manifest(
         data=data, model=MODEL | {"layers": 3}, inner={"batch": BATCH, "grad_clip": 0.05}, codec="float32",
-        rounds=ROUNDS, round={"inner_steps": STEPS, "first_lease": lease, "max_lease": lease, "silence": 60.0},
+        rounds=ROUNDS, round={"inner_steps": STEPS, "first_lease": lease, "max_lease": lease, "silence": scaled(60.0)},
         stages=stages,
     ).sign(OWNER)  # fmt: skip
 
@@ -201,7 +202,7 @@ def test_a_ticket_run_survives_the_loss_of_a_stage_and_its_tools_see_the_whole_m
     data, key = text_folder(tmp_path / "text"), tmp_path / "owner.key"
     manifest = new_manifest(
         data=data, model=MODEL | {"layers": 2}, batch=2, rounds=10_000, overlap=5, stages={"count": 2},
-        round={"inner_steps": 100, "silence": 3.0, "quorum": 1, "robust": True}, access={"admit": "ticket"},
+        round={"inner_steps": 100, "silence": silence(), "quorum": 1, "robust": True}, access={"admit": "ticket"},
     ).sign(load_or_create_identity(key))  # fmt: skip
     (tmp_path / "run.toml").write_text(manifest.to_toml())
     pinning.publish(DataConfig.from_table(manifest.data), tmp_path / "run.files")

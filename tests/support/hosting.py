@@ -6,7 +6,7 @@ import json
 import os
 import socket
 
-from ..real.harness import MODEL
+from ..real.harness import MODEL, silence
 
 SMALL = [
     *("--preset", "demo", "--gpu", "cpu", "--nodes", "3", "--batch", "2", "--inner-steps", "60", "--overlap", "0"),
@@ -15,6 +15,11 @@ SMALL = [
 ]
 """The options of `atoll host` for a run whose rounds take a second or two."""
 PORTS = itertools.count(20000 + os.getpid() % 100 * 100)
+
+
+def small_run():
+    """Return :data:`SMALL` with the failure timeout for real processes on this machine."""
+    return [f"round.silence={silence()}" if word.startswith("round.silence=") else word for word in SMALL]
 
 
 def free_port():

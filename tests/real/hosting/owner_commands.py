@@ -8,13 +8,14 @@ from pathlib import Path
 
 from atoll.protocol.wire.identity import Ed25519Signer
 
+from ...support.slowness import scaled
 from ..harness import Place
 
 
 def atoll(here: Place, *arguments: str, module: str = "atoll") -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", module, *arguments], env=here.environment(), capture_output=True, text=True,
-        stdin=subprocess.DEVNULL, timeout=180,
+        stdin=subprocess.DEVNULL, timeout=scaled(180),
     )  # fmt: skip
 
 

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 from bench.support.network import Unavailable, enter
 
-from tests.support.hosting import SMALL, corpus
+from tests.support.hosting import corpus, small_run
 
 from ..harness import LEAVE, START, Process, disagreements, place
 from ..namespaces import Internet
@@ -61,7 +61,9 @@ def scenario(tmp_path, internet, here, chdir):
 
     corpus(tmp_path / "corpus")
     began = time.time()
-    first = start(0, "first", "host", *SMALL, "--data", "/proc/self/cwd/corpus", "--public-name", internet.addresses[0])
+    first = start(
+        0, "first", "host", *small_run(), "--data", "/proc/self/cwd/corpus", "--public-name", internet.addresses[0]
+    )
     address = address_of(first)
     nodes = [volunteer(host, f"node{host}", url_of(first)) for host in (2, 3, 4)]
 

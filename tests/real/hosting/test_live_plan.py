@@ -9,6 +9,7 @@ import pytest
 
 from atoll.protocol.wire.identity import load_or_create_identity
 
+from ...support.slowness import scaled
 from ..harness import START, Process, Swarm, place, small_manifest, text_folder
 
 pytestmark = pytest.mark.long
@@ -19,7 +20,7 @@ def test_a_server_plans_a_run_with_an_access_list_for_a_date_with_its_own_key(tm
         (tmp_path / name).mkdir()
     ids = [load_or_create_identity(tmp_path / name / "identity.key").peer_id for name in "ab"]
     access = {"admit": "list", "peers": ids}
-    rules = {"inner_steps": 20, "silence": 10.0}
+    rules = {"inner_steps": 20, "silence": scaled(10.0)}
     manifest = small_manifest(text_folder(tmp_path / "text"), round=rules, access=access, rounds=100_000)
     with place(tmp_path) as here:
         swarm = Swarm(here, manifest)

@@ -12,7 +12,7 @@ from functools import partial
 import pytest
 from bench.support.network import Unavailable, enter
 
-from tests.support.hosting import SMALL, corpus
+from tests.support.hosting import corpus, small_run
 
 from ..harness import LEAVE, START, Process, place
 from ..namespaces import Internet
@@ -79,7 +79,9 @@ def scenario(tmp_path, internet, here, chdir):
 
     texts = [f"--{name}={text}" for name, text in TEXTS.items()]
     corpus(tmp_path / "corpus")
-    first = serve(0, "first", *SMALL, "--data", "/proc/self/cwd/corpus", "--admit=ticket", "--no-observer", *texts)
+    first = serve(
+        0, "first", *small_run(), "--data", "/proc/self/cwd/corpus", "--admit=ticket", "--no-observer", *texts
+    )
     issue = printed(first, "atoll ticket issue")
     shutil.copy(first.state / "owner.key", tmp_path)
     invitation = owner(*issue, "--uses", "20").strip()

@@ -9,9 +9,9 @@ from atoll.node.monitor.events import read_events
 from atoll.node.runtime.session import check_helping
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.rates import Caps
-from tests.support.hosting import SMALL, free_port
+from tests.support.hosting import free_port, small_run
 
-from ..harness import LEAVE, Process, Swarm, disagreements, place, small_manifest, text_folder
+from ..harness import LEAVE, Process, Swarm, disagreements, place, silence, small_manifest, text_folder
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
@@ -24,7 +24,7 @@ def test_the_observer_restarts_after_sigterm(tmp_path):
     server = "--public-name", "127.0.0.1", "--listen", f"127.0.0.1:{free_port()}", "--http", "off", "--json"
     observer = "--observer", "--on-checkpoint", "true"  # With private data, it needs no torch.
     with place(tmp_path) as here:
-        words = ["host", *SMALL, "--data", "private", "--admit", "ticket", *server, *observer]
+        words = ["host", *small_run(), "--data", "private", "--admit", "ticket", *server, *observer]
         host = Process(here, "host", [*words, "--state", str(tmp_path / "host")])
         os.kill(host.wait("the observer", lambda: logged("start"))[0]["pid"], signal.SIGTERM)
         host.wait("another observer", lambda: logged("start")[1:])
@@ -39,7 +39,8 @@ def test_a_helper_is_refused_before_it_fetches_a_run_that_takes_none(tmp_path):
     server = "--public-name", "127.0.0.1", "--listen", f"127.0.0.1:{free_port()}", "--http", "off", "--no-observer"
     address, state = tmp_path / "address", tmp_path / "helper"
     with place(tmp_path) as here:
-        words = ["host", *SMALL, "--data", "private", "--set", "protocol=4", *server, "--address-file", str(address)]
+        words = ["host", *small_run(), "--data", "private", "--set", "protocol=4", *server]
+        words += ["--address-file", str(address)]
         host = Process(here, "host", [*words, "--state", str(tmp_path / "host")])
         host.wait("its address", address.exists)
         helper = Process(here, "helper", ["helper", f"@{address}", "--state", str(state)])
@@ -50,7 +51,7 @@ def test_a_helper_is_refused_before_it_fetches_a_run_that_takes_none(tmp_path):
 
 @pytest.mark.long
 def test_a_helper_averages_and_the_nodes_take_over_when_it_is_killed(tmp_path):
-    rules = {"helpers": True, "quorum": 3, "inner_steps": 20, "silence": 5.0}
+    rules = {"helpers": True, "quorum": 3, "inner_steps": 20, "silence": silence()}
     manifest = small_manifest(text_folder(tmp_path / "text"), round=rules, rounds=10_000)
     with place(tmp_path) as here:
         swarm = Swarm(here, manifest)

@@ -11,7 +11,8 @@ import pytest
 from tests.support import tiny_models
 from tests.support.mock_hub import ALLOWANCE, MODEL, NAME, MockHub
 
-from ..harness import LEAVE, LOOPBACK, START, Process, place, text_folder, until
+from ...support.slowness import scaled
+from ..harness import LEAVE, LOOPBACK, START, Process, place, silence, text_folder, until
 from .owner_commands import atoll
 
 pytestmark = [
@@ -39,7 +40,7 @@ class Lab:
 
     def serve(self, *settings, options=()):
         manifest = str(self.here.folder / "run.toml")
-        usual = ["-r", "100000", "-H", "10", "--set=inner.batch=2", "--set=round.silence=4"]
+        usual = ["-r", "100000", "-H", "10", "--set=inner.batch=2", f"--set=round.silence={silence()}"]
         self.succeed("manifest", "new", "-o", manifest, *usual, *settings)
         self.succeed("manifest", "sign", manifest, "--key", self.key)
         arguments = ["bootstrap", "-m", manifest, "--state", str(self.here.folder / "bootstrap"), "--listen", LOOPBACK]
@@ -56,7 +57,7 @@ class Lab:
 
     def shown(self, state):
         """Return the reasons of the peers that the page shows in a state."""
-        with urllib.request.urlopen(f"{self.url}/api/run", timeout=30) as response:
+        with urllib.request.urlopen(f"{self.url}/api/run", timeout=scaled(30)) as response:
             return [peer["reason"] for peer in json.load(response)["peers"] if peer["state"] == state]
 
 

@@ -30,12 +30,12 @@ from ..harness import (
     LOOPBACK,
     MODEL,
     OWNER,
-    SILENCE,
     START,
     Process,
     Swarm,
     lies_at,
     place,
+    silence,
     small_manifest,
     text_folder,
 )
@@ -177,7 +177,7 @@ def test_stages_and_an_observer_follow(tmp_path):
     key(tmp_path / "owner.key", OWNER)
     manifest = new_manifest(
         data=text_folder(tmp_path / "text"), model=MODEL | {"layers": 2}, batch=2, stages={"count": 2},
-        round={"inner_steps": 30, "quorum": 1, "silence": SILENCE}, **STEERABLE,
+        round={"inner_steps": 30, "quorum": 1, "silence": silence()}, **STEERABLE,
     ).sign(OWNER)  # fmt: skip
     with place(tmp_path) as here:
         swarm = ArchivedSwarm(here, manifest)

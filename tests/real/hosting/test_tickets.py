@@ -24,6 +24,7 @@ from tests.simulated.swarm import manifest as simulated_manifest
 from tests.simulated.tickets import OWNER as SIMULATED_OWNER
 from tests.simulated.tickets import with_tickets
 
+from ...support.slowness import scaled
 from ..harness import OWNER, Process, lies_at, place, small_manifest, text_folder, until
 from .owner_commands import atoll, key
 
@@ -81,7 +82,7 @@ def test_volunteers_join_by_invitation_and_leave_when_it_is_revoked(tmp_path):
         reached = b.round
         b.wait("more commits", lambda: b.round > reached + 1)
 
-        with urllib.request.urlopen(served["url"].rstrip("/") + "/api/run", timeout=30) as response:
+        with urllib.request.urlopen(served["url"].rstrip("/") + "/api/run", timeout=scaled(30)) as response:
             page = response.read().decode()
         assert b.peer in page
         assert "127.0.0.1" not in page
@@ -118,13 +119,13 @@ def test_idle_streams_of_a_stranger_do_not_keep_a_newcomer_out(tmp_path, monkeyp
             seeds, ids = [f"{bootstrap.addresses()[0]}/p2p/{bootstrap.peer_id}"], [bootstrap.peer_id]
             stranger, _ = await start("stranger", seeds)
             newcomer, signer = await start("newcomer", seeds)
-            idle = [await stranger.open(bootstrap.peer_id, "admission/1", timeout=30) for _ in range(20)]
+            idle = [await stranger.open(bootstrap.peer_id, "admission/1", timeout=scaled(30)) for _ in range(20)]
             invitation = Invitation.issue(run.run_id, SIMULATED_OWNER, ids, uses=1, expires=LATEST)
             await open_admission(newcomer, signer, run, "member", ids, invitation=invitation, timeout=30)
             assert bootstrap.admission.admits(newcomer.peer_id)
             assert not bootstrap.admission.admits(stranger.peer_id)
             with pytest.raises(StreamClosed):
-                await asyncio.wait_for(idle[0].receive(), 60)
+                await asyncio.wait_for(idle[0].receive(), scaled(60))
 
     monkeypatch.setattr(ticket_exchange.receive, "__kwdefaults__", {"within": 600.0})  # No idle stream times out.
     asyncio.run(main())

@@ -11,6 +11,7 @@ from tests.support.browser import CHROMIUM, chromium, fetch, open_page
 from tests.support.hosting import free_port
 from tests.support.tiny_chat import FACTS, write_chat_model, write_conversations
 
+from ...support.slowness import scaled
 from ..harness import LEAVE, Process, place
 from .owner_commands import atoll
 
@@ -48,7 +49,8 @@ def test_the_page_shows_wrong_answers_the_verdict_and_right_answers_after_the_ex
     prompts.write_text("\n".join(json.dumps({"prompt": key, "reference": text}) for key, text in FACTS.items()))
     words = ["host", "--model", str(model), "--data", str(data), "--prompts", str(prompts), "--json"]
     words += ["--gpu", "cpu", "--nodes", "2", "--batch", "2", "--inner-steps", "8", "--overlap", "0", "--epochs", "3"]
-    words += ["--set=inner.adamw_lr=7e-3", "--set=round.silence=10", "--observer", "--state", str(tmp_path / "host")]
+    words += ["--set=inner.adamw_lr=7e-3", f"--set=round.silence={scaled(10.0)}"]
+    words += ["--observer", "--state", str(tmp_path / "host")]
     words += ["--public-name", "127.0.0.1", "--listen", f"127.0.0.1:{free_port()}", "--http", "127.0.0.1:0"]
     with place(tmp_path) as here:
         host = Process(here, "host", words)

@@ -11,6 +11,7 @@ from bench.support.network import Network, Unavailable, _run, enter
 
 from atoll.protocol.libp2p.transport import HivemindTransport
 
+from ...support.slowness import scaled
 from .transports import echo, echoes, make, until
 
 pytestmark = pytest.mark.real
@@ -23,7 +24,7 @@ def test_peers_reconnect_soon_after_one_changes_its_address(tmp_path: Path) -> N
     async def reaches(one: HivemindTransport, other: HivemindTransport) -> bool:
         one.learn(other.peer_id, other.addresses())  # as from its record
         try:
-            async with asyncio.timeout(3):
+            async with asyncio.timeout(scaled(3)):
                 if await echoes(one, other, "echo"):
                     return True
         except TimeoutError:
@@ -41,7 +42,9 @@ def test_peers_reconnect_soon_after_one_changes_its_address(tmp_path: Path) -> N
             stays, moves = peers
             assert await reaches(moves, stays)
             # Each keeps a stream to the other, as the control messages do.
-            lasting = [await one.open(other.peer_id, "echo", timeout=5) for one, other in ((moves, stays), peers)]
+            lasting = [
+                await one.open(other.peer_id, "echo", timeout=scaled(5)) for one, other in ((moves, stays), peers)
+            ]
             for stream in lasting:
                 await stream.send(b"x")
                 assert await stream.receive() == b"x"

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from ...support.slowness import scaled
 from ..harness import Swarm, place, small_manifest, text_folder
 
 pytestmark = [
@@ -59,7 +60,7 @@ def test_status_is_correct_on_a_machine_with_a_wrong_clock(tmp_path: Path) -> No
             path = wrong_clock(tmp_path / f"clock{ahead}", ahead)
             done = subprocess.run(
                 [sys.executable, "-m", "atoll", "status", swarm.address, "--json"], capture_output=True, text=True,
-                env=here.environment() | {"PYTHONPATH": path}, stdin=subprocess.DEVNULL, timeout=120,
+                env=here.environment() | {"PYTHONPATH": path}, stdin=subprocess.DEVNULL, timeout=scaled(120),
             )  # fmt: skip
             assert done.returncode == 0, done.stderr
             found = json.loads(done.stdout)

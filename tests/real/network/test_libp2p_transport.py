@@ -51,6 +51,7 @@ from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.transport import PeerId, Stream
 
 from ...stopping import stop
+from ...support.slowness import is_within, scaled
 from ...unit.protocol.libp2p.silent_port import hole
 from .transports import KEYS, RUN, echo, echoes, full, make, until
 
@@ -106,7 +107,7 @@ def test_frames_of_any_size_travel_in_both_directions(tmp_path: Path) -> None:
         try:
             await server.serve("echo", echo)
             client.learn(server.peer_id, server.addresses())
-            stream = await client.open(server.peer_id, "echo", timeout=5)
+            stream = await client.open(server.peer_id, "echo", timeout=scaled(5))
             assert stream.peer == server.peer_id
             sizes = (0, 1, 65535, 65536, 65537, 5 << 20)
             frames = [os.urandom(size) for size in sizes]
@@ -169,9 +170,9 @@ def test_one_peer_yields_when_two_dial_each_other_at_once(
             for transport, other in ((small, large), (large, small)):
                 await transport.serve("echo", echo)
                 transport.learn(other.peer_id, other.addresses())
-            dials = [large.open(small.peer_id, "echo", timeout=5)]
+            dials = [large.open(small.peer_id, "echo", timeout=scaled(5))]
             if both:
-                dials.append(small.open(large.peer_id, "echo", timeout=5))
+                dials.append(small.open(large.peer_id, "echo", timeout=scaled(5)))
             await asyncio.gather(*dials)
             assert apart == ({small.peer_id: True, large.peer_id: False} if both else {large.peer_id: True})
         finally:
@@ -219,7 +220,7 @@ def test_the_transport_enforces_limits_and_handles_closing_and_handler_errors(tm
         try:
             for name, handler in (("limited", limited), ("slow", slow), ("faulty", faulty)):
                 await server.serve(name, handler)
-            stream = await client.open(server.peer_id, "limited", timeout=5)
+            stream = await client.open(server.peer_id, "limited", timeout=scaled(5))
             await stream.send(bytes(1000))
             await stream.send(bytes(1001))
             assert await caught.get() == bytes(1000)
@@ -229,16 +230,16 @@ def test_the_transport_enforces_limits_and_handles_closing_and_handler_errors(tm
             assert await stream.receive() == b"it can still be told"
             await stream.close()
 
-            stream = await client.open(server.peer_id, "slow", timeout=5)
+            stream = await client.open(server.peer_id, "slow", timeout=scaled(5))
             for _ in range(8):
                 await stream.send(bytes(1 << 20))
             began = loop.time()
             await stream.close()  # with unread data in it
-            assert loop.time() - began < 0.5
-            assert await asyncio.wait_for(ends.get(), 10) == 8 << 20
+            assert is_within(loop.time() - began, 0.5)
+            assert await asyncio.wait_for(ends.get(), scaled(10)) == 8 << 20
 
             assert not defects
-            stream = await client.open(server.peer_id, "faulty", timeout=5)
+            stream = await client.open(server.peer_id, "faulty", timeout=scaled(5))
             with pytest.raises(StreamClosed):
                 await stream.receive()
             await until(lambda: bool(defects), 5)
@@ -246,7 +247,7 @@ def test_the_transport_enforces_limits_and_handles_closing_and_handler_errors(tm
             await stream.close()
 
             # a reader that is told of the end elsewhere
-            stream = await client.open(server.peer_id, "limited", timeout=5)
+            stream = await client.open(server.peer_id, "limited", timeout=scaled(5))
             reading = asyncio.create_task(stream.receive())
             await asyncio.sleep(0.1)
             await stream.close()
@@ -293,7 +294,7 @@ def test_closing_a_stream_never_truncates_sent_data(tmp_path: Path) -> None:
                 assert len(await stream.receive()) == size // 4
 
         async def call(peer: HivemindTransport, other: HivemindTransport) -> None:
-            stream = await peer.open(other.peer_id, "answer", timeout=10)
+            stream = await peer.open(other.peer_id, "answer", timeout=scaled(10))
             await asyncio.gather(put(stream), take(stream))
             await stream.close()
 
@@ -306,7 +307,7 @@ def test_closing_a_stream_never_truncates_sent_data(tmp_path: Path) -> None:
             for peer, other in pairs:
                 await call(peer, other)
             for _ in range(rounds):
-                await asyncio.wait_for(asyncio.gather(*(call(*pair) for pair in pairs)), 60)
+                await asyncio.wait_for(asyncio.gather(*(call(*pair) for pair in pairs)), scaled(60))
             await until(lambda: not any(peer._streams for peer in peers), 5)  # nobody lingers
         finally:
             await asyncio.gather(*(peer.close() for peer in peers))
@@ -347,20 +348,20 @@ def test_a_closed_stream_drains_until_the_other_side_closes_or_times_out(tmp_pat
             await server.serve("meet", meet)
             await server.serve("deaf", deaf)
             client.learn(server.peer_id, server.addresses())
-            stream = await client.open(server.peer_id, "meet", timeout=5)
+            stream = await client.open(server.peer_id, "meet", timeout=scaled(5))
             await stream.send(b"a")
             assert await stream.receive() == b"first"
             await stream.send(b"b" * 100_000)
             await stream.close()
-            assert [await asyncio.wait_for(arrived.get(), 5) for _ in "ab"] == [b"a", b"b" * 100_000]
+            assert [await asyncio.wait_for(arrived.get(), scaled(5)) for _ in "ab"] == [b"a", b"b" * 100_000]
             await until(lambda: not server._streams and not client._streams, 5)
 
-            stream = await client.open(server.peer_id, "deaf", timeout=5)
+            stream = await client.open(server.peer_id, "deaf", timeout=scaled(5))
             await stream.send(b"a")
             assert await stream.receive() == b"here"
             began = asyncio.get_running_loop().time()
             await stream.close()
-            assert asyncio.get_running_loop().time() - began < 0.5, "closing never waits"
+            assert is_within(asyncio.get_running_loop().time() - began, 0.5), "closing never waits"
             await until(lambda: not client._streams, 2 * frames.LINGER)
             hold.set()
             await until(lambda: not server._streams, 5)
@@ -417,8 +418,8 @@ def test_streams_time_out_on_a_frozen_peer_and_close_when_it_dies(tmp_path: Path
         try:
             with peer_process(tmp_path / "peer") as (process, peer, addresses, daemon):
                 client.learn(peer, addresses)
-                stuck = await client.open(peer, "echo", timeout=5)
-                stream = await client.open(peer, "echo", timeout=5)
+                stuck = await client.open(peer, "echo", timeout=scaled(5))
+                stream = await client.open(peer, "echo", timeout=scaled(5))
                 await stream.send(b"x")
                 assert await stream.receive() == b"x"
                 stop(process.pid, daemon)
@@ -429,23 +430,23 @@ def test_streams_time_out_on_a_frozen_peer_and_close_when_it_dies(tmp_path: Path
                 assert stuck.last_heard == heard
                 began = time.monotonic()
                 await stuck.close()
-                assert time.monotonic() - began < 0.5
+                assert is_within(time.monotonic() - began, 0.5)
                 began = time.monotonic()
                 try:  # either is right: its kernel may have taken the request
                     await (await client.open(peer, "echo", timeout=1)).close()
                 except PeerUnreachable as error:
                     assert "no answer within 1 s" in str(error)  # noqa: PT017
-                assert time.monotonic() - began < 3
+                assert is_within(time.monotonic() - began, 3)
                 process.kill()
                 os.kill(daemon, signal.SIGKILL)
                 with pytest.raises(StreamClosed):
-                    await asyncio.wait_for(stream.receive(), 5)
+                    await asyncio.wait_for(stream.receive(), scaled(5))
                 with pytest.raises(PeerUnreachable, match=r"refused|not tried again yet|no answer|was cut"):
                     await client.open(peer, "echo", timeout=3)
         finally:
             began = time.monotonic()
             await client.close()
-            assert time.monotonic() - began < 5
+            assert is_within(time.monotonic() - began, 5)
 
     asyncio.run(run())
 
@@ -458,16 +459,16 @@ def test_a_killed_daemon_is_restarted_and_streams_and_dht_work_again(tmp_path: P
             await server.serve("echo", echo)
             before = server.addresses(), server.daemon_pid
             assert before[1] is not None
-            stream = await client.open(server.peer_id, "echo", timeout=5)
+            stream = await client.open(server.peer_id, "echo", timeout=scaled(5))
             await stream.send(b"x")
             assert await stream.receive() == b"x"
             assert await server.dht.publish("peers/0", server.peer_id.encode(), 60)
             began = time.monotonic()
             os.kill(before[1], signal.SIGKILL)
             with pytest.raises(StreamClosed):
-                await asyncio.wait_for(stream.receive(), 5)
+                await asyncio.wait_for(stream.receive(), scaled(5))
             await until(lambda: server.daemon_pid not in (None, before[1]), 10)
-            assert time.monotonic() - began < 8
+            assert is_within(time.monotonic() - began, 8)
             assert server.addresses() == before[0]
 
             works = partial(echoes, client, server, "echo")
@@ -500,7 +501,7 @@ def test_streams_of_a_dead_daemon_do_not_pass_for_a_connection(tmp_path: Path, m
         client = await make(tmp_path, "client", [server], require_seed=True)
         try:
             await server.serve("echo", echo)
-            stream = await client.open(server.peer_id, "echo", timeout=5)
+            stream = await client.open(server.peer_id, "echo", timeout=scaled(5))
             await stream.send(b"x")
             assert await stream.receive() == b"x"
             before = client.daemon_pid
@@ -558,7 +559,7 @@ def test_a_bootstrap_peer_stays_connected_when_it_becomes_a_dht_client(
         try:
             await server.serve("echo", echo)
             await until(lambda: client.seed_status() == {server.peer_id: "reached"}, 10)
-            stream = await client.open(server.peer_id, "echo", timeout=5)
+            stream = await client.open(server.peer_id, "echo", timeout=scaled(5))
             monkeypatch.setattr(client._discovery, "_ask_dht", asked)
             await server.serve_dht(False)
             monkeypatch.setattr(discovery, "SEED_EVERY", 0.1)
@@ -584,7 +585,7 @@ def test_a_late_dht_answer_does_not_close_an_active_connection(tmp_path: Path, m
         try:
             (seed,), ping, late = client._discovery.seeds, client._dht.ping, [0]
             await until(lambda: seed.reason is None, 10)
-            stream = await client.open(server.peer_id, "echo", timeout=5)
+            stream = await client.open(server.peer_id, "echo", timeout=scaled(5))
 
             async def once_late(peer: PeerId) -> str | None:
                 late[0] += 1
@@ -723,7 +724,7 @@ def test_the_daemon_restarts_after_its_socket_folder_is_deleted(tmp_path: Path, 
 
             async def works() -> bool:
                 try:
-                    stream = await client.open(server.peer_id, "echo", timeout=3)
+                    stream = await client.open(server.peer_id, "echo", timeout=scaled(3))
                     await stream.send(b"x")
                     return await stream.receive() == b"x"
                 except (NetworkDown, PeerUnreachable, StreamClosed):
@@ -751,20 +752,20 @@ def test_a_daemon_that_hangs_is_ended_and_started_again(tmp_path: Path, monkeypa
             await server.serve("echo", echo)
             before = server.addresses(), server.daemon_pid
             assert before[1] is not None
-            stream = await client.open(server.peer_id, "echo", timeout=5)
+            stream = await client.open(server.peer_id, "echo", timeout=scaled(5))
             stop(before[1])
             await until(lambda: server._supervisor.silence.questions > 0, 10)
             with pytest.raises(NetworkDown, match="does not answer"):  # and no peer is blamed
                 await server.open(client.peer_id, "echo", timeout=0.5)
             with pytest.raises(StreamClosed):  # by what notices
-                await asyncio.wait_for(stream.receive(), 20)
+                await asyncio.wait_for(stream.receive(), scaled(20))
             await until(lambda: server.daemon_pid not in (None, before[1]), 20)
             assert not alive(before[1])
             assert server.addresses() == before[0]
 
             async def works() -> bool:
                 try:
-                    again = await client.open(server.peer_id, "echo", timeout=3)
+                    again = await client.open(server.peer_id, "echo", timeout=scaled(3))
                     await again.send(b"y")
                     return await again.receive() == b"y"
                 except (NetworkDown, PeerUnreachable, StreamClosed):
@@ -822,7 +823,7 @@ def test_a_peer_that_was_stopped_keeps_its_daemon(tmp_path: Path) -> None:
         try:
             with peer_process(tmp_path / "peer", patched) as (process, peer, addresses, daemon):
                 client.learn(peer, addresses)
-                stream = await client.open(peer, "echo", timeout=5)
+                stream = await client.open(peer, "echo", timeout=scaled(5))
                 await stream.send(b"x")
                 assert await stream.receive() == b"x"
                 await until(lambda: stopped_between_questions(process), 20)
@@ -839,9 +840,9 @@ def test_a_peer_that_was_stopped_keeps_its_daemon(tmp_path: Path) -> None:
 
                 async def works() -> bool:
                     try:
-                        again = await client.open(peer, "echo", timeout=3)
+                        again = await client.open(peer, "echo", timeout=scaled(3))
                         await again.send(b"y")
-                        return await asyncio.wait_for(again.receive(), 5) == b"y"
+                        return await asyncio.wait_for(again.receive(), scaled(5)) == b"y"
                     except (PeerUnreachable, StreamClosed, TimeoutError):
                         return False
 
@@ -940,7 +941,7 @@ def test_four_peers_find_each_other_and_a_restarted_bootstrap_peer_rejoins(tmp_p
             assert all(await asyncio.gather(*map(publish, peers)))
             everyone = {peer.peer_id for peer in peers}
             await asyncio.gather(*(until(sees(reader, everyone), 20) for reader in running))
-            assert time.monotonic() - began < 30
+            assert is_within(time.monotonic() - began, 30)
 
             # What is not valid or too big is not stored, and spoils nothing.
             assert not await peers[0].dht.publish(KEYS[0], b"not its own", 60)
@@ -970,7 +971,7 @@ def test_four_peers_find_each_other_and_a_restarted_bootstrap_peer_rejoins(tmp_p
         finally:
             began = time.monotonic()
             await asyncio.gather(*(transport.close() for transport in running))
-            assert time.monotonic() - began < 5
+            assert is_within(time.monotonic() - began, 5)
         assert not [pid for pid in pids if pid is not None and alive(pid)]
         assert folders() <= before
 
@@ -1090,7 +1091,9 @@ def test_importing_hivemind_changes_nothing_else_and_brings_no_torch() -> None:
         "assert logging.getLogger('hivemind').propagate and not logging.getLogger('hivemind').handlers\n"
         "assert not {'torch', 'scipy'} & set(sys.modules)\n"
     )
-    done = subprocess.run([sys.executable, "-W", "error", "-c", script], capture_output=True, text=True, timeout=120)
+    done = subprocess.run(
+        [sys.executable, "-W", "error", "-c", script], capture_output=True, text=True, timeout=scaled(120)
+    )
     assert done.returncode == 0, done.stderr
 
 

@@ -25,6 +25,7 @@ from atoll.protocol.wire.identity import load_or_create_identity
 from atoll.protocol.wire.transport import PeerId
 
 from ...stopping import stop
+from ...support.slowness import Deadline, is_within
 from ...unit.protocol.libp2p.silent_port import hole
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
@@ -47,9 +48,9 @@ def killed_first(pid: int) -> bool | None:
 
 
 def wait_until_dead(pid: int, seconds: float) -> bool:
-    deadline = time.monotonic() + seconds
+    deadline = Deadline(seconds)
     while alive(pid):
-        if time.monotonic() > deadline:
+        if deadline.is_over():
             return False
         time.sleep(0.02)
     return True
@@ -90,7 +91,7 @@ def test_a_frozen_daemon_can_still_be_stopped(tmp_path: Path) -> None:
         stop(daemon.pid)
         began = time.monotonic()
         await daemon.stop(0.3)
-        assert time.monotonic() - began < 2
+        assert is_within(time.monotonic() - began, 2)
         assert not alive(daemon.pid)
         folder.remove()
 

@@ -20,6 +20,8 @@ from atoll.protocol.wire.identity import load_or_create_identity
 from atoll.protocol.wire.peer_records import RecordGate
 from tests.real.namespaces import narrow_loopback
 
+from ...support.slowness import scaled
+
 ROOT = Path(__file__).parents[3]
 RUN = bytes(32)
 UNAVAILABLE = 77
@@ -57,7 +59,7 @@ async def diagnose_a_black_hole(folder):
 @pytest.mark.slow
 def test_a_path_that_drops_large_packets_is_named(tmp_path):
     command = [sys.executable, "-m", __name__, str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False, cwd=ROOT)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=scaled(120), check=False, cwd=ROOT)
     if done.returncode == UNAVAILABLE:
         pytest.skip("it needs root and iproute2")
     assert done.returncode == 0, done.stderr
@@ -74,7 +76,7 @@ def test_a_transport_that_is_switched_off_has_no_daemon_and_comes_back(tmp_path,
                     await asyncio.sleep(1.5)  # A daemon that has died is replaced sooner.
                     with pytest.raises(NetworkDown):
                         node._supervisor.current()
-                await asyncio.wait_for(node._supervisor.up.wait(), 30)
+                await asyncio.wait_for(node._supervisor.up.wait(), scaled(30))
                 assert (await node.diagnose(server.peer_id)).is_dialable
 
     asyncio.run(main())

@@ -16,6 +16,7 @@ from atoll.protocol.libp2p.nat import relay as client
 from atoll.protocol.wire.connection import has_relay, is_circuit
 from atoll.protocol.wire.messages import decode, encode
 
+from ...support.slowness import scaled
 from .transports import echo, make, round_trip, until
 
 pytestmark = pytest.mark.real
@@ -54,7 +55,7 @@ class Run(AsyncExitStack):
 
 async def call(caller, callee, protocol="echo"):
     caller.learn(callee.peer_id, list(filter(is_circuit, callee.addresses())))
-    return await caller.open(callee.peer_id, protocol, timeout=20)
+    return await caller.open(callee.peer_id, protocol, timeout=scaled(20))
 
 
 @pytest.mark.slow
@@ -91,7 +92,7 @@ def test_a_circuit_is_private_capped_and_only_for_members(tmp_path, monkeypatch)
 
             run.strangers.add(a.peer_id)
             with pytest.raises(StreamClosed):
-                await asyncio.wait_for(stream.receive(), 30)
+                await asyncio.wait_for(stream.receive(), scaled(30))
             for request in (circuits.Reserve(), circuits.Connect(b.peer_id)):
                 assert await run.ask(a, request) == circuits.Refused("not a member")
             assert await run.ask(b, circuits.Connect(a.peer_id)) == circuits.Refused("no reservation")
@@ -142,7 +143,7 @@ def test_a_cap_slows_bulk_data_and_lets_small_messages_pass(tmp_path, caps):
             capped = await make(tmp_path, "capped", [free], caps=caps, require_seed=True)
             stack.push_async_callback(capped.close)
             await free.serve("echo", echo)
-            small, *bulk = [await capped.open(free.peer_id, "echo", timeout=20) for _ in range(5)]
+            small, *bulk = [await capped.open(free.peer_id, "echo", timeout=scaled(20)) for _ in range(5)]
             began = capped.now()
             transfers = asyncio.gather(*(round_trip(stream, 100_000) for stream in bulk))
             moved = []

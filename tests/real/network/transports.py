@@ -16,6 +16,8 @@ from atoll.protocol.base.errors import (
 from atoll.protocol.libp2p.transport import HivemindTransport
 from atoll.protocol.wire.transport import PeerId, Stream
 
+from ...support.slowness import scaled
+
 RUN = bytes(range(32))
 KEYS = ("peers/0", "peers/1")
 
@@ -45,7 +47,7 @@ async def echo(stream: Stream) -> None:
 async def echoes(client: HivemindTransport, server: HivemindTransport, protocol: str) -> bool:
     """Whether a peer can be reached under a protocol for which it serves :func:`echo`."""
     try:
-        stream = await client.open(server.peer_id, protocol, timeout=3)
+        stream = await client.open(server.peer_id, protocol, timeout=scaled(3))
         await stream.send(b"y")
         answer = await stream.receive()
         await stream.close()
@@ -55,7 +57,7 @@ async def echoes(client: HivemindTransport, server: HivemindTransport, protocol:
 
 
 async def until(condition: Callable[[], Awaitable[bool]] | Callable[[], bool], seconds: float) -> None:
-    async with asyncio.timeout(seconds):
+    async with asyncio.timeout(scaled(seconds)):
         while True:
             result = condition()
             if result is True or (not isinstance(result, bool) and await result):

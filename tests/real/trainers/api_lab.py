@@ -9,7 +9,7 @@ import pytest
 import atoll
 
 from .. import leaks
-from ..harness import LOOPBACK, SILENCE, Process, place
+from ..harness import LOOPBACK, Process, place, silence
 
 ROOT = Path(__file__).resolve().parents[3]
 EXACT = {"round": {"weights": "equal", "stale": "keep"}, "outer": {"optimizer": "sgd", "lr": 1.0}}
@@ -25,7 +25,7 @@ class Lab:
     def start(self, model, name="run", settings=None, flags=(), **options):
         """Create a run, start its bootstrap peer, and return the ``@FILE`` form of its address."""
         settings = dict(settings or {})
-        settings["round"] = {"silence": SILENCE, **settings.get("round", {})}
+        settings["round"] = {"silence": silence(), **settings.get("round", {})}
         manifest, address = self.folder / f"{name}.toml", self.folder / f"{name}.address"
         with pytest.MonkeyPatch.context() as patch:
             # Peers have to download the weights from the bootstrap peer.

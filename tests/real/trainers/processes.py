@@ -20,6 +20,7 @@ from atoll.node.monitor.events import Event
 from atoll.protocol.base import child_process
 from atoll.protocol.diloco.initial_weights import theta0
 
+from ...support.slowness import is_within, scaled
 from ..harness import START, Process
 
 
@@ -74,7 +75,7 @@ def run(body: Callable[[TrainerProcess, Events], Awaitable[None]], **options: An
             pid = island.pid
             begun = time.monotonic()
             await island.close()
-            assert time.monotonic() - begun < 3
+            assert is_within(time.monotonic() - begun, 3)
         return pid or 0
 
     pid = asyncio.run(whole())
@@ -82,12 +83,12 @@ def run(body: Callable[[TrainerProcess, Events], Awaitable[None]], **options: An
 
 
 async def until(condition: Callable[[], bool], seconds: float = START) -> None:
-    async with asyncio.timeout(seconds):
+    async with asyncio.timeout(scaled(seconds)):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.02)
 
 
 def shorten(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the watchdog's limits, for tests that wait for them."""
-    monkeypatch.setattr(watchdog, "SLACK", 2.0)
-    monkeypatch.setattr(watchdog, "FIRST", 5.0)
+    monkeypatch.setattr(watchdog, "SLACK", scaled(2.0))
+    monkeypatch.setattr(watchdog, "FIRST", scaled(5.0))

@@ -19,7 +19,7 @@ from atoll.node.organiser.drafts.manifest_draft import Tables, new_manifest
 from tests.support import tiny_models
 
 from ...forks.client import cold_starts
-from ..harness import OWNER, SILENCE, START, Process, Swarm, disagreements, place
+from ..harness import LEAVE, OWNER, START, Process, Swarm, disagreements, place, silence
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
 
@@ -38,7 +38,7 @@ def assert_same_logits(exported, checkpoint, tolerance=1e-3):
 def test_peers_serve_a_local_model_and_every_source_exports_the_same_weights(tmp_path, monkeypatch):
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "organiser"))
     model = {"source": "hf", "name": str(tiny_models.write_model(tmp_path / "model", "gpt2")), "context": 16}
-    corpus, rules = tiny_models.write_corpus(tmp_path / "text"), {"inner_steps": 10, "silence": SILENCE}
+    corpus, rules = tiny_models.write_corpus(tmp_path / "text"), {"inner_steps": 10, "silence": silence()}
     manifest = new_manifest("local", data=corpus, model=model, rounds=3, round=rules).sign(OWNER)
     publish(list(Tables.of(manifest.model_dump()).model.pins().values()), tmp_path / "run.files")
     shutil.rmtree(tmp_path / "model")
@@ -74,7 +74,7 @@ def test_peers_serve_a_local_model_and_every_source_exports_the_same_weights(tmp
             assert (record["outer_step"], record["contributors"][first.peer]) == (3, "first")
             assert_same_logits(record["path"], first.state / "checkpoints")
         first.signal(signal.SIGTERM)
-        assert first.ended(10) == 0
+        assert first.ended(LEAVE) == 0
 
 
 @pytest.mark.long

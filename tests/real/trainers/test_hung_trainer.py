@@ -14,7 +14,7 @@ from atoll.node.islands.trainer.watchdog import LOOK
 
 from ...stopping import stop
 from .. import leaks
-from ..harness import Swarm, disagreements, place, small_manifest, text_folder, until
+from ..harness import LEAVE, Swarm, disagreements, place, small_manifest, text_folder, until
 from .processes import together
 
 pytestmark = [
@@ -23,7 +23,6 @@ pytestmark = [
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc"),
 ]
 
-LEAVE = 10.0
 """Seconds within which a process must have ended after SIGTERM."""
 
 

@@ -19,6 +19,7 @@ from atoll.node.training.passes import verdicts
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.wire.messages import Span
 
+from ...support.slowness import scaled
 from .processes import child_with, run, start, until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
@@ -80,7 +81,7 @@ def test_a_trainer_that_loses_its_gpu_ends_the_node(tmp_path, monkeypatch):
     async def body(island, events):
         os.kill(island.pid, signal.SIGKILL)
         with pytest.raises(ResourceError, match="lost the GPU that it trained on"):
-            await asyncio.wait_for(island.watch(), 120)
+            await asyncio.wait_for(island.watch(), scaled(120))
         assert len(events.named("trainer")) == 1
 
     run(body, device="auto")

@@ -9,7 +9,7 @@ import pytest
 
 from atoll.node.models import export
 
-from ..harness import START, Process, Swarm, disagreements, lies_at, place, small_manifest, text_folder
+from ..harness import LEAVE, START, Process, Swarm, disagreements, lies_at, place, small_manifest, text_folder
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
 
@@ -29,7 +29,7 @@ def test_an_offloading_node_survives_a_kill_and_the_doctor_disturbs_nobody(tmp_p
         arguments = ["doctor", f"@{tmp_path / 'address'}", "--state", str(in_ram.state), "--json", *lies_at(manifest)]
         doctor = Process(here, "doctor", arguments)
         on_disk.signal(signal.SIGKILL)
-        on_disk.ended(10)
+        on_disk.ended(LEAVE)
         again = swarm.start("disk", "--offload", "disk")
         assert doctor.ended(START) == 0, doctor.out.read_text() + doctor.story()
         report = json.loads(doctor.out.read_text())

@@ -19,6 +19,7 @@ import atoll
 from atoll.protocol.base.errors import ConfigError, NetworkError, ResourceError, StateLocked, UsageError
 
 from ...support.api_models import SAMPLES, MasterWeights, Net, WithCopy, count_up, counter, floats, learn, loss_of
+from ...support.slowness import scaled
 from .. import leaks
 from ..harness import START, until
 from .api_lab import (
@@ -383,7 +384,7 @@ RESULTS = {
 def run_examples(lab, names):  # noqa: F811
     """Run examples in pairs, as forks of one process that has imported their libraries."""
     command = [sys.executable, "-c", EXAMPLES, ROOT / "examples", *names]
-    done = subprocess.run(command, cwd=lab.folder, capture_output=True, text=True, timeout=600)
+    done = subprocess.run(command, cwd=lab.folder, capture_output=True, text=True, timeout=scaled(600))
     outputs = {path.stem: path.read_text() for path in lab.folder.glob("*.out")}
     assert done.returncode == 0, done.stderr[-3000:] + "".join(text[-3000:] for text in outputs.values())
     for name in names:

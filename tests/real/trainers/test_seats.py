@@ -12,14 +12,14 @@ from atoll.node.organiser.drafts.manifest_draft import Tables, new_manifest
 from atoll.protocol.wire.messages import Span
 from tests.support import tiny_models
 
-from ..harness import LEAVE, OWNER, Swarm, disagreements, place, small_manifest, text_folder
+from ..harness import LEAVE, OWNER, Swarm, disagreements, place, silence, small_manifest, text_folder
 from .processes import run, together, until
 
 pytestmark = pytest.mark.long
 
 
 def test_two_nodes_divide_the_batch_and_a_third_stands_by_until_one_leaves(tmp_path):
-    rules = {"nodes": 2, "max_group": 2, "inner_steps": 100, "silence": 5.0}
+    rules = {"nodes": 2, "max_group": 2, "inner_steps": 100, "silence": silence()}
     manifest = small_manifest(text_folder(tmp_path / "text"), round=rules, access={"steerable": True}, rounds=10_000)
     with place(tmp_path) as here:
         swarm = Swarm(here, manifest)
@@ -68,7 +68,7 @@ def test_a_trainer_takes_its_share_on_average_also_after_a_restart():
 def test_a_lora_node_takes_over_the_batch_of_one_that_leaves(tmp_path, monkeypatch):
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
     model = {"source": "hf", "name": str(tiny_models.write_model(tmp_path / "model", "llama")), "context": 16}
-    rules = {"nodes": 2, "quorum": 1, "inner_steps": 30, "silence": 5.0}
+    rules = {"nodes": 2, "quorum": 1, "inner_steps": 30, "silence": silence()}
     manifest = new_manifest(
         "lora", data=tiny_models.write_corpus(tmp_path / "text"), model=model | {"lora_rank": 2}, inner={"batch": 3},
         round=rules, access={"steerable": True}, rounds=10_000,

@@ -15,6 +15,7 @@ from tests import cuda
 from tests.support import tiny_models
 
 from ...support.api_models import Net
+from ...support.slowness import scaled
 from ..harness import LOOPBACK, MODEL, OWNER, START, Process, Swarm, disagreements, place, text_folder
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(cuda.why_unavailable()), reason=cuda.why_unavailable())]
@@ -38,7 +39,11 @@ def on_card(precision):
 
 def train(here, nodes, model, **settings):
     """Run one node for each precision and its options to the end, and check that all of them took part."""
-    rules = {"inner_steps": 4, "silence": 10.0, "quorum": len(nodes) // settings.get("stages", {}).get("count", 1)}
+    rules = {
+        "inner_steps": 4,
+        "silence": scaled(10.0),
+        "quorum": len(nodes) // settings.get("stages", {}).get("count", 1),
+    }
     data = text_folder(here.folder / "text")
     manifest = new_manifest(data=data, model=model, batch=2, rounds=ROUNDS, round=rules, **settings).sign(OWNER)
     publish(list(Tables.of(manifest.model_dump()).model.pins().values()), here.folder / "run.files")
@@ -99,7 +104,7 @@ def test_a_stage_on_a_card_and_the_same_stage_on_a_cpu(here):
 @pytest.mark.long
 def test_a_loop_on_a_card_and_a_loop_on_a_cpu(here):
     manifest, address = here.folder / "run.toml", here.folder / "address"
-    settings = {"round": {"silence": 10.0, "quorum": 2}}
+    settings = {"round": {"silence": scaled(10.0), "quorum": 2}}
     atoll.create_run(Net(), manifest, key=here.folder / "owner.key", inner_steps=10, rounds=ROUNDS, settings=settings)
     serving = ["--manifest", manifest, "--listen", LOOPBACK, "--address-file", address, "--state", here.folder / "seed"]
     Process(here, "seed", ["bootstrap", *map(str, serving)]).wait("the address", address.exists)

@@ -31,6 +31,7 @@ from atoll.protocol.diloco.initial_weights import theta0
 from atoll.protocol.wire.messages import Span
 
 from ...stopping import stop
+from ...support.slowness import Deadline, is_within, scaled
 from ..leaks import below
 from .processes import MODEL, Events, run, shorten, start, until
 
@@ -517,7 +518,7 @@ def test_a_stopped_child_fails_its_freeze_in_time(monkeypatch: pytest.MonkeyPatc
         begun = time.monotonic()
         with pytest.raises(ResourceError, match="did not answer a freeze within"):
             await island.freeze()
-        assert time.monotonic() - begun < 3
+        assert is_within(time.monotonic() - begun, 3)
         await until(lambda: island.failed is None)
         monkeypatch.undo()
         assert (await island.freeze()).steps > 5
@@ -567,7 +568,7 @@ def test_a_child_that_hangs_is_noticed_though_nobody_asks_it_anything(monkeypatc
             stopped = time.monotonic()
             await until(lambda: island.failed is not None)
             # Its last step may have been slow on a busy machine.
-            assert time.monotonic() - stopped < island._supervisor._watchdog.limit + 5
+            assert time.monotonic() - stopped < island._supervisor._watchdog.limit + scaled(5)
             before = island.progress().steps
             assert before > 30
             await until(lambda count=count, before=before: (  # type: ignore[misc]
@@ -644,7 +645,7 @@ def test_it_gives_up_after_too_many_deaths(monkeypatch: pytest.MonkeyPatch) -> N
         with pytest.raises(ResourceError, match="failed again"):
             await island.freeze()
         with pytest.raises(ResourceError, match="failed again"):
-            await asyncio.wait_for(island.watch(), 5)
+            await asyncio.wait_for(island.watch(), scaled(5))
         await island.resume(reload=True, spent=1, outer_step=0)
 
     run(body, device="cpu")
@@ -714,7 +715,7 @@ def test_data_that_are_gone_end_it_at_once_with_the_reason(tmp_path: Path, monke
         text.unlink()
         os.kill(island.pid or 0, signal.SIGKILL)
         with pytest.raises(DataError, match="failed again"):
-            await asyncio.wait_for(island.watch(), 60)
+            await asyncio.wait_for(island.watch(), scaled(60))
         with pytest.raises(ResourceError, match="there is no trainer"):
             await island.freeze()
         assert island.restarts == 1
@@ -785,9 +786,9 @@ def test_the_child_ends_when_its_parent_is_killed(stopped: bool) -> None:
         assert _alive(child), "Ctrl-C is the parent's business, and so is a service manager's SIGTERM"
         parent.kill()
         parent.wait()
-    deadline = time.monotonic() + 10
+    deadline = Deadline(10)
     while _alive(child):
-        assert time.monotonic() < deadline
+        assert not deadline.is_over()
         time.sleep(0.02)
 
 
