@@ -6,7 +6,7 @@
 - ``libraries`` loads the libraries, and hides torch until a program imports it.
 - ``pool`` holds the servers of one pytest process.
 
-All but ``pool`` import only the standard library.
+These modules import only the standard library, and ``linux`` has the system calls.
 """
 
 SERVER_TITLE = "fork server of the tests"
