@@ -11,6 +11,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Collection
+from functools import lru_cache
 from typing import Any
 
 from atoll.protocol.base.errors import PeerMisbehaved
@@ -166,9 +167,12 @@ class DhtCalls(DHTProtocol):  # type: ignore[misc]
         """Return the neighbours in a reply that have a valid and admitted peer id."""
         near = {}
         for raw in result.nearest_peer_ids[:NEIGHBOURS]:
-            who = PeerID(raw) if len(raw) < 64 else None
-            if who is not None and is_peer_id(str(who)) and self.admits(PeerId(str(who))):
-                near[node_id_of(who)] = who
+            found = _parse_neighbour(raw) if len(raw) < 64 else None
+            if found is None:
+                continue
+            node_id, who = found
+            if self.admits(PeerId(str(who))):
+                near[node_id] = who
         return near
 
     # The routing table
@@ -189,3 +193,13 @@ class DhtCalls(DHTProtocol):  # type: ignore[misc]
                 self.asking.add(asking)
                 asking.add_done_callback(self.asking.discard)
             self.met(peer_id)
+
+
+@lru_cache(maxsize=4096)
+def _parse_neighbour(raw: bytes) -> tuple[Any, PeerID] | None:
+    """Return the position and the peer id of a node that a reply lists, or None if ``raw`` is no Ed25519 peer id.
+
+    Every reply lists the same few nodes, and converting their ids to base58 costs more than the rest of a search.
+    """
+    who = PeerID(raw)
+    return (node_id_of(who), who) if is_peer_id(str(who)) else None

@@ -202,6 +202,22 @@ def test_whatever_a_stranger_answers_others_are_found(name: str) -> None:
     asyncio.run(run())
 
 
+def test_a_neighbour_that_was_listed_before_is_not_parsed_again_but_its_admission_is_checked(monkeypatch) -> None:
+    async def run() -> None:
+        peers = [PeerID(someone()) for _ in range(3)]
+        reply = naming([peer.to_bytes() for peer in peers])
+        banned: set[str] = set()
+        node = await Node(1, {}, allows=lambda peer, service: peer not in banned).join()
+        calls = node.dht._node.protocol
+        assert calls._named(reply) == {node_id_of(peer): peer for peer in peers}
+
+        monkeypatch.setattr(dhtcalls, "PeerID", lambda raw: pytest.fail("converted to base58 again"))
+        banned.add(str(peers[0]))
+        assert list(calls._named(reply).values()) == peers[1:]
+
+    asyncio.run(run())
+
+
 def test_in_a_run_with_a_list_only_the_listed_and_seeds_are_known() -> None:
     async def run() -> None:
         network: dict[PeerID, Wire] = {}
