@@ -58,6 +58,7 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
+        gc.freeze()  # Otherwise the next collections would scan all that they have missed.
         gc.enable()
 
 
@@ -99,8 +100,13 @@ def luck(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Non
         monkeypatch.setattr(SimNetwork, "__init__", lucky)
 
 
+@functools.cache  # Comparing paths is slow, and a file has many cases.
+def _relative(path: Path) -> str:
+    return path.relative_to(HERE).as_posix() if path.is_relative_to(HERE) else ""
+
+
 def _file(item: pytest.Item) -> str:
-    return item.path.relative_to(HERE).as_posix() if item.path.is_relative_to(HERE) else ""
+    return _relative(item.path)
 
 
 def _folder(item: pytest.Item) -> str:
