@@ -112,6 +112,7 @@ def sign(
 
       atoll manifest sign reef.toml --key ~/.config/atoll/owner.key
     """
+    from atoll.node.models.config import DataConfig
     from atoll.node.organiser.drafts.signing import sign_draft
 
     with reporting():
@@ -119,7 +120,7 @@ def sign(
     if signed.is_key_new:
         typer.echo(f"made a new key in {key}: keep it safe, because you need it to sign as {signed.manifest.owner}")
     print_notes(signed.notes)
-    if signed.manifest.data["source"] in ("text", "files"):
+    if DataConfig.from_table(signed.manifest.data).source in ("text", "files"):
         typer.echo("add --share-data to the next command to let nodes download the data instead of copying it")
     typer.echo(f"next: atoll bootstrap --manifest {shell_word(file)}")
     return 0

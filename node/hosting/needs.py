@@ -6,6 +6,8 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
+from atoll.node.models.config import HFModelConfig, InnerConfig, read_model_table
+from atoll.node.models.module_config import ModuleConfig
 from atoll.node.planning.server import ServerPlan
 from atoll.node.sizing import host
 from atoll.node.sizing.device import Settings, device_memory
@@ -62,7 +64,10 @@ def archive_size(spare: int, parameters: int = 0) -> str:
 
 
 def has_pretrained_model(manifest: Manifest) -> bool:
-    return "weights_hash" in manifest.model or "layer_hashes" in manifest.model
+    model = read_model_table(manifest.model)
+    if isinstance(model, HFModelConfig):
+        return bool(model.weights_hash or model.layer_hashes)
+    return isinstance(model, ModuleConfig) and model.weights_hash is not None
 
 
 def node_hardware(manifest: Manifest, *, on_gpu: bool | None = None) -> str:
@@ -73,7 +78,7 @@ def node_hardware(manifest: Manifest, *, on_gpu: bool | None = None) -> str:
         on_gpu = shape.total > CPU_PARAMETERS
     settings = host.HostSettings.from_manifest(chain, on_gpu=on_gpu)
     is_pretrained = has_pretrained_model(manifest)
-    frugal = Settings(checkpointing=True, optimizer=str(manifest.inner.get("optimizer", "muon")))
+    frugal = Settings(checkpointing=True, optimizer=InnerConfig.from_table(manifest.inner).optimizer)
     return describe_hardware(
         device_memory(shape, frugal).total if settings.on_gpu else 0,
         host.host_memory(shape, settings, is_pretrained=is_pretrained).total,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from atoll.node.models.config import read_model_table, to_toml
+from atoll.node.models.config import DataConfig, read_model_table, to_toml
 from atoll.node.monitor.run_client import RunClient
 from atoll.node.runtime.checks.peer_files import fetch_data_list, fetch_listing
 from atoll.protocol.base.errors import NetworkError, UsageError
@@ -62,7 +62,7 @@ async def copy_run(
         peers = [peer for peer in known.peer_ids if peer not in gone]
         await PageTexts(folder.path, manifest, Recruiting()).fetch(transport, peers)
         await _copy_files(transport, peers, manifest, folder.files, on_manifest, say)
-        if manifest.data.get("source") in (*LOCAL_SOURCES, "hub"):
+        if DataConfig.from_table(manifest.data).source in (*LOCAL_SOURCES, "hub"):
             await fetch_data_list(transport, peers, manifest.data, folder.files)
     finally:
         await client.close()

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from atoll.node.models.config import DataConfig
 from atoll.node.planning.server import ServerPlan
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
@@ -108,13 +109,13 @@ class Summary:
         model = describe_model(manifest)
         if has_own_loop(manifest):
             return f"Training {model}"
-        source = str(manifest.data.get("source", "stdlib"))
-        paths = split_paths(str(manifest.data.get("path", "")))
+        data = DataConfig.from_table(manifest.data)
+        paths = split_paths(data.path)
         names = [path if "://" in path else Path(path).name or path for path in paths]
         if len(names) > 3:
             names[2:] = [f"and {len(names) - 2} more"]
         named = {"private": "each volunteer's own files", "stdlib": "Python's standard library"}
-        return f"Training {model}, on {named.get(source) or ', '.join(names)}"
+        return f"Training {model}, on {named.get(data.source) or ', '.join(names)}"
 
     def _short_join(self, fields: dict[str, Any]) -> str:
         """Return the command with the page's URL, if volunteers can reach the page and need nothing else."""

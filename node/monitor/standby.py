@@ -9,6 +9,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Callable, Iterable
 
+from atoll.node.models.config import InnerConfig
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.peer_records import Record
@@ -50,7 +51,7 @@ def standby_reason(
 
 def _limit_of_settings(manifest: Manifest) -> str:
     rules = manifest.round
-    batch = int(manifest.inner.get("batch", 1))
+    batch = InnerConfig.from_table(manifest.inner).batch
     if rules.max_group >= LARGE_GROUP:
         return "larger groups are untested, and can exceed the relay's streams"
     if rules.max_group >= rules.nodes * batch:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from atoll.node.models.config import DataConfig
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import NetworkError, TransportError, UsageError
 from atoll.protocol.base.printable import printable
@@ -25,9 +26,10 @@ _TABLES = (".csv", ".tsv", ".parquet", ".xlsx", ".yaml", ".yml")
 _FORM = 'write one prompt on a line, as plain text or like {"prompt": "When is high water?", "reference": "At six."}'
 
 
-def data_paths(data: dict[str, Any]) -> list[str]:
-    """Return the paths of the training and validation data in a ``[data]`` table."""
-    return [path for key in ("path", "val_path") for path in split_paths(data.get(key))]
+def data_paths(manifest: Manifest) -> list[str]:
+    """Return the paths of a run's training and validation data."""
+    data = DataConfig.from_table(manifest.data)
+    return split_paths(data.path) + split_paths(data.val_path)
 
 
 def read_prompt_file(name: str, data: Iterable[str | Path] = (), manifest: Manifest | None = None) -> list[Prompt]:
@@ -44,8 +46,8 @@ def read_prompt_file(name: str, data: Iterable[str | Path] = (), manifest: Manif
     from atoll.node.data.formats.report import Report
 
     report = Report()
-    columns = "" if manifest is None else str(manifest.data.get("columns", ""))
-    prompts = _read(name, data, columns, report)
+    columns = None if manifest is None else DataConfig.from_table(manifest.data).columns
+    prompts = _read(name, data, columns or "", report)
     if report.unused:
         print_warning(f"{name}: the model does not see {', '.join(report.unused)}")
     return prompts
@@ -153,7 +155,7 @@ async def replace_prompts(
         phase = (await client.phases(timeout)).newest
         if owner.peer_id != phase.first.owner:
             raise UsageError(f"{key} is the key of {owner.peer_id}, and the run belongs to {phase.first.owner}")
-        prompts = read_prompt_file(file, data_paths(phase.manifest.data), phase.manifest)
+        prompts = read_prompt_file(file, data_paths(phase.manifest), phase.manifest)
         results: dict[str, str] = {}
         for text in phase.address(run).peers:
             client.transport.learn(peer_of(text), [text.rpartition("/p2p/")[0]])

@@ -24,13 +24,14 @@ from rich.live import Live
 
 from atoll.node.data import pinning
 from atoll.node.data.apart import check_apart
-from atoll.node.models.config import DataConfig
+from atoll.node.models.config import DataConfig, read_model_table
 from atoll.node.monitor.command_warnings import remember_warning, with_warnings
 from atoll.node.monitor.console import several
 from atoll.node.monitor.divergence import describe_divergence
 from atoll.node.monitor.events import last_event
 from atoll.node.monitor.terminal import LastingConsole
 from atoll.node.monitor.watch import logger_arguments
+from atoll.node.organiser.drafts.data_checks import step_tokens
 from atoll.protocol.base.errors import AtollError, NonFinite, ResourceError, StateError
 from atoll.protocol.base.host_limits import cores
 from atoll.protocol.base.printable import printable
@@ -117,9 +118,10 @@ def run_swarm(options: SwarmOptions, on_folder: Callable[[Path], None] = lambda 
         started = time.monotonic()  # A download does not count against --minutes.
     if options.data is None:
         options = replace(options, data=text_of(manifest))
-        if manifest.data.get("source") == "files":
-            data, val_data = (tuple(split_paths(str(manifest.data.get(key, "")))) for key in ("path", "val_path"))
-            options = replace(options, data=data, val_data=options.val_data or val_data)
+        data = DataConfig.from_table(manifest.data)
+        if data.source == "files":
+            val_data = options.val_data or tuple(split_paths(data.val_path))
+            options = replace(options, data=tuple(split_paths(data.path)), val_data=val_data)
         _check_apart(options)
     if options.report is not None:
         _check_report(options.report)
@@ -264,8 +266,7 @@ def _plan(run: _Run, manifest: Manifest) -> tuple[Manifest, Plan]:
         if options.manifest is not None:
             fixed = manifest.budget.rounds
         elif options.is_demo:
-            sequences = options.nodes * manifest.round.inner_steps * int(manifest.inner["batch"])
-            fixed = demo_rounds(sequences * int(manifest.model["context"]))
+            fixed = demo_rounds(options.nodes * manifest.round.inner_steps * step_tokens(manifest))
     seconds = (options.minutes or DEFAULT_MINUTES) * 60
     # Measuring also shows whether the user's model, data and device work, before any node is started.
     is_measured = fixed is None or not options.is_demo or options.device != "cpu"
@@ -495,7 +496,7 @@ def _finish(run: _Run, manifest: Manifest, codes: dict[str, int | None], *, inte
                     checkpoint,
                     run.out,
                     options.device,
-                    has_tokenizer="tokenizer" in manifest.model,
+                    has_tokenizer=read_model_table(manifest.model).tokenizer is not None,
                 )
                 if sample is not None:
                     files["sample"] = str(sample.relative_to(run.out))

@@ -10,6 +10,7 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from atoll.node.models.config import DataConfig
 from atoll.protocol.base.errors import (
     AtollError,
     DataError,
@@ -61,8 +62,10 @@ def text_of(manifest: Manifest) -> Path | None:
 
     Nodes need this path as ``--data``, because they never read a path just because a manifest names it.
     """
-    path = manifest.data.get("path") if manifest.data.get("source") != "hub" else None
-    return Path(os.path.expanduser(str(path))).absolute() if path is not None else None
+    data = DataConfig.from_table(manifest.data)
+    if data.path is None or data.source == "hub":
+        return None
+    return Path(os.path.expanduser(data.path)).absolute()
 
 
 def start_node(

@@ -10,6 +10,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+from atoll.node.models.config import DataConfig
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import DataChanged, DataError
 from atoll.protocol.rules.manifest import Manifest
@@ -30,8 +31,9 @@ def check_data(host: Host) -> None:
     if planned is None or host.settings.needs_data_copy:
         return
     phase = host.folder.newest_phase()
-    data = phase.manifest.data
-    if data.get("source") not in LOCAL_SOURCES or data.get("path") != phase.first.data.get("path"):
+    data = DataConfig.from_table(phase.manifest.data)
+    first_data = DataConfig.from_table(phase.first.data)
+    if data.source not in LOCAL_SOURCES or data.path != first_data.path:
         return
     # Only a live run can get other data, so its server has to start without the old files.
     can_be_changed = phase.first.access.steerable and host.folder.address.exists()
@@ -40,7 +42,7 @@ def check_data(host: Host) -> None:
         added = _added_file(host, phase.manifest)
     except DataChanged as error:
         finding = f"{error.file} has changed or gone since the run was signed"
-        is_refused = data == phase.first.data and (wants_new_data or not can_be_changed)
+        is_refused = data == first_data and (wants_new_data or not can_be_changed)
     except (DataError, OSError):
         return  # The bootstrap peer reports what it cannot find.
     else:
@@ -62,11 +64,11 @@ def check_data(host: Host) -> None:
 
 def _added_file(host: Host, manifest: Manifest) -> Path | None:
     """Return a new file of the same kind as the pinned ones. Raises :class:`DataChanged` if one of those differs."""
-    data = manifest.data
-    name = Path(str(data.get("files"))).name
+    data = DataConfig.from_table(manifest.data)
+    name = Path(str(data.files)).name
     folder = host.folder.files if (host.folder.files / name).exists() else host.folder.uploads
     pinned_at = (folder / name).stat().st_mtime_ns
-    roots = [root.expanduser() for root in local_paths(data.get("path"), data.get("val_path"))]
+    roots = [root.expanduser() for root in local_paths(data.path, data.val_path)]
     files = [path for root in roots for _, path in walk(root)]
     written = [path for path in files if path.exists() and path.stat().st_ctime_ns >= pinned_at]
     folders = (Path(parent) for root in roots for parent, _, _ in os.walk(root))

@@ -7,6 +7,7 @@ import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from atoll.node.models.config import DataConfig
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.exports.hub_upload import check_upload
 from atoll.protocol.rules.manifest import Manifest
@@ -73,7 +74,7 @@ def _bootstrap_words(host: Host, manifest: Manifest, public: Multiaddr) -> list[
     options = BootstrapOptions.pick(host.options.by_name())
     announced = [str(public), *announce_addresses(options.announce or ())]
     options = replace(options, announce=list(dict.fromkeys(announced)))
-    source = manifest.data.get("source")
+    source = DataConfig.from_table(manifest.data).source
     roles = _Roles(
         manifest=host.folder.manifest,
         state=host.folder.path,
@@ -114,8 +115,9 @@ def _give_old_hours_a_zone(host: Host) -> None:
 def _mounts(options: ServerOptions, manifest: Manifest) -> dict[Path, bool]:
     """Return the paths that a container needs besides the state folder, and whether it writes to each."""
     data = []
-    if manifest.data.get("source") in LOCAL_SOURCES:
-        named = [path for key in ("path", "val_path") for path in split_paths(str(manifest.data.get(key, "")))]
+    config = DataConfig.from_table(manifest.data)
+    if config.source in LOCAL_SOURCES:
+        named = split_paths(config.path) + split_paths(config.val_path)
         data = local_paths(options.data) or named
     inputs = [Path(path) for path in (*data, options.delegation) if path and os.path.exists(path)]
     outputs = [Path(path).parent for path in (options.address_file, options.tensorboard) if path is not None]

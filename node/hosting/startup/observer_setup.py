@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from dataclasses import replace
 
+from atoll.node.models.config import DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.drafts.data_checks import epoch_of
@@ -55,7 +56,7 @@ def claim_repository(host: Host, manifest: Manifest, no_observer: str) -> None:
 
 def record_epoch(host: Host, manifest: Manifest) -> None:
     """Store the size of indexed data for the verdict, as an observer would."""
-    if manifest.data.get("source") not in ("files", "hub"):
+    if DataConfig.from_table(manifest.data).source not in ("files", "hub"):
         return
     with contextlib.suppress(AtollError):
         epoch = epoch_of(manifest, host.folder.files)
@@ -72,7 +73,7 @@ def set_prompts(host: Host, manifest: Manifest, no_observer: str) -> None:
         obstacle = _NO_DATA
     prompts = None
     if host.given.call.prompts is not None:
-        data = [*data_paths(manifest.data), *local_paths(host.options.data)]
+        data = [*data_paths(manifest), *local_paths(host.options.data)]
         prompts = read_prompt_file(host.given.call.prompts, data, manifest)
     if prompts and obstacle:
         print_warning(f"--prompts has no effect, because it needs the page and an evaluating observer: {obstacle}")
@@ -105,4 +106,4 @@ def _can_publish(host: Host, manifest: Manifest, no_observer: str) -> bool:
 
 
 def _can_validate(manifest: Manifest) -> bool:
-    return manifest.data.get("source") != "private" and not is_module(manifest.model)
+    return DataConfig.from_table(manifest.data).source != "private" and not is_module(manifest.model)

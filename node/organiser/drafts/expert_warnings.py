@@ -16,8 +16,6 @@ from atoll.protocol.rules.manifest import Manifest
 
 def expert_warnings(manifest: Manifest) -> list[str]:
     """Return the warnings for a run that trains routed experts, if this machine has described its model before."""
-    if manifest.model.get("source") != "hf":
-        return []
     config = read_model_table(manifest.model)
     if not isinstance(config, HFModelConfig) or config.unpinned():
         return []

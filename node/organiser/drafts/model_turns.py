@@ -49,15 +49,16 @@ def new_run(given: RunSettings, model: Mapping[str, Any], **options: Any) -> Man
     manifest = given.manifest(table, **options)
     tables = Tables.of(manifest.model_dump())
     config = tables.model
-    is_lora_without_rows = isinstance(config, HFModelConfig) and config.lora_rank and config.lora_tokens is None
-    uses_markers = tables.data.packing or "added_rows" in manifest.model  # Only a run with examples has a packing.
-    if not (is_lora_without_rows and uses_markers):
+    if not isinstance(config, HFModelConfig) or not config.lora_rank or config.lora_tokens is not None:
+        return manifest
+    uses_markers = tables.data.packing or config.added_rows is not None  # Only a run with examples has a packing.
+    if not uses_markers:
         return manifest
     tokens = _untrained(config, tables.data)
     if not tokens:
         return manifest
-    if not _may_train_rows(given, model) or "init_from" in model:
-        if "head" not in str(model.get("lora_targets")):
+    if not _may_train_rows(given, model) or config.init_from is not None:
+        if "head" not in str(config.lora_targets):
             warning = (
                 "the base has not learned the chat template's tokens, so this run may not learn to end its turns; "
                 "a new run of protocol 5 with the default lora_targets trains them"

@@ -102,7 +102,8 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
         given = given.with_new_features(lanes)
         manifest = new_run(given, model, tokens=tokens, epochs=epochs, peers=lanes, scaled=True, digest=False)
     given.check(manifest)
-    if manifest.data["source"] == "text" and "|" not in given.data[0]:
+    tables = Tables.of(manifest.model_dump())
+    if tables.data.source == "text" and "|" not in given.data[0]:
         surveys = [survey_of(DataConfig.from_table(sharded_table(given.data)), None)]
 
     notes = Notes(warnings=[*unused_settings(manifest), *untying_notice(model, manifest), *crowding(manifest)])
@@ -125,7 +126,6 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
     if surveys:
         notes.add(survey_notes(surveys[-1]))
         notes.add(fine_tuning.manifest_notes(manifest, surveys[-1]))
-    tables = Tables.of(manifest.model_dump())
     if protocol_needed(tables) > 1:
         most_nodes = fine_tuning.most_nodes(manifest, surveys[-1] if surveys else None)
         notes.add(model_notes(manifest, tables, most_nodes))

@@ -197,10 +197,11 @@ def _digests(manifest: Manifest, digest: Digest) -> list[str]:
 def _stage_digest(stage: Manifest, digest: Digest) -> str:
     """Return the digest of a stage's initial state. Of pretrained layers that it needs, only the result is kept."""
     model = read_model_table(stage.model)
-    if "weights" not in (pins := model.pins()) or "initial" in pins or "lora_rank" in stage.model:
+    pins = model.pins()
+    if not isinstance(model, HFModelConfig) or model.lora_rank or "weights" not in pins or "initial" in pins:
         return digest(model, stage.layout)
     layout = stage.state.model_dump(exclude={"theta0"}), stage.round.fragments, stage.round.packing, stage.codec.rank
-    note = derived_file(".digest", pins["config"], pins["weights"], layout, stage.model.get("added_rows"))
+    note = derived_file(".digest", pins["config"], pins["weights"], layout, model.added_rows)
     with files.cache_errors():
         if noted_digest(note) is None:
             with files.new_file(note) as temporary, files.looking_in(files.stored("")), temporary_cache():

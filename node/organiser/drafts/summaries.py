@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from atoll.node.models.module_config import is_module
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import human_bytes, several
 
@@ -69,7 +70,7 @@ def model_notes(manifest: Manifest, tables: Tables, most_nodes: int | None = Non
         size = f"{model.parameters:,} trained and {frozen:,} frozen parameters"
     stages = describe_stages(manifest)
     lines = [printable(f"model: {size}, {model.summary}"), *stages]
-    if manifest.model.get("source") == "module":
+    if is_module(manifest.model):
         lines.append("training: each peer's own loop, which joins with atoll.join(address, model)")
     else:
         rate = inner.peak_rate

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from atoll.node.models.config import InnerConfig
+from atoll.node.models.config import DataConfig, InnerConfig
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.printable import is_too_new
 from atoll.protocol.codecs import get_codec
@@ -53,17 +53,18 @@ def unused_settings(manifest: Manifest) -> list[str]:
             f'codec.error_feedback = {codec.error_feedback:g} has no effect with the lossless codec "{codec.name}"; '
             "remove it"
         )
-    if manifest.data.get("source") == "private":
+    data = DataConfig.from_table(manifest.data)
+    if data.source == "private":
         found += [
             f'data.{key} has no effect with source = "private", where each node names its own files; remove it'
-            for key in ("path", "val_path")
-            if key in manifest.data
+            for key, value in (("path", data.path), ("val_path", data.val_path))
+            if value is not None
         ]
-    if manifest.data.get("examples") and "packing" not in manifest.data:
+    if data.examples and data.packing is None:
         found += [
             f"data.{key} has no effect on plain text, of which every token is trained; remove it"
-            for key in ("loss_on", "overlong")
-            if key in manifest.data
+            for key, value in (("loss_on", data.loss_on), ("overlong", data.overlong))
+            if value is not None
         ]
     return found + expert_warnings(manifest) + _name_warnings(manifest.name)
 

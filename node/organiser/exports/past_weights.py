@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from atoll.node.models.config import InnerConfig, read_model_table
+from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
 from atoll.node.models.export import Checkpoint, Metadata, Provenance, obtain_model
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.command_warnings import print_warning
@@ -49,6 +49,7 @@ from atoll.protocol.wire.messages import Body, hash_of
 from atoll.protocol.wire.transition import Base
 from atoll.protocol.wire.transport import PeerId, Transport
 
+from ..drafts.scaling import is_lora
 from .saved_weights import MissingStep, read_weights, state_folders_at, with_records
 from .state_folders import is_state_folder, open_unlocked, read_phases
 
@@ -88,7 +89,7 @@ class Wanted:
 
 def _gains_from_mean(manifest: Manifest, outer_step: int) -> bool:
     # A user's loop has a schedule of its own, and a mean of LoRA factors is not that of their products.
-    if is_module(manifest.model) or "lora_rank" in manifest.model or outer_step < LONG_RUN:
+    if is_module(manifest.model) or is_lora(read_model_table(manifest.model)) or outer_step < LONG_RUN:
         return False
     inner = InnerConfig.from_table(manifest.inner)
     progress = outer_step / manifest.regular_steps
@@ -279,7 +280,8 @@ def _trained_alike_since(phase: Phase, outer_step: int) -> int:
     for chain, _ in segments(phase, 0):
         if chain.start.head.outer_step >= outer_step:
             break
-        data = chain.data.get("files"), chain.data.get("weights")
+        config = DataConfig.from_table(chain.data)
+        data = config.files, config.weights
         if before not in (None, data):
             since = chain.start.head.outer_step
         before = data

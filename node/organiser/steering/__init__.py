@@ -15,6 +15,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from atoll.node.data.schedule import MANY_EPOCHS
+from atoll.node.models.config import DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.console import several
 from atoll.node.monitor.run_client import OVERDUE, TRAINERS, RunClient
@@ -38,6 +39,7 @@ from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transition import MAX_MESSAGE, Announcement, Base, Kind, grant_of, seal
 from atoll.protocol.wire.transport import PeerId
 
+from ..drafts.data_checks import step_tokens
 from ..drafts.protection import weak_quorum
 from ..drafts.scaling import crowding
 from ..drafts.unused_settings import unused_settings
@@ -239,7 +241,7 @@ class Steering:
         if rules.by == "time" or is_module(settings.model):
             raise UsageError("the manifest does not say how many tokens a round of this run has; give --rounds")
         nodes = min(max(len(self._nodes(self._records)) // settings.stages.count, rules.quorum), rules.max_group)
-        each = nodes * rules.inner_steps * int(settings.inner["batch"]) * int(settings.model["context"])
+        each = nodes * rules.inner_steps * step_tokens(settings)
         return each, f", if {nodes} {'lanes' if settings.stage_manifests else 'nodes'} train"
 
     async def resume(self, change: Change) -> Proposal:
@@ -307,7 +309,7 @@ class Steering:
         bases, reached = await self.bases(to)
         if kind == "extend" or "budget.rounds" not in values:
             settings = with_same_budget(phase.manifest, settings, bases[0].head.outer_step)
-        is_new_data = settings.data.get("files") != phase.manifest.data.get("files")
+        is_new_data = DataConfig.from_table(settings.data).files != DataConfig.from_table(phase.manifest.data).files
         if is_new_data and settings.tuning.server and "tuning.max_tokens" not in values:
             settings = await self._with_epochs_of_new_data(settings, bases[0])
         proposal = Proposal(phase, kind, status, bases, reached, settings, values.keys(), change.peers or None)
@@ -341,7 +343,7 @@ class Steering:
         if proposal.has_new_data:
             peers = self.bootstrap(change.peers)
             proposal.warnings += await check_sharing(self._transport, self._owner, settings, peers)
-            if not settings.data.get("val_path"):
+            if not DataConfig.from_table(settings.data).val_path:
                 proposal.warnings.append("the validation data changes too, so the losses before and after differ")
         return proposal
 

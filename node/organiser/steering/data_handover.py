@@ -27,7 +27,7 @@ async def check_sharing(transport: Transport, owner: Signer, settings: Manifest,
             is_shared |= (await ask_terms(transport, owner, settings, peer)).is_sharing
         except TransportError as error:
             warnings.append(f"the bootstrap peer {peer} cannot be given the new data: {error}")
-    if settings.data.get("source") in LOCAL and not is_shared:
+    if DataConfig.from_table(settings.data).source in LOCAL and not is_shared:
         warnings.append(
             "no bootstrap peer shares data, so a node can follow only if its own --data holds the new files; restart "
             "the bootstrap peer with --share-data first"

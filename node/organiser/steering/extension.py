@@ -13,7 +13,7 @@ from atoll.node.data.index import Index
 from atoll.node.data.mixture import Mixture
 from atoll.node.data.pinning import read_pinned
 from atoll.node.data.shards import schedule_for
-from atoll.node.models.config import DataConfig
+from atoll.node.models.config import DataConfig, read_model_table
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.console import several
 from atoll.protocol.base.errors import AtollError, UsageError
@@ -89,8 +89,9 @@ async def with_end(steering: Steering, proposal: Proposal, end: int | None) -> P
 
 async def epoch_tokens(steering: Steering, settings: Manifest) -> int:
     """Return the tokens of an epoch. The organiser's computer may lack the data, so its index comes from a server."""
-    if not is_module(settings.model) and settings.data.get("source") != "private":
-        data, context = DataConfig.from_table(settings.data), int(settings.model["context"])
+    data = DataConfig.from_table(settings.data)
+    if not is_module(settings.model) and data.source != "private":
+        context = read_model_table(settings.model).context
         with contextlib.suppress(AtollError):
             if not data.is_sharded:
                 if (epoch := await aside(partial(epoch_of, settings))) is not None:

@@ -10,6 +10,7 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from atoll.node.models.config import DataConfig, InnerConfig
 from atoll.node.monitor.console import several
 from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.base.units import format_duration
@@ -179,11 +180,11 @@ def _warnings(proposal: Proposal) -> list[str]:
             f"the new date is earlier than the one that you signed, {format_time(signed_date)}. That is right only if "
             "you have stopped the run or moved its date since, or if it has ended early"
         )
-    if DECAY_FROM < float(settings.inner.get("schedule_done", 0)) < 1:
+    if DECAY_FROM < InnerConfig.from_table(settings.inner).schedule_done < 1:
         warnings.append(f"the learning rate is decaying, and stays low for all that time; {RESTART}")
     rounds_left = settings.budget.rounds - proposal.outer_step / settings.round.fragments
     tokens = proposal.bases[0].tokens + rounds_left * settings.round_tokens
-    if 0 < settings.tuning.max_tokens < tokens and settings.data.get("source") != "private":
+    if 0 < settings.tuning.max_tokens < tokens and DataConfig.from_table(settings.data).source != "private":
         warnings.append(
             f"the run then has {tokens:,.0f} tokens, and its data suits {settings.tuning.max_tokens:,}; add --data"
         )

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from atoll.node.data.schedule import MANY_EPOCHS
+from atoll.node.models.config import DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.protocol.base.errors import ManifestError, NetworkError, TransportError, UsageError
 from atoll.protocol.phases.consenting import ask_consent
@@ -61,7 +62,7 @@ def permission_for(
         epoch: The tokens in one pass over the data, if they are known.
     """
     max_tokens = MANY_EPOCHS * (epoch or 0)
-    if is_module(manifest.model) or manifest.data.get("source") == "private":
+    if is_module(manifest.model) or DataConfig.from_table(manifest.data).source == "private":
         max_tokens = min(OWN_DATA_GROWTH * manifest.budget.rounds * int(manifest.round_tokens), MAX_SAFE_INTEGER)
     seconds = WITHOUT_DATE
     if until is not None:

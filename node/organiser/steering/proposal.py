@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -72,26 +72,27 @@ class Proposal:
 
     @property
     def has_new_data(self) -> bool:
-        return self.settings is not None and self.settings.data.get("files") != self.phase.manifest.data.get("files")
+        return self.settings is not None and _data(self.settings).files != _data(self.phase.manifest).files
 
     @property
     def _moves_data(self) -> bool:
         """Whether the next phase reads other data. In a mixture, any change of ``[data]`` counts."""
         if self.settings is None:
             return False
-        if "weights" in self.settings.data:
+        if _data(self.settings).weights is not None:
             return self.settings.data != self.phase.manifest.data
-        return not _has_same_data(self.settings.data, self.phase.manifest.data)
+        return not _has_same_data(_data(self.settings), _data(self.phase.manifest))
 
     def _mixed(self) -> Manifest | None:
         """Return the next settings, in which each source of a changed mixture continues where it is at the base."""
         settings = self.settings
-        if settings is None or "weights" not in settings.data or not self._moves_data:
+        if settings is None or _data(settings).weights is None or not self._moves_data:
             return settings
-        old_data = self.phase.manifest.data
-        starts = {path: self._position_in_data({"path": path}) for path in split_paths(str(settings.data["path"]))}
-        cursor = self.bases[0].cursor if old_data.get("source") in ("files", "hub") else 0
-        fields: dict[str, Any] = {"positions": positions_after(DataConfig.from_table(old_data), cursor, starts)}
+        old_data = _data(self.phase.manifest)
+        paths = split_paths(_data(settings).path)
+        starts = {path: self._position_in_data(DataConfig(source="files", path=path)) for path in paths}
+        cursor = self.bases[0].cursor if old_data.source in ("files", "hub") else 0
+        fields: dict[str, Any] = {"positions": positions_after(old_data, cursor, starts)}
         units = epoch_units(settings)
         if units and "data.epoch_units" not in self.given:
             budget = budget_units(Given.from_fields(settings.model_dump()))
@@ -118,8 +119,8 @@ class Proposal:
         fields = continue_schedule(self._source, self.settings, self.outer_step)
         if "inner.schedule_done" in self.given:
             fields = {"schedule_start": min(self.outer_step / self.settings.regular_steps, 1.0)}
-        inner = self.settings.inner
-        changed = {key: value for key, value in fields.items() if value != inner.get(key, 0)}
+        inner = InnerConfig.from_table(self.settings.inner)
+        changed = {key: value for key, value in fields.items() if value != getattr(inner, key)}
         return mixed.replace(inner={key: changed[key] for key in changed if f"inner.{key}" not in self.given})
 
     def transition(self, now: float) -> Transition:
@@ -142,20 +143,20 @@ class Proposal:
     def describe_halt(self) -> str:
         return f"the run stays {self.status} until `atoll run resume`"
 
-    def _position_in_data(self, data: Mapping[str, Any] | None = None) -> int:
+    def _position_in_data(self, data: DataConfig | None = None) -> int:
         """Return 0 for data that is new to the run, and otherwise about where the run has left it.
 
         The allotments of earlier data are not kept, so data that had some continues with a new epoch.
         """
         assert self.settings is not None
-        context = int(self.settings.model.get("context", 1))
-        data = data or self.settings.data
-        if "weights" in data:  # A mixture has the position of each source in ``data.positions``.
+        context = read_model_table(self.settings.model).context
+        data = data or _data(self.settings)
+        if data.weights is not None:  # A mixture has the position of each source in ``data.positions``.
             return 0
         position = 0
         for later in self.phase.line[1:]:
             earlier = (later.previous or later).manifest
-            if _has_same_data(earlier.data, data) and "weights" not in earlier.data:
+            if _has_same_data(_data(earlier), data) and _data(earlier).weights is None:
                 start = earlier.chains[0].start
                 end = later.bases[0]
                 trained = (end.tokens - start.tokens) // context
@@ -181,7 +182,7 @@ class Proposal:
             assert self.settings is not None
             how = "with a new epoch" if epoch_units(self.settings) else "about where it left it"
             self.warnings.append(f"the run has used this data before, and continues {how}")
-        if self._moves_data and self.settings is not None and self.settings.data.get("reader"):
+        if self._moves_data and self.settings is not None and _data(self.settings).reader:
             self.warnings += data_warnings(self.settings)  # The run's protocol may rule out the newest reader.
             self.warnings += large_file_warnings(self.settings)
         if (rates := self.learning_rate()) is None:
@@ -309,9 +310,14 @@ class Verdict:
         return fields | {"status": self.phase.state, "changes": {}, "warnings": self.warnings} | self.fields
 
 
-def _has_same_data(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+def _data(manifest: Manifest) -> DataConfig:
+    return DataConfig.from_table(manifest.data)
+
+
+def _has_same_data(one: DataConfig, other: DataConfig) -> bool:
     """Return whether two tables name the same data, even if they read it differently and so pin another hash."""
-    return any(key in one and one[key] == other.get(key) for key in ("files", "path"))
+    has_same_files = one.files is not None and one.files == other.files
+    return has_same_files or (one.path is not None and one.path == other.path)
 
 
 def _rate(manifest: Manifest, outer_step: int) -> float:
