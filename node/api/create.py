@@ -164,20 +164,20 @@ def create_run(
     for tensor, weights in initial.items():
         if not weights.isfinite().all():
             raise NonFinite(f"{tensor} contains NaN or infinite values; initialise the model before creating the run")
-    table: dict[str, Scalar] = {"source": "module", "name": tensors.class_name[:200]}
+    model_table: dict[str, Scalar] = {"source": "module", "name": tensors.class_name[:200]}
     density = given.values.get("codec.density") if codec_name == "sparse" else None
     if density in DENSITIES and not given.values.get("state.exact") and (spacing := inventory.sparse_spacing(density)):
-        table["buffer_spacing"] = spacing
+        model_table["buffer_spacing"] = spacing
         initial[GAP.name] = torch.zeros(GAP.shape, dtype=torch.float32, device="cpu")
         initial |= {name: pad(initial[name][..., None], (0, spacing - 1)) for name in inventory.buffers}
 
     def write() -> str:
-        table.update(_store(inventory, initial, frozen))
+        model_table.update(_store(inventory, initial, frozen))
         # A run that is not steerable stays open to version 0.2.0, unless it asks for something new.
         is_new = is_steerable or inventory.needs_protocol_4 or tokenizer is not None
         if is_new and (digest := pin_settings(tensors.module, tokenizer)):
-            table["pretrained_hash"] = digest
-        manifest = _planned(given, table, is_batch_known=batch_size is not None)
+            model_table["pretrained_hash"] = digest
+        manifest = _planned(given, model_table, is_batch_known=batch_size is not None)
         return _sign(manifest, path, Path(key).expanduser(), overwrite)
 
     manifest = Manifest.from_toml(world.on_leader(write, str))

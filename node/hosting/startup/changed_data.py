@@ -75,7 +75,7 @@ def _added_file(host: Host, manifest: Manifest) -> Path | None:
     may_lack_file = any(path.stat().st_ctime_ns >= pinned_at for path in folders)
     if not written and not may_lack_file:  # Hashing a large corpus takes minutes.
         return None
-    pinned = {piece.path for piece in locate_pieces(data, read_list(data, folder), ())}
+    pinned = {piece.path for piece in locate_pieces(manifest.data, read_list(manifest.data, folder), ())}
     suffixes = {path.suffix for path in pinned}
     return next((path for path in written if path not in pinned and path.suffix in suffixes), None)
 

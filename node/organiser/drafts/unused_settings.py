@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from atoll.node.models.config import DataConfig, InnerConfig
+from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.printable import is_too_new
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest
 
 from .expert_warnings import expert_warnings
-from .model_pins import inner_defaults, muon_rate
+from .scaling import muon_rate, usual_rate
 
 
 def unused_settings(manifest: Manifest) -> list[str]:
@@ -28,8 +28,8 @@ def unused_settings(manifest: Manifest) -> list[str]:
     reason = f'has no effect with optimizer = "{inner.optimizer}"'
     if inner.optimizer_spec.rate != "lr":
         harmless = [default.lr, inner.adamw_lr]
-        if chosen := inner_defaults(manifest.model):
-            harmless += [chosen["lr"], muon_rate(inner.adamw_lr)]
+        if usual := usual_rate(read_model_table(manifest.model)):
+            harmless += [muon_rate(usual), muon_rate(inner.adamw_lr)]
         if inner.lr not in harmless:
             found.append(
                 f"inner.lr = {inner.lr:g} {reason}, which trains with adamw_lr = {inner.adamw_lr:g}; set adamw_lr "
