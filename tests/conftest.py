@@ -76,7 +76,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     pool = item.config.stash[FORKS]
     if item.config.getoption("--cold") or item.get_closest_marker("cold") or item.path.parent.name == "releases":
         return (yield)
-    if _folder(item.path) == "real":
+    if _folder(item) == "real":
         pool.start()  # Later, it might block an event loop whose peers are waiting.
         with pool.forking(lambda program: True):
             return (yield)
@@ -153,7 +153,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         # A hash spreads the first cases over all parameters, and chooses the same ones on every machine.
         for position, item in enumerate(sorted(cases, key=lambda item: zlib.crc32(item.name.encode()))):
             item.add_marker(_tier(item, position))
-            if _folder(item.path) == "real":
+            if _folder(item) == "real":
                 item.add_marker("real")
                 if _shares_a_fixture(item):
                     item.add_marker(pytest.mark.xdist_group(item.path.stem))
