@@ -89,7 +89,7 @@ class Wanted:
 
 def _gains_from_mean(manifest: Manifest, outer_step: int) -> bool:
     # A user's loop has a schedule of its own, and a mean of LoRA factors is not that of their products.
-    if is_module(manifest.model) or is_lora(read_model_table(manifest.model)) or outer_step < LONG_RUN:
+    if outer_step < LONG_RUN or is_module(manifest.model) or is_lora(read_model_table(manifest.model)):
         return False
     inner = InnerConfig.from_table(manifest.inner)
     progress = outer_step / manifest.regular_steps

@@ -41,7 +41,7 @@ def test_a_mean_takes_evenly_spaced_states_of_the_last_fifth(ranges, since, step
         (Wanted(), "stopped", 750, {"inner": LINEAR | {"decay": "wsd"}}, True),
         (Wanted(), "stopped", 70, {}, False),
         (Wanted(), "stopped", 200, {"inner": LINEAR | {"warmup": 0.2}}, False),
-        (Wanted(), "stopped", 400, {"model": {"source": "hf", "lora_rank": 8}}, False),
+        (Wanted(), "stopped", 400, {"model": {"source": "hf", "name": "a/b", "lora_rank": 8}}, False),
         (Wanted(400), "stopped", 400, {}, False),
         (Wanted(average=False), "stopped", 400, {}, False),
         (Wanted(average=True), "running", 900, {}, True),
