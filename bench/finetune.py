@@ -49,7 +49,7 @@ from tests.support.packed import examples_of
 from atoll.__main__ import run as atoll
 from atoll.node.data.loader import open_samples
 from atoll.node.islands.process_island import TrainerProcess
-from atoll.node.islands.trainer.watchdog import share_of
+from atoll.node.islands.trainer.watchdog import cpu_usage
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.export import Checkpoint, Metadata, Provenance
 from atoll.node.monitor.events import EVENT_FILE, read_events
@@ -332,7 +332,7 @@ async def take_turns(run: Run, turns: int = 5, warm_up: int = 2) -> Row:
     trainer = await TrainerProcess.start(tables.model, tables.data, tables.inner, 50, 1, device="cpu", threads=1)
 
     def clocks() -> list[float]:
-        share = share_of(trainer.pid or 0)
+        share = cpu_usage(trainer.pid or 0)
         assert share is not None
         return [trainer.progress().fields["trained"], share.used, time.perf_counter(), time.process_time()]
 

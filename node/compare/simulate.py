@@ -193,7 +193,7 @@ class Simulation(Scheduler[_Peer]):
         self.training_seconds += time.process_time() - began
         self.steps += 1
         self.tokens += learner.tokens_per_step
-        return 0 if learner.in_vain else learner.tokens_per_step
+        return 0 if learner.consecutive_skips else learner.tokens_per_step
 
     def _replica(self, params: Floats, momentum: Floats, residual: Floats | None) -> Replica:
         # The PowerSGD experiment compresses by itself, and passes its mean to the replicas unchanged.
@@ -216,7 +216,7 @@ class Simulation(Scheduler[_Peer]):
         return self._step(peer.learner, peer.batch, outer, steps)
 
     def _has_skipped_steps(self, peer: _Peer) -> bool:
-        return bool(peer.learner.in_vain)
+        return bool(peer.learner.consecutive_skips)
 
     def _on_discard(self, peer: _Peer, fragment: int) -> None:
         for chunk in self.fragments[fragment]:

@@ -140,7 +140,7 @@ def data_table(
                 raw = text.read(Path(paths[0]))
                 is_same = sorted(f.name for f in raw) == [f.name for f in files]
                 # Text in memory is split without regard to copies.
-                has_copies = config.has_fourth_reader and len({f.data for f in raw}) < len(raw)
+                has_copies = config.keeps_copies_together and len({f.data for f in raw}) < len(raw)
                 if is_same and not has_copies and all(_is_clean(f.data) for f in raw):
                     return {"source": "text", "path": paths[0]}
     return sharded_table(paths, val_data, text_field)
@@ -172,7 +172,7 @@ def _survey(config: DataConfig, tokenizer: Tokenizer | None, context: int | None
     survey.warnings[:0] = survey.selection.warnings
     if tokenizer is not None:
         survey.index = msgspec.structs.replace(survey.index, bos=bos_of(config, tokenizer))
-    if config.has_fourth_reader and tokenizer is not None:
+    if config.keeps_copies_together and tokenizer is not None:
         hold_out_rows(survey, config, tokenizer, context)
     if config.examples and tokenizer is not None and context is not None:
         count_examples(survey, config, tokenizer, context, on_progress)
@@ -288,7 +288,11 @@ def old_faults(config: DataConfig, tokenizer: Tokenizer, index: Index | None, so
         sources: Files of the data that are on this machine.
     """
     repeats = []
-    if index is not None and not config.has_fourth_reader and not any(shard.is_validation for shard in index.shards):
+    if (
+        index is not None
+        and not config.keeps_copies_together
+        and not any(shard.is_validation for shard in index.shards)
+    ):
         repeats = repeat_warnings(config, sources)
     if config.has_third_reader:
         return repeats

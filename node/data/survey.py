@@ -131,7 +131,7 @@ def survey_local(
     if overlap is None and train_files < len(files):
         overlap = Overlap()
     survey = Survey(selection, Index(1, files, []), documents, report=Report(notes=selection.notes), overlap=overlap)
-    repeats = Repeats(keeps_rows_apart=True) if config.has_fourth_reader and train_files == len(files) else None
+    repeats = Repeats(keeps_rows_apart=True) if config.keeps_copies_together and train_files == len(files) else None
 
     def read(members: list[Member]) -> Iterator[Chunk]:
         nonlocal done

@@ -113,7 +113,7 @@ def _open(setup: Setup, warnings: list[str]) -> ShardReader:
     local_names = [file.name for file in index.files if file.origin is None]
     local_sources = list(map(Source, local_names, paths or ()))
     warnings += old_faults(config, tokenizer, index, local_sources)
-    if paths is None and not warnings and not config.has_fourth_reader:  # The rest shows only in the files.
+    if paths is None and not warnings and not config.keeps_copies_together:  # The rest shows only in the files.
         shards.on_source = check_first
     return shards
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Callable, Sequence
 from functools import partial, wraps
@@ -30,7 +31,7 @@ from .shared_memory import Counters, SavedProgress
 from .trainer.channel import Encoded, Freeze, Frozen, Move, Moved, Piece, Ready, Resume
 from .trainer.lease_gate import Feed
 from .trainer.leases import Leases, Orders, Spending, Tally
-from .trainer.supervisor import IN_VAIN, Hooks, Supervisor
+from .trainer.supervisor import SKIPS_BEFORE_WARNING, Hooks, Supervisor
 from .trainer_config import TrainerConfig, takes_config
 
 COPY_EVERY = 10.0
@@ -196,13 +197,14 @@ class TrainerProcess(Island):
         trained = counters.stepping + counters.ran + (now - counters.begun if counters.begun else 0.0)
         held = counters.held + (now - counters.held_since if counters.held_since else 0.0)
         since = self._supervisor.ready_since
+        has_loss = not math.isnan(counters.loss) and counters.consecutive_skips < SKIPS_BEFORE_WARNING
         return Progress(
             steps=counters.steps,
             tokens=counters.tokens,
             units=counters.units,
             leased=self._leases.remaining() // self._leases.batch * self._leases.batch,
             step_time=step_time,
-            loss=counters.loss if counters.loss == counters.loss and counters.in_vain < IN_VAIN else None,
+            loss=counters.loss if has_loss else None,
             fields={
                 "tokens_per_s": tokens_per_s,
                 "rate": counters.rate,
@@ -372,9 +374,9 @@ class TrainerProcess(Island):
         self._leases.use(InnerConfig.from_table(manifest.inner).batch, feed)
         counters = self._tally.read()  # The child writes no counters until its next order.
         counters.steps = counters.tokens = counters.units = counters.skipped = 0
-        counters.let_go()
+        counters.end_hold()
         if reset:
-            counters.loss, counters.in_vain = float("nan"), 0
+            counters.loss, counters.consecutive_skips = float("nan"), 0
         self._memory.write(counters)
         self._tally.settle()
 

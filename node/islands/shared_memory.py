@@ -59,7 +59,7 @@ class Counters:
     """Whether ``micro_batch`` is on trial, being larger than any size known to fit."""
     skipped: int = 0
     """The steps skipped for a non-finite gradient since the peer's process started. They add no tokens."""
-    in_vain: int = 0
+    consecutive_skips: int = 0
     """The number of consecutive skipped steps since the last update."""
     step_time: float = 0.0
     loss: float = float("nan")
@@ -92,7 +92,7 @@ class Counters:
         """Record that a round is pausing training, unless a pause has already begun."""
         self.held_since = self.held_since or time.monotonic()
 
-    def let_go(self) -> None:
+    def end_hold(self) -> None:
         """End the current pause, if any, and add its duration to ``held``."""
         if self.held_since:
             self.held += time.monotonic() - self.held_since

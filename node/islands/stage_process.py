@@ -21,10 +21,10 @@ from .trainer.lease_gate import Feed
 from .trainer.restarts import Restarts
 from .trainer.stage_supervisor import StageSupervisor
 from .trainer.stage_supervisor import TrainerLost as TrainerLost
-from .trainer.watchdog import SLACK, STEPS
+from .trainer.watchdog import LIMIT_IN_STEPS, SLACK
 from .trainer_config import TrainerConfig
 
-START_WITHIN, LEAST_PATIENCE, PATIENCE_FACTOR, LAST_WORDS = START_TIMEOUT, SLACK, STEPS, STDERR_TAIL
+START_WITHIN, LEAST_PATIENCE, PATIENCE_FACTOR, LAST_WORDS = START_TIMEOUT, SLACK, LIMIT_IN_STEPS, STDERR_TAIL
 """The released names of limits that all trainers share."""
 
 

@@ -149,7 +149,7 @@ class DataConfig(Table):
         for name in ("weights", "positions"):
             if getattr(self, name) is not None and (not self.reader or self.source == "private"):
                 raise ValueError(f"{name} needs files or Hub data, a reader and protocol 5; set them, or remove it")
-        if self.scripts is not None and not self.has_fourth_reader:
+        if self.scripts is not None and (self.reader or 0) < 4:
             raise ValueError("scripts needs files or Hub data, reader = 4 and protocol = 7; set them, or remove it")
         if self.mix_mb is not None and not self.is_spread:
             raise ValueError("mix_mb needs sampling = 2 and protocol = 8; set them, or remove it")
@@ -175,8 +175,13 @@ class DataConfig(Table):
         return (self.reader or 0) >= 3
 
     @property
-    def has_fourth_reader(self) -> bool:
+    def keeps_copies_together(self) -> bool:
         """Whether all copies of a row are on one side of the automatic validation split."""
+        return (self.reader or 0) >= 4
+
+    @property
+    def treats_unknown_as_text(self) -> bool:
+        """Whether the masks of a conversation count the tokenizer's unknown token as text, and not as a marker."""
         return (self.reader or 0) >= 4
 
     @property

@@ -147,7 +147,7 @@ class Learner(DeviceModel):
         """Seconds per full sequence in the last step. Before the first step, it is an upper estimate."""
         self._cost = PassCost()
         self._longest = min(LONGEST_PART, LONGEST_TIMEOUTS * options.silence)
-        self.in_vain = 0
+        self.consecutive_skips = 0
         """The number of consecutive steps that were skipped because their gradients were not finite."""
         super().__init__(spec, inner, host, device, fit, options, on_notice, apart, on_compile)
 
@@ -278,7 +278,7 @@ class Learner(DeviceModel):
             if not scale.lower():
                 self._leave_float16()
         self._has_stepped = True
-        self.in_vain = 0 if is_finite else self.in_vain + 1
+        self.consecutive_skips = 0 if is_finite else self.consecutive_skips + 1
         return loss
 
     def _whole_gradient(self, batch: Batch, between: Callable[[], None] | None) -> tuple[float, float]:

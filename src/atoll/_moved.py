@@ -374,7 +374,7 @@ NAMES: dict[str, dict[str, str]] = {
     "bootstrap.stages": {"StageKeepers": "bootstrap.chains:ChainKeepers"},
     "node.islands.child": {
         **dict.fromkeys(("NICENESS", "use", "lacks_room", "be_nice"), "node.islands.trainer.base_worker"),
-        "SMOOTHING": "node.islands.trainer.worker",
+        "SMOOTHING": "node.islands.trainer.step_report",
     },
     "node.islands.rank": {"LEAST_SHARE": "node.islands.ranks.local_ranks"},
     "node.data.shortcuts": {"memory": "node.data:row_cache"},
@@ -437,6 +437,19 @@ NAMES: dict[str, dict[str, str]] = {
 """For an old module name, the names that have left it: ``"module"``, or ``"module:NewName"`` after a rename."""
 
 RENAMED: dict[str, dict[str, str]] = {
+    "node.islands.trainer.supervisor": {"IN_VAIN": "SKIPS_BEFORE_WARNING"},
+    "node.islands.trainer.watchdog": {
+        "LOOK": "CHECK_INTERVAL",
+        "LATE": "MAX_CHECK_DELAY",
+        "STEPS": "LIMIT_IN_STEPS",
+        "RECENT": "RECENT_STEPS",
+        "FIRST": "FIRST_STEP_SLACK",
+        "UNSEEN": "CPU_CHECK_AFTER",
+        "Seen": "Observation",
+        "Share": "CpuUsage",
+        "share_of": "cpu_usage",
+    },
+    "node.islands.trainer.worker": {"SMOOTHING": "node.islands.trainer.step_report:SMOOTHING"},
     "node.planning.prediction": {"MUON_OPERATIONS": "protocol.rules.inner_optimizers:MUON.operations"},
     "protocol.engine.commits.apply_commit": {"Applying": "CommitApplier"},
     "protocol.engine.trigger.call_state": {"Engagement": "CallState"},
@@ -489,13 +502,17 @@ RENAMED: dict[str, dict[str, str]] = {
 CLASSES = {
     "node.compare.scheduler": "Scheduler",
     "node.compare.timetable": "Timetable",
+    "node.islands.shared_memory": "Counters",
+    "node.islands.trainer.watchdog": "Observation CpuUsage Watchdog",
     "node.islands.trainer.worker": "Worker",
+    "node.models.data_config": "DataConfig",
+    "node.training.learner": "Learner",
     "protocol.averaging.round": "Round",
     "protocol.averaging.round_state": "RoundState",
     "protocol.engine.trigger.leader_election": "LeaderElection",
     "protocol.engine.trigger.round_trigger": "RoundTrigger",
 }
-"""For a current module, the class that gets attributes from :mod:`._old_attributes`."""
+"""For a current module, the classes that get attributes from :mod:`._old_attributes`, separated by spaces."""
 
 
 class _AliasImporter:
@@ -559,8 +576,8 @@ class _RenamedLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
         name = self.name.removeprefix("atoll.")
-        if name in CLASSES:
-            _add_old_attributes(getattr(module, CLASSES[name]))
+        for class_name in CLASSES.get(name, "").split():
+            _add_old_attributes(getattr(module, class_name))
         for old_name, target in RENAMED.get(name, {}).items():
             path, _, new_name = target.rpartition(":")
             home = importlib.import_module(f"atoll.{path}") if path else module
@@ -570,9 +587,12 @@ class _RenamedLoader(SourceFileLoader):
 def _add_old_attributes(kind: type) -> None:
     from . import _old_attributes
 
-    for name, attribute in vars(getattr(_old_attributes, kind.__name__)).items():
+    old = vars(getattr(_old_attributes, kind.__name__))
+    for name, attribute in old.items():
         if not name.startswith("_"):
             setattr(kind, name, attribute)
+    if "_renamed_field" in old:
+        _old_attributes.accept_keyword(kind, *old["_renamed_field"])
 
 
 def install() -> None:

@@ -7,7 +7,7 @@ them, and type checkers do not see them.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, wraps
 from operator import attrgetter
 from typing import Any
 
@@ -17,9 +17,21 @@ def _moved_to(path: str) -> property:
     owner, _, name = path.rpartition(".")
 
     def write(instance: object, value: object) -> None:
-        setattr(attrgetter(owner)(instance), name, value)
+        setattr(attrgetter(owner)(instance) if owner else instance, name, value)
 
     return property(attrgetter(path), write, doc=f"The released name of ``{path}``.")
+
+
+def accept_keyword(kind: type, old: str, new: str) -> None:
+    """Let the constructor of a dataclass or a named tuple take a renamed field under its old name too."""
+    name = "__new__" if issubclass(kind, tuple) else "__init__"
+    construct = getattr(kind, name)
+
+    @wraps(construct)
+    def with_old_name(*arguments: object, **keywords: object) -> object:
+        return construct(*arguments, **{new if key == old else key: value for key, value in keywords.items()})
+
+    setattr(kind, name, with_old_name)
 
 
 class _Derived:
@@ -74,8 +86,57 @@ class RoundTrigger:
     deaf = _penalised("deaf")
 
 
+class Counters:
+    _renamed_field = "in_vain", "consecutive_skips"
+    in_vain = _moved_to("consecutive_skips")
+
+    def let_go(self: Any) -> None:
+        self.end_hold()
+
+
+class Learner:
+    in_vain = _moved_to("consecutive_skips")
+
+
+class DataConfig:
+    has_fourth_reader = _moved_to("keeps_copies_together")
+
+
+class Observation:
+    _renamed_field = "ought", "should_step"
+    ought = _moved_to("should_step")
+
+
+class CpuUsage:
+    _renamed_field = "wants", "is_runnable"
+    wants = _moved_to("is_runnable")
+
+
+class Watchdog:
+    more = _moved_to("copy_seconds")
+
+    def look(self: Any, now: float, seen: object, share: object) -> object:
+        return self.check(now, seen, share)
+
+
 class Worker:
     steps_taken: int
+    beside = _moved_to("side_stream")
+    midway = _moved_to("is_in_step")
+    owed = _moved_to("carried_fraction")
+    still = _moved_to("paused_since")
+    stopped = _moved_to("paused_seconds")
+    told = _moved_to("has_had_order")
+    until = _moved_to("step_limit")
+
+    def attend(self: Any) -> None:
+        self.handle_orders()
+
+    def rest(self: Any) -> None:
+        self.record_idle()
+
+    def go_on(self: Any, until: int | None) -> None:
+        self.set_step_limit(until)
 
     @property
     def stepped(self) -> bool:

@@ -101,7 +101,7 @@ def test_a_rank_trains_its_shard_and_sends_the_weights_only_between_devices(prec
         moved.clear()
         assert np.isfinite(learner.step(np.arange(4 * SIZE), 0, 1))
         parameters = len(learner.host)
-        assert (learner.in_vain, learner.settings.precision) == (0, precision)
+        assert (learner.consecutive_skips, learner.settings.precision) == (0, precision)
         assert sum(shard.numel() for shard in learner.model.named.values()) == parameters // SIZE
         assert moved["nccl", "reduce_scatter_single"] == 4 * parameters, moved
         assert (moved["nccl", "all_to_all_single"] > 0) is (optimizer == "muon")

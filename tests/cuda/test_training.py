@@ -99,7 +99,7 @@ def test_adapters_continue_in_float32_beyond_the_range_of_float16(llama):
         if "post_attention_layernorm" in name:
             parameter.data.fill_(3e4)
     assert np.isfinite(train(learner, 2)).all()
-    assert (learner.in_vain, learner.settings.precision) == (0, "float32")
+    assert (learner.consecutive_skips, learner.settings.precision) == (0, "float32")
 
 
 @pytest.mark.long_after(1)

@@ -12,7 +12,7 @@ from functools import lru_cache
 import numpy as np
 
 from atoll.node.islands.trainer.supervisor import FREEZE_STEPS, FREEZE_TIMEOUT
-from atoll.node.islands.trainer.watchdog import SLACK, STEPS
+from atoll.node.islands.trainer.watchdog import LIMIT_IN_STEPS, SLACK
 from atoll.protocol.averaging.island import Island, Progress, Run, Snapshot
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.diloco.overlap import left, move
@@ -227,8 +227,8 @@ class SimulatedIsland(Island):
         now = self._now()
         if self._silent is None:
             self._silent = now
-        if now >= self._silent + SLACK + STEPS * self.step_time:
-            self._ended(self._silent + SLACK + STEPS * self.step_time)
+        if now >= self._silent + SLACK + LIMIT_IN_STEPS * self.step_time:
+            self._ended(self._silent + SLACK + LIMIT_IN_STEPS * self.step_time)
 
     def _ended(self, at: float) -> None:
         """Its child was ended then, and another is being started."""

@@ -23,7 +23,8 @@ def slow_down(path: str, unit_seconds: float) -> None:
 
     diary = open(path, "a", buffering=1)  # noqa: SIM115
     real_step = Learner.step
-    real_rest = Worker.rest
+    idle_name = "record_idle" if hasattr(Worker, "record_idle") else "rest"  # The second is the name up to 0.7.0.
+    real_rest = getattr(Worker, idle_name)
     real_freeze = Worker.freeze
 
     def note(word: str, value: object = None) -> None:
@@ -44,7 +45,7 @@ def slow_down(path: str, unit_seconds: float) -> None:
         note("stepped", learner.tokens_per_step)
         return loss
 
-    def rest(worker: Worker) -> None:
+    def rest(worker: Any) -> None:
         has_samples = worker.midway or worker.leased >= worker.batch
         note("held" if has_samples else "dry")
         real_rest(worker)
@@ -53,8 +54,8 @@ def slow_down(path: str, unit_seconds: float) -> None:
         note("snapshot")
         real_freeze(worker, message)
 
-    for owner, method in ((Learner, step), (Worker, rest), (Worker, freeze)):
-        setattr(owner, method.__name__, method)
+    for owner, name, method in ((Learner, "step", step), (Worker, idle_name, rest), (Worker, "freeze", freeze)):
+        setattr(owner, name, method)
     note("source", atoll.__file__)
 
 

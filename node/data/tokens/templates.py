@@ -176,7 +176,7 @@ class Chat:
         # Unknown text ends no turn. Older runs keep the masks that they have.
         unknown = {tokenizer.unknown} - {tokenizer.end_of_text}
         self._ends = set(self._added) - unknown
-        if data is not None and data.has_fourth_reader:
+        if data is not None and data.treats_unknown_as_text:
             self._special -= unknown
         self._variables = dict(tokenizer.backend.special_tokens_map)
         self._pool = TemplatePool(processes)

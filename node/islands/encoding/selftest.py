@@ -184,7 +184,7 @@ def _sustained(device: torch.device, seconds: float) -> str:
     while steps < STEPS or time.monotonic() - began < seconds:
         steps += 1
         last = _step(learner, steps)
-        if learner.in_vain:
+        if learner.consecutive_skips:
             raise _Mismatch(f"the gradient of step {steps} is not finite with {learner.settings}")
     speed = steps * learner.tokens_per_step / (time.monotonic() - began)
     detail = f"preset {preset}, {learner.settings}; {speed:,.0f} tokens/s, loss {first:.3f} to {last:.3f}"

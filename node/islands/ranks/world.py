@@ -19,7 +19,7 @@ from atoll.protocol.base.errors import AtollError
 
 from ..trainer.channel import Failed, Rank, Ready, error_named
 from ..trainer.supervisor import Supervisor
-from ..trainer.watchdog import SLOWEST_COPY, Share, share_of
+from ..trainer.watchdog import SLOWEST_COPY, CpuUsage, cpu_usage
 from .local_ranks import LocalRanks, setups_of, working
 from .rendezvous import LOOPBACK, Bye, Rendezvous, interface_of, listen
 from .world_options import WorldOptions
@@ -93,7 +93,7 @@ class WorldSupervisor(Supervisor):
         """Those of the world's devices on this machine that the current ranks use."""
         speed = SLOWEST_COPY if world.rendezvous is None else SLOWEST_LINK
         # An order that collects the weights may have to wait for one that distributes them.
-        self._watchdog.more = 2 * 4 * self.setup.parameters / speed
+        self._watchdog.copy_seconds = 2 * 4 * self.setup.parameters / speed
 
     @property
     def pids(self) -> list[int]:
@@ -198,9 +198,11 @@ class WorldSupervisor(Supervisor):
         super()._kill()
         self._ranks.kill()
 
-    def _usage(self, pid: int) -> Share | None:
-        shares = [share for share in map(share_of, self.pids) if share is not None]
-        return Share(sum(share.used for share in shares), any(share.wants for share in shares)) if shares else None
+    def _usage(self, pid: int) -> CpuUsage | None:
+        usages = [usage for usage in map(cpu_usage, self.pids) if usage is not None]
+        if not usages:
+            return None
+        return CpuUsage(sum(usage.used for usage in usages), any(usage.is_runnable for usage in usages))
 
     def _describe(self, ready: Ready) -> dict[str, Any]:
         if self.setup.rank is None:

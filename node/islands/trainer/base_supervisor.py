@@ -31,7 +31,7 @@ from atoll.protocol.rules.manifest import Manifest
 from ..shared_memory import SharedMemory
 from .channel import Compiling, Failed, Notice, Reading, Ready, Reply, Setup, ToChild, ToParent, TrialEnded
 from .restarts import Restarts
-from .watchdog import LOOK, Seen, Share, T, first_limit, share_of, step_spread
+from .watchdog import CHECK_INTERVAL, CpuUsage, Observation, T, cpu_usage, first_limit, step_spread
 
 Log = Callable[[str, dict[str, Any]], None]
 Method = Literal["change", "save_optimizer", "load_optimizer"]
@@ -95,7 +95,7 @@ class BaseSupervisor(ABC):
         """The cgroup's limit that has probably killed it. It may be an ancestor's, and may change at any time."""
         self._short_since: float | None = None
         """The ``stepping`` counter at the last memory shortage. The shortage is over once the counter passes it."""
-        self._look_timer: asyncio.TimerHandle | None = None
+        self._check_timer: asyncio.TimerHandle | None = None
         self._silence: dict[str, float] = {}
         """If the current child was killed for hanging, the seconds for which it was ``silent``, and their ``limit``."""
         self._remedy = ""
@@ -188,7 +188,7 @@ class BaseSupervisor(ABC):
         """Handle the child's answer to an order."""
 
     @abstractmethod
-    def _observe(self) -> Seen:
+    def _observe(self) -> Observation:
         """Return the watchdog's view of the child."""
 
     @abstractmethod
@@ -222,8 +222,8 @@ class BaseSupervisor(ABC):
             reported = await self._listen(child)
         finally:
             self._is_listening = False
-            if self._look_timer is not None:
-                self._look_timer.cancel()
+            if self._check_timer is not None:
+                self._check_timer.cancel()
             self._kill()
             not_gone = asyncio.get_running_loop().call_later(CLOSE_TIMEOUT, self._warn_not_gone)
             try:
@@ -323,7 +323,7 @@ class BaseSupervisor(ABC):
         self._is_listening, self.failure = True, None
         self._log("trainer", self._describe(ready))
         self._watch()
-        self._look_timer = asyncio.get_running_loop().call_later(LOOK, self._look)
+        self._check_timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL, self._check)
         if not self._ready.done():
             self._ready.set_result(ready)
 
@@ -346,14 +346,14 @@ class BaseSupervisor(ABC):
             **ready.fitted,
         }
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         """Kill the child if it hangs, or schedule the next check. A timer costs half as much as a task would."""
         pid = self.pid
         if pid is None or self.failure is not None:
             return
         loop, dog = asyncio.get_running_loop(), self._watchdog
         limit = dog.limit
-        if dog.look(loop.time(), self._observe(), lambda: self._usage(pid)):
+        if dog.check(loop.time(), self._observe(), lambda: self._usage(pid)):
             since = f", because its longest recent step took {dog.longest:.2f} s" if dog.longest else ""
             error = ResourceError(
                 f"the trainer has made no step for {dog.silent:.0f} s while it should be training; the limit is "
@@ -361,11 +361,11 @@ class BaseSupervisor(ABC):
             )
             self._end_at_once(error, dog.silent, limit)
         else:
-            self._look_timer = loop.call_later(LOOK, self._look)
+            self._check_timer = loop.call_later(CHECK_INTERVAL, self._check)
 
-    def _usage(self, pid: int) -> Share | None:
+    def _usage(self, pid: int) -> CpuUsage | None:
         """Return the CPU usage of the trainer whose child has this process id."""
-        return share_of(pid)
+        return cpu_usage(pid)
 
     def _end_at_once(self, why: AtollError, hung: float, limit: float) -> None:
         """Kill the child without waiting for it.

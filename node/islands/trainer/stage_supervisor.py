@@ -12,7 +12,7 @@ from atoll.protocol.base.errors import ResourceError, error_named
 
 from .base_supervisor import CLOSE_TIMEOUT, BaseSupervisor, Method
 from .channel import Call, Reply, ToParent
-from .watchdog import SLOWEST_COPY, Seen
+from .watchdog import SLOWEST_COPY, Observation
 
 
 class TrainerLost(ResourceError):
@@ -34,7 +34,7 @@ class StageSupervisor(BaseSupervisor):
         self._asked = self._answered = 0
         self._longest_call = 0.0
         """The most seconds that one call has taken in the current step."""
-        self._watchdog.more = 4 * self.setup.parameters / SLOWEST_COPY
+        self._watchdog.copy_seconds = 4 * self.setup.parameters / SLOWEST_COPY
 
     async def call(self, method: str, *arguments: Any) -> Any:
         """Run a method of the child's learner and return its result."""
@@ -54,12 +54,12 @@ class StageSupervisor(BaseSupervisor):
         raise TrainerLost(str(self.failure or "the trainer does not exit"))
 
     async def _perform(self, method: Method, arguments: list[Any], seconds: float) -> None:
-        usual = self._watchdog.more
-        self._watchdog.more += seconds
+        usual = self._watchdog.copy_seconds
+        self._watchdog.copy_seconds += seconds
         try:
             await self.call(method, *arguments)
         finally:
-            self._watchdog.more, self._longest_call = usual, 0.0
+            self._watchdog.copy_seconds, self._longest_call = usual, 0.0
 
     def count_step(self) -> None:
         """Record a finished step. To the watchdog, it took as long as its longest call, without the lane's waits."""
@@ -84,9 +84,9 @@ class StageSupervisor(BaseSupervisor):
             if not (answer := self._waiting.popleft()).done():
                 answer.set_result(None)
 
-    def _observe(self) -> Seen:
+    def _observe(self) -> Observation:
         counters = self._memory.read()
-        return Seen(self._answered, self._asked > self._answered, counters.stepping, counters.took)
+        return Observation(self._answered, self._asked > self._answered, counters.stepping, counters.took)
 
     def _shrink(self, stepping: float) -> bool:
         """Make the next child repeat its forward passes, if this one was computing. The micro-batch is fixed."""

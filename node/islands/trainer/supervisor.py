@@ -37,14 +37,14 @@ from .channel import (
 )
 from .leases import Leases, Orders, Tally
 from .restarts import Restarts
-from .watchdog import Seen
+from .watchdog import Observation
 
 Answer = Frozen | Moved | Placed
 
 FREEZE_TIMEOUT = 10.0
 """Seconds that a freeze may take on top of ``FREEZE_STEPS`` inner steps. A freeze waits for a short step to end."""
 FREEZE_STEPS = 4
-IN_VAIN = 20
+SKIPS_BEFORE_WARNING = 20
 """The number of consecutive skipped inner steps that triggers a warning. An occasional one is normal."""
 
 
@@ -127,7 +127,7 @@ class Supervisor(BaseSupervisor):
         if counters.stepping > self._short_since:
             return False  # A child has made a step since.
         # A child with no step to make is not stalled. It may need samples, which only a round provides.
-        return self.failure is not None or self._seen(counters).ought
+        return self.failure is not None or self._observation(counters).should_step
 
     def rest(self) -> None:
         """Kill the child, and start no other until ``wanted`` is set again."""
@@ -207,10 +207,10 @@ class Supervisor(BaseSupervisor):
         self._settled.clear()
         super()._end_at_once(why, hung, limit)
 
-    def _seen(self, counters: Counters) -> Seen:
+    def _observation(self, counters: Counters) -> Observation:
         """Return the watchdog's view of the child. ``counters`` must include the pending deductions."""
         usable = self._leases.usable()
-        ought = (
+        should_step = (
             self._orders.is_training
             and not self.is_parked
             and self._answer is None
@@ -218,27 +218,27 @@ class Supervisor(BaseSupervisor):
             and (usable >= self._leases.batch or counters.begun + counters.ran > 0)
             and (self._orders.until is None or counters.steps < self._orders.until)
         )
-        return Seen(self._memory.writes, ought, counters.stepping, counters.took)
+        return Observation(self._memory.writes, should_step, counters.stepping, counters.took)
 
     def _warn_of_skipped_steps(self, steps: int) -> None:
         """Warn once per series when the child has skipped many consecutive ``steps``."""
-        if steps >= IN_VAIN and not self._has_warned:
+        if steps >= SKIPS_BEFORE_WARNING and not self._has_warned:
             message = (
                 f"the last {steps} inner steps have changed nothing because their gradients were not finite, so this "
                 "node contributes nothing. If other nodes report this too, the run's learning rate is too high. "
                 "Otherwise this device is faulty: restart the node, with --device cpu if that does not help"
             )
             self._warn(message)
-        self._has_warned = steps >= IN_VAIN
+        self._has_warned = steps >= SKIPS_BEFORE_WARNING
 
-    def _observe(self) -> Seen:
-        return self._seen(self._tally.read())
+    def _observe(self) -> Observation:
+        return self._observation(self._tally.read())
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         if self.is_connected:
             self._leases.release()
-            self._warn_of_skipped_steps(self._memory.read().in_vain)
-        super()._look()
+            self._warn_of_skipped_steps(self._memory.read().consecutive_skips)
+        super()._check()
 
     async def has_exited(self) -> bool:
         """Wait briefly for a killed child to exit. Return False if it may still write to the shared memory."""
@@ -329,7 +329,7 @@ class Supervisor(BaseSupervisor):
         self._leases.restart()
         self._hooks.on_loss(counters)
         counters.epoch, counters.drawn, counters.begun, counters.ran = self._leases.epoch, 0, 0.0, 0.0
-        counters.let_go()
+        counters.end_hold()
         self._memory.write(counters)
         self._tally.settle()
         self._tally.is_owned = True

@@ -17,20 +17,20 @@ from typing import Any, NamedTuple, TypeVar
 from atoll.node.models.tensor_specs import longest
 from atoll.node.sizing.passes import SHORTEST
 
-LOOK = 1.0
+CHECK_INTERVAL = 1.0
 """Seconds between two checks of the child."""
-LATE = 2.5
+MAX_CHECK_DELAY = 2.5
 """Seconds by which a check may be late. A later check means that the parent itself stalled, so the time is ignored."""
 SLACK = 20.0
-"""Seconds of silence allowed on top of ``STEPS`` steps, for slow disks and driver restarts."""
-STEPS = 8
+"""Seconds of silence allowed on top of ``LIMIT_IN_STEPS`` steps, for slow disks and driver restarts."""
+LIMIT_IN_STEPS = 8
 """The allowed silence as a multiple of the longest recent step. A step that runs out of memory is retried with half the
 micro-batch, up to six times for a batch of 64."""
-RECENT = 64
+RECENT_STEPS = 64
 """The number of recently observed steps from which the longest is taken."""
-FIRST = 60.0
+FIRST_STEP_SLACK = 60.0
 """Extra seconds for a child's first step, which also loads libraries and selects kernels."""
-UNSEEN = 3.0
+CPU_CHECK_AFTER = 3.0
 """Seconds of silence after which the watchdog checks whether the child is getting CPU time."""
 LOADING_CODE = 60.0
 """Extra seconds for a child that may load compiled code between two steps."""
@@ -41,47 +41,49 @@ SLOWEST_COPY = 400e6
 T = TypeVar("T")
 
 
-async def answer_within(answer: asyncio.Future[T], limit: float, share: Callable[[], Share | None] = lambda: None) -> T:
+async def answer_within(
+    answer: asyncio.Future[T], limit: float, usage: Callable[[], CpuUsage | None] = lambda: None
+) -> T:
     """Wait for a child's answer, and raise :class:`TimeoutError` with the ``limit`` after that many seconds.
 
-    Time in which the child waited for a CPU does not count, going by its ``share``. Nor does time in which this process
+    Time in which the child waited for a CPU does not count, going by its ``usage``. Nor does time in which this process
     stalled, because the answer may be waiting to be read.
     """
     loop = asyncio.get_running_loop()
     left = limit
-    usage: Share | None = None
+    after: CpuUsage | None = None
     while True:
-        piece = min(max(left, LOOK / 10), LOOK)
+        piece = min(max(left, CHECK_INTERVAL / 10), CHECK_INTERVAL)
         began = loop.time()
         await asyncio.wait([answer], timeout=piece)
         if answer.done():
             return answer.result()
         passed = loop.time() - began
-        before = usage
-        usage = share()
-        if passed <= piece + LATE:
-            left -= _counted(passed, before, usage)
+        before = after
+        after = usage()
+        if passed <= piece + MAX_CHECK_DELAY:
+            left -= _counted(passed, before, after)
             if left <= 0:
                 raise TimeoutError(limit)
 
 
-def _counted(passed: float, before: Share | None, after: Share | None) -> float:
+def _counted(passed: float, before: CpuUsage | None, after: CpuUsage | None) -> float:
     """Return how many of the ``passed`` seconds count as silence.
 
     Time in which the child was runnable but other processes had the CPUs is excluded. A stopped or blocked child is
     not runnable, so all of its time counts.
     """
-    if before is None or after is None or not after.wants:
+    if before is None or after is None or not after.is_runnable:
         return passed
     return min(max(after.used - before.used, 0.0), passed)
 
 
-class Seen(NamedTuple):
+class Observation(NamedTuple):
     """An observation of the child."""
 
     writes: int
     """How often the shared counters have been written."""
-    ought: bool
+    should_step: bool
     """Whether the child should be making steps: it is resumed, has samples, is below its step limit, and has no order
     to answer. Orders have their own timeout."""
     stepping: float
@@ -90,18 +92,18 @@ class Seen(NamedTuple):
     """The duration of the last finished step in seconds."""
 
 
-class Share(NamedTuple):
+class CpuUsage(NamedTuple):
     """The CPU usage of a process."""
 
     used: float
     """The CPU seconds used since the process started, summed over all threads."""
-    wants: bool
+    is_runnable: bool
     """Whether one of its threads is running or runnable."""
 
 
 def first_limit(device: str, parameters: int, tokens: int) -> float:
     """Return the seconds that the first step of a child may take."""
-    return FIRST + longest(device, parameters, tokens)
+    return FIRST_STEP_SLACK + longest(device, parameters, tokens)
 
 
 def step_spread(model: Mapping[str, Any], data: Mapping[str, Any]) -> float:
@@ -115,22 +117,22 @@ class Watchdog:
     def __init__(self) -> None:
         self.silent = 0.0
         """The seconds since the last heartbeat that count towards the limit."""
-        self.more = 0.0
+        self.copy_seconds = 0.0
         """Extra seconds for steps and orders, which ranks and stages need to copy their weights."""
         self.is_compiling = False
         """Whether the child has begun a trial of compiled code, and not ended it."""
         self.spread = 1.0
         """See :func:`step_spread`."""
-        self._first = FIRST
-        self._recent: deque[float] = deque(maxlen=RECENT)
-        self._stepped = False
+        self._first = FIRST_STEP_SLACK
+        self._recent: deque[float] = deque(maxlen=RECENT_STEPS)
+        self._has_stepped = False
         """Whether the present child has made a step."""
         self._missed = Counter[str]()
         """How often in a row each kind of answer, or a child's first ``step``, has been too late."""
-        self._looked = 0.0
-        self._seen: Seen | None = None
-        self._share: Share | None = None
-        self._disturbed = False
+        self._checked_at = 0.0
+        self._seen: Observation | None = None
+        self._usage: CpuUsage | None = None
+        self._has_stalled = False
         """Whether the parent stalled during the current step, which makes its duration meaningless."""
 
     @property
@@ -146,7 +148,7 @@ class Watchdog:
     @property
     def allowance(self) -> float:
         """All extra seconds for a step or an order."""
-        return self.for_long_examples + self.more + (LOADING_CODE if self.is_compiling else 0.0)
+        return self.for_long_examples + self.copy_seconds + (LOADING_CODE if self.is_compiling else 0.0)
 
     @property
     def limit(self) -> float:
@@ -155,47 +157,49 @@ class Watchdog:
         The first step gets more time, and that time doubles after each child that hung before finishing a step, so that
         a slow machine does not make the node give up.
         """
-        limit = SLACK + STEPS * self.longest + self.allowance
-        if self._stepped and self._recent:
+        limit = SLACK + LIMIT_IN_STEPS * self.longest + self.allowance
+        if self._has_stepped and self._recent:
             return limit
         return float(max(limit, self._first) * 2 ** min(self._missed["step"], MAX_DOUBLINGS))
 
-    def begin(self, now: float, seen: Seen, first: float) -> None:
+    def begin(self, now: float, seen: Observation, first: float) -> None:
         """Start watching a new child, whose first step may take ``first`` seconds."""
-        self._first, self._stepped, self.silent = first, False, 0.0
-        self._looked, self._seen, self._share, self._disturbed = now, seen, None, False
+        self._first, self._has_stepped, self.silent = first, False, 0.0
+        self._checked_at, self._seen, self._usage, self._has_stalled = now, seen, None, False
 
-    def look(self, now: float, seen: Seen, share: Callable[[], Share | None]) -> bool:
+    def check(self, now: float, seen: Observation, usage: Callable[[], CpuUsage | None]) -> bool:
         """Check the child, and return whether it hangs.
 
         Args:
             now: The current time in seconds.
             seen: The current observation.
-            share: Returns the child's CPU usage, or None if it is unknown. It is called only while the child is silent.
+            usage: Returns the child's CPU usage, or None if it is unknown. It is called only while the child is silent.
         """
-        passed, self._looked = now - self._looked, now
+        passed, self._checked_at = now - self._checked_at, now
         before, self._seen = self._seen or seen, seen
-        if passed > LOOK + LATE:
-            self.silent, self._share, self._disturbed = 0.0, None, self._disturbed or before.ought
+        is_late = passed > CHECK_INTERVAL + MAX_CHECK_DELAY
+        if is_late:
+            self.silent = 0.0
+            self._has_stalled = self._has_stalled or before.should_step
         if seen.stepping != before.stepping:
-            if not self._disturbed:
+            if not self._has_stalled:
                 self._recent.append(max(seen.took, self.silent))
-            self._stepped = True
+            self._has_stepped = True
             self._missed["step"] = 0
-            self._disturbed = False
-        if seen.writes != before.writes or not seen.ought or passed > LOOK + LATE:
-            self.silent, self._share = 0.0, None
+            self._has_stalled = False
+        if seen.writes != before.writes or not seen.should_step or is_late:
+            self.silent, self._usage = 0.0, None
             return False
-        earlier = self._share
-        self._share = share() if self.silent >= UNSEEN else None
-        self.silent += _counted(passed, earlier, self._share)
+        earlier = self._usage
+        self._usage = usage() if self.silent >= CPU_CHECK_AFTER else None
+        self.silent += _counted(passed, earlier, self._usage)
         if self.silent <= self.limit:
             return False
-        if not self._stepped:
+        if not self._has_stepped:
             self._missed["step"] += 1
         return True
 
-    async def wait(self, answer: asyncio.Future[T], kind: str, limit: float, share: Callable[[], Share | None]) -> T:
+    async def wait(self, answer: asyncio.Future[T], kind: str, limit: float, usage: Callable[[], CpuUsage | None]) -> T:
         """Like :func:`answer_within`, but the limit doubles with each answer of this ``kind`` that was missed.
 
         It is reset by an answer that needed no doubling.
@@ -204,7 +208,7 @@ class Watchdog:
         began = loop.time()
         doublings = min(self._missed[kind], MAX_DOUBLINGS)
         try:
-            result = await answer_within(answer, limit * 2**doublings, share)
+            result = await answer_within(answer, limit * 2**doublings, usage)
         except TimeoutError:
             self._missed[kind] += 1
             raise
@@ -213,13 +217,13 @@ class Watchdog:
         return result
 
 
-def share_of(pid: int) -> Share | None:
+def cpu_usage(pid: int) -> CpuUsage | None:
     """Return the CPU usage of a process, or None if it does not exist or the system is not Linux."""
     try:
         fields = _stat(f"/proc/{pid}/stat")
         used = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
         threads = os.listdir(f"/proc/{pid}/task")
-        return Share(used, any(_stat(f"/proc/{pid}/task/{thread}/stat")[0] == "R" for thread in threads))
+        return CpuUsage(used, any(_stat(f"/proc/{pid}/task/{thread}/stat")[0] == "R" for thread in threads))
     except (OSError, IndexError, ValueError):
         return None
 

@@ -43,6 +43,7 @@ from .channel import (
     ToChild,
     TrialEnded,
 )
+from .step_report import StepReport, resume_clock, stop_clock
 
 if TYPE_CHECKING:
     from atoll.node.training.learner import Learner
@@ -51,8 +52,6 @@ if TYPE_CHECKING:
 
 SETTLING_STEPS = 3
 """The steps after which the step time and the settings that fit into memory are known."""
-SMOOTHING = 0.1
-"""The weight of the newest step in the moving averages of the step time and the loss."""
 
 
 class Worker(BaseWorker):
@@ -127,23 +126,23 @@ class Worker(BaseWorker):
         self.leased = 0
         self.share = 0.0
         """The mean number of units in a step, or 0 for the manifest's batch."""
-        self.owed = 0.0
+        self.carried_fraction = 0.0
         """The fraction of a unit that the steps so far have lacked."""
         self.training = False
-        self.midway = False
+        self.is_in_step = False
         """Whether a step is in progress."""
-        self.until: int | None = None
+        self.step_limit: int | None = None
         """The step count at which training pauses while a round is in flight."""
-        self.still: float | None = None
+        self.paused_since: float | None = None
         """The time at which training paused at that limit or for a move."""
-        self.stopped = 0.0
+        self.paused_seconds = 0.0
         """Seconds for which training has paused since the last move, or since a snapshot taken without a step limit."""
         self.outer_step = 0
         self.resumed = False
         """Whether this child has been told to train. Waiting before that is not attributed to rounds."""
-        self.told = False
+        self.has_had_order = False
         """Whether an order has arrived. Until then, only the parent may write the counters."""
-        self.beside = side_stream(place)
+        self.side_stream = side_stream(place)
         self.announce(self.learner, self.replica is not None, note)
 
     @property
@@ -154,10 +153,49 @@ class Worker(BaseWorker):
     def run(self) -> None:
         """Train whenever that is allowed and samples are leased. This never returns."""
         while True:
-            self.attend()
+            self.handle_orders()
             self.step()
             if self.learner.awaits_trial and self.steps_taken >= SETTLING_STEPS and self.inbox.empty():
                 self.advance_trial()
+
+    def step(self) -> None:
+        """Take one inner step on the next leased samples, and report it to the parent."""
+        import numpy as np
+
+        units = np.array(self.draw(), np.int64)
+        self.learner.grow(time.monotonic())
+        report = StepReport(self.memory, self.learner, len(units))
+        self.is_in_step = True
+        try:
+            loss = self.learner.step(units, self.outer_step, report.steps_before, self.interrupt)
+        except _Dropped:
+            report.cancel()
+        except Exception:
+            report.fail()
+            raise
+        else:
+            report.finish(loss, self._rate_factor(), self.steps_taken)
+            self.steps_taken += 1
+        self.is_in_step = False
+
+    def _rate_factor(self) -> float:
+        """Return the current learning rate as a fraction of its peak."""
+        return self.rate(self.learner.inner, self.learner.progress(self.outer_step, self.memory.read().steps))
+
+    def draw(self) -> list[int]:
+        """Remove the next batch of sample units from the lease and return it."""
+        units: list[int] = []
+        # The fraction is carried over: with a share of 2.5, the steps take 2, 3, 2, 3 … units.
+        whole, self.carried_fraction = divmod(self.carried_fraction + (self.share or self.batch), 1)
+        size = int(whole)
+        while len(units) < size:
+            start, count = self.spans.popleft()
+            taken = min(count, size - len(units))
+            units.extend(range(start, start + taken))
+            if taken < count:
+                self.spans.appendleft((start + taken, count - taken))
+        self.leased -= len(units)
+        return units
 
     def advance_trial(self) -> None:
         """Do a part of the trial of compiled code. It does not count towards the time of any step."""
@@ -168,12 +206,12 @@ class Worker(BaseWorker):
         if verdict is not None:
             send(self.control, TrialEnded(learner.blocks.is_compiled, verdict.speedup))
 
-    def attend(self) -> None:
+    def handle_orders(self) -> None:
         """Handle all pending orders. Return when training may continue or an order has cancelled the current step."""
-        midway = self.midway
-        while self.midway == midway and not (self.inbox.empty() and self.may_step()):
+        was_in_step = self.is_in_step
+        while self.is_in_step == was_in_step and not (self.inbox.empty() and self.may_step()):
             if self.inbox.empty():
-                self.rest()
+                self.record_idle()
             self.handle(self.inbox.get())
 
     def interrupt(self) -> None:
@@ -186,40 +224,35 @@ class Worker(BaseWorker):
         """
         if self.inbox.empty():
             return
-        counters = self.memory.read()
-        counters.ran, counters.begun = counters.ran + time.monotonic() - counters.begun, 0.0
-        self.memory.write(counters)
+        stop_clock(self.memory)
         try:
-            self.attend()
+            self.handle_orders()
         except RuntimeError as error:
             if out_of_memory(error):  # Change the type, or the learner would retry with a smaller micro-batch.
                 raise RuntimeError(f"memory ran out while handling an order: {error}") from None
             raise
-        if not self.midway:
+        if not self.is_in_step:
             raise _Dropped
-        counters = self.memory.read()
-        counters.let_go()
-        counters.begun = time.monotonic()
-        self.memory.write(counters)
+        resume_clock(self.memory)
 
     def may_step(self) -> bool:
         """Return whether the child is resumed, has samples, and is below its step limit."""
-        if not (self.training and (self.midway or self.leased >= self.batch)):
+        if not (self.training and (self.is_in_step or self.leased >= self.batch)):
             return False
-        if self.until is not None and self.memory.read().steps >= self.until:
-            self.still = self.still or time.monotonic()
+        if self.step_limit is not None and self.memory.read().steps >= self.step_limit:
+            self.paused_since = self.paused_since or time.monotonic()
             return False
         return True
 
-    def rest(self) -> None:
+    def record_idle(self) -> None:
         """Record in the counters whether the child is idle because of a round or for lack of samples."""
-        if not self.told:
+        if not self.has_had_order:
             return
         counters = self.memory.read()
-        if self.resumed and (not self.training or (self.until is not None and counters.steps >= self.until)):
+        if self.resumed and (not self.training or (self.step_limit is not None and counters.steps >= self.step_limit)):
             counters.hold()
         else:
-            counters.let_go()
+            counters.end_hold()
         self.memory.write(counters)
 
     def hold(self) -> Counters:
@@ -230,7 +263,7 @@ class Worker(BaseWorker):
         return counters
 
     def handle(self, message: ToChild) -> None:
-        self.told = True
+        self.has_had_order = True
         if isinstance(message, Grant):
             self.spans.extend(message.spans)
             self.leased += sum(count for _, count in message.spans)
@@ -242,7 +275,7 @@ class Worker(BaseWorker):
             self.share = message.batch
         elif isinstance(message, Revoke):
             self.spans.clear()
-            self.leased, self.midway = 0, False
+            self.leased, self.is_in_step = 0, False
             counters = self.memory.read()
             counters.epoch, counters.drawn = message.epoch, 0
             self.memory.write(counters)
@@ -268,16 +301,16 @@ class Worker(BaseWorker):
             counters.spend(message.number, message.spent, message.of)
             self.memory.write(counters)
             self.training = self.resumed = True
-            self.go_on(message.until)
+            self.set_step_limit(message.until)
 
     def perform(self, message: Perform) -> None:
         getattr(self, message.method)(*message.arguments)
         if message.method != "save_optimizer":
             # A new chain begins, for which this child is like a new one.
-            self.training = self.resumed = self.told = False
-            self.until = None
-            self.still = None
-            self.stopped = 0.0
+            self.training = self.resumed = self.has_had_order = False
+            self.step_limit = None
+            self.paused_since = None
+            self.paused_seconds = 0.0
             self.share = 0.0
         send(self.control, Placed(message.number))
 
@@ -298,11 +331,12 @@ class Worker(BaseWorker):
                 self.replica.reset()
             self.loaded = True
 
-    def go_on(self, until: int | None) -> None:
-        if self.still is not None:
-            self.stopped += time.monotonic() - self.still
-            self.still = None
-        self.until = until
+    def set_step_limit(self, until: int | None) -> None:
+        """End any pause, and allow steps until their count is ``until``, or without a limit if that is None."""
+        if self.paused_since is not None:
+            self.paused_seconds += time.monotonic() - self.paused_since
+            self.paused_since = None
+        self.step_limit = until
 
     def freeze(self, message: Freeze) -> None:
         counters, began = self.hold(), time.monotonic()
@@ -315,18 +349,18 @@ class Worker(BaseWorker):
                 self.learner.store()
         elif self.replica is not None:
             self.replica.snapshot(message.number, message.parts or [(0, self.learner.flat.numel())])
-            self.go_on(counters.steps + message.ahead)
-            self.stopped = 0.0
+            self.set_step_limit(counters.steps + message.ahead)
+            self.paused_seconds = 0.0
         else:
             assert self.frozen is not None
             for start, stop in message.parts or [(0, len(self.frozen))]:
                 self.learner.snapshot(self.frozen, start, stop)
             if message.store:
                 self.learner.store()
-            if self.until is None:
-                self.stopped = 0.0
+            if self.step_limit is None:
+                self.paused_seconds = 0.0
             limit = counters.steps + message.ahead
-            self.go_on(limit if message.until is None else min(limit, message.until))
+            self.set_step_limit(limit if message.until is None else min(limit, message.until))
         took = time.monotonic() - began
         send(
             self.control,
@@ -338,7 +372,7 @@ class Worker(BaseWorker):
     def move(self, message: Move) -> None:
         assert self.frozen is not None
         self.load()
-        self.still = self.still or time.monotonic()
+        self.paused_since = self.paused_since or time.monotonic()
         counters = self.hold()
         counters.moved = message.number
         self.memory.write(counters)
@@ -349,15 +383,15 @@ class Worker(BaseWorker):
         self.memory.write(counters)
         self.outer_step = message.outer_step
         spent = moved.steps - counters.steps
-        self.go_on(message.until - spent if message.until is not None else None)
-        send(self.control, msgspec.structs.replace(moved, stopped=self.stopped))
-        self.stopped = 0.0
+        self.set_step_limit(message.until - spent if message.until is not None else None)
+        send(self.control, msgspec.structs.replace(moved, stopped=self.paused_seconds))
+        self.paused_seconds = 0.0
 
     def commit(self, message: Commit) -> None:
         import torch
 
         assert self.replica is not None
-        self.still = self.still or time.monotonic()
+        self.paused_since = self.paused_since or time.monotonic()
         self.hold()
         self.load()
         known = self.replica.commit(
@@ -370,8 +404,8 @@ class Worker(BaseWorker):
         counters.spend(message.number, message.spent if known else 1.0, message.of if known else None)
         self.memory.write(counters)
         self.outer_step, self.training, self.resumed = message.outer_step, True, True
-        self.go_on(message.until if known else None)
-        send(self.control, msgspec.structs.replace(moved, stopped=self.stopped))
+        self.set_step_limit(message.until if known else None)
+        send(self.control, msgspec.structs.replace(moved, stopped=self.paused_seconds))
 
     def place(self, message: Place) -> None:
         import torch
@@ -394,7 +428,7 @@ class Worker(BaseWorker):
         while True:
             message = services.get()
             try:
-                with self.beside():
+                with self.side_stream():
                     if isinstance(message, Encode):
                         sound, moved = self.replica.encode(message.freeze, message.fragment, encoded, message.share)
                         send(self.control, Encoded(message.number, sound, moved))
@@ -409,78 +443,6 @@ class Worker(BaseWorker):
                 else:
                     send(self.control, Piece(message.number, "", why))
 
-    def draw(self) -> list[int]:
-        """Remove the next batch of sample units from the lease and return it."""
-        units: list[int] = []
-        # The fraction is carried over: with a share of 2.5, the steps take 2, 3, 2, 3 … units.
-        whole, self.owed = divmod(self.owed + (self.share or self.batch), 1)
-        size = int(whole)
-        while len(units) < size:
-            start, count = self.spans.popleft()
-            taken = min(count, size - len(units))
-            units.extend(range(start, start + taken))
-            if taken < count:
-                self.spans.appendleft((start + taken, count - taken))
-        self.leased -= len(units)
-        return units
-
-    def step(self) -> None:
-        import numpy as np
-
-        memory, counters = self.memory, self.memory.read()
-        units = self.draw()
-        counters.drawn += len(units)
-        counters.batch = len(units)
-        counters.let_go()
-        counters.begun = time.monotonic()
-        self.learner.grow(counters.begun)
-        # Publish the size before the step, which may kill the child if it is too large.
-        counters.micro_batch, counters.trying = self.learner.micro_batch, self.learner.trying
-        used = time.process_time()
-        memory.write(counters)
-        self.midway = True
-        loss: float | None = None
-        try:
-            loss = self.learner.step(np.array(units, np.int64), self.outer_step, counters.steps, self.interrupt)
-        except _Dropped:
-            pass
-        except Exception:
-            # The learner may have reduced the micro-batch, possibly to one sequence.
-            counters = memory.read()
-            counters.micro_batch, counters.trying = self.learner.micro_batch, self.learner.trying
-            memory.write(counters)
-            raise
-        # Orders during the step may have changed the counters.
-        counters, self.midway = memory.read(), False
-        ran, begun = counters.ran, counters.begun
-        counters.ran = counters.begun = 0.0
-        if loss is None:
-            memory.write(counters)
-            return
-        took = ran + time.monotonic() - begun
-        counters.stepping += took
-        counters.rate = self.rate(self.learner.inner, self.learner.progress(self.outer_step, counters.steps))
-        counters.steps += 1
-        counters.in_vain = self.learner.in_vain
-        if counters.in_vain:
-            counters.skipped += 1
-        else:
-            counters.tokens += self.learner.tokens_per_step  # Only steps that updated the weights count in the average.
-        counters.units += len(units)
-        counters.took, counters.cpu = took, time.process_time() - used
-        # Discard the step time of an earlier child, which may have used another device, and then that of the first
-        # step, which has loaded libraries and selected kernels.
-        counters.step_time = _smooth(counters.step_time, took) if self.steps_taken > 1 else took
-        self.steps_taken += 1
-        if loss == loss:
-            counters.loss = _smooth(counters.loss if counters.loss == counters.loss else loss, loss)
-        counters.micro_batch, counters.trying = self.learner.micro_batch, self.learner.trying
-        memory.write(counters)
-
 
 class _Dropped(Exception):
     """The step in progress was cancelled."""
-
-
-def _smooth(average: float, value: float) -> float:
-    return average + SMOOTHING * (value - average)

@@ -219,7 +219,7 @@ def data_warnings(manifest: Manifest, folder: Path | None = None) -> list[str]:
             f"the examples were counted for a context of {index.context}, so the epochs at {context} are only "
             'estimated; write files = "auto" in [data], and sign again'
         ]
-    if data.has_fourth_reader or is_module(manifest.model):
+    if data.keeps_copies_together or is_module(manifest.model):
         return []
     faults = repeat_warnings(data, _text_sources(data)) if data.source == "text" else []
     if data.examples and not data.is_sharded:

@@ -232,7 +232,7 @@ def _measure(order: _Order) -> Measurement:
         # A slow device splits a step that can be interrupted. The first one cannot, and takes the predicted memory.
         learner.step(np.arange(inner.batch) + step * inner.batch, 0, step, (lambda: None) if step else None)
         _wait_for(device)
-        if learner.in_vain:
+        if learner.consecutive_skips:
             raise ResourceError(f"the gradient is not finite with {learner.settings}; report this output as a bug")
         return time.perf_counter() - began
 

@@ -91,4 +91,4 @@ async def until(condition: Callable[[], bool], seconds: float = START) -> None:
 def shorten(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the watchdog's limits, for tests that wait for them."""
     monkeypatch.setattr(watchdog, "SLACK", scaled(2.0))
-    monkeypatch.setattr(watchdog, "FIRST", scaled(5.0))
+    monkeypatch.setattr(watchdog, "FIRST_STEP_SLACK", scaled(5.0))

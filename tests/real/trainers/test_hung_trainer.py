@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.node.islands.trainer.watchdog import LOOK
+from atoll.node.islands.trainer.watchdog import CHECK_INTERVAL
 
 from ...stopping import stop
 from .. import leaks
@@ -57,12 +57,19 @@ def test_a_stopped_trainer_is_started_again_and_both_commit(tmp_path: Path) -> N
         commit = a.wait("a commit of both", lambda: together(a, b, again["t"]), 60)[0]
         noticed, restart, took = ended["t"] - began, again["t"] - ended["t"], commit["t"] - began
         voids = sum(began < event["t"] <= commit["t"] for event in a.all("void"))
-        bound = ended["limit"] + 3 * LOOK + restart + 3 * phase + (voids + 1) * max(e["bound"] for e in a.all("seal"))
+        bound = (
+            ended["limit"]
+            + 3 * CHECK_INTERVAL
+            + restart
+            + 3 * phase
+            + (voids + 1) * max(e["bound"] for e in a.all("seal"))
+        )
         print(
-            f"noticed after {noticed:.1f} s of {ended['limit']:.1f} + {3 * LOOK:.0f}, started again in {restart:.1f}, "
+            f"noticed after {noticed:.1f} s of {ended['limit']:.1f} + {3 * CHECK_INTERVAL:.0f}, "
+            f"started again in {restart:.1f}, "
             f"next commit of both after {took:.1f} of {bound:.1f} s; a round of {phase:.1f} s, {voids} void rosters"
         )
-        assert noticed <= ended["limit"] + 3 * LOOK, b.story()
+        assert noticed <= ended["limit"] + 3 * CHECK_INTERVAL, b.story()
         assert took <= bound, swarm.story()
 
         # The hung process is gone, and the run continues.

@@ -129,7 +129,7 @@ def test_a_step_that_takes_long_does_not_hold_up_a_freeze() -> None:
         island.revoke()
         await until(lambda: island._memory.read().ran == 0)
         await island.resume(reload=True, spent=0, outer_step=0)
-        assert not island._supervisor._seen(island._tally.read()).ought
+        assert not island._supervisor._observation(island._tally.read()).should_step
         assert (island._memory.read().begun, island._memory.read().stepping) == (0, 0)
         # The next one goes on after the freeze.
         island.lease([Span(200, 16)])
@@ -620,7 +620,8 @@ def test_who_stands_still_for_a_reason_is_not_taken_to_hang(monkeypatch: pytest.
         await until(lambda: island.progress().steps > snapshot.steps + 20)
         child = island.pid or 0
         stop(child)
-        time.sleep(1 + watchdog.LOOK + watchdog.LATE + 2)  # noqa: ASYNC251 - this process stands still
+        stall = 1 + watchdog.CHECK_INTERVAL + watchdog.MAX_CHECK_DELAY + 2
+        time.sleep(stall)  # noqa: ASYNC251 - this process stands still
         os.kill(child, signal.SIGCONT)
         await until(lambda: island.progress().steps > snapshot.steps + 40)
         assert island.restarts == 0

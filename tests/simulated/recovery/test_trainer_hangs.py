@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from atoll.node.islands.trainer.supervisor import FREEZE_STEPS, FREEZE_TIMEOUT
-from atoll.node.islands.trainer.watchdog import SLACK, STEPS
+from atoll.node.islands.trainer.watchdog import LIMIT_IN_STEPS, SLACK
 
 from ... import churn
 from ..accounts import Accounts
@@ -20,7 +20,7 @@ from ..swarm import Swarm, manifest
 pytestmark = pytest.mark.slow
 
 SILENCE, STEP, H = 2.0, 0.1, 20
-NOTICED = SLACK + STEPS * STEP
+NOTICED = SLACK + LIMIT_IN_STEPS * STEP
 """Seconds until a hang is noticed by the steps that are not made; an order that is not answered takes less."""
 
 

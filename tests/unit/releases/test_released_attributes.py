@@ -15,6 +15,8 @@ from atoll._moved import CLASSES
 from atoll.node.compare.scenario import Scenario
 from atoll.node.compare.simulate import Simulation
 from atoll.node.compare.timetable import Timetable
+from atoll.node.islands import shared_memory
+from atoll.node.islands.trainer import watchdog
 from atoll.node.islands.trainer.worker import Worker
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.protocol.averaging.round import Round
@@ -49,6 +51,15 @@ def test_every_class_keeps_its_instance_attributes(version):
     assert lost == []
 
 
+def test_a_renamed_field_keeps_its_old_name_also_in_the_constructor():
+    counters = shared_memory.Counters(in_vain=2)
+    counters.in_vain += 1
+    assert counters == shared_memory.Counters(consecutive_skips=3)
+    seen = watchdog.Seen(1, ought=True, stepping=2.0, took=3.0)
+    assert (seen.ought, seen) == (True, (1, True, 2.0, 3.0))
+    assert watchdog.Share(used=1.0, wants=True).is_runnable
+
+
 def test_the_recorder_sees_assignments_in_every_method():
     source = """
 class Example:
@@ -60,7 +71,7 @@ class Example:
     assert record_api.assigned(ast.parse(source).body[0]) == ["first", "later"]
 
 
-@pytest.mark.parametrize(("module", "name"), CLASSES.items())
+@pytest.mark.parametrize(("module", "name"), [(module, name) for module in CLASSES for name in CLASSES[module].split()])
 def test_no_old_attribute_hides_a_current_one(module, name):
     kind = pkgutil.resolve_name(f"atoll.{module}:{name}")
     members = {entry.partition("(")[0] for entry in record_names.names(definitions(kind.__module__)[name].body)}

@@ -19,7 +19,7 @@ from atoll.node.islands import shared_memory as sharedmem
 from atoll.node.islands.shared_memory import Counters
 from atoll.node.islands.trainer.base_worker import lacks_room
 from atoll.node.islands.trainer.channel import Grant
-from atoll.node.islands.trainer.supervisor import IN_VAIN, Supervisor
+from atoll.node.islands.trainer.supervisor import SKIPS_BEFORE_WARNING, Supervisor
 from atoll.node.islands.trainer.worker import Worker
 from atoll.node.models.config import DataConfig
 from atoll.node.training.microbatch import out_of_memory
@@ -48,13 +48,13 @@ def test_a_child_writes_no_counters_before_its_first_order() -> None:
     worker = Worker.__new__(Worker)
     memory = Memory()
     worker.memory = memory  # type: ignore[assignment]
-    worker.told = worker.resumed = worker.training = False
-    worker.spans, worker.leased, worker.until = [], 0, None  # type: ignore[assignment]
-    worker.rest()
+    worker.has_had_order = worker.resumed = worker.training = False
+    worker.spans, worker.leased, worker.step_limit = [], 0, None  # type: ignore[assignment]
+    worker.record_idle()
     assert memory.writes == 0
     memory.counters.epoch = 3
     worker.handle(Grant([(0, 8)]))
-    worker.rest()
+    worker.record_idle()
     assert memory.writes == 1
     assert memory.counters.epoch == 3
 
@@ -63,7 +63,7 @@ def test_steps_without_an_update_have_no_tokens() -> None:
     """Otherwise a device that computes only NaN would add a zero pseudo-gradient to each average at full weight."""
 
     class Learner:
-        micro_batch, trying, tokens_per_step, inner, in_vain = 8, False, 512, SimpleNamespace(batch=8), 0
+        micro_batch, trying, tokens_per_step, inner, consecutive_skips = 8, False, 512, SimpleNamespace(batch=8), 0
 
         def grow(self, now: float) -> None: ...
 
@@ -71,26 +71,28 @@ def test_steps_without_an_update_have_no_tokens() -> None:
             return 0.0
 
         def step(self, units: object, outer_step: int, steps: int, between: object) -> float:
-            self.in_vain = self.in_vain + 1 if steps in (1, 2) else 0
-            return float("nan") if self.in_vain else 5.0
+            self.consecutive_skips = self.consecutive_skips + 1 if steps in (1, 2) else 0
+            return float("nan") if self.consecutive_skips else 5.0
 
     worker = Worker.__new__(Worker)
     memory = Kept()
     worker.memory, worker.learner, worker.rate = memory, Learner(), lambda inner, progress: 1.0  # type: ignore[assignment]
     worker.spans, worker.leased, worker.outer_step = deque([(0, 32)]), 32, 0
-    worker.steps_taken, worker.share, worker.owed = 0, 0.0, 0.0
+    worker.steps_taken, worker.share, worker.carried_fraction = 0, 0.0, 0.0
     seen = []
     for _ in range(4):
         worker.step()
         counters = memory.counters
-        seen.append((counters.steps, counters.units, counters.tokens, counters.skipped, counters.in_vain))
+        seen.append((counters.steps, counters.units, counters.tokens, counters.skipped, counters.consecutive_skips))
     assert seen == [(1, 8, 512, 0, 0), (2, 16, 512, 1, 1), (3, 24, 512, 2, 2), (4, 32, 1024, 2, 0)]
 
 
 def test_the_step_time_forgets_the_first_step(monkeypatch: pytest.MonkeyPatch) -> None:
     """It loads libraries and selects kernels. Other nodes size their first batch by the step time."""
     clock, seconds = [1.0], iter([30.0, 1.0, 1.0])
-    monkeypatch.setattr("atoll.node.islands.trainer.worker.time", Mock(monotonic=lambda: clock[0], process_time=float))
+    monkeypatch.setattr(
+        "atoll.node.islands.trainer.step_report.time", Mock(monotonic=lambda: clock[0], process_time=float)
+    )
 
     def step(*_: object) -> float:
         clock[0] += next(seconds)
@@ -98,9 +100,9 @@ def test_the_step_time_forgets_the_first_step(monkeypatch: pytest.MonkeyPatch) -
 
     worker = Worker.__new__(Worker)
     worker.memory, worker.rate = Kept(), lambda inner, progress: 1.0
-    worker.learner = Mock(step=step, in_vain=0, tokens_per_step=512, micro_batch=8, trying=0)
+    worker.learner = Mock(step=step, consecutive_skips=0, tokens_per_step=512, micro_batch=8, trying=0)
     worker.spans, worker.leased, worker.outer_step = deque([(0, 32)]), 32, 0
-    worker.steps_taken, worker.share, worker.owed = 0, 8.0, 0.0
+    worker.steps_taken, worker.share, worker.carried_fraction = 0, 8.0, 0.0
     for _ in range(3):
         worker.step()
     assert worker.memory.counters.step_time == pytest.approx(1.0)
@@ -116,8 +118,8 @@ def test_memory_that_an_order_lacks_in_the_middle_of_a_step_is_not_the_steps() -
     memory = Kept()
     memory.counters.begun = time.monotonic()
     worker.memory, worker.inbox, worker.handle = memory, SimpleQueue(), follow  # type: ignore[assignment,method-assign]
-    worker.midway = worker.training = True
-    worker.until = None
+    worker.is_in_step = worker.training = True
+    worker.step_limit = None
     worker.interrupt()
     worker.inbox.put(Grant([]))
     with pytest.raises(RuntimeError, match="handling an order: CUDA out of memory") as caught:
@@ -146,11 +148,11 @@ def test_a_text_that_does_not_fit_is_not_read(monkeypatch: pytest.MonkeyPatch, t
 def test_who_trains_in_vain_is_told_once_and_again_when_it_comes_back() -> None:
     trainer, said = Supervisor.__new__(Supervisor), list[str]()
     trainer._log, trainer._has_warned = lambda event, fields: said.append(fields["message"]), False
-    for steps in (0, 1, 0, IN_VAIN, IN_VAIN + 5, 3 * IN_VAIN):
+    for steps in (0, 1, 0, SKIPS_BEFORE_WARNING, SKIPS_BEFORE_WARNING + 5, 3 * SKIPS_BEFORE_WARNING):
         trainer._warn_of_skipped_steps(steps)
     assert len(said) == 1
-    assert f"the last {IN_VAIN} inner steps have changed nothing" in said[0]
-    for steps in (0, IN_VAIN):
+    assert f"the last {SKIPS_BEFORE_WARNING} inner steps have changed nothing" in said[0]
+    for steps in (0, SKIPS_BEFORE_WARNING):
         trainer._warn_of_skipped_steps(steps)
     assert len(said) == 2
 
@@ -172,7 +174,7 @@ def test_a_child_that_dies_of_a_step_tells_how_few_it_had_come_down_to() -> None
     memory = Kept()
     worker.memory, worker.learner = memory, Full()  # type: ignore[assignment]
     worker.spans, worker.leased, worker.outer_step = deque([(0, 8)]), 8, 0
-    worker.share = worker.owed = 0.0
+    worker.share = worker.carried_fraction = 0.0
     with pytest.raises(ResourceError):
         worker.step()
     assert (memory.counters.micro_batch, memory.counters.trying) == (1, 0)

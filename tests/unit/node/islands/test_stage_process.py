@@ -148,7 +148,7 @@ def test_missing_data_is_no_reason_to_restart(stage):
 
 @pytest.mark.slow
 def test_a_stage_hangs_only_while_it_owes_an_answer(stage, monkeypatch):
-    monkeypatch.setattr(base_supervisor, "LOOK", 0.01)
+    monkeypatch.setattr(base_supervisor, "CHECK_INTERVAL", 0.01)
     monkeypatch.setattr(watchdog, "SLACK", 0.3)
 
     async def body():

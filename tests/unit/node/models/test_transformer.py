@@ -241,11 +241,11 @@ def test_a_gradient_that_is_not_finite_changes_nothing(text: np.ndarray) -> None
     before = one.host.numpy().copy()
     for steps in (1, 2):
         one.step(np.arange(4), 0, 5)
-        assert one.in_vain == steps
+        assert one.consecutive_skips == steps
     np.testing.assert_array_equal(before, one.host.numpy())
     one.host[-1] = 0.0
     one.step(np.arange(4), 0, 5)
-    assert one.in_vain == 0
+    assert one.consecutive_skips == 0
 
 
 @pytest.mark.parametrize("name", ["cuda:63", "gpu", "meta"])

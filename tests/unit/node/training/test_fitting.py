@@ -154,7 +154,7 @@ def test_float16_repeats_a_step_that_overflows_and_learns_like_float32(monkeypat
     learner, plain = make(precision="float16"), make()
     assert train(learner) == pytest.approx(train(plain), rel=0.01)
     assert 1 < learner.loss_scale.value < 2**24
-    assert (learner.in_vain, learner.said) == (0, [])
+    assert (learner.consecutive_skips, learner.said) == (0, [])
     assert float(learner.optimizer.adamw[0].steps[0]) == 3
     ours, theirs = (float(one.optimizer.adamw[0].averages[0].norm()) for one in (learner, plain))
     assert ours == pytest.approx(theirs, rel=0.05)
@@ -183,7 +183,7 @@ def test_a_model_beyond_the_range_of_float16_continues_in_float32(llama, table):
         if "post_attention_layernorm" in name:
             parameter.data.fill_(3e4)
     assert np.isfinite(train(learner, 2)).all()
-    assert (learner.in_vain, learner.settings.precision) == (0, "float32")
+    assert (learner.consecutive_skips, learner.settings.precision) == (0, "float32")
     assert ["overflows in float16" in words for words in learner.said] == [True]
 
 
