@@ -13,6 +13,7 @@ from typing import Any
 
 from blake3 import blake3
 
+from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import LATER, OPTIONAL, Manifest
 from atoll.protocol.rules.versions import FEATURES
@@ -207,7 +208,7 @@ def _rounds_in_time(row: Row, seed: int, tokens: int | None) -> int:
 @lru_cache(maxsize=4096)
 def _seeded(manifest: Manifest, seed: int) -> Manifest:
     """Return the manifest with ``seed`` added to its model seed, which changes initial weights and data order."""
-    return changed(manifest, {"model": {"seed": int(manifest.model.get("seed", 0)) + seed}})
+    return changed(manifest, {"model": {"seed": read_model_table(manifest.model).seed + seed}})
 
 
 def aa_row(reference: Row) -> Row:
@@ -300,4 +301,4 @@ def _seated_speed(manifest: Manifest, scenario: Scenario) -> float:
 
 
 def _step_tokens(manifest: Manifest) -> int:
-    return int(manifest.inner["batch"]) * int(manifest.model["context"])
+    return InnerConfig.from_table(manifest.inner).batch * read_model_table(manifest.model).context

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.models import export as checkpoint
+from atoll.node.models.config import InnerConfig
 from atoll.node.swarm.launch import Interrupted, relayed, start_bootstrap, start_node, text_of
 from atoll.node.swarm.ledger import Event, Ledger
 from atoll.node.swarm.processes import Child, Family, Interrupts, child_environment
@@ -155,7 +156,8 @@ def run_real(
         Interrupted: The user interrupted the run.
         ResourceError: The nodes did not finish the run.
     """
-    rates = {name: float(manifest.inner[name]) * scenario.rate for name in ("lr", "adamw_lr")}
+    inner = InnerConfig.from_table(manifest.inner)
+    rates = {"lr": inner.lr * scenario.rate, "adamw_lr": inner.adamw_lr * scenario.rate}
     every = max(manifest.outer_steps // POINTS, 1)
     manifest = manifest.replace(inner=rates, state={"checkpoint_every": every})
     manifest = manifest.sign(load_or_create_identity(folder / "owner.key"))

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from atoll.node.models.config import InnerConfig
 from atoll.node.models.presets import PRESETS
 from atoll.node.organiser.drafts.manifest_draft import DERIVED, PINNED, complete
 from atoll.node.organiser.drafts.scaling import seats
@@ -107,7 +108,8 @@ def changed(manifest: Manifest, changes: Mapping[str, Any]) -> Manifest:
     # A new run derives these two, so they follow a change of the inner steps, the fragments, the batch or the nodes.
     if manifest.trains_through:
         del bare["round"]["overlap"]
-    if manifest.batch and manifest.round.max_group == seats(manifest.round.nodes, int(manifest.inner["batch"])):
+    batch = InnerConfig.from_table(manifest.inner).batch
+    if manifest.batch and manifest.round.max_group == seats(manifest.round.nodes, batch):
         del bare["round"]["max_group"]
     if "preset" in changes.get("model", {}):
         sizes = PRESETS[raw["model"]["preset"]].items()

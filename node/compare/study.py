@@ -34,6 +34,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from atoll.node.models.config import DataConfig
 from atoll.node.organiser.drafts.spellings import as_count, as_percent
 from atoll.protocol.base.errors import ConfigError, why_unreadable
 from atoll.protocol.rules.manifest import Manifest
@@ -173,7 +174,7 @@ def check_rows(rows: Iterable[Row]) -> None:
         check_supported({"model": row.manifest.model, "data": row.manifest.data}, f"row {row.name!r}: ")
         if row.name in texts:
             raise ConfigError(f"there are two rows {row.name!r}; give each a unique name")
-        texts[row.name] = row.manifest.data.get("files")
+        texts[row.name] = DataConfig.from_table(row.manifest.data).files
     for row in rows:
         if row.against is not None and row.against not in texts:
             raise ConfigError(f"row {row.name!r}: there is no row {row.against!r} to compare with")

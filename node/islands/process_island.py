@@ -192,7 +192,7 @@ class TrainerProcess(Island):
         step_time = 0.0 if self.lacks or self.is_paused else counters.step_time
         tokens_per_s = 0.0
         if step_time:
-            tokens_per_s = self._leases.share * self._supervisor.setup.model["context"] / step_time
+            tokens_per_s = self._leases.share * self._supervisor.setup.context / step_time
         now = time.monotonic()
         trained = counters.stepping + counters.ran + (now - counters.begun if counters.begun else 0.0)
         held = counters.held + (now - counters.held_since if counters.held_since else 0.0)

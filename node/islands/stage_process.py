@@ -32,7 +32,8 @@ def step_shape(manifest: StageManifest) -> StepShape:
     """Return the sizes of a step in this run."""
     spec = spec_of(read_model_table(manifest.model))
     assert isinstance(spec, StagedSpec)
-    batch, micro_batch = int(manifest.inner["batch"]), manifest.whole.stages.micro_batch
+    batch = InnerConfig.from_table(manifest.inner).batch
+    micro_batch = manifest.whole.stages.micro_batch
     if manifest.batch:  # A lane's share is at most the whole divided batch, rounded up to whole micro-batches.
         batch = -(-manifest.batch // micro_batch) * micro_batch
     sizes = batch, micro_batch, spec.config.context, spec.width, spec.vocabulary

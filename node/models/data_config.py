@@ -170,6 +170,11 @@ class DataConfig(Table):
         return self.source in SHARDED
 
     @property
+    def is_packed(self) -> bool:
+        """Whether several examples may share a sequence."""
+        return self.packing == "best-fit"
+
+    @property
     def has_third_reader(self) -> bool:
         """Whether choices and nested answers are read, and a card's patterns mean what they do to ``load_dataset``."""
         return (self.reader or 0) >= 3

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING
 
 from atoll.node.islands.trainer.stage_supervisor import TrainerLost
+from atoll.node.models.config import DataConfig
 from atoll.protocol.base.errors import (
     AtollError,
     Banned,
@@ -107,7 +108,7 @@ def _is_about_own_files(error: DataError, session: Session) -> bool:
     if data.source in ("stdlib", "private"):
         return True
     # A copy is left aside once the organiser has changed the data.
-    return data.path is not None and data.files == session.manifest.first.data.get("files")
+    return data.path is not None and data.files == DataConfig.from_table(session.manifest.first.data).files
 
 
 async def keep_trying(

@@ -8,6 +8,7 @@ import re
 import time
 from typing import TYPE_CHECKING
 
+from atoll.node.models.config import DataConfig
 from atoll.protocol.base.errors import AtollError, UsageError
 from atoll.protocol.base.units import human_bytes
 
@@ -67,7 +68,7 @@ class OwnerLimits:
         """The most bytes that a roster has asked of this node in this month, in both directions together."""
         self._examined = b""
         """The id of the last commit that was read for it."""
-        if options.max_traffic and (session.data.source == "hub" or "hf://" in str(session.manifest.data.get("path"))):
+        if options.max_traffic and _reads_from_hub(session):
             session.event("warning", message="--max-traffic does not count this run's data, which comes from the Hub")
         with contextlib.suppress(OSError, ValueError):
             for line in (session.folder / TRAFFIC_FILE).read_text().splitlines():
@@ -144,3 +145,7 @@ class OwnerLimits:
                 lines = [f"{month} {used}\n" for month, used in self._months.items()][-MONTHS_KEPT:]
                 with contextlib.suppress(OSError, AtollError):  # The store reports a full disk.
                     replace_file(self._session.folder / TRAFFIC_FILE, "".join(lines).encode())
+
+
+def _reads_from_hub(session: Session) -> bool:
+    return session.data.source == "hub" or "hf://" in (DataConfig.from_table(session.manifest.data).path or "")

@@ -13,6 +13,7 @@ from typing import Any
 import atoll
 from atoll.node.data.tokens.token_mix import stored_mix
 from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import DataConfig
 from atoll.node.monitor.divergence import NODE_REMEDY, DivergenceDetector
 from atoll.node.monitor.events import last_event
 from atoll.node.monitor.health import divergence_of
@@ -254,7 +255,7 @@ async def divergence_detector(session: Session) -> DivergenceDetector:
         session.event("recovered", outer_step=session.phase.outer_step)
     now = session.phase
     kinds = ["lowest_loss"]
-    if now.manifest.data.get("source") == "private":  # A restart may bring other files.
+    if DataConfig.from_table(now.manifest.data).source == "private":  # A restart may bring other files.
         kinds.append("start")
     lowest = await aside(partial(last_event, session.folder / EVENT_FILE, kinds))
     number = int(lowest.get("phase") or 0)

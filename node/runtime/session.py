@@ -254,7 +254,7 @@ async def open_session(
             local_data = partial(_data_in_phase, data=data, val_data=val_data) if needs_data else None
             if local_data is not None:
                 require_known_model(first.model)
-                if not first.access.steerable or first.data.get("source") == "private":
+                if not first.access.steerable or DataConfig.from_table(first.data).source == "private":
                     local_data(first)  # Fail before taking a ticket's badge, where no later phase can help.
             if first.access.steerable:
                 with contextlib.suppress(OSError):

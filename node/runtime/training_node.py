@@ -16,6 +16,7 @@ from atoll.node.islands.encoding.device_encoder import coding_of
 from atoll.node.islands.process_island import TrainerProcess
 from atoll.node.islands.ranks.world import World
 from atoll.node.islands.trainer.channel import Coding
+from atoll.node.models.config import DataConfig
 from atoll.node.training.options import DeviceOptions, had_gpu, remember_device
 from atoll.protocol.base.errors import AtollError, ConfigError, Lack
 from atoll.protocol.base.host_limits import cores
@@ -288,7 +289,7 @@ class TrainingNode:
         coding = self._coding(manifest)[0]
         return (
             inner.optimizer,
-            manifest.data.get("packing"),
+            DataConfig.from_table(manifest.data).packing,
             rules.overlap > 0,
             rules.in_flight > 1,
             inner.batch if is_capped else None,

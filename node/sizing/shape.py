@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import HFModelConfig, ModelConfig, read_model_table
+from atoll.node.models.config import DataConfig, HFModelConfig, ModelConfig, read_model_table
 from atoll.node.models.cuts import parse_cuts
 from atoll.node.models.files import MissingFile, folder_of, read_settings
 from atoll.node.models.huggingface.hf import HFSpec
@@ -197,13 +197,13 @@ class ModelShape:
             MissingFile: The frozen model of a LoRA run is not on the Hub, and its configuration was not fetched yet.
             NetworkError: The Hub cannot be reached.
         """
-        return replace(cls._of_model(manifest), is_packed=is_packed(manifest.data))
+        return replace(cls._of_model(manifest), is_packed=DataConfig.from_table(manifest.data).is_packed)
 
     @classmethod
     def _of_model(cls, manifest: Manifest) -> ModelShape:
         config, trained = read_model_table(manifest.model), manifest.state.parameters
-        if isinstance(manifest, StageManifest):
-            return cls._of_model(manifest.whole).stage(parse_cuts(str(manifest.model["cuts"])), manifest.index, trained)
+        if isinstance(manifest, StageManifest) and isinstance(config, ModelConfig | HFModelConfig):
+            return cls._of_model(manifest.whole).stage(parse_cuts(config.cuts), manifest.index, trained)
         if isinstance(config, ModelConfig):
             return cls.from_spec(spec_of(config))
         if not isinstance(config, HFModelConfig):
@@ -222,11 +222,6 @@ class ModelShape:
             return replace(cls.from_spec(uncut(config)), trained=trained)
         except (ChildFailed, ConfigError):  # This machine cannot build the model, which a server does not need to.
             return replace(base, trained=trained, frozen=base.trained, frozen_dtype=config.base_dtype)
-
-
-def is_packed(data: Mapping[str, Any]) -> bool:
-    """Return whether a ``[data]`` table may put several examples into a sequence."""
-    return data.get("packing") == "best-fit"
 
 
 def _configured(config: HFModelConfig) -> ModelShape:

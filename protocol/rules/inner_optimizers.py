@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from ..base.errors import ManifestError
+from atoll.protocol.base.errors import ManifestError
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from atoll.node.models.config import DataConfig
 from atoll.node.training.fallbacks import NO_PEER_TO_PEER, OVERFLOWS, Fallbacks
 from atoll.protocol.base.errors import AtollError
 
@@ -136,7 +137,9 @@ class WorldSupervisor(Supervisor):
             first = Rank(0, size, 0, len(devices), address, port, interface_of(address), self._fallbacks, has_trained)
             self._change(device=devices[0], rank=msgspec.structs.replace(first, listener=store.fileno()))
             # The other ranks get their samples from rank 0, and need no paths of this machine.
-            packing = {"packing": self.setup.data.get("packing")}  # It decides whether they plan for masks.
+            # The packing decides whether they plan for masks.
+            data = DataConfig.from_table(self.setup.data)
+            packing = DataConfig(examples=data.examples, packing=data.packing).to_table()
             setup = msgspec.structs.replace(self.setup, fd=-1, data=packing, cache=None)
             try:
                 if rendezvous is not None:

@@ -329,8 +329,8 @@ class BaseSupervisor(ABC):
 
     def _watch(self) -> None:
         """Start to watch a child whose step time is not known yet."""
-        limit = first_limit(self._device, self._total_parameters, self._batch * self.setup.model["context"])
-        self._watchdog.spread = step_spread(self.setup.model, self.setup.data)
+        limit = first_limit(self._device, self._total_parameters, self._batch * self.setup.context)
+        self._watchdog.spread = step_spread(self.setup.context, DataConfig.from_table(self.setup.data))
         self._watchdog.begin(asyncio.get_running_loop().time(), self._observe(), limit)
 
     def _describe(self, ready: Ready) -> dict[str, Any]:

@@ -55,11 +55,13 @@ class BaseWorker:
     def _open_data(self) -> None:
         from atoll.node import data
         from atoll.node.data.loader import open_samples
-        from atoll.node.models.config import DataConfig
+        from atoll.node.models.config import DataConfig, read_model_table
+        from atoll.node.models.module_config import ModuleConfig
 
         setup, control = self.setup, self.control
         self.samples = None
-        if setup.model.get("stage"):  # The later stages of a lane get their input from the first.
+        model = read_model_table(setup.model)
+        if not isinstance(model, ModuleConfig) and model.stage:  # Later stages get their input from the first.
             send(control, Reading(0))
             return
         source = DataConfig.from_table(setup.data)

@@ -100,6 +100,13 @@ class Setup(msgspec.Struct, tag="setup", frozen=True):
     stage: Stage | None = None
     """The child's part in a lane, or None if it trains the whole model."""
 
+    @property
+    def context(self) -> int:
+        """The tokens of one sample unit."""
+        from atoll.node.models.config import read_model_table  # The child opens its channel before slow imports.
+
+        return read_model_table(self.model).context
+
 
 class Grant(msgspec.Struct, tag="lease", frozen=True):
     """Parent → child: append sample units, as ``[start, count]`` pairs, to the lease."""

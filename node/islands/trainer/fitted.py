@@ -13,11 +13,10 @@ from numpy.typing import NDArray
 
 from atoll.node.data.samples import Samples
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import InnerConfig, read_model_table
+from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
 from atoll.node.models.spec import ModelSpec
 from atoll.node.models.staged import StagedSpec
 from atoll.node.sizing.device import DoesNotFit, Fit
-from atoll.node.sizing.shape import is_packed
 from atoll.node.training.fitting import cap_allocator, fit_device
 from atoll.node.training.optim import progress_of_run
 from atoll.node.training.stage_learner import StageLearner
@@ -60,7 +59,7 @@ def fit_trainer(
             encoding_vectors=vectors,
             snapshot_share=1 / setup.fragments if setup.frozen else 0.0,
             in_flight=in_flight,
-            is_packed=is_packed(setup.data),
+            is_packed=DataConfig.from_table(setup.data).is_packed,
             precision=setup.options.precision,
             is_batch_variable=setup.options.is_batch_variable,
         )

@@ -102,4 +102,4 @@ class StageSupervisor(BaseSupervisor):
 
     def _write_off(self) -> tuple[int, int, int]:
         units = self.unsaved * self._batch
-        return self.unsaved, units * self.setup.model["context"], units
+        return self.unsaved, units * self.setup.context, units

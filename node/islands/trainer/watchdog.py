@@ -11,9 +11,10 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Callable
+from typing import NamedTuple, TypeVar
 
+from atoll.node.models.config import DataConfig
 from atoll.node.models.tensor_specs import longest
 from atoll.node.sizing.passes import SHORTEST
 
@@ -106,9 +107,9 @@ def first_limit(device: str, parameters: int, tokens: int) -> float:
     return FIRST_STEP_SLACK + longest(device, parameters, tokens)
 
 
-def step_spread(model: Mapping[str, Any], data: Mapping[str, Any]) -> float:
-    """Return how many times the tokens of one step another may have, given the tables ``[model]`` and ``[data]``."""
-    return max(model["context"] / SHORTEST, 1.0) if data.get("packing") == "single" else 1.0
+def step_spread(context: int, data: DataConfig) -> float:
+    """Return how many times the tokens of one step another may have."""
+    return max(context / SHORTEST, 1.0) if data.packing == "single" else 1.0
 
 
 class Watchdog:

@@ -51,7 +51,7 @@ async def fetch_data_list(
     transport: Transport, peers: Sequence[PeerId], data: Mapping[str, Any], folder: Path
 ) -> bytes:
     """Download the list of a ``[data]`` table's files into ``folder``, and return it. Raises :class:`DataError`."""
-    target = folder / Path(str(data.get("files"))).name
+    target = folder / str(DataConfig.from_table(data).files)
     try:
         await fetch_file(transport, peers, target.name, target, limit=MAX_LIST, hasher=hasher_of(data))
     except NetworkError:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from atoll.node.hub.access import OnProgress, cache_home, check_space
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import AnyModelConfig
+from atoll.node.models.config import AnyModelConfig, HFModelConfig
 from atoll.node.models.files import MissingFile, Pin, cache_errors, link, obtain, stored
 from atoll.protocol.base.child_process import ChildFailed, call
 from atoll.protocol.base.errors import ManifestError, NetworkError, ResourceError
@@ -62,7 +62,7 @@ async def fetch_model(
         await fetch(pins.pop("config"))
     if check is not None:
         await check()
-    is_frozen = "lora_rank" in model.to_table()
+    is_frozen = isinstance(model, HFModelConfig) and model.lora_rank is not None
     for pin in pins.values():
         if builds or not (is_frozen and pin.span is not None and pin.repository is not None):
             await fetch(pin)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from atoll.node.data.formats.examples import Example
+from atoll.node.models.config import HFModelConfig, ModelConfig, read_model_table
 from atoll.protocol.base.errors import AtollError, DataError
 from atoll.protocol.base.vectors import Floats
 from atoll.protocol.rules.manifest import Manifest
@@ -61,9 +62,7 @@ class Answering:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._folder = folder
-        is_pretraining = "source" not in manifest.model or bool(manifest.model.get("from_scratch"))
-        is_continued = bool(manifest.model.get("init_from"))  # It may be fine-tuned on confidential data.
-        self._default = OPENINGS if is_pretraining and not is_continued else []
+        self._default = OPENINGS if _starts_untrained(manifest) else []
         self._initial = initial
         self._warn = warn
         self._clock = clock
@@ -106,3 +105,11 @@ class Answering:
                 first |= {prompt: answer(prompt) for prompt in new}
         answerer.load(params)
         return [Answer(prompt, first.get(prompt), answer(prompt)) for prompt in prompts]
+
+
+def _starts_untrained(manifest: Manifest) -> bool:
+    """Return whether a run starts from random weights. Any other model may be fine-tuned on confidential data."""
+    model = read_model_table(manifest.model)
+    if isinstance(model, HFModelConfig):
+        return model.from_scratch and not model.init_from
+    return isinstance(model, ModelConfig) and not model.init_from

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from atoll.node.models.config import HFModelConfig, read_model_table
 from atoll.protocol.base.child_process import ChildFailed
 from atoll.protocol.base.errors import AtollError, NetworkError, ResourceError, StateError
 from atoll.protocol.base.shutdown import aside, ending
@@ -61,7 +62,8 @@ def is_private_in(manifest: Manifest, chosen: bool | None) -> bool:
 
 def _is_merged(manifest: Manifest) -> bool:
     # Nobody could load an adapter whose base is only on the organiser's machine.
-    return bool(manifest.model.get("lora_rank")) and not manifest.model.get("revision")
+    model = read_model_table(manifest.model)
+    return isinstance(model, HFModelConfig) and model.lora_rank is not None and model.revision is None
 
 
 def describe_storage(manifest: Manifest, keep: int) -> str:

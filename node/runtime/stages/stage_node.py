@@ -12,6 +12,7 @@ import atoll
 from atoll.node.islands.ranks.world import World
 from atoll.node.islands.stage_process import StageProcess, TrainerLost
 from atoll.node.islands.trainer.restarts import MAX_RESTARTS, Restarts
+from atoll.node.models.config import DataConfig
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import ending
@@ -116,7 +117,7 @@ class StageNode(TrainingNode):
             manifest.index,
             inner.optimizer,
             inner.batch,
-            manifest.data.get("packing"),
+            DataConfig.from_table(manifest.data).packing,
             manifest.round.overlap > 0,
             stages.micro_batch,
             stages.in_flight,
