@@ -9,6 +9,7 @@ from atoll.node.organiser.drafts.settings import NEW_RUN
 from atoll.node.organiser.steering.changes import BELONGING
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.rules.field_marks import fields_of
+from atoll.protocol.rules.inner_optimizers import INNER_OPTIMIZERS
 from atoll.protocol.rules.manifest import OPTIONAL, Manifest
 from atoll.protocol.rules.phases import FIXED
 from atoll.protocol.rules.versions import FEATURES, TYPED_TABLES, Feature
@@ -98,6 +99,7 @@ def test_the_first_versions():
         Feature(7, "round", "reclaim"),
         Feature(7, "state", "exact"),
         *(Feature(7, "tuning", key) for key in ("server", "expires", "changes", "max_tokens", "keep")),
+        *(Feature(o.version, "inner", "optimizer", o.name) for o in INNER_OPTIMIZERS.values() if o.version > 1),
     ]
     assert sorted(FEATURES, key=str) == sorted(expected, key=str)
 
