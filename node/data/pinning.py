@@ -288,11 +288,8 @@ def old_faults(config: DataConfig, tokenizer: Tokenizer, index: Index | None, so
         sources: Files of the data that are on this machine.
     """
     repeats = []
-    if (
-        index is not None
-        and not config.keeps_copies_together
-        and not any(shard.is_validation for shard in index.shards)
-    ):
+    is_split_automatically = index is not None and not any(shard.is_validation for shard in index.shards)
+    if is_split_automatically and not config.keeps_copies_together:
         repeats = repeat_warnings(config, sources)
     if config.has_third_reader:
         return repeats
