@@ -46,8 +46,8 @@ def test_answers_take_a_tenth_of_the_time_and_the_last_model_is_answered(tmp_pat
     ("table", "is_asked", "expected"),
     [
         ({}, True, OPENINGS),
-        ({"source": "hf", "from_scratch": True}, True, OPENINGS),
-        ({"source": "hf"}, True, []),
+        ({"source": "hf", "name": "a/b", "from_scratch": True}, True, OPENINGS),
+        ({"source": "hf", "name": "a/b"}, True, []),
         ({}, False, []),
     ],
 )
