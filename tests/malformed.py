@@ -97,6 +97,11 @@ BLOCKS = {
     "a negative scale": word(0x8001),
     "1e30": word(upper(HUGE / 127, 16)),
 }
+MAGNITUDES = {
+    "NaN": word(upper(math.nan, 19) << 4),
+    "an infinity": word(upper(math.inf, 19) << 4),
+    "1e30": word(upper(HUGE, 19) << 4 | 15),
+}
 MALFORMED: dict[str, dict[str, Spoil]] = {
     "float32": {
         "NaN": number("<f", math.nan), "an infinity": number("<f", -math.inf), "1e30": number("<f", HUGE),
@@ -104,9 +109,9 @@ MALFORMED: dict[str, dict[str, Spoil]] = {
     "float16": {"NaN": number("<e", math.nan), "an infinity": number("<e", -math.inf)},
     "int8": {**BLOCKS, "1e30": all_huge, "a level of -128": level_128},
     "int4": {**BLOCKS, "filling": filling},
+    "int2": MAGNITUDES,
     "sparse": {
-        "NaN": word(upper(math.nan, 19) << 4), "an infinity": word(upper(math.inf, 19) << 4),
-        "1e30": word(upper(HUGE, 19) << 4 | 15), "indices out of order": indices(7, 3),
+        **MAGNITUDES, "indices out of order": indices(7, 3),
         "an index twice": indices(7, 7), "an index out of range": indices(7, 4095), "spare bits": spare_bit,
     },
     "lowrank": BLOCKS,

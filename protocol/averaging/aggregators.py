@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.protocol.base.digest import BytesLike
-from atoll.protocol.codecs import Codec, Int4, Int8, Sparse, kernels
+from atoll.protocol.codecs import Codec, Int8, Sparse, kernels
 from atoll.protocol.diloco import robust
 from atoll.protocol.diloco.layout import EXACT, ChunkLayout
 from atoll.protocol.diloco.merging import Merging, Stated
@@ -211,7 +211,7 @@ class CenteredClipping(ClippedNorms):
                 len(payloads), size, lambda i, out: codec.decode(payloads[i], size, out), is_precise=is_precise
             )
 
-        has_kernels = isinstance(codec, Int8 | Int4) and kernels.backend() == "numba"
+        has_kernels = codec.level_bits > 0 and kernels.backend() == "numba"
         gram: robust.Doubles | robust.Products
         # The kernels multiply the encoded blocks. A large int8 group computes only what clipping asks for.
         if not has_kernels:

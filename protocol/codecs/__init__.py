@@ -13,6 +13,7 @@ from atoll.protocol.base.errors import ConfigError
 from .base import MAX_MAGNITUDE, MAX_WEIGHT, Codec
 from .float16 import Float16
 from .float32 import Float32
+from .int2 import Int2
 from .int4 import Int4
 from .int8 import Int8
 from .kernels_numba import DENSITIES
@@ -29,8 +30,8 @@ def _by_name(*codecs: Codec) -> dict[str, Codec]:
     return {codec.name: codec for codec in codecs}
 
 
-CodecName = Literal["float32", "float16", "int8", "int4", "sparse", "lowrank"]
-CODECS = _by_name(Float32(), Float16(), Int8(), Int4(), Sparse(), LowRank())
+CodecName = Literal["float32", "float16", "int8", "int4", "int2", "sparse", "lowrank"]
+CODECS = _by_name(Float32(), Float16(), Int8(), Int4(), Int2(), Sparse(), LowRank())
 """The codecs that a manifest can name. They encode contributions and, by default, averages too."""
 DENSER = _by_name(*map(Sparse, DENSITIES[1:]))
 """The forms of ``sparse`` that ``codec.density`` selects. ``Manifest.codec.format`` gives the name for a run."""
@@ -49,6 +50,7 @@ __all__ = [
     "CodecName",
     "Float16",
     "Float32",
+    "Int2",
     "Int4",
     "Int8",
     "LowRank",

@@ -25,6 +25,7 @@ class Int4(Codec):
     summary = 'blockwise; 7.5 times less traffic than "float32"'
     protocol = 1
     lossless = False
+    level_bits = 4
     loss_cost = 0.02
     """The trials cannot tell ``int4`` from ``int8``, so this only breaks a tie."""
     device_encoder = "blocks_torch"

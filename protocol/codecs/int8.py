@@ -29,6 +29,7 @@ class Int8(Codec):
     name = "int8"
     protocol = 1
     lossless = False
+    level_bits = 8
     device_encoder = "blocks_torch"
     _invalid = "a scale that is negative, NaN, infinite or too large, or a level of -128"
 

@@ -52,6 +52,10 @@ class Kernels:
     int4_valid: Kernel
     int4_decode: Kernel
     int4_add: Kernel
+    int2_encode: Kernel
+    int2_valid: Kernel
+    int2_decode: Kernel
+    int2_add: Kernel
     sparse_encode: Kernel
     sparse_valid: Kernel
     sparse_decode: Kernel
@@ -175,6 +179,7 @@ def compile_kernels(*, cache: bool, cache_dir: Path | None = None) -> Kernels:
     from . import kernels_blocks
 
     register_jitable(kernels_numba.density_of)
+    register_jitable(inline="always")(kernels_numba.int2_block)
     floats = types.Array(types.float32, 1, "C")
     frozen_floats = types.Array(types.float32, 1, "C", readonly=True)
     octets = types.Array(types.uint8, 1, "C")
@@ -195,6 +200,10 @@ def compile_kernels(*, cache: bool, cache_dir: Path | None = None) -> Kernels:
         "int4_valid": yes(frozen_octets, i8, i8),
         "int4_decode": none(frozen_octets, floats),
         "int4_add": none(frozen_octets, f4, floats),
+        "int2_encode": yes(frozen_floats, octets, u4),
+        "int2_valid": yes(frozen_octets, i8, i8),
+        "int2_decode": none(frozen_octets, floats),
+        "int2_add": none(frozen_octets, f4, floats),
         "sparse_encode": yes(frozen_floats, octets, u4),
         "sparse_valid": yes(frozen_octets, i8, i8),
         "sparse_decode": none(frozen_octets, floats),
@@ -211,7 +220,7 @@ def compile_kernels(*, cache: bool, cache_dir: Path | None = None) -> Kernels:
         "times_matrix": none(frozen_floats, frozen_floats, i8, floats),
         "outer_add": none(frozen_floats, frozen_floats, i8, floats),
         "orthonormal": none(frozen_floats, frozen_floats, i8, floats),
-        "block_products": none(i8[::1], i8, yes, types.float64[:, ::1]),
+        "block_products": none(i8[::1], i8, i8, types.float64[:, ::1]),
         "int8_dot": types.float64(frozen_octets, i8, frozen_floats),
     }
     logging.getLogger("numba").setLevel(logging.WARNING)  # Lower levels log every compiled instruction.
@@ -310,6 +319,7 @@ def results(kernels: Kernels) -> dict[str, bytes]:
     for codec, size, bound in (
         ("int8", n + 2 * (n // 64 + 1), (n, 0x5C80)),
         ("int4", (n + 1) // 2 + 2 * (n // 64 + 1), (n, 0x5C80)),
+        ("int2", (n + 3) // 4 + 2 * (n // 64 + 1), (n, 0xBF0)),
         ("sparse", 2 + (3 * 49 + 1) // 2 + (49 + 3) // 4, (n, 0xBF0)),
         ("float16", 2 * n, (n,)),
     ):
@@ -327,7 +337,7 @@ def results(kernels: Kernels) -> dict[str, bytes]:
             gram = np.full((4, 4), square)
             if kernels.block_products is not None and kernels.int8_dot is not None:
                 gram[:] = 0
-                kernels.block_products(np.full(4, payload.ctypes.data, np.int64), n, codec == "int4", gram)
+                kernels.block_products(np.full(4, payload.ctypes.data, np.int64), n, int(codec[3:]), gram)
                 if codec == "int8":
                     square = kernels.int8_dot(frozen(payload), n, values[:0])
             found[f"{codec}_products"] = np.sqrt([square, *gram.flat]).astype(f4).tobytes()

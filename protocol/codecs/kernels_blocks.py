@@ -1,11 +1,11 @@
-"""The kernels that multiply ``int8`` or ``int4`` payloads without decoding them. This imports numba."""
+"""The kernels that multiply ``int8``, ``int4`` or ``int2`` payloads without decoding them. This imports numba."""
 
 from typing import Any
 
 import numba
 import numpy as np
 from numba.core.cgutils import ir
-from numba.extending import intrinsic
+from numba.extending import intrinsic, register_jitable
 
 from .kernels_numba import BLOCK, INT4_LEVELS
 
@@ -68,25 +68,43 @@ def _four_products_ir(typing: Any, levels: Any, scales: Any, row: Any, first: An
 _pointer, _widen, _four_products = map(intrinsic, (_pointer_ir, _widen_ir, _four_products_ir))
 
 
-def block_products(addresses: Any, n: int, is_int4: bool, gram: Any) -> None:
+@register_jitable(inline="always")  # type: ignore[untyped-decorator]
+def _int2_levels(octets: Any, size: int, small: Any, levels: Any) -> None:
+    """Write the 64 levels of an ``int2`` block of ``size`` values, in sixteenths of its large magnitude."""
+    h = (size + 3) // 4
+    for quarter in range(4):
+        for j in range(h):
+            code = np.uint8(octets[np.uint64(j)] >> np.uint8(2 * quarter))
+            level = np.int16(16) if np.uint8(code & np.uint8(1)) else small
+            levels[np.uint64(quarter * h + j)] = np.int16(-level) if np.uint8(code & np.uint8(2)) else level
+    for j in range(size, BLOCK):
+        levels[j] = 0
+
+
+def block_products(addresses: Any, n: int, level_bits: int, gram: Any) -> None:
     """Add the payloads' inner products to the lower triangle of ``gram``, for as many columns (4k) as it has.
 
     The product of two blocks is exact, and the blocks are added in order in float64. Payloads of ``n`` values are given
     by their addresses, because numba has no cheap list of arrays. The caller checks their lengths and keeps them alive.
     """
     count, width, blocks = len(addresses), len(addresses) + 3, (n + BLOCK - 1) // BLOCK
+    is_int4 = level_bits == 4
     memory = np.zeros((_GROUP * width + 1) * BLOCK, np.int16)
     levels, scales = memory[-np.int64(memory.ctypes.data) % 64 // 2 :], np.zeros(_GROUP * width)
     for first in range(0, blocks, _GROUP):
         group = min(_GROUP, blocks - first)
         for i in range(count):
-            payload = numba.carray(_pointer(addresses[i]), 2 * blocks + ((n + 1) // 2 if is_int4 else n), np.uint8)
+            payload = numba.carray(_pointer(addresses[i]), 2 * blocks + (n * level_bits + 7) // 8, np.uint8)
             for place in range(group):
                 block, row = first + place, place * width + i
                 bits = np.uint32(payload[2 * block]) | (np.uint32(payload[2 * block + 1]) << np.uint32(8))
                 scales[row] = np.uint32(bits << np.uint32(16)).view(np.float32)
                 size, to = min(BLOCK, n - block * BLOCK), row * BLOCK
-                at = 2 * blocks + block * (BLOCK // 2 if is_int4 else BLOCK)
+                at = 2 * blocks + block * (BLOCK * level_bits // 8)
+                if level_bits == 2:
+                    scales[row] = np.uint32(bits >> np.uint32(4) << np.uint32(19)).view(np.float32) / 16.0
+                    _int2_levels(payload[at:], size, np.int16(bits & np.uint32(15)), levels[to:])
+                    continue
                 if size == BLOCK and not is_int4:
                     _widen(addresses[i] + at, np.int64(levels.ctypes.data) + 2 * to)
                     continue

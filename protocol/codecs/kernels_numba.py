@@ -36,6 +36,8 @@ INT4_LEVELS = np.array([-127, -88, -67, -50, -36, -23, -12, 0, 10, 20, 31, 43, 5
 """The sixteen ``int4`` levels, indexed by code. They are integers, so level · scale is exact in float32."""
 INT4_ZERO = np.uint8(7)
 """The code of level 0."""
+INT2_LEAST_EXPONENT = 12
+"""The lowest float32 exponent field by which ``int2`` measures a block, whose unit is then the least normal number."""
 LEAST_SHARE = np.float64(2.0**-30)
 """The fraction of its squared length that a vector must keep after orthogonalisation to count as a new direction.
 
@@ -306,6 +308,145 @@ def int4_add(payload: Bytes, weight: Any, into: Floats) -> None:
                 code = octet >> np.uint8(4) if i - start >= half else octet & np.uint8(15)
                 value = np.float32(INT4_LEVELS[code] * scale)
                 into[i] = np.float32(into[i] + np.float32(weight * value))
+
+
+def int2_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
+    """Encode as ``int2``. Return False, leaving a partial payload, if a magnitude exceeds ``limit``.
+
+    Magnitudes become integers below 4096, called sizes, whose sums are exact in any order. Each step is taken for a
+    group of blocks before the next, so that the divisions of different blocks overlap.
+    """
+    n = values.size
+    blocks = (n + BLOCK - 1) // BLOCK
+    i4, u4, f4 = np.int32, np.uint32, np.float32
+    padded = np.zeros(_GROUP * BLOCK, f4)
+    sizes, codes = np.empty(_GROUP * BLOCK, i4), np.empty(_GROUP * BLOCK, np.uint8)
+    tops, totals, squares, zeros = np.empty((4, _GROUP), i4)
+    thresholds, large_totals, large_counts, words = np.empty((4, _GROUP), i4)
+    exponents, lengths = np.empty(_GROUP, i4), np.full(_GROUP, BLOCK, i4)
+    for first in range(0, blocks, _GROUP):
+        count = min(_GROUP, blocks - first)
+        part = values[first * BLOCK : (first + count) * BLOCK]
+        if part.size % BLOCK:
+            for i in range(part.size):
+                padded[i] = part[i]
+            lengths[count - 1] = part.size % BLOCK
+            part = padded
+
+        for place in range(count):
+            worst = u4(0)
+            for j in range(BLOCK):
+                worst = max(worst, u4(f4(part[np.uint64(place * BLOCK + j)]).view(u4) & MAGNITUDE))
+            if worst > limit:
+                return False
+            tops[place] = worst
+        for place in range(count):
+            exponents[place] = max(tops[place] >> 23, INT2_LEAST_EXPONENT)
+            factor = u4((265 - exponents[place]) << 23).view(f4)
+            tops[place] = i4(f4(i4(tops[place]).view(f4) * factor))
+            total = square = zero = i4(0)
+            for j in range(BLOCK):
+                at = np.uint64(place * BLOCK + j)  # Unsigned indices spare the test for negative ones.
+                size = i4(f4(abs(part[at]) * factor))
+                sizes[at] = size
+                total = i4(total + size)
+                square = i4(square + i4(size * size))
+                zero = i4(zero + i4(size == 0))
+            totals[place], squares[place], zeros[place] = total, square, zero - (BLOCK - lengths[place])
+
+        for place in range(count):
+            quarters = 2.0 if zeros[place] else 3.0
+            # Quotients of such small integers round down in float64 as they do exactly, and that division vectorises.
+            thresholds[place] = i4(quarters * squares[place] / max(4.0 * totals[place], 1.0))
+        for place in range(count):
+            threshold = thresholds[place]
+            total = large = i4(0)
+            for j in range(BLOCK):
+                at = np.uint64(place * BLOCK + j)
+                is_large = sizes[at] > threshold
+                total = i4(total + (sizes[at] if is_large else i4(0)))
+                large = i4(large + i4(is_large))
+                codes[at] = np.uint8(u4(is_large) | u4(u4(f4(part[at]).view(u4) >> u4(30)) & u4(2)))
+            large_totals[place], large_counts[place] = total, large
+
+        for place in range(count):
+            large_total, large_count = np.float64(large_totals[place]), np.float64(large_counts[place])
+            small_total, small_count = totals[place] - large_total, lengths[place] - large_count
+            ratio = 16 * small_total * large_count / max(small_count * large_total, 1.0)
+            level = i4(0 if zeros[place] else i4(ratio + 0.5))
+            product = 16 * large_total + level * small_total
+            level_squares = 256 * large_count + level * level * small_count
+            unbiased = f4(f4(squares[place]) / f4(max(product, 1.0)))
+            ceiling = f4(f4(3 * product) / f4(max(2 * level_squares, 1.0)))
+            unit = min(unbiased, ceiling, f4(f4(tops[place]) * f4(0.0625)))
+            magnitude = f4(unit * u4((exponents[place] - 7) << 23).view(f4))
+            words[place] = ((f4(magnitude).view(i4) + 0x40000) >> 19 << 4) | level
+        for place in range(count):
+            block = first + place
+            payload[2 * block] = np.uint8(words[place] & 0xFF)
+            payload[2 * block + 1] = np.uint8(words[place] >> 8)
+            source, target = codes[place * BLOCK :], payload[2 * blocks + block * (BLOCK // 4) :]
+            if lengths[place] == BLOCK:
+                for j in range(16):
+                    target[j] = source[j] | (source[j + 16] << 2) | (source[j + 32] << 4) | (source[j + 48] << 6)
+            else:
+                h = (lengths[place] + 3) // 4
+                for j in range(h):
+                    target[j] = source[j] | (source[j + h] << 2) | (source[j + 2 * h] << 4) | (source[j + 3 * h] << 6)
+    return True
+
+
+def int2_valid(payload: Bytes, n: int, limit: int) -> bool:
+    """Return whether no large magnitude exceeds ``limit`` and the unused codes are 0."""
+    blocks = (n + BLOCK - 1) // BLOCK
+    for block in range(blocks):
+        if (np.int32(payload[2 * block]) + np.int32(payload[2 * block + 1]) * np.int32(256)) >> 4 > limit:
+            return False
+    rest = n % BLOCK
+    h = (rest + 3) // 4
+    unused = 0
+    for i in range(rest, 4 * h):
+        unused |= (payload[payload.size - h + i % h] >> (2 * (i // h))) & 3
+    return unused == 0
+
+
+def int2_block(payload: Bytes, n: int, block: int, out: Floats) -> None:
+    """Decode one block of an ``int2`` payload of ``n`` values into the beginning of ``out``."""
+    u4 = np.uint32
+    word = u4(payload[2 * block]) | (u4(payload[2 * block + 1]) << u4(8))
+    large = u4(word >> u4(4) << u4(19))
+    unit = np.float32(u4(large).view(np.float32) * np.float32(0.0625))
+    small = np.float32(unit * np.float32(word & u4(15))).view(u4)
+    first = 2 * ((n + BLOCK - 1) // BLOCK) + block * (BLOCK // 4)
+    size = min(BLOCK, n - block * BLOCK)
+    if size == BLOCK:
+        for quarter in range(4):
+            for j in range(16):
+                code = u4(u4(payload[np.uint64(first + j)]) >> u4(2 * quarter))
+                bits = u4((large if u4(code & u4(1)) else small) | u4(u4(code >> u4(1)) << u4(31)))
+                out[np.uint64(16 * quarter + j)] = u4(bits).view(np.float32)
+    else:
+        h = (size + 3) // 4
+        for i in range(size):
+            code = u4(u4(payload[first + i % h]) >> u4(2 * (i // h)))
+            out[i] = u4((large if code & u4(1) else small) | u4(u4(code >> u4(1)) << u4(31))).view(np.float32)
+
+
+def int2_decode(payload: Bytes, out: Floats) -> None:
+    """``out = ±large`` or ``±small`` (exact in float32)."""
+    for block in range((out.size + BLOCK - 1) // BLOCK):
+        int2_block(payload, out.size, block, out[block * BLOCK :])
+
+
+def int2_add(payload: Bytes, weight: Any, into: Floats) -> None:
+    """``into += weight * decoded``."""
+    n = into.size
+    values = np.empty(BLOCK, np.float32)
+    for block in range((n + BLOCK - 1) // BLOCK):
+        int2_block(payload, n, block, values)
+        for j in range(min(BLOCK, n - block * BLOCK)):
+            at = np.uint64(block * BLOCK + j)
+            into[at] = np.float32(into[at] + np.float32(weight * values[j]))
 
 
 def density_of(n: int, size: int) -> int:

@@ -15,6 +15,7 @@ from .kernels_numba import (
     BLOCK,
     CENTRE,
     GOLDEN,
+    INT2_LEAST_EXPONENT,
     INT4_LEVELS,
     INT4_ZERO,
     LEAST_SHARE,
@@ -93,15 +94,17 @@ def _scales(payload: Bytes, blocks: int) -> Floats:
     return (bits << np.uint32(16)).view(np.float32)
 
 
+def _rows(values: Floats) -> Floats:
+    """Return the values as [blocks, 64], padded with zeros."""
+    if values.size % BLOCK:
+        values = np.concatenate([values, np.zeros(-values.size % BLOCK, np.float32)])
+    return values.reshape(-1, BLOCK)
+
+
 def _blocks(values: Floats, payload: Bytes, limit: Any) -> tuple[Floats, Floats] | None:
     """Write the block scales, and return the zero-padded blocks and their divisors. Return None above ``limit``."""
-    n = values.size
-    blocks = -(-n // BLOCK)
-    if n % BLOCK:
-        padded = np.zeros(blocks * BLOCK, np.float32)
-        padded[:n] = values
-        values = padded
-    rows = values.reshape(blocks, BLOCK)
+    rows = _rows(values)
+    blocks = len(rows)
     worst = (rows.view(np.uint32) & MAGNITUDE).max(axis=1)
     if worst.max(initial=np.uint32(0)) > limit:
         return None
@@ -191,6 +194,77 @@ def int4_decode(payload: Bytes, out: Floats) -> None:
 def int4_add(payload: Bytes, weight: Any, into: Floats) -> None:
     values = np.empty_like(into)
     int4_decode(payload, values)
+    float32_add(values, weight, into)
+
+
+def int2_encode(values: Floats, payload: Bytes, limit: Any) -> bool:
+    n = values.size
+    rows = _rows(values)
+    magnitudes = np.abs(rows)
+    worst = magnitudes.view(np.int32).max(axis=1)
+    if worst.max() > limit:
+        return False
+    exponents = np.maximum(worst >> 23, INT2_LEAST_EXPONENT)
+    with np.errstate(all="ignore"):
+        sizes = (magnitudes * ((265 - exponents) << 23).view(np.float32)[:, None]).astype(np.int32)
+    lengths = np.minimum(n - BLOCK * np.arange(len(rows)), BLOCK)
+    totals, squares = sizes.sum(axis=1), (sizes * sizes).sum(axis=1)
+    has_zero = np.count_nonzero(sizes, axis=1) < lengths
+    is_large = sizes > (np.where(has_zero, 2, 3) * squares // np.maximum(4 * totals, 1))[:, None]
+
+    large_totals, large_counts = (sizes * is_large).sum(axis=1), is_large.sum(axis=1)
+    small_totals, small_counts = totals - large_totals, lengths - large_counts
+    divisors = np.maximum(small_counts * large_totals, 1)
+    levels = np.where(has_zero, 0, (32 * small_totals * large_counts + divisors) // (2 * divisors))
+    products = 16 * large_totals + levels * small_totals
+    level_squares = 256 * large_counts + levels * levels * small_counts
+    unbiased = squares.astype(np.float32) / np.maximum(products, 1).astype(np.float32)
+    ceilings = (3 * products).astype(np.float32) / np.maximum(2 * level_squares, 1).astype(np.float32)
+    units = np.minimum(np.minimum(unbiased, ceilings), sizes.max(axis=1).astype(np.float32) / np.float32(16))
+    large = units * ((exponents - 7) << 23).view(np.float32)
+    payload[: 2 * len(rows)].view("<u2")[:] = ((large.view(np.int32) + 0x40000) >> 19 << 4) | levels
+
+    codes = is_large.view(np.uint8) | (np.signbit(rows).view(np.uint8) << np.uint8(1))
+    whole, first = n // BLOCK, 2 * len(rows)
+    payload[first : first + whole * BLOCK // 4] = _pack_quarters(codes[:whole])
+    if n % BLOCK:
+        payload[first + whole * BLOCK // 4 :] = _pack_quarters(codes[whole:, : n % BLOCK + -n % 4])
+    return True
+
+
+def _pack_quarters(codes: Bytes) -> Bytes:
+    """Pack [blocks, 4h] codes of 2 bits into h bytes per block. Byte j holds the codes j, j + h, j + 2h and j + 3h."""
+    first, second, third, fourth = codes.reshape(len(codes), 4, codes.shape[1] // 4).swapaxes(0, 1)
+    packed: Bytes = first | (second << 2) | (third << 4) | (fourth << 6)
+    return packed.reshape(-1)
+
+
+def _int2_codes(payload: Bytes, n: int) -> Bytes:
+    """Return the codes of an ``int2`` payload in order, followed by the unused ones."""
+    octets, whole = payload[2 * -(-n // BLOCK) :], n // BLOCK * (BLOCK // 4)
+    shifts = np.array([[0], [2], [4], [6]], np.uint8)
+    parts = octets[:whole].reshape(-1, 1, BLOCK // 4) >> shifts, octets[whole:] >> shifts
+    return np.concatenate(parts, axis=None) & np.uint8(3)
+
+
+def int2_valid(payload: Bytes, n: int, limit: int) -> bool:
+    words = payload[: 2 * -(-n // BLOCK)].view("<u2")
+    return bool(words.max() >> 4 <= limit and not (n % 4 and _int2_codes(payload, n)[n:].any()))
+
+
+def int2_decode(payload: Bytes, out: Floats) -> None:
+    n = out.size
+    words = payload[: 2 * -(-n // BLOCK)].view("<u2").astype(np.int32)
+    large = (words >> 4 << 19).view(np.float32)
+    with np.errstate(all="ignore"):
+        small = large * np.float32(0.0625) * (words & 15).astype(np.float32)
+    by_code = np.stack([small, large, -small, -large], axis=1).reshape(-1)
+    np.take(by_code, np.repeat(np.arange(0, by_code.size, 4), BLOCK)[:n] + _int2_codes(payload, n)[:n], out=out)
+
+
+def int2_add(payload: Bytes, weight: Any, into: Floats) -> None:
+    values = np.empty_like(into)
+    int2_decode(payload, values)
     float32_add(values, weight, into)
 
 

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.protocol.base.digest import BytesLike
-from atoll.protocol.codecs import Codec, Int4, Int8
+from atoll.protocol.codecs import Codec, Int8
 from atoll.protocol.codecs.kernels import frozen, subnormals_on, table
 
 from .robust import Doubles, Floats, gram_matrix
@@ -24,7 +24,7 @@ def products(codec: Codec, payloads: Sequence[BytesLike], size: int, columns: in
     count = len(payloads)
     columns = columns or count
     kernel = table().block_products
-    if kernel is None or not isinstance(codec, Int8 | Int4):
+    if kernel is None or not codec.level_bits:
         return gram_matrix(count, size, lambda i, out: codec.decode(payloads[i], size, out))[:, :columns]
     # The kernel gets only the addresses, so this list keeps the arrays alive.
     arrays = [codec.sized(payload, size) for payload in payloads]
@@ -32,7 +32,7 @@ def products(codec: Codec, payloads: Sequence[BytesLike], size: int, columns: in
     padded_columns = -(-columns // 4) * 4  # The kernel computes four columns at a time.
     gram = np.zeros((count, padded_columns))
     subnormals_on()
-    kernel(addresses, size, isinstance(codec, Int4), gram)
+    kernel(addresses, size, codec.level_bits, gram)
     # Only the lower triangle is complete. The upper one is its mirror image.
     gram = np.tril(gram[:, :columns])
     gram[:columns] += np.tril(gram[:columns], -1).T

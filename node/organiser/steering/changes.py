@@ -17,6 +17,7 @@ from atoll.protocol.rules.field_marks import BelongsTo, marked
 from atoll.protocol.rules.manifest import OPTIONAL, Manifest
 from atoll.protocol.rules.phases import FIXED, check_change
 from atoll.protocol.rules.tables.tuning_section import TUNED_KEYS
+from atoll.protocol.rules.versions import lowest_version
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.watch.phase_rows import settings_of
 from atoll.protocol.wire.address import RunAddress, is_page_url, trim_address
@@ -144,13 +145,24 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
 
 
 def _with_protocol(current: Manifest, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return ``values`` with what a move to protocol 7 turns on. Raises :class:`ManifestError` for a move back."""
+    """Return ``values`` with what a move to protocol 7 turns on.
+
+    Raises:
+        ManifestError: The run would move back below 7, or a value needs a protocol that the owner has not asked for.
+    """
     protocol = values.get("protocol", current.protocol)
     if protocol < RECLAIM_PROTOCOL <= current.protocol:
         raise ManifestError(
             f"protocol cannot go back below {RECLAIM_PROTOCOL}, because older nodes cannot read which samples the run "
             "has used; start a new run from its weights with --init-from"
         )
+    for key, value in values.items():
+        needed = lowest_version(as_tables({key: value}))
+        if needed > protocol:
+            raise ManifestError(
+                f"this {key} needs protocol {needed}, and the run would have {protocol}; ask the volunteers to update "
+                f"atoll, and then add protocol={needed} to the change"
+            )
     if current.protocol < RECLAIM_PROTOCOL <= protocol:
         return {"round.reclaim": True, **values}
     return dict(values)

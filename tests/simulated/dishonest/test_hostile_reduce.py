@@ -170,7 +170,7 @@ def test_a_roster_that_overstates_its_coordinators_weight_is_refused(
 
 
 @pytest.mark.long_after(1)
-@pytest.mark.parametrize("codec", ["float16", "int8", "int4", "sparse", "lowrank"])
+@pytest.mark.parametrize("codec", ["float16", "int8", "int4", "int2", "sparse", "lowrank"])
 def test_an_aborted_round_restores_residuals_and_loses_no_samples(codec: str) -> None:
     """Everybody is cut off from everybody in a round: it ends void. Residuals are as before the freeze, no sample is
     lost, and the next commit brings what the void one would have brought, and what was trained since."""

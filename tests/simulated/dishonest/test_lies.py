@@ -35,6 +35,7 @@ KINDS = {
     "float32": {"codec": {"name": "float32"}},
     "float16": {"codec": {"name": "float16"}},
     "int4": {"codec": {"name": "int4"}},
+    "int2": {"codec": {"name": "int2"}},
     "sparse": {"codec": {"name": "sparse", "density": 256}},
     "lowrank": {"codec": {"name": "lowrank"}, "state": {"chunk": 128}},
     "radial": {"round": {"average": "radial", "fragments": 2}},
@@ -127,7 +128,7 @@ def test_evidence_leaves_room_for_the_checkpoint_and_says_if_it_is_dropped(monke
 
 
 @pytest.mark.long_after(1)
-@pytest.mark.parametrize("codec", ["float32", "int8", "int4"])
+@pytest.mark.parametrize("codec", ["float32", "int8", "int4", "int2"])
 def test_a_reducer_whose_matrix_products_round_differently_is_no_liar(codec, thorough, monkeypatch):
     """Nearly equal contributions magnify the rounding, here that of a dot product of a million values."""
     exact, rng = aggregators.products, np.random.default_rng(0)
@@ -379,7 +380,7 @@ def test_only_members_get_evidence_and_not_for_ever():
 
 
 @pytest.mark.long_after(1)
-@pytest.mark.parametrize("codec", ["int8", "int4", "sparse"])
+@pytest.mark.parametrize("codec", ["int8", "int4", "int2", "sparse"])
 @pytest.mark.parametrize("conduct", RIDES)
 def test_a_free_rider_is_named_and_the_member_that_it_copies_is_not(conduct, codec):
     swarm = dishonest(5, {"p3": conduct}, run_of(**KINDS[codec])).play(5)

@@ -58,7 +58,7 @@ def test_a_swarm_completes_hundreds_of_rounds() -> None:
 
 @pytest.mark.slow_after(1)
 @pytest.mark.long_after(2)
-@pytest.mark.parametrize("codec", ["float32", "float16", "int8", "int4", "sparse", "lowrank"])
+@pytest.mark.parametrize("codec", ["float32", "float16", "int8", "int4", "int2", "sparse", "lowrank"])
 def test_the_average_is_the_mean_of_the_contributions(codec: str) -> None:
     swarm = build(3, codec={"name": codec}, budget={"rounds": 6})
     run(swarm)  # Swarm checks every chunk of every commit

@@ -47,6 +47,7 @@ CASES = [
     ("int8", {"fragments": 3}), ("int8", {"fragments": 2, "overlap": 4}), ("int8", {"average": "radial"}),
     ("int8", {"stale": "drop", "max_group": 2}), ("int8", {"stale": "shorten", "max_group": 2}),
     ("int8", {"stale": "shorten", "max_group": 2, "overlap": 8}),
+    ("int2", {"overlap": 8}),
     ("int4", {"stale": "discount", "max_group": 2, "overlap": 8}),
 ]  # fmt: skip
 

@@ -251,7 +251,7 @@ def test_no_work_piles_up_in_chunks_that_nobody_has_sent(monkeypatch, kind):
 @pytest.mark.parametrize(
     "changes",
     [
-        *({"codec": {"name": name}} for name in ("float16", "int4", "sparse", "lowrank")),
+        *({"codec": {"name": name}} for name in ("float16", "int4", "int2", "sparse", "lowrank")),
         {"codec": {"name": "lowrank", "window": 2, "kept": 0.8}},
         {"round": {"robust": True}, "outer": {"group_scaling": True}},
         {"round": {"average": "radial", "robust": True}},

@@ -139,7 +139,7 @@ def test_only_trained_parameters_and_finite_buffers_are_averaged(create):
     assert "buffers" not in manifest.replace(state={"buffers": 0}).canonical().decode()
 
 
-@pytest.mark.parametrize("codec", ["float32", "float16", "int8", "int4", "sparse", "lowrank"])
+@pytest.mark.parametrize("codec", ["float32", "float16", "int8", "int4", "int2", "sparse", "lowrank"])
 def test_the_initial_weights_export_as_the_state_dict(create, tmp_path, codec):
     model, other = Net(), Net()
     found = spec(create(model, codec=codec, fragments=2, overlap=3))

@@ -20,7 +20,7 @@ from atoll.node.organiser.steering.changes import revise
 from atoll.node.planning.live.choices import choices
 from atoll.protocol.averaging.aggregators import aggregator
 from atoll.protocol.averaging.replica import Replica
-from atoll.protocol.base.errors import ConfigError, UsageError
+from atoll.protocol.base.errors import ConfigError, ManifestError, UsageError
 from atoll.protocol.codecs import CODECS, get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.wire.messages import Span
@@ -153,6 +153,15 @@ def test_a_live_run_can_change_its_codec(create, codec):
     first = create(Normaliser())
     layout = revise(first, {"codec.name": codec}).layout
     assert [layout.size(i) for i in range(layout.count) if layout.is_exact(i)] == [3, 9]
+
+
+def test_a_live_run_takes_int2_only_with_its_protocol(create):
+    first = create(Normaliser())
+    assert first.protocol < create(Normaliser(), codec="int2").protocol == 9
+    with pytest.raises(ManifestError, match="add protocol=9 to the change"):
+        revise(first, {"codec.name": "int2"})
+    revised = revise(first, {"codec.name": "int2", "protocol": 9})
+    assert (revised.codec.name, revised.outer, revised.state) == ("int2", first.outer, first.state)
 
 
 def warnings_of(*manifests, change_of_buffers=1.0):

@@ -83,6 +83,7 @@ def run_peers(manifest, start, monkeypatch):
     [
         ("float32", {"outer": {"optimizer": "delayed-nesterov", "period": 2}}),
         ("int4", {}),
+        ("int2", {}),
         ("int8", {"average": "radial"}),
         ("sparse", {}),
         ("lowrank", {"rank": 2}),

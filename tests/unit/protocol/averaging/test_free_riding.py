@@ -23,7 +23,7 @@ def mark_of(codec, factor, noise):
     return marks_of(gauge, 0, dict(enumerate(map(gauge.codec.encode, sent))), previous)[3]
 
 
-@pytest.mark.parametrize("codec", ["float32", "int8", "int4"])
+@pytest.mark.parametrize("codec", ["float32", "int8", "int4", "int2"])
 @pytest.mark.parametrize("factor", [1, 1.7, 0.3])
 def test_a_multiple_of_the_previous_average_is_marked(codec, factor):
     assert mark_of(codec, factor, noise=0) is Mark.AVERAGE

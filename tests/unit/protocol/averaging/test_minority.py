@@ -42,7 +42,7 @@ def test_rows_that_one_member_trains_get_the_plain_mean(decay):
     assert result.clipped == bytes(4)
 
 
-@pytest.mark.parametrize("codec", ["float32", "int8", "int4", "sparse"])
+@pytest.mark.parametrize("codec", ["float32", "int8", "int4", "int2", "sparse"])
 def test_only_selective_tensors_are_spared(codec):
     assert merged(0 * COMMON, OWN, codec=codec).values.any()
     assert not merged(0 * COMMON, OWN, codec=codec, index=DENSE).values.any()

@@ -12,7 +12,7 @@ from .vectors import ALL, Floats, decoded, each_special, get_codec
 AMPLITUDES = [1e-7, 1e-6, 1e-5, 1e-3, 1.0, 1e3, 1e6]
 SHARES = {
     "float32": (0.0, 0.0), "int8": (0.0055, 0.0065), "int4": (0.090, 0.095), "lowrank": (0.090, 0.095),
-    "sparse": (0.92, 0.96), "union": (0.0055, 0.0065),
+    "int2": (0.35, 0.37), "sparse": (0.92, 0.96), "union": (0.0055, 0.0065),
 }  # fmt: skip
 """What is lost of normally distributed values, as a share of their norm: at any amplitude the same."""
 
@@ -47,6 +47,7 @@ def test_the_bounds_are_those_of_the_specification() -> None:
     assert ALL["union"].error(1.0) == bounds["int8"]
     assert bounds == pytest.approx(
         {"float32": 0, "float16": 2**-11, "int8": 0.504 / 127, "int4": 19.7 / 127, "sparse": 1, "lowrank": 19.7 / 127}
+        | {"int2": 1}
     )
     assert CODECS["float16"].error(1e-7) == 2**-25
     assert CODECS["float16"].error(1e6) == 1e6 - 65504

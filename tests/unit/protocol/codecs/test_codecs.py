@@ -69,6 +69,10 @@ def check_error(codec: Codec, values: Floats, back: Floats) -> None:
         assert (np.sign(got) == np.sign(exact))[~inside].all()
     elif codec.name == "sparse":
         check_sparse_error(exact, got)
+    elif codec.name == "int2":
+        assert not got[exact == 0].any()
+        assert (exact * got >= 0).all()
+        assert error @ error <= exact @ exact
     elif codec.name == "union":
         check_union_error(exact, got)
     else:
@@ -166,7 +170,7 @@ def test_any_vector(name: str, values: Floats, weight: float) -> None:
 @settings(max_examples=60, deadline=None)
 def test_any_stretches(n: int, seed: int, kind: str) -> None:
     """Long vectors, which the generator of vectors above does not make."""
-    for name in ("sparse", "int4", "int8", "union"):
+    for name in ("sparse", "int2", "int4", "int8", "union"):
         compare(get_codec(name), long_vector(kind, n, seed), 2.5)
 
 

@@ -88,7 +88,7 @@ def test_an_impossible_number_is_refused(state, tables, message):
         make(state, **tables)
 
 
-@pytest.mark.parametrize("name", ["int4", "sparse"])
+@pytest.mark.parametrize("name", ["int4", "int2", "sparse"])
 def test_an_exact_average_fits_the_limits_and_no_other_format_passes_for_one(name):
     run, roster, codec = make(codec={"name": name}), members(1), CODECS[name]
     values = np.ones(32, np.float32)

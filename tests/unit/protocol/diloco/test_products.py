@@ -37,7 +37,7 @@ def decoded(codec, payloads, size):
     return values.astype(np.float64)
 
 
-@pytest.mark.parametrize("name", ["int8", "int4"])
+@pytest.mark.parametrize("name", ["int8", "int4", "int2"])
 @pytest.mark.parametrize(("count", "size"), [(1, 1), (2, 63), (3, 64), (4, 2048), (5, 2049), (9, 4096 + 38)])
 def test_products_equal_those_of_the_decoded_values_at_any_magnitude(name, count, size):
     codec = get_codec(name)
@@ -95,7 +95,9 @@ def merge(codec, x, steps, allowance):
     return merger.finish(0, range(len(x)))
 
 
-@pytest.mark.parametrize(("name", "count"), [("int8", 4), ("int8", 17), ("int8", MANY + 1), ("int4", MANY + 1)])
+@pytest.mark.parametrize(
+    ("name", "count"), [("int8", 4), ("int8", 17), ("int8", MANY + 1), ("int4", MANY + 1), ("int2", 17)]
+)
 @pytest.mark.parametrize(
     "case", ["honest", "uneven", "alike", "subnormal", "huge", "zeros", "reversed", "long", "idle"]
 )
