@@ -34,7 +34,7 @@ from atoll.node.organiser.drafts.scaling import default_quorum
 from atoll.protocol.averaging.aggregators import aggregator
 from atoll.protocol.averaging.replica import Applied, Replica
 from atoll.protocol.base.process_limits import keep_freed_memory
-from atoll.protocol.codecs import get_codec, kernels
+from atoll.protocol.codecs import CODECS, get_codec, kernels
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.rules.group_share import group_share
@@ -185,9 +185,9 @@ class Poisoned(Simulation):
         pass  # Only the final loss is reported.
 
 
-def train(run: Run, seed: int) -> Outcome:
+def train(run: Run, seed: int, codec: str = "int8") -> Outcome:
     torch.set_num_threads(1)
-    options = {"quorum": default_quorum(run.peers, run.max_group)} | run.options
+    options = {"quorum": default_quorum(run.peers, run.max_group), "codec": codec} | run.options
     manifest = new_manifest(
         model=MODEL, inner_steps=INNER_STEPS, batch=BATCH, max_group=run.max_group, state={"chunk": CHUNK},
         round={"robust": run.robust, "allowance": run.allowance, "minority": run.robust},
@@ -248,6 +248,7 @@ def main() -> None:
     parser.add_argument("cases", nargs="+", choices=[*CASES, "reducer"])
     parser.add_argument("--seeds", type=int, default=1, help="the number of seeds to average")
     parser.add_argument("--jobs", type=int, default=2, help="the number of runs at a time")
+    parser.add_argument("--codec", choices=CODECS, default="int8", help="the codec of runs that name none")
     args = parser.parse_args()
     if "reducer" in args.cases:
         torch.set_num_threads(1)
@@ -257,7 +258,7 @@ def main() -> None:
             time_reducer(count)
     with ProcessPoolExecutor(args.jobs, multiprocessing.get_context("spawn")) as pool:
         started = [
-            [(run, [pool.submit(train, run, seed) for seed in range(args.seeds)]) for run in CASES[case]]
+            [(run, [pool.submit(train, run, seed, args.codec) for seed in range(args.seeds)]) for run in CASES[case]]
             for case in args.cases
             if case != "reducer"
         ]
