@@ -350,6 +350,7 @@ def plan(
             "learning_rates": rates,
             "server_disk": planned.server.to_json(),
             "server_traffic": planned.traffic and planned.traffic.to_json(),
+            "volunteer_traffic": planned.run_traffic and planned.run_traffic.volunteer_json(),
             "preset": options.given.model.preset,
             "presets": recommendation.to_json() if recommendation else [],
             "until": options.deadline and round(options.deadline.at),

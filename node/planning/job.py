@@ -61,6 +61,8 @@ class Job:
     """Whether the run fine-tunes trained weights."""
     examples_per_sequence: float | None = None
     """The mean for data of counted examples, by which a fine-tuning run sizes its steps."""
+    data_bytes_per_token: float = 0.0
+    """The bytes of data that the nodes download for each token of the budget."""
 
     @property
     def nodes(self) -> int:

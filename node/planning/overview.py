@@ -32,6 +32,8 @@ def plan_lines(plan: Plan) -> list[str]:
     rows["compute used"] = f"{found.compute_share:.0%} reaches the model"
     if plan.waits:
         rows["compute used"] += "; the data is the limit, so the nodes wait for each average"
+    if plan.run_traffic is not None:
+        rows["node traffic"] = plan.run_traffic.describe_volunteer()
     if plan.traffic is not None:
         rows["server traffic"] = plan.traffic.describe()
         rows["server's disk"] = human_bytes(plan.server.disk(has_observer=True).total)
@@ -45,7 +47,7 @@ def host_lines(plan: Plan) -> list[str]:
         return plan_lines(plan)
     rows = {"plan": f"{_budget(plan)} on {_cards(plan.found)}: {_time(plan)}"}
     if plan.traffic is not None:
-        rows["server traffic"] = plan.traffic.describe()
+        rows["node traffic"] = plan.traffic.describe_both()
     return [*_table(rows), *_cautions(plan)]
 
 

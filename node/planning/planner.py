@@ -174,7 +174,12 @@ class Plan:
     def traffic(self) -> TrafficPlan | None:
         """The server's traffic, or None if the run cannot finish or has no server."""
         has_server = self.options.server is not None or self.found.round.is_relayed or self.found.job.helper > 0
-        if not has_server or not self.found.fits or math.isinf(self.found.finish):
+        return self.run_traffic if has_server else None
+
+    @property
+    def run_traffic(self) -> TrafficPlan | None:
+        """The traffic of the volunteers and of any server, or None if the run cannot finish."""
+        if not self.found.fits or math.isinf(self.found.finish):
             return None
         return TrafficPlan(self.found, self.options.given, self.options.hours)
 

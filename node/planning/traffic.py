@@ -1,11 +1,14 @@
-"""Predicts the bytes that a run's server moves until the end of the run, for which its provider may charge."""
+"""Predicts the bytes that count against a volunteer's data cap, and those for which the server's provider may charge.
+
+:func:`monthly_traffic` gives both for a month.
+"""
 
 from __future__ import annotations
 
 import math
 import os
 from dataclasses import asdict, astuple, dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from atoll.node.organiser.drafts.run_settings import NAMED_DATA, RunSettings
 from atoll.protocol.base.units import human_bytes
@@ -20,12 +23,42 @@ from .search import MAX_INNER_STEPS
 from .units import BYTES_PER_SUBWORD
 
 MONTH = 30 * DAY
+WEEK = 7 * DAY
+"""The traffic of a shorter run is stated in total, and not for a month."""
 LARGE = 1e12
 """The outbound bytes in a month from which a plan says how to lower them."""
 WORTH_NAMING = 0.8
 """A remedy must leave at most this share of the traffic."""
 LARGEST_BYTE_VOCABULARY = 512
 """A vocabulary of up to this size holds bytes and a few markers."""
+
+
+class MonthlyTraffic(NamedTuple):
+    """The bytes of 30 days at the pace of a run, even if the run is shorter."""
+
+    volunteer: float
+    """What the busiest node sends and receives."""
+    server: float
+    """What the server sends."""
+
+
+def monthly_traffic(found: Prediction, given: RunSettings | None = None, hours: Hours = ALWAYS) -> MonthlyTraffic:
+    """Return the month of a run that finishes. ``given`` say which files the server has, and ``hours`` when it runs."""
+    return TrafficPlan(found, given or RunSettings(), hours).month
+
+
+@dataclass(frozen=True)
+class NodeBytes:
+    """The bytes that one node sends and receives in a whole run, by their purpose."""
+
+    rounds: int
+    joins: int
+    """The states that it downloads, and any frozen weights."""
+    data: int
+
+    @property
+    def total(self) -> int:
+        return self.rounds + self.joins + self.data
 
 
 @dataclass(frozen=True)
@@ -64,16 +97,58 @@ class TrafficPlan:
     def inbound(self) -> int:
         return round(self._averages * self.found.round.server_bytes.received) + self.outbound.relay
 
+    def of_node(self, kind: int) -> NodeBytes:
+        """Return the bytes of one of the machines with this index."""
+        found = self.found
+        job = found.job
+        each = found.round.sent[kind] + found.round.received[kind]
+        rounds = found.actual_rounds * found.uptime * found.settings.fragments * each
+        joins = (self._join_bytes() / found.replicas + 2 * job.shape.frozen) / found.settings.stages
+        peers = found.needs[kind].peers
+        data = job.tokens * job.data_bytes_per_token / job.nodes
+        return NodeBytes(round(peers * rounds), round(peers * joins), round(data))
+
+    @property
+    def volunteer(self) -> NodeBytes:
+        """The bytes of the busiest node."""
+        return max(map(self.of_node, range(len(self.found.needs))), key=lambda node: node.total)
+
+    @property
+    def seconds(self) -> float:
+        """The time from the start of the run to its end, with the hours in which nobody trains."""
+        return self.found.finish * WEEK_SLOTS / len(self.hours.slots)
+
+    @property
+    def month(self) -> MonthlyTraffic:
+        months = self.seconds / MONTH
+        return MonthlyTraffic(self.volunteer.total / months, self.outbound.total / months)
+
     @property
     def monthly(self) -> int:
         """The outbound bytes in 30 days, or in the whole run if that is shorter."""
-        attended = MONTH * len(self.hours.slots) / WEEK_SLOTS
-        return round(self.outbound.total * min(attended / self.found.finish, 1))
+        return round(min(self.month.server, self.outbound.total))
+
+    def describe_volunteer(self) -> str:
+        total = human_bytes(self.volunteer.total)
+        if self.seconds < WEEK:
+            return f"about {total} up and down for the whole run"
+        return f"about {human_bytes(self.month.volunteer)} a month, up and down; {total} for the whole run"
+
+    def volunteer_json(self) -> dict[str, Any]:
+        busiest = self.volunteer
+        return {"per_month": round(self.month.volunteer), "total": busiest.total, "parts": asdict(busiest)}
 
     def describe(self) -> str:
         total = self.outbound.total
         text = f"about {human_bytes(total)} out and {human_bytes(self.inbound)} in for the whole run"
         return f"{text}; {human_bytes(self.monthly)} out a month" if self.monthly < 0.95 * total else text
+
+    def describe_both(self) -> str:
+        """Return a volunteer's and the server's traffic in one short line."""
+        volunteer = f"{human_bytes(self.month.volunteer)} a month"
+        if self.seconds < WEEK:
+            volunteer = human_bytes(self.volunteer.total)
+        return f"about {volunteer} each; server traffic {human_bytes(self.outbound.total)} out for the whole run"
 
     def advice(self) -> str | None:
         """Say how to lower the traffic, if it is large."""

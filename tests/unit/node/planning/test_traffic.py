@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from atoll.node.planning.planner import PlanOptions, make_plan, plan_for_host
+from atoll.node.planning.traffic import MONTH, monthly_traffic
 from atoll.protocol.base.units import human_bytes
 
 
@@ -26,7 +27,7 @@ def test_only_large_traffic_gets_advice_and_its_figures_hold():
     text = "\n".join(plan().lines())
     assert f"{human_bytes(plan(codec='int4').traffic.outbound.total)} with --codec int4" in text
     assert f"{human_bytes(plan(inner_steps=200).traffic.outbound.total)} with --inner-steps 200" in text
-    (line,) = (line for line in plan(tokens=3 * 10**9).lines() if "traffic" in line)
+    (line,) = (line for line in plan(tokens=3 * 10**9).lines() if "server traffic" in line)
     assert line.endswith("for the whole run")
 
 
@@ -54,3 +55,13 @@ def test_only_the_organisers_own_data_comes_from_the_server(data, size):
 
 def test_a_plan_without_a_server_has_no_traffic():
     assert make_plan(PlanOptions.read({"parameters": 10**8})).traffic is None
+
+
+def test_a_volunteers_month_has_each_round_both_ways_and_the_data():
+    found = plan(codec="int8", inner_steps=100).found
+    month = monthly_traffic(found)
+    updates = 2 * found.job.shape.trained * MONTH / found.cycle
+    assert updates < month.volunteer < 1.15 * updates
+    assert month.server == pytest.approx(8 * month.volunteer / 2, rel=0.1)
+    reading = monthly_traffic(replace(found, job=replace(found.job, data_bytes_per_token=4)))
+    assert reading.volunteer - month.volunteer == pytest.approx(4 * found.tokens_per_second * MONTH / 8)
