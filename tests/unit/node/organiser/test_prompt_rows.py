@@ -43,7 +43,8 @@ CONVERSATIONS = [({"system": "Be brief.", "tools": [{"name": "year"}], "messages
 def read(path, row, columns=None):
     path.write_text(json.dumps(row))
     check_prompt_file(str(path))
-    return read_prompt_file(str(path), manifest=SimpleNamespace(data={"columns": columns or ""}))[0]
+    data = {"source": "files", "examples": True, "reader": 4, "columns": columns}
+    return read_prompt_file(str(path), manifest=SimpleNamespace(data=data))[0]
 
 
 @pytest.mark.parametrize(("row", "columns"), INSTRUCTIONS + CONVERSATIONS)
