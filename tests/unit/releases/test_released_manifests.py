@@ -5,6 +5,13 @@ import pytest
 from ...releases.manifest_grid import CASES, fields_of, recorded, write_inputs
 
 
+def marks_of(group, case):
+    """A case with a pretrained model takes seconds, so only the plain LoRA run is checked on every change."""
+    if group != "pretrained":
+        return []
+    return [pytest.mark.slow] if case.endswith("chats --lora 4") else [pytest.mark.long]
+
+
 @pytest.fixture(scope="module")
 def inputs(tmp_path_factory):
     folders = {}
@@ -21,7 +28,7 @@ def inputs(tmp_path_factory):
 @pytest.mark.parametrize(
     ("group", "case"),
     [
-        pytest.param(group, case, id=case, marks=[pytest.mark.slow] if group == "pretrained" else [])
+        pytest.param(group, case, id=case, marks=marks_of(group, case))
         for group, cases in CASES.items()
         for case in cases
     ],
