@@ -28,7 +28,7 @@ HALF_WRITTEN = re.compile(r"\..+\.\d+\.tmp")
 IRREPLACEABLE = ("identity.key", "manifest.toml", "port", "stage", "tickets-*", "phases/records")
 """The small files of a state folder that a running process writes again if they disappear."""
 REPLACED = (
-    "about.json", "advice.json", "alerts.json", "credits.json", "names.json", "notes.json",
+    "about.json", "advice.json", "alerts.json", "credits.json", "names.json", "notes.json", "planned-traffic",
     "published.json", "events.jsonl", "events.jsonl.1", "history.sqlite", "monitor.log", "server-traffic.json",
     "optimizer.state", "notify", "traffic", "data/cursor", "data/index", "data/paths", "data/recipe", "data/shared",
     "data/shards/*", "store/*", "history/*", "proofs/*.proof", "publish/model", "publish/weights",

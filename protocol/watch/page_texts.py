@@ -18,10 +18,11 @@ from atoll.protocol.wire.messages import Peer, encode
 from atoll.protocol.wire.requests import ask, serve_requests
 from atoll.protocol.wire.transport import PeerId, Transport
 
-from .recruiting import Recruiting
+from .recruiting import MAX_PLANNED, Recruiting
 
 PROTOCOL = "about/1"
 FILE = "about.json"
+PLANNED_FILE = "planned-traffic"
 MAX_SERVERS = 32
 """The most other servers whose texts are kept."""
 MAX_BYTES = 1 << 20
@@ -31,6 +32,12 @@ Texts = dict[Peer, Recruiting]
 """The options that each server was given, with the newest answer at the end."""
 
 
+def store_planned_traffic(folder: Path, text: str) -> None:
+    """Keep :attr:`Recruiting.planned_traffic` for the server of this state folder. A full disk only loses the text."""
+    with contextlib.suppress(OSError):
+        replace_file(folder / PLANNED_FILE, text.encode())
+
+
 class PageTexts:
     """A server's ``own`` options, and those of other servers, which its state folder keeps after they are gone."""
 
@@ -38,6 +45,8 @@ class PageTexts:
         self._path = folder / FILE
         self._manifest = manifest
         self._own = own
+        with contextlib.suppress(OSError), (folder / PLANNED_FILE).open(encoding="utf-8", errors="replace") as file:
+            self._own = replace(own, planned_traffic=file.read(MAX_PLANNED).strip() or None)
         self._copied: Texts = {}
         with contextlib.suppress(OSError, ValueError, AtollError):
             self._copied = self._checked(msgspec.json.decode(self._path.read_bytes(), type=Texts))

@@ -26,11 +26,14 @@ if TYPE_CHECKING:
 
 LIMITS = {"description": 2000, "contact": 200, "hardware": 300, "install": 500, "invitation": 4000}
 """The most characters of each option."""
+MAX_PLANNED = 300
+"""The most characters of :attr:`Recruiting.planned_traffic` that are shown."""
+MONTH_DAYS = 30
 
 
 @dataclass(frozen=True)
 class Recruiting:
-    """What the organiser publishes on the page. Each field is the option of the same name."""
+    """What the organiser publishes on the page. Each field but the last is the option of the same name."""
 
     description: str | None = None
     contact: str | None = None
@@ -40,6 +43,8 @@ class Recruiting:
     """The git URL or archive from which volunteers install atoll. The default is the one that this copy came from."""
     invitation: str | None = None
     """In a run with tickets, the invitation that every visitor may use."""
+    planned_traffic: str | None = None
+    """What the plan of ``atoll host`` has said of a volunteer's traffic. It is known before any node trains."""
 
     def check(self, manifest: Manifest | None = None) -> None:
         """Raise :class:`UsageError` if a text is too long, or the URL or the invitation is unusable."""
@@ -75,6 +80,7 @@ class Recruiting:
             "description": harmless(lines) or None,
             "contact": printable(self.contact or "") or None,
             "hardware": printable(self.hardware or "") or None,
+            "planned_traffic": printable(self.planned_traffic or "", MAX_PLANNED) or None,
         }
 
 
@@ -165,37 +171,58 @@ def describe_data(manifest: Manifest, *, is_data_shared: bool) -> str:
     return "Your own files, which stay on your machine" if source == "private" else "Python's standard library"
 
 
-def describe_traffic(round_bytes: int, use: ComputeUse | None, step_seconds: float | None) -> str:
-    """Say what a node moves in a day, in both directions together.
+def describe_traffic(
+    round_bytes: int, use: ComputeUse | None, step_seconds: float | None, planned: str | None = None
+) -> str:
+    """Say what a node moves in a month, in both directions together.
 
     Args:
         round_bytes: What a member of a balanced round sends.
         use: The measurement of the recent rounds, if there is one.
         step_seconds: The time between two outer steps, if it is known.
+        planned: See :attr:`Recruiting.planned_traffic`.
     """
+    sentences = []
+    if planned:
+        sentences.append(f"A node's traffic was planned as {planned}")
+    if use is not None or step_seconds or not planned:
+        rounds = _describe_rounds(round_bytes, use, step_seconds)
+        sentences.append(f"Without the training data, both directions together carry {rounds}")
+    return ". ".join(sentences) + "; --max-traffic caps a month"
+
+
+def _describe_rounds(round_bytes: int, use: ComputeUse | None, step_seconds: float | None) -> str:
     from atoll.protocol.rules.pace import HEADROOM
 
     # A node that the others can dial averages a larger part for them, above all if they are behind NAT.
     caveat = "a node with an open port or a faster link can move several times as much"
     if use is None:
         both_ways = 2 * round_bytes
-        daily = f", or {human_bytes(both_ways * 86400 / step_seconds)} a day" if step_seconds else ""
-        return f"about {human_bytes(both_ways)} a round{daily}, and {caveat}"
-    usual = human_bytes(HEADROOM * use.usual_traffic)
-    busiest = human_bytes(HEADROOM * use.most_traffic)
-    if use.most_traffic > HEADROOM * use.usual_traffic:
-        return f"about {usual} a day, and {busiest} for the busiest node, which averages a larger part for the others"
-    return f"about {busiest} a day, and {caveat}"
+        monthly = f", or {_month_and_day(both_ways * 86400 / step_seconds)}" if step_seconds else ""
+        return f"about {human_bytes(both_ways)} a round{monthly}, and {caveat}"
+    usual = HEADROOM * use.usual_traffic
+    busiest = HEADROOM * use.most_traffic
+    if use.most_traffic > usual:
+        most = f"{human_bytes(MONTH_DAYS * busiest)} for the busiest node, which averages a larger part for the others"
+        return f"about {_month_and_day(usual)}, and {most}"
+    return f"about {_month_and_day(busiest)}, and {caveat}"
+
+
+def _month_and_day(daily: float) -> str:
+    return f"{human_bytes(MONTH_DAYS * daily)} a month ({human_bytes(daily)} a day)"
 
 
 def describe_bandwidth(
-    round_bytes: int, links: Sequence[Link], use: ComputeUse | None, step_seconds: float | None
+    round_bytes: int,
+    links: Sequence[Link],
+    use: ComputeUse | None,
+    step_seconds: float | None,
+    planned: str | None = None,
 ) -> str:
     """Say which link a node needs. ``links`` are those of the present nodes; see :func:`describe_traffic` too."""
     from atoll.protocol.rules.pace import acceptable
 
-    traffic = describe_traffic(round_bytes, use, step_seconds)
-    text = f"Both directions together carry {traffic}; --max-traffic caps a month"
+    text = describe_traffic(round_bytes, use, step_seconds, planned)
     measured = [link for link in links if link.needed_upload and link.needed_download]
     if not measured:
         return text

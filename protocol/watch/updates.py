@@ -29,6 +29,7 @@ class About(msgspec.Struct, frozen=True):
     hardware: str | None = None
     invitation: str | None = None
     install_tested: str | None = None
+    planned_traffic: str | None = None
 
 
 class RoundRules(msgspec.Struct, frozen=True):

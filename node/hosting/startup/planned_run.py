@@ -19,6 +19,7 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.libp2p.streams.rate_options import read_caps
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.versions import NEWEST_PROTOCOL
+from atoll.protocol.watch.page_texts import store_planned_traffic
 
 from .. import auto_tuning, needs
 from ..options import RunOptions
@@ -40,6 +41,8 @@ def plan_and_sign(host: Host) -> bool:
             return False
         _tell(host, draft.notes)
         _sign(host, options, draft)
+    if plan.run_traffic is not None:
+        store_planned_traffic(host.folder.path, plan.run_traffic.describe_volunteer())
     return True
 
 

@@ -55,8 +55,9 @@ from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import check_not_banned
+from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.watch.phase_rows import announcement_row, phase_row
-from atoll.protocol.watch.recruiting import describe_traffic
+from atoll.protocol.watch.recruiting import Recruiting, describe_traffic
 from atoll.protocol.watch.service import round_bytes
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import load_identity
@@ -351,7 +352,9 @@ async def _check_network(options: NodeOptions, scratch: Path, report: Report, *,
             report.add(finding := await _check_ticket(client, address, log.first, options, scratch))
             is_admitted = finding.status == "ok"
         report.add(await _check_clock(client.transport))
-        report.add(await _check_traffic(client, manifest, options.timeout))
+        texts = PageTexts(scratch, manifest, Recruiting())
+        await texts.fetch(client.transport, address.peer_ids)
+        report.add(await _check_traffic(client, manifest, texts.shown, options.timeout))
         report.add(await _check_reachability(client.transport, options, can_listen=can_listen))
         if is_admitted:
             peers = [*address.with_peers(log.newest.bootstrap).peer_ids, *client.transport.contacts()]
@@ -440,8 +443,8 @@ async def _check_files(check: FileCheck, manifest: Manifest, options: NodeOption
     return report.add(failure)
 
 
-async def _check_traffic(client: RunClient, manifest: Manifest, timeout: float) -> Finding:
-    """Say how much traffic a day takes, at the speed of the present nodes."""
+async def _check_traffic(client: RunClient, manifest: Manifest, shown: Recruiting, timeout: float) -> Finding:
+    """Say how much traffic a month takes, by the server's plan and at the speed of the present nodes."""
     rules = manifest.round
     step_times: list[float] = []
     use = None
@@ -454,8 +457,8 @@ async def _check_traffic(client: RunClient, manifest: Manifest, timeout: float) 
     if not seconds and step_times:
         median_step_time = step_times[len(step_times) // 2]
         seconds = median_step_time * rules.inner_steps / rules.fragments
-    traffic = describe_traffic(round_bytes(manifest), use, seconds)
-    return Finding("traffic", "ok", f"both directions together carry {traffic}; --max-traffic caps a month")
+    traffic = describe_traffic(round_bytes(manifest), use, seconds, shown.texts()["planned_traffic"])
+    return Finding("traffic", "ok", traffic[0].lower() + traffic[1:])
 
 
 async def _check_clock(transport: HivemindTransport) -> Finding:

@@ -169,9 +169,9 @@ def _about(view: MonitorView) -> Json:
     if about.round_bytes is not None:
         links = [peer.link for peer in view.live if peer.link is not None]
         step_seconds = None if view.pace is None else view.pace.step_seconds
-        bandwidth = describe_bandwidth(about.round_bytes, links, view.compute, step_seconds)
+        bandwidth = describe_bandwidth(about.round_bytes, links, view.compute, step_seconds, about.planned_traffic)
         if any(peer.stage is not None for peer in view.live):
-            bandwidth += ". The activations between the stages come on top"
+            bandwidth += ". The activations between the stages come on top of the rounds"
     return msgspec.structs.asdict(about) | {"hardware": hardware, "bandwidth": bandwidth}
 
 

@@ -28,6 +28,8 @@ from atoll.protocol.archive.reader import ReadOnlyDisk
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.watch.page_texts import PageTexts
+from atoll.protocol.watch.recruiting import Recruiting
 from atoll.protocol.wire.identity import load_identity
 from tests.support.hosting import SMALL, corpus, free_port
 
@@ -266,6 +268,14 @@ def test_plan_and_host_state_the_same_disk_space(host, observer, monkeypatch, ca
     wanted = planned["with_observer" if observer == "--observer" else "without_observer"]
     assert json.loads(host(*words, observer, "--json").out)["disk"] == pytest.approx(wanted, rel=0.002)
     assert f"needs {human_bytes(wanted)} of disk space" in host("--verbose").out
+
+
+@pytest.mark.slow
+def test_the_server_keeps_the_planned_traffic_for_its_page(host, tmp_path):
+    assert host(*SMALL, "--data", corpus(Path("corpus"))).code == 0
+    manifest = Manifest.load(tmp_path / "server" / "run.toml")
+    planned = PageTexts(tmp_path / "server", manifest, Recruiting()).shown.planned_traffic
+    assert planned.startswith("about ")
 
 
 def test_a_disk_that_holds_the_run_but_not_its_changes_gets_a_warning(host, signed, monkeypatch):

@@ -298,6 +298,12 @@ def test_the_needs_of_a_node_come_from_the_organiser_or_else_from_the_nodes(boar
     assert board.view()["about"]["hardware"] == "any GPU"
 
 
+def test_the_page_states_a_volunteers_month_before_any_node_trains(board):
+    about = About(round_bytes=3_000_000, planned_traffic="about 500 GB a month")
+    board.apply(Update([], run=replace(RUN, about=about)))
+    assert "was planned as about 500 GB a month; --max-traffic" in board.view()["about"]["bandwidth"]
+
+
 def test_a_minority_cannot_use_up_the_names_of_metrics(board):
     nodes = [peer(number) for number in range(5)]
 

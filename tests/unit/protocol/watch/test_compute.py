@@ -152,7 +152,8 @@ def test_the_page_states_the_traffic_of_the_busiest_node_and_no_rate_that_a_node
         assert {row["needed_download"] for row in board.view()["peers"]} == {LEAST_RATE}
     least = format_rate(LEAST_RATE)
     assert f"{least} up and {least} down" in text
-    assert "about 43.2 GB a day, and 108.0 GB for the busiest" in text  # A quarter more than 4 and 10 MB in 10 s.
+    # A quarter more than 4 and 10 MB in 10 s.
+    assert "about 1.3 TB a month (43.2 GB a day), and 3.2 TB for the busiest" in text
 
 
 @pytest.mark.parametrize(("phase", "expires", "is_shown"), [(0, 80.0, True), (1, 80.0, False), (0, 60.0, False)])

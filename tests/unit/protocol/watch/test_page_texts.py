@@ -1,7 +1,7 @@
 """The organiser's texts travel from one server's page to the others."""
 
 from atoll.protocol.sim.network import SimNetwork
-from atoll.protocol.watch.page_texts import FILE, PageTexts
+from atoll.protocol.watch.page_texts import FILE, PageTexts, store_planned_traffic
 from atoll.protocol.watch.recruiting import Recruiting
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.ticket import LATEST, Invitation
@@ -47,6 +47,14 @@ def test_a_withdrawn_invitation_does_not_return_from_a_copy(tmp_path):
         copy(tmp_path, "first", Recruiting(invitation=PUBLIC), target)
     assert copy(tmp_path, "first", Recruiting(), "second") == Recruiting()
     assert copy(tmp_path, "third", Recruiting(), "second") == Recruiting()
+
+
+def test_the_planned_traffic_reaches_other_servers_and_the_doctor(tmp_path):
+    (tmp_path / "first").mkdir()
+    store_planned_traffic(tmp_path / "first", "about 500 GB a month")
+    shown = copy(tmp_path, "first", Recruiting("Sailors"), "doctor", is_signed=False)
+    assert shown == Recruiting("Sailors", planned_traffic="about 500 GB a month")
+    assert Recruiting(planned_traffic="1 GB\x1b[2J" * 999).texts()["planned_traffic"].isprintable()
 
 
 def test_invalid_texts_and_a_damaged_file_are_ignored(tmp_path):
