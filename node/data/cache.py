@@ -17,6 +17,8 @@ from .schedule import Part
 FOLDER = "data"
 """The name of the cache in a state folder."""
 DEFAULT_LIMIT = 4_000_000_000
+UNPACKED = 3
+"""About how many times larger a shard is when it is unpacked."""
 RESERVE = 100_000_000
 """Bytes of the disk that are left free for the rest of the state folder."""
 _SHARD_NAME = re.compile(r"([0-9a-f]{40}|[0-9a-f]{64}|\d+\.jsonl|\d+-\d+\.tokens)(\.part)?")

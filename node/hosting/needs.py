@@ -8,6 +8,7 @@ from pathlib import Path
 
 from atoll.node.models.config import HFModelConfig, InnerConfig, read_model_table
 from atoll.node.models.module_config import ModuleConfig
+from atoll.node.organiser.drafts.data_checks import cost_of
 from atoll.node.planning.server import ServerPlan
 from atoll.node.sizing import host
 from atoll.node.sizing.device import Settings, device_memory
@@ -82,5 +83,5 @@ def node_hardware(manifest: Manifest, *, on_gpu: bool | None = None) -> str:
     return describe_hardware(
         device_memory(shape, frugal).total if settings.on_gpu else 0,
         host.host_memory(shape, settings, is_pretrained=is_pretrained).total,
-        host.disk_space(shape, settings, is_pretrained=is_pretrained).total,
+        host.disk_space(shape, settings, is_pretrained=is_pretrained).total + cost_of(manifest).disk,
     )

@@ -11,6 +11,7 @@ from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.organiser.drafts import scaling
 from atoll.protocol.base.errors import UsageError
 
+from .corpus import data_for
 from .dates import DAY, Deadline, end_of_training, format_date
 from .flaws import shortfall
 from .prediction import Job, Prediction, predict
@@ -26,9 +27,6 @@ LEAST_GROWTH = 1.25
 """The least factor from a budget with a flaw to the next that is tried."""
 SPARE_TIME = 0.8
 """The share of the time until its date that a run may fill by waiting for rounds. Volunteers do not come at once."""
-CORPUS = "hf://HuggingFaceFW/fineweb-edu"
-CORPUS_FOLDERS = {"sample/10BT": 10e9, "sample/100BT": 100e9, "sample/350BT": 350e9, "data": 1.3e12}
-"""The folders of a public corpus of English text, with their subword tokens."""
 
 
 @dataclass(frozen=True)
@@ -167,14 +165,6 @@ def date_lines(found: Prediction, deadline: Deadline, decay: str | None, budgets
         f"more data would help: the machines could train {count(possible)} tokens by then, which takes "
         + data_for(possible),
     ]
-
-
-def data_for(tokens: float) -> str:
-    """Say how much data a pre-training run of so many tokens needs, and name a public corpus that is large enough."""
-    needed = tokens / MANY_EPOCHS
-    amount = f"--data with {count(needed)} tokens"
-    folder = next((folder for folder, size in CORPUS_FOLDERS.items() if size >= needed), None)
-    return amount if folder is None else f"{amount}, such as --data {CORPUS}/{folder}"
 
 
 def is_short_of_data(found: Prediction, deadline: Deadline) -> bool:

@@ -7,11 +7,18 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Any
 
+from atoll.node.data.mixing.traffic import DataCost
 from atoll.node.data.mixture import Epoch
 from atoll.node.models.config import AnyModelConfig, HFModelConfig, read_model_table
 from atoll.node.models.presets import DEFAULT_PRESET, INNER, PRESETS
 from atoll.node.organiser.drafts import scaling
-from atoll.node.organiser.drafts.data_checks import broken_rows, measure_epoch, survey_for, survey_warnings
+from atoll.node.organiser.drafts.data_checks import (
+    broken_rows,
+    measure_cost,
+    measure_epoch,
+    survey_for,
+    survey_warnings,
+)
 from atoll.node.organiser.drafts.fine_tuning import Examples
 from atoll.node.organiser.drafts.flags import FLAG_OF, FLAGS
 from atoll.node.organiser.drafts.model_turns import with_markers
@@ -85,6 +92,8 @@ class PlannedData:
     examples: Examples | None = None
     lines: Sequence[str] = ()
     warnings: Sequence[str] = ()
+    cost: DataCost | None = None
+    """It is None if no data has been read."""
 
     @property
     def epoch_tokens(self) -> float:
@@ -103,9 +112,10 @@ def with_data(given: RunSettings, model: ModelShape, *, may_estimate: bool = Fal
     has_examples = survey is None or survey.tally is None or survey.tally.has_examples
     model = replace(model, is_packed=has_examples and data.packing == "best-fit")
     epoch = measure_epoch(data, folder, context, survey.index if survey else None)
+    cost = measure_cost(data, folder, context, survey.index if survey else None)
     examples = Examples.of(survey)
     if survey is None or survey.tally is None or examples is None:
-        return PlannedData(model, epoch, warnings=lost)
+        return PlannedData(model, epoch, warnings=lost, cost=cost)
     lines = []
     if survey.sampled:
         lines.append(f"data: about {examples.count:,} examples, estimated from a sample of {survey.sampled:,}")
@@ -115,7 +125,7 @@ def with_data(given: RunSettings, model: ModelShape, *, may_estimate: bool = Fal
     text = 0 if epoch is None else max(epoch.tokens - padded, 0)
     fill = min((tally.tokens + text) / (padded + text), 1.0)
     model = replace(model, fill=fill, scored=(tally.trained + text) / (tally.tokens + text))
-    return PlannedData(model, epoch, examples, lines, lost)
+    return PlannedData(model, epoch, examples, lines, lost, cost)
 
 
 def guards(given: RunSettings) -> dict[str, Any]:

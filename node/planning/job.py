@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
+from atoll.node.data.mixing.traffic import DataCost
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs.sparse import KEPT, with_density
 
@@ -61,8 +62,8 @@ class Job:
     """Whether the run fine-tunes trained weights."""
     examples_per_sequence: float | None = None
     """The mean for data of counted examples, by which a fine-tuning run sizes its steps."""
-    data_bytes_per_token: float = 0.0
-    """The bytes of data that the nodes download for each token of the budget."""
+    data: DataCost = field(default_factory=DataCost)
+    """What the training data costs a node in downloads and disk space."""
 
     @property
     def nodes(self) -> int:

@@ -128,7 +128,7 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
         shape, on_host, peer.ram or math.inf, device.settings, is_pretrained=job.is_pretrained
     )
     ram = peers * host.host_memory(shape, on_host, device.settings, is_pretrained=job.is_pretrained).total
-    disk = peers * host.disk_space(shape, on_host, is_pretrained=job.is_pretrained).total
+    disk = peers * (host.disk_space(shape, on_host, is_pretrained=job.is_pretrained).total + job.data.disk)
 
     # The seconds of each stage: for one sequence, for the repeated part of that, and for the optimizer's update.
     passes = stage_seconds(job, settings, machine)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
+from atoll.node.data.mixing.traffic import DataCost
 from atoll.node.data.mixture import Epoch
 from atoll.node.data.row_cache import remembering
 from atoll.node.data.schedule import MANY_EPOCHS
@@ -29,7 +30,8 @@ from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
 from atoll.protocol.watch.attendance.hours import ALWAYS, Hours, read_hours
 
 from . import DEFAULT_NODES, DOWNTIME, MAX_TICKET_GROUP, RTT, flaws, given_settings, report, units
-from .budget import Budgets, data_for, date_lines, is_short_of_data
+from .budget import Budgets, date_lines, is_short_of_data
+from .corpus import assumed_cost, data_for
 from .dates import Deadline, end_of_training, format_date
 from .given_settings import PlannedData
 from .machines import FIELDS, Machine, make_machine, read_machines
@@ -276,6 +278,8 @@ def make_plan(options: PlanOptions) -> Plan:
     if data.examples is not None:
         given = fine_tuning.without_old_batch(given, options.given)
     budgets = budgets_for(options, given, data.shape, data.epoch_tokens)
+    if data.cost is not None:
+        budgets = replace(budgets, job=replace(budgets.job, data=data.cost))
     expected = budgets.job
     if options.is_tuned and data.examples is not None:
         options, data, budgets = _sized_by_examples(options, given, data, budgets)
@@ -334,7 +338,7 @@ def _sized_by_examples(
         unpacked = given.with_defaults(fine_tuning.UNPACKED)
         data = given_settings.with_data(unpacked, data.shape, may_estimate=options.output is None)
         per_sequence = 1.0
-    job = replace(job, shape=data.shape, examples_per_sequence=per_sequence)
+    job = replace(job, shape=data.shape, examples_per_sequence=per_sequence, data=data.cost or job.data)
     return options, data, replace(budgets, job=job, epoch=data.epoch_tokens)
 
 
@@ -392,6 +396,7 @@ def _job(options: PlanOptions, given: RunSettings, shape: ModelShape, kinds: Seq
     relay, helper = _server_rates(options)
     choice = given.model
     default_optimizer = "adamw" if choice.model or options.is_tuned else "muon"
+    has_own_data = options.has_data or options.is_tuned or options.output is not None
     default_pace = Job.pace if given.allows("round.pace") else "slowest"
     return Job(
         shape,
@@ -405,6 +410,7 @@ def _job(options: PlanOptions, given: RunSettings, shape: ModelShape, kinds: Seq
         relayed=1.0 if options.relayed is None else options.relayed,
         is_pretrained=choice.model is not None or choice.lora is not None,
         is_tuned=options.is_tuned,
+        data=DataCost() if has_own_data else assumed_cost(shape),
         mfu=options.mfu or MFU,
         is_mfu_fixed=bool(options.mfu),
         rtt=units.read_seconds(options.rtt, "--rtt", may_be_zero=True),

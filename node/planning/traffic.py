@@ -20,7 +20,7 @@ from .lanes import stage_of
 from .needs import ACTIVATION_BYTES
 from .prediction import Prediction, predict
 from .search import MAX_INNER_STEPS
-from .units import BYTES_PER_SUBWORD
+from .units import BYTES_PER_SUBWORD, LARGEST_BYTE_VOCABULARY
 
 MONTH = 30 * DAY
 WEEK = 7 * DAY
@@ -29,8 +29,6 @@ LARGE = 1e12
 """The outbound bytes in a month from which a plan says how to lower them."""
 WORTH_NAMING = 0.8
 """A remedy must leave at most this share of the traffic."""
-LARGEST_BYTE_VOCABULARY = 512
-"""A vocabulary of up to this size holds bytes and a few markers."""
 
 
 class MonthlyTraffic(NamedTuple):
@@ -105,7 +103,7 @@ class TrafficPlan:
         rounds = found.actual_rounds * found.uptime * found.settings.fragments * each
         joins = (self._join_bytes() / found.replicas + 2 * job.shape.frozen) / found.settings.stages
         peers = found.needs[kind].peers
-        data = job.tokens * job.data_bytes_per_token / job.nodes
+        data = job.data.download(job.tokens, found.replicas)
         return NodeBytes(round(peers * rounds), round(peers * joins), round(data))
 
     @property

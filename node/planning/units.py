@@ -13,6 +13,8 @@ RATES = (125.0, 1.25e12)
 """The lowest and highest link rates in bytes per second: 1 kbit/s and 10 Tbit/s."""
 BYTES_PER_SUBWORD = 4
 """The assumed bytes of text in a token of a subword vocabulary."""
+LARGEST_BYTE_VOCABULARY = 512
+"""A vocabulary of up to this size holds bytes and a few markers."""
 
 
 def read_rate(text: str, field: str) -> float:

@@ -14,7 +14,7 @@ from atoll.node.data.estimation.estimate import estimate_of
 from atoll.node.data.formats.streams import Source
 from atoll.node.data.index import Index
 from atoll.node.data.mixing.advice import mixing_warnings, validation_lines, validation_warnings
-from atoll.node.data.mixing.traffic import affordable_mix_mb
+from atoll.node.data.mixing.traffic import DataCost, affordable_mix_mb
 from atoll.node.data.mixture import Epoch, Mixture
 from atoll.node.data.pinning import as_list, old_faults, read_pinned, repeat_warnings, survey_of
 from atoll.node.data.schedule import MANY_EPOCHS as MANY_EPOCHS
@@ -75,6 +75,24 @@ def measure_epoch(data: DataConfig, tokenizer: Path | None, context: int, index:
         sample = b"".join(text[start : start + SAMPLE_BYTES].tobytes() for start in starts)
         length = length * len(load_tokenizer(tokenizer).encode(sample.decode("utf-8", "ignore"))) // len(sample)
     return Epoch(Units(length, context, 0).windows * context)
+
+
+def measure_cost(data: DataConfig, tokenizer: Path | None, context: int, index: Index | None) -> DataCost:
+    """Return what the data costs a node. The arguments are those of :func:`measure_epoch`."""
+    if not data.is_sharded or not index:
+        return DataCost()
+    schedule = schedule_for(data, index, context, is_bytes=tokenizer is None)
+    return DataCost.of(schedule, is_window_fixed=data.mix_mb is not None, has_ranges=data.epoch_units != 0)
+
+
+def cost_of(manifest: Manifest) -> DataCost:
+    """Return what the data of a signed manifest costs a node."""
+    model = read_model_table(manifest.model)
+    data = DataConfig.from_table(manifest.data)
+    index = _index(data, None)
+    if isinstance(model, ModuleConfig) or not index:
+        return DataCost()
+    return DataCost.of(schedule_of(data, index, model), is_window_fixed=True, has_ranges=bool(data.epoch_units))
 
 
 def check_length(**lengths: object) -> None:

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from atoll.node.data.cache import DEFAULT_LIMIT, FOLDER, RESERVE, ShardCache
+from atoll.node.data.cache import DEFAULT_LIMIT, FOLDER, RESERVE, UNPACKED, ShardCache
 from atoll.node.data.index import Index
 from atoll.node.data.mixing.advice import mixing_remedy
 from atoll.node.data.pinning import read_pinned
@@ -46,8 +46,6 @@ RUNWAY = 0.5
 """The share of a shard that is fetched ahead until the trainer's speed has been measured."""
 OUTAGE = 3600.0
 """Seconds of training for which a node stores data that comes from peers, in case they go down."""
-UNPACKED = 3
-"""About how many times larger a shard is when it is unpacked."""
 PLAN_EVERY = 0.5
 """Seconds between two looks for a shard to fetch."""
 MAX_RETRY_DELAY = 120.0

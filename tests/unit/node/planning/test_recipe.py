@@ -123,7 +123,7 @@ def test_long_pre_training_gets_weight_decay(steps, given, decay):
 
 def test_a_plan_by_date_without_data_names_a_corpus_that_is_large_enough(capsys):
     assert run(["plan", "--preset", "150m", "--nodes", "12", "--gpu", "rtx3060", "--days", "14"]) == 0
-    assert "such as --data hf://HuggingFaceFW/fineweb-edu/sample/100BT\n" in capsys.readouterr().out
+    assert "such as --data hf://karpathy/fineweb-edu-100b-shuffle\n" in capsys.readouterr().out
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from atoll.node.data.mixing.traffic import DataCost
 from atoll.node.planning.planner import PlanOptions, make_plan, plan_for_host
 from atoll.node.planning.traffic import MONTH, monthly_traffic
 from atoll.protocol.base.units import human_bytes
@@ -63,5 +64,7 @@ def test_a_volunteers_month_has_each_round_both_ways_and_the_data():
     updates = 2 * found.job.shape.trained * MONTH / found.cycle
     assert updates < month.volunteer < 1.15 * updates
     assert month.server == pytest.approx(8 * month.volunteer / 2, rel=0.1)
-    reading = monthly_traffic(replace(found, job=replace(found.job, data_bytes_per_token=4)))
+    reading = monthly_traffic(
+        replace(found, job=replace(found.job, data=DataCost(size=10**15, bytes_per_token=4, epoch_tokens=10**15 / 4)))
+    )
     assert reading.volunteer - month.volunteer == pytest.approx(4 * found.tokens_per_second * MONTH / 8)

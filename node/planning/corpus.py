@@ -1,0 +1,51 @@
+"""The public corpus of English text that a plan suggests, and assumes until it is given data."""
+
+from __future__ import annotations
+
+from atoll.node.data.hub import BYTES_PER_TOKEN, TEXT_SHARE
+from atoll.node.data.mixing.traffic import DataCost
+from atoll.node.data.schedule import MANY_EPOCHS
+from atoll.node.models.data_config import MIX_MB
+from atoll.node.sizing.shape import ModelShape
+
+from .units import LARGEST_BYTE_VOCABULARY, count
+
+CORPUS = "hf://karpathy/fineweb-edu-100b-shuffle"
+"""The sample of 100B tokens from FineWeb-Edu, shuffled and cut into files that are small enough to mix."""
+FILES, FILE_BYTES = 1823, 94_000_000
+SIZE = FILES * FILE_BYTES
+ESTIMATED_TOKENS = SIZE * TEXT_SHARE["parquet"] / BYTES_PER_TOKEN
+"""The subword tokens that signing sees in it. Its files are compressed better than most, so it has more."""
+TOKENS_PER_BYTE = 0.55
+"""A little less than it really has, because too high a figure pads sequences."""
+FULL_CORPUS = "hf://HuggingFaceFW/fineweb-edu"
+FULL_FOLDERS = {"sample/350BT": 350e9, "data": 1.3e12}
+"""The larger parts of FineWeb-Edu, with their subword tokens."""
+
+
+def data_for(tokens: float) -> str:
+    """Say how much data a pre-training run of so many tokens needs, and name a public corpus that is large enough."""
+    needed = tokens / MANY_EPOCHS
+    amount = f"--data with {count(needed)} tokens"
+    if needed <= ESTIMATED_TOKENS:
+        return f"{amount}, such as --data {CORPUS}"
+    if needed <= TOKENS_PER_BYTE * SIZE:
+        return f"{amount}, such as --data {CORPUS} --set data.tokens_per_byte={TOKENS_PER_BYTE}"
+    for folder, size in FULL_FOLDERS.items():
+        if needed <= size:
+            return f"{amount}, such as --data {FULL_CORPUS}/{folder}, whose large files cost more disk and traffic"
+    return amount
+
+
+def assumed_cost(shape: ModelShape) -> DataCost:
+    """Return what :data:`CORPUS` costs a node. A model that reads bytes is taken to be a trial on little data."""
+    if shape.vocab <= LARGEST_BYTE_VOCABULARY:
+        return DataCost()
+    return DataCost(
+        size=SIZE,
+        bytes_per_token=SIZE / ESTIMATED_TOKENS,
+        epoch_tokens=ESTIMATED_TOKENS,
+        window=MIX_MB * 1_000_000,
+        least_window=FILE_BYTES,
+        file=FILE_BYTES,
+    )
