@@ -4,6 +4,10 @@ It needs root. Each node has its own network namespace, and an uplink with a fif
 an open port are behind routers, of which every second one prevents hole punching. The run has the defaults of a new
 one, but so few inner steps that this machine's cores are idle during a round. A round's time is the median over the
 nodes, from the seal to the commit.
+
+``--bytes`` counts the bytes of a round at the interfaces instead, with all packet headers, and fails if the plan is
+more than 15 % off. As in ``atoll host``, the relay's server is the helper, unless every node has an open port. No
+router allows hole punching, which is what a plan assumes.
 """
 
 from __future__ import annotations
@@ -13,9 +17,11 @@ import signal
 import statistics
 import sys
 import tempfile
+import time
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from tests.real.harness import Place, Process, disagreements, place
 from tests.real.namespaces import Internet
 
@@ -33,9 +39,11 @@ DOWNLINK, HELPER, SERVER = 5, 20, 100.0
 SETTLING, EARNING = 3, 8
 """The rounds in which the nodes measure their links, and those in which the helper earns its share."""
 PATIENCE = 900.0
+TOLERANCE = 0.15
+"""The share by which the counted bytes may differ from the planned ones."""
 
 
-def plan_of(options: argparse.Namespace, ports: int, helper: float = 0.0) -> Plan:
+def plan_of(options: argparse.Namespace, ports: int, helper: float = 0.0, relayed: float = 0.75) -> Plan:
     link = {"gpu": "cpu", "up": f"{options.mbit}Mbit", "down": f"{DOWNLINK * options.mbit}Mbit"}
     counts = {False: ports, True: options.nodes - ports}
     machines = [
@@ -44,21 +52,22 @@ def plan_of(options: argparse.Namespace, ports: int, helper: float = 0.0) -> Pla
         if count
     ]
     values: dict[str, Any] = {"preset": options.preset, "machines": machines, "tokens": 10**8, "rtt": "0s"}
-    values |= {"batch": 1, "inner_steps": 2, "fragments": 1, "overlap": 0, "codec": "int8"}
-    values["relayed"] = 0.75 if counts[True] else None
+    values |= {"batch": 1, "inner_steps": 2, "fragments": 1, "overlap": 0, "codec": options.codec}
+    values["settings"] = options.set
+    values["relayed"] = relayed if counts[True] else None
     return make_plan(PlanOptions.read(values | {"helper_rate": f"{helper}Mbit" if helper else None}))
 
 
 class Homes:
     """A relay on host 0 and the nodes on the hosts from 2 on. Host 1 is for a helper."""
 
-    def __init__(self, here: Place, internet: Internet) -> None:
+    def __init__(self, here: Place, internet: Internet, *relay_options: str) -> None:
         self._here, self._internet = here, internet
-        relay = self.start(0, "bootstrap", "-m", str(here.folder / "run.toml"), "--relay")
+        relay = self.start(0, "bootstrap", "-m", str(here.folder / "run.toml"), "--relay", *relay_options)
         self.address = relay.wait("its address", lambda: relay.out.read_text().strip())
         hosts = range(2, len(internet.names))
         self.nodes = [self.start(host, "node", self.address, "--device", "cpu", "--threads", "1") for host in hosts]
-        self._seen = self.partial = 0
+        self._seen = self.partial = self.outer_step = 0
 
     def start(self, host: int, *words: str) -> Process:
         name, is_public = f"host{host}", self._internet.kinds[host] == "public"
@@ -82,6 +91,13 @@ class Homes:
                 found.append(statistics.median(event["seconds"] for event in events))
         return found
 
+    def catch_up(self) -> None:
+        """Wait for a commit that the first node has not made yet, so that a count begins or ends between rounds."""
+        first = self.nodes[0]
+        first.next("commit", PATIENCE)
+        event = first.all("commit")[-1]
+        self._seen, self.outer_step = event["height"], event["outer_step"]
+
     def aborted(self) -> int:
         return len({event["roster"] for node in self.nodes for event in node.all("void") if event["roster"]})
 
@@ -96,14 +112,22 @@ def report(case: str, seconds: list[float], plan: Plan, aborted: int) -> float:
     return measured
 
 
-def measure(options: argparse.Namespace, ports: int, folder: Path) -> float:
-    plan = plan_of(options, ports)
+def write_run(plan: Plan, folder: Path) -> None:
     write_draft(folder / "run.toml", plan.draft_options())
     sign_draft(folder / "run.toml", folder / "owner.key")
-    kinds = ["public" if node < ports else ("cone", "symmetric")[node % 2] for node in range(options.nodes)]
+
+
+def internet_of(options: argparse.Namespace, kinds: list[str]) -> Internet:
     servers = [SERVER, HELPER * options.mbit]
     up, down = ([*servers, *[factor * options.mbit] * options.nodes] for factor in (1, DOWNLINK))
-    with Internet(["public", "public", *kinds], down, up) as internet, place(folder) as here:
+    return Internet(["public", "public", *kinds], down, up)
+
+
+def measure(options: argparse.Namespace, ports: int, folder: Path) -> float:
+    plan = plan_of(options, ports)
+    write_run(plan, folder)
+    kinds = ["public" if node < ports else ("cone", "symmetric")[node % 2] for node in range(options.nodes)]
+    with internet_of(options, kinds) as internet, place(folder) as here:
         homes = Homes(here, internet)
         homes.rounds(SETTLING)
         homes.partial = 0
@@ -113,7 +137,7 @@ def measure(options: argparse.Namespace, ports: int, folder: Path) -> float:
             helper = homes.start(1, "helper", homes.address)
             helper.wait_for("helped", PATIENCE)
             homes.rounds(EARNING)
-            plan = plan_of(options, ports, servers[1])
+            plan = plan_of(options, ports, HELPER * options.mbit)
             helped = report("  with a helper", homes.rounds(options.rounds), plan, homes.aborted())
             homes.nodes[0].next("seal", PATIENCE)
             helper.signal(signal.SIGKILL)
@@ -124,6 +148,45 @@ def measure(options: argparse.Namespace, ports: int, folder: Path) -> float:
     return alone
 
 
+def count_bytes(options: argparse.Namespace, ports: int, folder: Path) -> float:
+    """Print the counted and the planned bytes of a round, and return the largest relative difference."""
+    is_helped = ports < options.nodes
+    plan = plan_of(options, ports, SERVER if is_helped else 0.0, relayed=1.0)
+    write_run(plan, folder)
+    kinds = ["public" if node < ports else "symmetric" for node in range(options.nodes)]
+    with internet_of(options, kinds) as internet, place(folder) as here:
+        internet.send_whole_packets()
+        homes = Homes(here, internet, "--archive", "--helper" if is_helped else "--no-helper")
+        homes.rounds(SETTLING + (EARNING if is_helped else 0))
+        homes.catch_up()
+        first, began = homes.outer_step, time.monotonic()
+        before = np.array([internet.sent(), internet.received()])
+        homes.rounds(options.rounds)
+        homes.catch_up()
+        rounds = homes.outer_step - first
+        sent, received = (np.array([internet.sent(), internet.received()]) - before) / rounds
+        seconds = (time.monotonic() - began) / rounds
+        print(f"{ports} open ports: {rounds} rounds of {seconds:.1f} s, {homes.aborted()} aborted")
+
+    traffic = plan.run_traffic
+    assert traffic is not None
+    rows = {}
+    for kind, machine in enumerate(plan.found.job.machines):
+        hosts = slice(2 + ports, None) if machine.is_behind_nat else slice(2, 2 + ports)
+        name = "a node behind NAT" if machine.is_behind_nat else "a node with an open port"
+        rows[f"{name}, up and down"] = (sent + received)[hosts], traffic.of_node(kind).rounds
+    if is_helped:
+        rows["the server, out"] = sent[:1], traffic.outbound.helper + traffic.outbound.relay
+    rows["the server, in"] = received[:1], traffic.inbound
+    errors = []
+    for name, (counted, whole_run) in rows.items():
+        planned = whole_run / plan.found.actual_rounds
+        errors.append(counted.mean() / planned - 1)
+        each = ", ".join(f"{size / 1e3:,.0f}" for size in counted)
+        print(f"  {name}: {each} kB a round, planned {planned / 1e3:,.0f} kB ({errors[-1]:+.1%})", flush=True)
+    return float(max(map(abs, errors)))
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.homes", description=__doc__)
     parser.add_argument("--nodes", type=at_least(3), default=8)
@@ -131,19 +194,25 @@ def main() -> int:
     parser.add_argument("--mbit", type=above_zero, default=2.0, help="the rate of an uplink")
     parser.add_argument("--preset", default="tiny")
     parser.add_argument("--rounds", type=at_least(1), default=4, help="the rounds for each figure")
+    parser.add_argument("--codec", default="int8")
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="a field of the manifest")
+    parser.add_argument("--bytes", action="store_true", help="count the bytes of a round instead of its time")
     options = parser.parse_args()
     if max(options.ports) > options.nodes:
         parser.error("--ports cannot exceed --nodes")
     end_on_sigterm()
     try:
-        seconds = {}
+        figures = {}
         for ports in options.ports:
             with tempfile.TemporaryDirectory(prefix="atoll-homes-") as folder:
-                seconds[ports] = measure(options, ports, Path(folder))
+                figures[ports] = (count_bytes if options.bytes else measure)(options, ports, Path(folder))
     except (Unavailable, Failed) as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
-    print(f"the slowest case takes {max(seconds.values()) / seconds[max(seconds)]:.2f} times as long as the most open")
+    if options.bytes:
+        print(f"the largest difference is {max(figures.values()):.1%}, and the target at most {TOLERANCE:.0%}")
+        return int(max(figures.values()) > TOLERANCE)
+    print(f"the slowest case takes {max(figures.values()) / figures[max(figures)]:.2f} times as long as the most open")
     return 0
 
 

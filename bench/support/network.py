@@ -140,14 +140,25 @@ class Network:
         _run("ip", "netns", "exec", name, "iptables", "-t", "raw", "-A", "PREROUTING", "-i", "eth0", "-j", "NFQUEUE",
              "--queue-num", str(QUEUE), "--queue-bypass")  # fmt: skip
 
+    def send_whole_packets(self) -> None:
+        """Turn off segmentation offload, with which an interface counts one header for dozens of packets."""
+        for name in self.names:
+            _run("ip", "-n", name, "link", "set", "eth0", "gso_max_segs", "1")
+
     def sent(self) -> list[int]:
         """Bytes that each host has put on its link so far, headers included."""
+        return self._counted("tx")
+
+    def received(self) -> list[int]:
+        return self._counted("rx")
+
+    def _counted(self, direction: str) -> list[int]:
         found = []
         for name in self.names:
             done = subprocess.run(
                 ["ip", "-n", name, "-s", "-j", "link", "show", "eth0"], capture_output=True, check=True
             )
-            found.append(int(json.loads(done.stdout)[0]["stats64"]["tx"]["bytes"]))
+            found.append(int(json.loads(done.stdout)[0]["stats64"][direction]["bytes"]))
         return found
 
     def __exit__(self, *_: object) -> None:
