@@ -9,6 +9,7 @@ from pathlib import Path
 from . import linux
 
 LIMITS = sorted({number for name, number in vars(resource).items() if name.startswith("RLIMIT_")})
+MEMORY_LIMITS = resource.RLIMIT_AS, resource.RLIMIT_DATA, resource.RLIMIT_STACK
 OWN = Path("/proc/thread-self")
 OOM_SCORE = Path("/proc/self/oom_score_adj")
 NETWORK = OWN / "ns/net"
@@ -26,6 +27,7 @@ def unchangeable():
         **{name: status.get(name) for name in ("Uid", "Gid", "Groups", "CapEff", "CapBnd", "NoNewPrivs", "Seccomp")},
         **{name: os.readlink(OWN / "ns" / name) for name in ("mnt", "uts", "ipc", "user", "pid_for_children")},
         "cgroup": (OWN / "cgroup").read_text(),
+        "memory limit": str([resource.getrlimit(number) for number in MEMORY_LIMITS]),
         "session": os.getsid(0),
     }
 

@@ -21,7 +21,7 @@ OTHERS = ("numpy.random", "numpy.ma", "tomlkit")
 TORCH = ("torch", "torchgen", "functorch")
 
 UNSEEN = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "MALLOC_", "GLIBC_", "OMP_", "GOMP_", "MKL_", "OPENBLAS_", "NPY_")
-UNSEEN += ("TORCH", "PYTORCH", "ATEN_", "ONEDNN_", "DNNL_", "OPENSSL_", "COVERAGE_", "TQDM_")
+UNSEEN += ("TORCH_", "PYTORCH_", "ATEN_", "ONEDNN_", "DNNL_", "OPENSSL_", "COVERAGE_", "TQDM_")
 """How the variables begin that are read at the start, but not by name from ``os.environ``."""
 ADOPTED = {"PYTHONIOENCODING", "TMPDIR"}
 """These are read again in each fork."""

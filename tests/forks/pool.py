@@ -1,9 +1,11 @@
 """The fork servers of one pytest process, and which starts of the current test may use them."""
 
 import contextlib
+import functools
 import os
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 from . import client, linux, server
@@ -14,6 +16,7 @@ ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_
 ROOT = Path(__file__).parents[2]
 
 
+@functools.cache
 def is_supported():
     """Return whether this system has the calls that a fork needs. Some sandboxes refuse them."""
     if sys.platform != "linux" or linux.CLONE is None:
@@ -25,7 +28,7 @@ def is_supported():
 
 class Pool:
     def __init__(self):
-        self._environment = os.environ | ONE_THREAD  # A test may change variables before the servers start.
+        self._environment = None
         self._servers = None
         self._accepts = None
         if sys.platform == "linux":
@@ -34,6 +37,8 @@ class Pool:
     @contextlib.contextmanager
     def forking(self, accepts):
         """Within the block, fork the programs for which ``accepts(program)`` is true. None stands for no program."""
+        if self._environment is None:  # The collection has set its variables by now, and no test has changed any.
+            self._environment = os.environ | ONE_THREAD
         before, self._accepts = self._accepts, accepts
         try:
             yield
@@ -60,9 +65,10 @@ class Pool:
     def _choose(self, program):
         if self._accepts is None or not self._accepts(program):
             raise client.Cold("the test")
-        self.start()
+        if threading.current_thread() is threading.main_thread():  # Forks belong to the thread that starts the servers.
+            self.start()
         if not self._servers:
-            raise client.Cold("this system")
+            raise client.Cold("there is no server")
         self._servers.append(self._servers.pop(0))
         return self._servers[0][1]
 

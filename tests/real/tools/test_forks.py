@@ -109,7 +109,7 @@ def test_the_child_of_a_fork_is_a_fork_and_dies_with_it():
 def test_the_variables_of_the_harness_allow_forks(tmp_path):
     """Otherwise all tests would still pass, only slowly."""
     with place(tmp_path) as here:
-        others = {"HF_HOME": str(tmp_path), "ATOLL_CACHE": str(tmp_path)}
+        others = dict.fromkeys(("HF_HOME", "ATOLL_CACHE", "TORCHINDUCTOR_CACHE_DIR"), str(tmp_path))
         assert output(f"print({IS_FORK})", env=here.environment() | others).stdout == "True\n"
 
 
