@@ -18,6 +18,7 @@ from atoll import hub_code
 from atoll.protocol.sim.network import SimNetwork
 
 from .forks.pool import ONE_THREAD, Pool
+from .forks.program import Program
 from .support import kernel_cache
 
 # Shared helpers explain their failed assertions as tests do.
@@ -70,6 +71,11 @@ def commands_built_once() -> Iterator[None]:
         yield
 
 
+def _is_atoll_or_a_script(program: Program) -> bool:
+    """Outside the real tests, code after ``-c`` mostly checks what gets imported."""
+    return program.kind == "file" or (program.kind == "-m" and program.target.partition(".")[0] == "atoll")
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Choose which processes of a test and of its fixtures are forks (docs/dev/testing.md#forked-starts)."""
@@ -80,9 +86,10 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         pool.start()  # Later, it might block an event loop whose peers are waiting.
         with pool.forking(lambda program: True):
             return (yield)
-    if item.get_closest_marker("quick"):  # These few starts would not pay for the servers.
+    # A quick test's few starts would not pay for the servers, and a process with several threads cannot be a fork.
+    if item.get_closest_marker("quick") or not ONE_THREAD.items() <= os.environ.items():
         return (yield)
-    with pool.forking(lambda program: program.kind == "-m" and program.target.partition(".")[0] == "atoll"):
+    with pool.forking(_is_atoll_or_a_script):
         return (yield)
 
 

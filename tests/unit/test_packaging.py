@@ -331,6 +331,8 @@ def test_ci_ends_with_the_tests_that_failed_in_this_run(tmp_path: Path) -> None:
 
 HASTY = f"""#!{sys.executable}
 import os, signal, sys
+
+pytestmark = pytest.mark.cold
 os.setpgid(0, 0)
 if not os.fork():
     os.execvp(sys.argv[3], sys.argv[3:])

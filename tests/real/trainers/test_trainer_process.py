@@ -250,11 +250,11 @@ def test_it_tells_what_its_time_went_into() -> None:
     async def spent(island: TrainerProcess, seconds: float) -> dict[str, float]:
         """Return how much each time counter grows while the trainer is left alone for the given time."""
         before, now = island.progress().fields, time.monotonic()
-        await asyncio.sleep(seconds)
+        await asyncio.sleep(scaled(seconds))
         after, passed = island.progress().fields, time.monotonic() - now
         added = {name: after[name] - before[name] for name in ("trained", "held", "waited")}
-        assert abs(sum(added.values()) - passed) < 0.1, "every moment is in one account"
-        return added
+        assert abs(sum(added.values()) - passed) < scaled(0.1), "every moment is in one account"
+        return {name: took / scaled(1) for name, took in added.items()}
 
     async def body(island: TrainerProcess, events: Events) -> None:
         assert (await spent(island, 0.3))["waited"] > 0.2, "no round keeps it before the first"
@@ -274,7 +274,7 @@ def test_it_tells_what_its_time_went_into() -> None:
         await until(lambda: island.failed is None)
         after = island.progress().fields
         assert after["trained"] == before["trained"]
-        assert after["held"] < before["held"] + 0.5
+        assert after["held"] < before["held"] + scaled(0.5)
         await island.resume(reload=True, spent=1, outer_step=1)
         await until(lambda: island.progress().steps > 5)
         island.revoke()
