@@ -13,10 +13,10 @@ import pytest
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer
 
+pytestmark = pytest.mark.cold
+
 STRIKES = """
 import os, signal, sys
-
-pytestmark = pytest.mark.cold
 # As from a terminal: under nohup, and in the background of a shell, a signal is ignored, and that is inherited.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)

@@ -26,6 +26,8 @@ import atoll
 from ..check_wheel import faults
 from ..support.source_tree import PACKAGES, imports, sources
 
+pytestmark = pytest.mark.cold
+
 TREE = Path(__file__).resolve().parents[2]
 
 checkout = pytest.mark.skipif(not (TREE / "Makefile").exists(), reason="needs the whole source tree, not a wheel")
@@ -331,8 +333,6 @@ def test_ci_ends_with_the_tests_that_failed_in_this_run(tmp_path: Path) -> None:
 
 HASTY = f"""#!{sys.executable}
 import os, signal, sys
-
-pytestmark = pytest.mark.cold
 os.setpgid(0, 0)
 if not os.fork():
     os.execvp(sys.argv[3], sys.argv[3:])

@@ -16,6 +16,8 @@ from atoll import streams
 
 from ..support.locales import ASCII_LOCALE
 
+pytestmark = pytest.mark.cold
+
 
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
@@ -47,8 +49,6 @@ def test_a_closed_terminal_is_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
 SERVICE = """
 import os, sys
 from atoll import streams
-
-pytestmark = pytest.mark.cold
 patience, blocking = map(int, sys.argv[1:])
 streams.PATIENCE = patience
 os.set_blocking(1, bool(blocking))

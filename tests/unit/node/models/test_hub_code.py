@@ -14,10 +14,10 @@ from atoll.protocol.base.child_process import command
 from atoll.protocol.base.errors import ConfigError
 from tests.support.source_tree import PACKAGES, sources
 
+pytestmark = pytest.mark.cold
+
 REPORT = """
 import atexit, importlib.util, os
-
-pytestmark = pytest.mark.cold
 atexit.register(lambda: print(importlib.util.find_spec("kernels") is not None, os.environ["USE_HUB_KERNELS"]))
 """
 

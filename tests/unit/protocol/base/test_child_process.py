@@ -13,6 +13,8 @@ from atoll.protocol.base import child_process
 from atoll.protocol.base.child_process import BlockingChild, ChildFailed, ChildProcess, call, exit_text
 from atoll.protocol.base.errors import DataError
 
+pytestmark = pytest.mark.cold
+
 ECHO = """
 import sys, time
 from atoll.protocol.base.child_process import Parent
@@ -26,8 +28,6 @@ ONCE = """
 import os, sys, time
 from atoll.protocol.base.child_process import answer
 from atoll.protocol.base.errors import DataError
-
-pytestmark = pytest.mark.cold
 def compute(how):
     print("no line break", end="")
     if how == "refuse":
