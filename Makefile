@@ -111,6 +111,16 @@ $(NULL_GPU)/.installed: $(STAMP)
 	    >"$$($(NULL_GPU)/bin/python $(SITE_PACKAGES))/atoll.pth"
 	touch $@
 
+ARM := $(VENV)/arm
+
+.PHONY: test-arm
+test-arm: $(ARM)/.installed ## check the test vectors and a mixed run on an emulated ARM processor (Debian only)
+	ARM_PYTHON="$(abspath $(ARM))/bin/python" $(PYTEST) --verbose --timeout=0 tests/arm/checks.py $(ARGS)
+
+$(ARM)/.installed: tests/arm/build $(STAMP)
+	tests/arm/build $(BIN)/python $(ARM)
+	touch $@
+
 .PHONY: test-install
 test-install: wheel ## install from the wheel, a git URL and a zip archive, and check each installation
 	.ci/install_tests $(BIN)/python dist/*.whl
