@@ -9,11 +9,13 @@ from typing import Annotated, Any
 
 import typer
 
+from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.drafts.summaries import Notes
 from atoll.node.planning import DEFAULT_NODES, DOWNTIME, RTT
 from atoll.node.planning import MAX_TICKET_GROUP as MAX_TICKET_GROUP
 from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import AddressError, ResourceError, UsageError
+from atoll.protocol.watch.attendance.hours import read_hours
 
 from .data import ChatTemplateOption, ColumnsOption, LossOnOption, ValDataOption, reporting
 from .manifest_output import VerboseOption, loading_model, print_draft, print_notes
@@ -42,6 +44,15 @@ KeepOption = Annotated[
     list[str] | None,
     option("--keep", "Manifest keys of a live run that must stay, separated by commas.", "KEYS", default="none"),
 ]
+
+
+def _warn_of_unclear_hours(ctx: typer.Context, text: str | None) -> str | None:
+    if text and not ctx.resilient_parsing:
+        for doubt in read_hours(text).doubts:
+            print_warning(f"--expected-hours: {doubt}")
+    return text
+
+
 ExpectedHoursOption = Annotated[
     str | None,
     option(
@@ -49,6 +60,7 @@ ExpectedHoursOption = Annotated[
         "When the nodes train, such as 18:00-23:00 or 'mon-fri 19-23; sat,sun Europe/Berlin'.",
         "HOURS",
         default="always",
+        callback=_warn_of_unclear_hours,
     ),
 ]
 AttendanceOption = Annotated[

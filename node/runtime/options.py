@@ -102,7 +102,7 @@ class NodeOptions:
     caps: Caps = UNCAPPED
     """The upload and download caps."""
     hours: str | None = None
-    """The local times of day at which to train, such as ``22:00-07:00``."""
+    """When to train, such as ``22:00-07:00`` or ``mon-fri 19-23; sat,sun Europe/Berlin``."""
     max_traffic: int | None = None
     """The most bytes to exchange in a calendar month."""
     stage: int | None = None

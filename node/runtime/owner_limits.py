@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 import time
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 from atoll.node.models.config import DataConfig
-from atoll.protocol.base.errors import AtollError, UsageError
+from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.units import human_bytes
+from atoll.protocol.watch.attendance.hours import read_node_hours
 
 if TYPE_CHECKING:
     from .options import NodeOptions
@@ -23,33 +24,8 @@ LOOK_EVERY = 0.5
 SAVE_EVERY = 10.0
 BY_OWNER = "its owner has run `atoll pause`; `atoll resume` continues"
 MONTHS_KEPT = 12
-DAY = 24 * 60
-"""The minutes of a day."""
-_TIME_OF_DAY = r"(\d\d?)(?::([0-5]\d))?"
 OVERHEAD = 1.1
 """The bytes on the line for each byte of a stream, which allows for headers and the DHT."""
-
-
-def minutes_of(hours: str) -> set[int]:
-    """Return the minutes of a day that ranges such as ``22:00-07:00,12-13`` cover. Raises :class:`UsageError`."""
-    minutes: set[int] = set()
-    for part in hours.replace(" ", "").split(","):
-        start, stop = _range_of(part)
-        if stop < start:  # The range crosses midnight.
-            stop += DAY
-        minutes.update(minute % DAY for minute in range(start, stop))
-    return minutes
-
-
-def _range_of(text: str) -> tuple[int, int]:
-    """Return the minutes since midnight at which a range such as ``22:00-7`` starts and stops."""
-    match = re.fullmatch(f"{_TIME_OF_DAY}-{_TIME_OF_DAY}", text, re.ASCII)
-    if match:
-        start = 60 * int(match[1]) + int(match[2] or 0)
-        stop = 60 * int(match[3]) + int(match[4] or 0)
-        if start != stop and start < DAY and stop <= DAY:
-            return start, stop
-    raise UsageError(f"--hours takes two different times of day, such as 22:00-07:00, not {text[:40]!r}")
 
 
 class OwnerLimits:
@@ -59,7 +35,7 @@ class OwnerLimits:
         self._session = session
         self._options = options
         self._rest = rest
-        self._minutes = minutes_of(options.hours or "0-24")
+        self._hours = read_node_hours(options.hours)
         self._months: dict[str, int] = {}
         """The bytes of each month that the clock has shown, with the most recently shown one last."""
         self._counted = 0
@@ -116,6 +92,15 @@ class OwnerLimits:
         per_round = max(2 * round_bytes(manifest), self._busiest_round)
         return OVERHEAD * per_round * (manifest.round.fragments + 1)
 
+    def _outside_hours(self, now: time.struct_time) -> str:
+        """Return the reason to rest, or "" within the hours. ``now`` is this machine's time."""
+        hours = self._hours
+        clock = now if hours.zone is None else datetime.now(hours.zone).timetuple()
+        if hours.includes(clock.tm_wday, clock.tm_hour, clock.tm_min):
+            return ""
+        zone = f" {now.tm_zone}" if hours.zone is None else ""
+        return f"it trains only during {hours.text}{zone}"
+
     def look(self) -> None:
         """Count the traffic, and set or withdraw each reason."""
         from .rest import TRAFFIC
@@ -124,9 +109,8 @@ class OwnerLimits:
         now = time.localtime()
         used = self._count(time.strftime("%Y-%m", now))
         is_paused = (self._session.folder / PAUSE_FILE).exists()
-        is_within_hours = 60 * now.tm_hour + now.tm_min in self._minutes
         self._rest.set("owner", BY_OWNER if is_paused else "")
-        self._rest.set("hours", "" if is_within_hours else f"it trains only during {options.hours} {now.tm_zone}")
+        self._rest.set("hours", self._outside_hours(now))
         if cap := options.max_traffic:
             reason = f"further rounds would exceed this month's --max-traffic of {human_bytes(cap)}"
             is_at_cap = used + self._reserve() > cap / options.box_size

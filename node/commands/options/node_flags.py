@@ -8,12 +8,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from atoll.node.islands.ranks.world_options import Endpoint, WorldOptions, read_nnodes
+from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.joining import DEFAULT_LISTEN, address_to_join, read_address, run_state, where_to_listen
 from atoll.node.runtime.options import Encode, Finish, NodeOptions, Offload
-from atoll.node.runtime.owner_limits import minutes_of
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.libp2p.streams.rate_options import read_caps
+from atoll.protocol.watch.attendance.hours import read_node_hours
 from atoll.protocol.watch.options import WatchOptions
 
 if TYPE_CHECKING:
@@ -88,8 +89,8 @@ def checked_options(given: NodeFlags, *, is_joining: bool = True) -> NodeOptions
     )
     data = given.data
     world.check(given.device, given.encode)
-    if given.hours:
-        minutes_of(given.hours)  # This refuses invalid hours before anything starts.
+    for doubt in read_node_hours(given.hours).doubts:  # This also refuses invalid hours before anything starts.
+        print_warning(f"--hours: {doubt}")
     if world.is_member and (given.hours or given.max_traffic):
         raise UsageError("--hours and --max-traffic apply to all machines of a node; give them with --node-rank 0")
     for flag, places in (("--listen", given.listen), ("--announce", given.announce)):

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import time
+from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import pytest
@@ -15,10 +16,11 @@ from atoll.node.monitor.console import ConsoleEcho, LogStyle
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.runtime import owner_limits
 from atoll.node.runtime.options import NodeOptions
-from atoll.node.runtime.owner_limits import OwnerLimits, minutes_of
+from atoll.node.runtime.owner_limits import OwnerLimits
 from atoll.node.runtime.rest import Rest, Resting
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.cost import Load
+from atoll.protocol.watch.attendance.hours import read_node_hours
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import GENESIS, Member, Part, Seal
 
@@ -50,15 +52,58 @@ def reasons_at(node, monkeypatch, when):
     return list(node.rest.reasons)
 
 
-@pytest.mark.parametrize(("text", "count"), [("22:00-07:00", 540), ("0-24", 1440), ("9-12, 13:30-14", 210)])
-def test_hours_are_ranges_of_a_day(text, count):
-    assert len(minutes_of(text)) == count
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [
+        ("22:00-07:00", 540),
+        ("0-24", 1440),
+        ("9-12, 13:30-14", 210),
+        ("9-5", 1200),
+        ("2 2 : 01 - 7", 539),
+        ("23:59-0:01", 2),
+        pytest.param(",".join(f"{hour:02}:{m}0-{hour:02}:{m}1" for hour in range(24) for m in (0, 3)), 48, id="long"),
+    ],
+)
+def test_released_hours_keep_their_minutes(text, count):
+    hours = read_node_hours(text)
+    assert sum(hours.includes(0, *divmod(minute, 60)) for minute in range(1440)) == count
 
 
-@pytest.mark.parametrize("text", ["night", "7-7", "24-3", "22:60-7", "1-25", "1-2,", "٢-٣"])
+@pytest.mark.parametrize("text", ["night", "7-7", "24-3", "22:60-7", "1-25", ",", "٢-٣"])
 def test_other_hours_are_refused(text):
-    with pytest.raises(UsageError, match="22:00-07:00"):
-        minutes_of(text)
+    with pytest.raises(UsageError, match=r"^--hours: .*22:00-07:00"):
+        read_node_hours(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "inside", "outside"),
+    [
+        ("10pm-7am", "01 06:59", "01 07:00"),
+        ("sat,sun", "05 00:00", "04 23:59"),
+        ("mon-fri 9-17", "04 09:00", "05 09:00"),
+        ("sun 22-02", "07 01:59", "06 01:59"),
+    ],
+)
+def test_a_node_keeps_the_hours_that_an_organiser_can_expect(start, monkeypatch, text, inside, outside):
+    """The first of January 2030 is a Tuesday."""
+    node = start(hours=text)
+    assert reasons_at(node, monkeypatch, f"2030-01-{inside}") == []
+    assert reasons_at(node, monkeypatch, f"2030-01-{outside}") == ["hours"]
+
+
+@pytest.mark.parametrize(("day", "reasons"), [("2030-01-01", ["hours"]), ("2030-07-01", [])])
+def test_hours_follow_their_zone_and_its_summer_time(start, monkeypatch, day, reasons):
+    now = datetime.fromisoformat(f"{day} 16:30").replace(tzinfo=UTC)
+    monkeypatch.setattr(owner_limits, "datetime", SimpleNamespace(now=now.astimezone))
+    assert reasons_at(start(hours="18-23 Europe/Berlin"), monkeypatch, f"{day} 16:30") == reasons
+
+
+@pytest.mark.parametrize(("text", "count"), [("9-5", 1), ("sat 9:00-5", 1), ("09-05", 0), ("9am-5", 0), ("22-7", 0)])
+def test_unclear_hours_get_a_warning_that_says_how_they_were_read(tmp_path, monkeypatch, capsys, text, count):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    assert run(["node", ADDRESS, "--hours", text, "--service", "systemd"]) == 0
+    run(["plan", "--expected-hours", text, "--days", "never"])  # The error spares the planning.
+    assert capsys.readouterr().err.count("09:00 until 05:00 on the next day, which is 20 hours") == 2 * count
 
 
 @pytest.mark.parametrize(

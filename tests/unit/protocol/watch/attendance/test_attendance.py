@@ -64,7 +64,7 @@ def test_stated_hours_are_the_first_forecast(text, by_day):
     "text",
     [
         *("18", "18-25", "7-7", "s", "evenings", "UTC", "18-23 EST", "18-23 Mars/Base", "fri 18-sun 23"),
-        *("mo," * 200, "9-5", "weekdays and weekends 18-23", "sat,sun, mon-fri 19-23"),
+        *("mo," * 200, "weekdays and weekends 18-23", "sat,sun, mon-fri 19-23"),
     ],
 )
 def test_unclear_hours_are_refused(text):
