@@ -42,6 +42,7 @@ from .progress import PROGRESS_EVERY as PROGRESS_EVERY
 from .progress import ProgressReporter
 from .progress import UseOfTime as UseOfTime
 from .session import Session
+from .stay_awake import stay_awake_until
 
 IN_ORDER = 5.0
 """Seconds that a peer gets to stop cleanly, so that Ctrl-C ends a node within ten.
@@ -161,11 +162,12 @@ async def run_peer(
         if on_head is not None:
             await on_head(position, peer.replica.params)
 
+    def warn(message: str) -> None:
+        session.event("warning", message=message)
+
     witnesses = None
     if keep_contributions:
-        witnesses = Contributions(
-            session.folder / FOLDER, keep_contributions, warn=lambda text: session.event("warning", message=text)
-        )
+        witnesses = Contributions(session.folder / FOLDER, keep_contributions, warn=warn)
     peer = build_peer(
         session, events, make_peer, island=island, name=name, reachable=reachable, on_head=head,
         linger=float("inf") if finish is Finish.stay else 30.0, keep_every=keep_every, witnesses=witnesses,
@@ -197,7 +199,7 @@ async def run_peer(
         beside = (*beside, _watch_reachability(session, peers))
     if island is not None:
         beside = (*beside, report_unreachable(session, peer), _watch_divergence(peer, divergence))
-        beside = (*beside, report_dropped_packets(session, peer))
+        beside = (*beside, report_dropped_packets(session, peer), stay_awake_until(lambda: peer.finished, warn))
     beside = (*beside, identity.run(peer))
     tasks = [asyncio.create_task(work) for work in (reporter.run(peers), reporter.follow_forecast(), *beside)]
     for task in tasks:

@@ -39,6 +39,7 @@ from .owner_limits import OwnerLimits
 from .peer_runner import run_peer, saving_every
 from .rest import Rest, Resting
 from .session import Session, open_chain, started
+from .stay_awake import staying_awake
 from .trainer_keeper import DataKeeper, TrainerKeeper
 
 
@@ -159,7 +160,7 @@ class TrainingNode:
         """Load a chain inside the context ``loading``, and run its peer until it stops."""
         whole = self._session
         async with contextlib.AsyncExitStack() as stack:
-            with self._outlasting():
+            with self._outlasting(), staying_awake(lambda message: whole.event("warning", message=message)):
                 async with self.rest.interrupting(), loading:
                     chain, trainer = await self._load(stack, index, options)
             feed = self._data.feed

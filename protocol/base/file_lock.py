@@ -9,6 +9,7 @@ import os
 import re
 import secrets
 import socket
+import time
 from pathlib import Path
 
 from .digest import blake3_digest
@@ -17,6 +18,9 @@ from .filesystem import UNSUPPORTED
 NO_FLOCK = UNSUPPORTED | {errno.ENOLCK}
 """The error numbers with which a file system rejects ``flock`` altogether."""
 LOCKS = Path("/proc/locks")
+LOOK_WITHIN = 1.0
+"""Seconds within which :func:`is_locked` releases a lock that it has only tried."""
+_HELD = (errno.EWOULDBLOCK, errno.EACCES)
 _CLAIM = re.compile(r"\.claim\.([\w-]*)\.([0-9a-f]{16})\.([1-9]\d{0,8})\.(\d+)\.[0-9a-f]{8}", re.ASCII)
 
 
@@ -56,9 +60,9 @@ class FileLock:
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             stack.callback(os.close, descriptor)
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                _take(descriptor)
             except OSError as error:
-                if error.errno in (errno.EWOULDBLOCK, errno.EACCES):
+                if error.errno in _HELD:
                     pid = os.pread(descriptor, 64, 0).decode("ascii", "replace").strip()
                     raise LockHeld(f"process {pid}" if pid else "") from None
                 if error.errno not in NO_FLOCK:
@@ -99,7 +103,8 @@ class Claim:
                 if found[2] != table:
                     raise LockHeld(f"process {found[3]} on {found[1]}", other)
                 if _is_running(int(found[3]), found[4]):
-                    raise LockHeld(f"process {found[3]}")
+                    # Without a start time, that may be another process with the same id.
+                    raise LockHeld(f"process {found[3]}", other if found[4] == "0" else None)
                 other.unlink(missing_ok=True)
         except BaseException:
             self.close()
@@ -112,16 +117,43 @@ class Claim:
 
 
 def is_locked(path: Path) -> bool:
-    """Return whether a process holds a lock file. Trying the lock could make a starting node fail."""
+    """Return whether a process holds a lock file."""
     try:
         pid = int(path.read_bytes()[:20])
         inode = path.stat().st_ino
-        if LOCKS.exists():
+        if LOCKS.exists():  # The kernel's list is preferred, because trying the lock can delay a starting node.
             return any("FLOCK" in line and f":{inode} " in line for line in LOCKS.read_text().splitlines())
-        # Without the kernel's list of locks, the lock counts as held while its process exists.
-        return pid > 0 and os.getpgid(pid) >= 0
+        with path.open("rb") as file:
+            try:
+                return not _is_shareable(file.fileno())
+            except OSError:  # The drive has no locks.
+                return pid > 0 and _is_running(pid, "0")
     except (OSError, ValueError, OverflowError):
         return False
+
+
+def _is_shareable(descriptor: int) -> bool:
+    """Return whether nobody holds a file exclusively. Those who only look take a shared lock for a moment."""
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        if error.errno in _HELD:
+            return False
+        raise
+    fcntl.flock(descriptor, fcntl.LOCK_UN)
+    return True
+
+
+def _take(descriptor: int) -> None:
+    """Lock a file exclusively, and wait only for those who look at it. Raises :class:`OSError`."""
+    deadline = time.monotonic() + LOOK_WITHIN
+    while True:
+        try:
+            return fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            if time.monotonic() > deadline or not _is_shareable(descriptor):
+                raise
+        time.sleep(LOOK_WITHIN / 100)
 
 
 def _process_table() -> str:

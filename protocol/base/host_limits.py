@@ -132,6 +132,10 @@ def _machine_memory() -> int:
     words = _words(Path("/proc/meminfo"))
     if "MemAvailable:" in words:
         return int(words[words.index("MemAvailable:") + 1]) * 1024
+    with contextlib.suppress(OSError):  # On Linux, psutil needs /proc too.
+        import psutil
+
+        return int(psutil.virtual_memory().available)
     try:
         return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     except (ValueError, OSError):

@@ -110,7 +110,7 @@ def test_protocol_knows_no_models_or_devices():
 MACHINE_ACCESS = {
     "time": (
         "libp2p/", "base/disk", "base/event_log", "wire/identity", "watch/board", "watch/loggers", "watch/web",
-        "watch/alerts/receivers",
+        "watch/alerts/receivers", "base/file_lock",
     ),
     "datetime": ("base/validation_errors", "wire/ticket", "watch/attendance/hours", "watch/attendance/forecast"),
     "random": ("libp2p/", "sim/", "wire/transport"),

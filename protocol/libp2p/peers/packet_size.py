@@ -7,6 +7,7 @@ long name, which any libp2p listener declines with ``na``. It sends that in full
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 
 SMALL_SEGMENT = 1100
@@ -53,9 +54,13 @@ async def _is_answered(host: str, port: int, segment: int | None) -> bool | None
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as connection:
             connection.setblocking(False)
             if segment is not None:
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, segment)
+                # Linux needs this before the handshake. macOS refuses to raise the size, which is 512 until then.
+                with contextlib.suppress(OSError):
+                    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, segment)
             async with asyncio.timeout(PATIENCE):
                 await loop.sock_connect(connection, (host, port))
+                if segment is not None and connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) > segment:
+                    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, segment)
                 await loop.sock_sendall(connection, _HELLO)
                 is_greeted = await receives(_HELLO)
             if not is_greeted:
