@@ -20,6 +20,7 @@ from .plan import LIVE_OPTIONS, plan
 class ServiceKind(StrEnum):
     systemd = "systemd"
     compose = "compose"
+    launchd = "launchd"
 
 
 _source = partial(option, group="An existing run")

@@ -17,6 +17,7 @@ from atoll.node.hosting import notifying
 from atoll.node.hosting.folder import HostFolder
 from atoll.node.hosting.options import HostOptions
 from atoll.node.hosting.server import serve
+from atoll.node.hosting.service_manager import service_warnings
 from atoll.node.hosting.startup.launch import server_for, write_service
 from atoll.node.hosting.startup.new_run import PlanDoesNotFit
 from atoll.node.hosting.startup.steps import ReadyHost, prepared
@@ -24,6 +25,7 @@ from atoll.node.hosting.summary import paragraphs
 from atoll.node.hub.login import expiry_warning
 from atoll.node.monitor.command_warnings import hand_over, print_warning
 from atoll.node.monitor.terminal import wrap
+from atoll.node.runtime.stay_awake import staying_awake
 from atoll.protocol.base import child_process
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.printable import harmless, repair_text
@@ -86,7 +88,7 @@ def run_host(ctx: typer.Context) -> int:
     try:
         with prepared(folder, given, terminal) as ready:
             if given.call.service is not None:
-                _write_service(ready, terminal)
+                _write_service(ready, given.call.service, terminal)
                 return 0
     except PlanDoesNotFit:
         return ResourceError.exit_code
@@ -121,17 +123,21 @@ def _serve(ready: ReadyHost, terminal: _Terminal) -> int:
     warning = expiry_warning()
     if warning:
         print_warning(warning)
-    return run_to_end(serve(server_for(ready), on_serving, print_warning), service=True)
+    with staying_awake(print_warning):
+        return run_to_end(serve(server_for(ready), on_serving, print_warning), service=True)
 
 
-def _write_service(ready: ReadyHost, terminal: _Terminal) -> None:
+def _write_service(ready: ReadyHost, kind: str, terminal: _Terminal) -> None:
     written = write_service(ready)
+    for warning in service_warnings(kind):
+        print_warning(warning)
     summary = ready.summary
     fields = {
         "run_id": summary.manifest.run_id.hex(),
         "state": str(summary.folder.path),
         "key": summary.key and str(summary.key),
         "file": str(written.file),
+        "written": written.is_written,
         "start": written.start,
         "logs": written.logs,
     }
@@ -139,6 +145,6 @@ def _write_service(ready: ReadyHost, terminal: _Terminal) -> None:
     if summary.tuning is not None:  # Nobody may read the service's log, which also says this.
         key = shlex.quote(str(ready.host.key_file))
         blocks += summary.tuning.blocks("ADDRESS", key, is_brief=not ready.host.given.call.verbose)
-    blocks.append([f"Wrote {written.file}. To start the server:", written.start])
+    blocks.append([f"{written.outcome} To start the server:", written.start])
     blocks.append(["It then prints the page's URL and the volunteers' commands:", written.logs])
     terminal.show_result(fields, paragraphs(blocks))

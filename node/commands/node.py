@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from atoll.node.islands.ranks.world_options import DEFAULT_TIMEOUT
+from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.options import Encode, Finish, NodeOptions, Offload
 from atoll.options import (
@@ -111,13 +112,15 @@ def node(
     max_download: MaxDownloadOption = None,
     stage: StageOption = None,
     hours: Annotated[
-        str | None, device_option("--hours", "Train only at these local times, such as 22:00-07:00.", "FROM-TO")
+        str | None,
+        device_option("--hours", "Train only at these times, such as 22:00-07:00, 10pm-7am or sat,sun.", "HOURS"),
     ] = None,
     max_traffic: Annotated[
         float | None, network_option("--max-traffic", "Pause before a month's traffic exceeds this.", "GB", min=0.001)
     ] = None,
     service: Annotated[
-        Literal["systemd"] | None, option("--service", "Write a user unit that runs this command after every boot.")
+        Literal["systemd", "launchd"] | None,
+        option("--service", "Write a service that runs this command in the background, and exit."),
     ] = None,
     precision: PrecisionOption = "auto",
     verbose: DetailsOption = False,
@@ -186,18 +189,24 @@ def node(
     options = replace(checked_options(flags), is_verbose=verbose)
     ctx.obj["state"] = options.state
     if service is not None:
-        from atoll.node.hosting.service import write_user_unit
+        from atoll.node.hosting.service import write_node_agent, write_user_unit
+        from atoll.node.hosting.service_manager import service_warnings
         from atoll.protocol.wire.address import RunAddress
 
-        # The unit gets the options that differ from their defaults, but not --service itself.
+        # The service gets the options that differ from their defaults, but not --service itself.
         left_out = defaults_of(node) | {"service": service}
         words = as_words(ctx.command, {key: value for key, value in ctx.params.items() if value != left_out.get(key)})
         run_id = RunAddress.parse(options.address).run_id.hex()
-        unit = write_user_unit(run_id, [*words, "--", address], state, has_hours=bool(hours))
-        typer.echo(f"Wrote {unit.file}. Start it with:\n  {unit.start}\nFollow it with:\n  {unit.logs}")
+        words += ["--", address]
+        if service == "launchd":
+            written = write_node_agent(run_id, words, state)
+        else:
+            written = write_user_unit(run_id, words, state, has_hours=bool(hours))
+        for message in service_warnings(service):
+            print_warning(message)
+        typer.echo(f"{written.outcome} Start it with:\n  {written.start}\nFollow it with:\n  {written.logs}")
         return 0
     from atoll.node.hub.login import expiry_warning
-    from atoll.node.monitor.command_warnings import print_warning
     from atoll.node.runtime.daemon import run_node
 
     if warning := expiry_warning():

@@ -1,4 +1,4 @@
-"""Writes the files with which systemd or Docker Compose resumes a server or a node, for ``--service``."""
+"""Writes the files with which systemd, launchd or Docker Compose resumes a server or a node, for ``--service``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ import zlib
 from collections.abc import Iterable, Mapping
 from importlib import metadata
 from pathlib import Path
-from typing import NamedTuple
 
 import atoll
 from atoll.node.hub.proxy import proxies
@@ -24,7 +23,8 @@ from atoll.protocol.base.filesystem import set_aside
 from atoll.protocol.base.state_folder import folder_error
 
 from .folder import HostFolder
-from .service_files import checksum_file, copy_sources, write_editable
+from .launchd import write_agent
+from .service_files import Service, checksum_file, copy_sources, write_editable
 from .service_login import login_for_container, login_for_unit
 from .time_zone import ZONE_FILE, local_zone
 
@@ -51,6 +51,10 @@ GPU_VARIABLES = re.compile(
 )
 """The further variables that a node's unit keeps. They choose and number the cards, and configure their libraries."""
 SECRET = re.compile("TOKEN|KEY|SECRET|PASSWORD")
+NODE_FINAL_CODES = (2, 3, 8)
+"""The exit codes after which a node is not restarted, because it needs a person: usage, manifest, protocol version."""
+SERVER_FINAL_CODES = (2, 3, 5, 8)
+"""The same for a server, which cannot mend its data either."""
 
 LOAD_DRIVER = "command -v nvidia-smi || exit 0; nvidia-smi -L; nvidia-modprobe -u -c 0 || modprobe nvidia-uvm"
 """The shell command that loads NVIDIA's modules and creates their device files, on a machine that has the driver."""
@@ -81,7 +85,7 @@ ExecStart={start}
 Restart=always
 RestartSec=10
 # These errors need a person: usage, manifest, data and protocol version.
-RestartPreventExitStatus=2 3 5 8
+RestartPreventExitStatus={final_codes}
 # The server stops its own children, and restarts an observer that ran out of memory.
 KillMode=mixed
 OOMPolicy=continue
@@ -109,7 +113,7 @@ WorkingDirectory={directory}
 ExecStart={start}
 Restart=on-failure
 RestartSec=30
-RestartPreventExitStatus=2 3 8
+RestartPreventExitStatus={final_codes}
 KillMode=mixed
 OOMPolicy=continue
 [Install]
@@ -160,14 +164,6 @@ ENTRYPOINT ["python3", "-P", "-m", "atoll"]
 """
 
 
-class Service(NamedTuple):
-    """A written service, and the shell commands that start it and show its output."""
-
-    file: Path
-    start: str
-    logs: str
-
-
 def _quoted(text: object) -> str:
     return json.dumps(str(text), ensure_ascii=False).replace("%", "%%")
 
@@ -193,7 +189,13 @@ def _environment_file(variables: Mapping[str, str]) -> str:
 
 
 def _unit(
-    template: str, run_id: str, words: list[str], variables: Mapping[str, str], private: Path, **more: str
+    template: str,
+    run_id: str,
+    words: list[str],
+    variables: Mapping[str, str],
+    private: Path,
+    final_codes: Iterable[int],
+    **more: str,
 ) -> str:
     """Fill in a unit that runs ``atoll`` with ``words``. systemd would expand a single ``$`` or ``%``."""
     directory = os.getcwd()
@@ -206,31 +208,59 @@ def _unit(
         private=glob.escape(str(private)).replace("%", "%%"),
         directory="-" + directory.replace("%", "%%"),  # With the dash, the unit also starts if the folder is gone.
         start=" ".join(map(_quoted, start)),
+        final_codes=" ".join(map(str, final_codes)),
         **more,
     )
+
+
+def _node_name(run_id: str, state: Path | None) -> str:
+    """Return the name of a node's service. Each ``state`` has its own, so a machine can run several nodes of a run."""
+    name = f"atoll-node-{run_id[:12]}"
+    return f"{name}-{zlib.crc32(bytes(state.resolve())):08x}" if state else name
+
+
+def _node_variables() -> dict[str, str]:
+    for_gpus = [key for key in sorted(os.environ) if GPU_VARIABLES.fullmatch(key) and not SECRET.search(key)]
+    return _public((*VARIABLES, *for_gpus))
+
+
+def _private_variables() -> dict[str, str]:
+    """Return what an agent gets besides the public variables."""
+    login = login_for_unit()
+    return login.variables | _secrets(TOKENS) | login.secrets
+
+
+def write_node_agent(run_id: str, words: list[str], state: Path | None = None) -> Service:
+    """Write a launchd agent that runs ``atoll node`` with these arguments."""
+    variables = _node_variables() | _private_variables()
+    return write_agent(_node_name(run_id, state), command("atoll", "node", *words), variables, (0, *NODE_FINAL_CODES))
+
+
+def write_server_agent(folder: HostFolder, run_id: str) -> Service:
+    """Write a launchd agent that runs the server in ``folder``."""
+    start = command("atoll", "host", "--state", folder.path)
+    return write_agent(f"atoll-{run_id[:12]}", start, _public(VARIABLES) | _private_variables(), SERVER_FINAL_CODES)
 
 
 def write_user_unit(run_id: str, words: list[str], state: Path | None = None, *, has_hours: bool = False) -> Service:
     """Write a user unit that runs ``atoll node`` with these arguments. It is private, as they may hold a ticket.
 
-    Each ``state`` folder gets its own unit, so that a machine can run several nodes of a run. With ``has_hours``,
-    the unit keeps the present time zone, because systemd may give it another one.
+    With ``has_hours``, the unit keeps the present time zone, because systemd may give it another one.
     """
-    name = f"atoll-node-{run_id[:12]}"
-    if state:
-        name += f"-{zlib.crc32(bytes(state.resolve())):08x}"
+    name = _node_name(run_id, state)
     file = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config", "systemd", "user", f"{name}.service")
-    for_gpus = [key for key in sorted(os.environ) if GPU_VARIABLES.fullmatch(key) and not SECRET.search(key)]
     login = login_for_unit()
-    variables = _public((*VARIABLES, *for_gpus)) | login.variables
+    variables = _node_variables() | login.variables
     if has_hours and "TZ" not in variables:
         variables["TZ"] = local_zone() or f":{ZONE_FILE}"
     secrets = _environment_file(_secrets(TOKENS) | login.secrets)
-    private = write_editable(file.absolute().with_suffix(".env"), secrets, is_private=True)
-    write_editable(file, _unit(USER_UNIT, run_id, ["node", *words], variables, private), is_private=True)
+    private = file.absolute().with_suffix(".env")
+    write_editable(private, secrets, is_private=True)
+    text = _unit(USER_UNIT, run_id, ["node", *words], variables, private, NODE_FINAL_CODES)
+    is_written = write_editable(file, text, is_private=True)
     # `enable` reloads the unit, but its `--now` would leave a running node with its old options.
     start = f"systemctl --user enable {name} && systemctl --user restart {name} && loginctl enable-linger"
-    return Service(file, start, f"journalctl --user -f -u {name}")
+    return Service(file, start, f"journalctl --user -f -u {name}", is_written)
 
 
 def write_unit(folder: HostFolder, run_id: str) -> Service:
@@ -242,7 +272,8 @@ def write_unit(folder: HostFolder, run_id: str) -> Service:
     if login.file is not None:  # A renewal writes there. With the dash, the folder need not exist.
         writable.append(f"-{login.file.parent}")
     secrets = _environment_file(_secrets(TOKENS) | login.secrets)
-    private = write_editable(folder.path / f"{name}.env", secrets, is_private=True)
+    private = folder.path / f"{name}.env"
+    write_editable(private, secrets, is_private=True)
     installed = Path("/etc/atoll", private.name)
     text = _unit(
         UNIT,
@@ -250,19 +281,21 @@ def write_unit(folder: HostFolder, run_id: str) -> Service:
         words,
         _public(VARIABLES) | login.variables,
         installed,
+        SERVER_FINAL_CODES,
         writable=" ".join(map(_quoted, writable)),
         folder=_quoted(folder.path),
         user=getpass.getuser(),
         load_driver=LOAD_DRIVER,
         root_path=ROOT_PATH,
     )
-    file = write_editable(folder.path / f"{name}.service", text)
+    file = folder.path / f"{name}.service"
+    is_written = write_editable(file, text)
     start = (
         f"{INSTALL} -m 600 {shlex.quote(str(private))} {installed} && "
         f"{INSTALL} -m 644 {shlex.quote(str(file))} /etc/systemd/system/{file.name} && "
         f"sudo systemctl enable --now {name}"
     )
-    return Service(file, start, f"sudo journalctl -f -u {name}")
+    return Service(file, start, f"sudo journalctl -f -u {name}", is_written)
 
 
 def write_compose(
@@ -297,10 +330,10 @@ def write_compose(
     build = "image"
     if proxies():  # pip needs them too. Compose takes their values from the shell, and keeps them out of the image.
         build = json.dumps({"context": "image", "network": "host", "args": [*sorted(proxies()), *_public(NO_PROXY)]})
-    outside = {path: is_written for path, is_written in mounts.items() if not path.is_relative_to(folder.path)}
+    outside = {path: is_writable for path, is_writable in mounts.items() if not path.is_relative_to(folder.path)}
     volumes = [
-        VOLUME.format(path=quoted(path), is_read_only=json.dumps(not is_written))
-        for path, is_written in {folder.path: True, **outside}.items()
+        VOLUME.format(path=quoted(path), is_read_only=json.dumps(not is_writable))
+        for path, is_writable in {folder.path: True, **outside}.items()
     ]
     _write_image(folder.path / "image")
     text = COMPOSE.format(
@@ -314,9 +347,10 @@ def write_compose(
         build=build,
         environment=entries(public),
     )
-    file = write_editable(folder.path / "compose.yaml", text)
+    file = folder.path / "compose.yaml"
+    is_written = write_editable(file, text)
     compose = f"docker compose -f {shlex.quote(str(file))}"
-    return Service(file, f"{compose} up -d --build", f"{compose} logs -f")
+    return Service(file, f"{compose} up -d --build", f"{compose} logs -f", is_written)
 
 
 def _write_image(image: Path) -> None:

@@ -25,6 +25,7 @@ from .auto_tuning import TuningStatus
 from .folder import DELEGATION_DAYS, HostFolder
 from .notifying import stored_values
 from .options import ServerOptions
+from .service_manager import is_wsl, service_manager
 
 URL_PROTOCOL = 8
 """A run of an earlier protocol may have nodes that cannot join by URL."""
@@ -97,8 +98,7 @@ class Summary:
         if self.server is not None:
             blocks.append([f"Until the end of the run, this server needs {human_bytes(fields['disk'])} of disk space."])
         if os.isatty(0):
-            service = f"atoll host --state {shlex.quote(str(self.folder.path))} --service systemd"
-            blocks.append(["The server stops when this terminal closes. To keep it running, stop it and run:", service])
+            blocks.append(self._how_to_keep_running())
         test = f"{self._firewall(fields)} To test that, on another machine:"
         blocks += [[test, f"atoll doctor {self._entry(fields['address'])}"], self.key_lines()]
         return [*paragraphs(blocks), ""]
@@ -176,6 +176,12 @@ class Summary:
     @property
     def _pauses(self) -> bool:
         return self.manifest.access.steerable and self.folder.is_delegated() and self.folder.may_pause(self.manifest)
+
+    def _how_to_keep_running(self) -> list[str]:
+        if is_wsl():
+            return ["The server stops when this terminal closes. In WSL, even a service needs an open terminal."]
+        service = f"atoll host --state {shlex.quote(str(self.folder.path))} --service {service_manager() or 'compose'}"
+        return ["The server stops when this terminal closes. To keep it running, stop it and run:", service]
 
     def _precautions(self) -> str:
         """Say what the server does while nobody is watching, and which options would add to that."""

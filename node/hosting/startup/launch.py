@@ -19,6 +19,7 @@ from atoll.protocol.wire.address import Multiaddr, announce_addresses
 from .. import notifying, service
 from ..options import BootstrapOptions, OptionGroup, ServerOptions, local_paths
 from ..server import Server
+from ..service_files import Service
 from ..time_zone import with_zone
 from ..tuner import Dates
 from .context import Host
@@ -85,7 +86,7 @@ def _bootstrap_words(host: Host, manifest: Manifest, public: Multiaddr) -> list[
     return [*host.command_line.words("bootstrap", options.by_name() | roles.by_name()), "--", *paths]
 
 
-def write_service(ready: ReadyHost) -> service.Service:
+def write_service(ready: ReadyHost) -> Service:
     """Remember the options, and write the files of the service that was asked for."""
     host = ready.host
     options = host.options
@@ -96,6 +97,8 @@ def write_service(ready: ReadyHost) -> service.Service:
     host.remember()
     if host.given.call.service == "systemd":
         return service.write_unit(host.folder, manifest.run_id.hex())
+    if host.given.call.service == "launchd":
+        return service.write_server_agent(host.folder, manifest.run_id.hex())
 
     mounts = _mounts(options, manifest)
     written = service.write_compose(host.folder, manifest.run_id.hex(), mounts, needs_login=options.publish is not None)

@@ -79,7 +79,7 @@ def test_the_short_help_of_host_has_the_options_of_its_guide(show):
         ("run ex", "extend"),
         ("anchor d", "delegate"),
         ("run set ADDRESS --dry", "--dry-run"),
-        ("host --service ", "systemd compose"),
+        ("host --service ", "systemd compose launchd"),
         ("host --service = c", "compose"),
         ("host --data ", ""),  # The shell then offers files.
         ("anchor --key ", ""),
