@@ -7,19 +7,32 @@ from __future__ import annotations
 
 import contextlib
 import re
+import shlex
 from collections.abc import Collection, Mapping
 from typing import Any
 
 from atoll.node.models.data_config import DataConfig, parse_columns
 
 from . import choices
-from .columns import ABOUT_ROW, NAMES, NoTextColumn, Values, choose_columns, is_examples, looks_like_prose, refusal
+from .columns import (
+    ABOUT_ROW,
+    NAMES,
+    NEEDED_ROW,
+    NoTextColumn,
+    Values,
+    choose_columns,
+    is_examples,
+    looks_like_prose,
+    refusal,
+)
 from .conversations import is_empty, is_turns
-from .nested import inner_values, structured
+from .examples import example_of
+from .nested import inner_values, structured, unnested
 from .report import LeftOut, Report
 
 _QUESTIONS = (*NAMES["instruction"], "input", "question_text", "goal", "ctx")
 _PASSAGES = (*NAMES["input"], "passage", "paragraph")
+_SPEAKERS = ("sender", "sender_name", "from", "author", "speaker", "role", "user")
 _ANSWER = re.compile(
     r"(?!(n|num|has|is)_)(.*[ _.])?((answer|output|response|solution|completion|generation)s?|repl(y|ies)|answerkey)"
 )
@@ -61,16 +74,16 @@ def choose_with_answers(name: str, values: Values, config: DataConfig) -> str:
     try:
         column = choose_columns(name, values, config)
     except NoTextColumn:
-        _refuse_hidden_answers(name, filled, None)
+        _refuse_hidden_answers(name, filled, None, values)
         raise
     if not is_examples(column):
-        _refuse_hidden_answers(name, filled, column)
+        _refuse_hidden_answers(name, filled, column, values)
         return column
     roles = parse_columns(column)
     answer = roles.get("output")
     if answer and any(isinstance(cell, list | dict) for cell in values[answer]) and not is_chat:
         without_passages = {key: filled[key] for key in filled if key not in _PASSAGES}
-        _refuse_hidden_answers(name, without_passages, None)
+        _refuse_hidden_answers(name, without_passages, None, values)
     if "instruction" not in roles:
         return column
     return _format_roles(_passage_role(filled, roles) | roles)
@@ -197,8 +210,11 @@ def _is_texts(cell: Any) -> bool:
     return isinstance(value, list) and all(isinstance(item, str) for item in value)
 
 
-def _refuse_hidden_answers(name: str, values: Values, text: str | None) -> None:
-    """Refuse a table that has answers beside the column ``text``. That is None if no column stands out."""
+def _refuse_hidden_answers(name: str, values: Values, text: str | None, table: Values) -> None:
+    """Refuse a table that has answers beside the column ``text``. That is None if no column stands out.
+
+    ``table`` has the cells of its own columns in each sampled row, on which any advice is tried first.
+    """
     question = _question_column(values)
     others = [key for key in values if key not in (text, question) and not ABOUT_ROW.fullmatch(key.partition(".")[0])]
     answer_keys = [key for key in others if _ANSWER.fullmatch(key)]
@@ -221,12 +237,31 @@ def _refuse_hidden_answers(name: str, values: Values, text: str | None) -> None:
     if "body" in values and question is not None:  # Elsewhere this is the name of a whole text.
         roles["input"] = "body"
     roles |= _passage_role(values, roles)
-    raise refusal(
-        name,
-        values,
-        f"seems to have answers in {answer}, which would not be trained; write --columns "
-        f"{_format_roles(roles)}, or train on one column alone with --text-field {text or asked}",
-    )
+    column = answer.partition(".")[0]
+    if question is None and text not in NAMES["text"] and any(f"{column}.{key}" in values for key in _SPEAKERS):
+        # Pairing a chat's title with each of its messages would train the questions as answers.
+        raise refusal(name, values, f"has a log of messages in {column}, with no roles that atoll knows; {NEEDED_ROW}")
+    is_list = any(isinstance(structured(cell), list) for cell in table.get(column, ()))
+    is_plausible = question is not None or is_list or bool(_ANSWER.fullmatch(column))
+    if inner and not usual:  # Any text will not do, because it may be an id or a date.
+        is_plausible &= any(map(looks_like_prose, values[answer])) or _has_nested_prose(answer, values[answer])
+    works = is_plausible and _gives_examples(table, roles)
+    remedy = f"write --columns {shlex.quote(_format_roles(roles))}" if works else NEEDED_ROW
+    if _has_text(table.get(text or asked, [])):
+        remedy += f", or train on one column alone with --text-field {shlex.quote(text or asked)}"
+    raise refusal(name, values, f"seems to have answers in {answer}, which would not be trained; {remedy}")
+
+
+def _gives_examples(table: Values, roles: Mapping[str, str]) -> bool:
+    """Return whether most rows of a table become examples with text as their answer, if its columns have ``roles``."""
+    rows = [dict(zip(table, cells, strict=True)) for cells in zip(*table.values(), strict=True)]
+    usable = 0
+    for row in rows:
+        with contextlib.suppress(LeftOut):
+            cells, plain_roles = as_instruction(next(unnested(row, list(roles.values()))), roles, Report())
+            example_of(cells, plain_roles, Report())
+            usable += isinstance(cells.get(roles["output"]), str | int | float)
+    return 2 * usable > len(rows)
 
 
 def _holds_text(cell: Any) -> bool:

@@ -45,6 +45,11 @@ ABOUT_ROW = re.compile(
     r"|created|updated|author|license|hash|split|domain|category|meta|metadata)"
 )
 """The names of columns that describe a row, and are not its text unless they hold prose."""
+NEEDED_ROW = (
+    'write each conversation as one line of a .jsonl file, in the form {"messages": [{"role": "user", "content": '
+    '"When?"}, {"role": "assistant", "content": "At six."}]}'
+)
+"""The advice for a file that no option makes readable."""
 _HOW = (
     "name one with --text-field, or give their roles with --columns, as in instruction=question,output=answer or "
     "prompt=start,completion=rest"
@@ -204,7 +209,8 @@ def _text_column(values: Values) -> str:
     others = [key for key in texts if key in prose or not ABOUT_ROW.fullmatch(key)]
     others = [key for key in others if not all(_is_number(value) for value in values[key]) or is_digits(key)]
     if len({*others, *answers}) != 1 or len(prose) != 1:
-        raise ValueError(f"has no text column that stands out; {_HOW}")
+        has_nested = any(isinstance(cell, list | dict) for cells in values.values() for cell in cells)
+        raise ValueError(f"has no text column that stands out; {NEEDED_ROW if has_nested and not prose else _HOW}")
     return prose[0]
 
 
