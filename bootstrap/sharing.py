@@ -78,7 +78,7 @@ def shared_data(
     data = manifest.data
     if (source := data.get("source", "stdlib")) not in LOCAL_SOURCES:
         raise UsageError(f'--share-data serves local files, and this run has source = "{source}"; leave it out')
-    return locate_pieces(data, read_list(data, folder or Path()), paths, _progress(say))
+    return locate_pieces(data, read_list(data, folder or Path()), paths, _progress(say), folder)
 
 
 def _progress(say: Callable[[str], None], doing: str = "checking") -> OnProgress:
@@ -182,7 +182,9 @@ class PhaseFiles:
         return [digest for digest in piece_digests(data, self._list(data)) if not (self._folder / digest).is_file()]
 
     def _locate(self, data: Table, paths: Sequence[Path]) -> list[SharedRange]:
-        return locate_pieces(data, self._list(data), paths, _progress(self._say)) if self._lacking(data) else []
+        if not self._lacking(data):
+            return []
+        return locate_pieces(data, self._list(data), paths, _progress(self._say), self._pinned)
 
     async def obtain(self, data: Table, peers: Callable[[], Sequence[PeerId]], warn: Callable[[str], None]) -> None:
         """Serve the files of a phase. What this machine lacks is requested from ``peers`` until it has arrived."""

@@ -236,7 +236,7 @@ def _as_json(survey: Survey) -> dict[str, Any]:
         {
             "name": file.name, "split": file.split, "format": format_of(file.name), "column": file.column or None,
             "bytes": file.size, "documents": (survey.documents or {}).get(file.name),
-            "broken_rows": survey.broken.get(file.name, 0),
+            "broken_rows": survey.broken.get(file.name, 0), "converted_from": file.original and str(file.original),
         }
         for file in survey.selection.files
     ]  # fmt: skip

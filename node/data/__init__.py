@@ -6,7 +6,8 @@ Start at :func:`.loader.open_samples`, which returns the samples of any run. The
 - ``files``, ``hub`` and ``private`` are sharded. :mod:`.selection` chooses the files, :mod:`.formats` reads them,
   :mod:`.survey` and :mod:`.hub` build the :mod:`.index` that a manifest pins, :mod:`.schedule` maps sample units to
   shards, and :mod:`.shards` tokenises those into a :mod:`.cache`. :mod:`.sequences` packs whole examples
-  into sequences, and :mod:`.counting` records their number in the index.
+  into sequences, and :mod:`.counting` records their number in the index. Before any of that, :mod:`.own_files` leaves
+  out secrets, and has :mod:`.conversion` turn workbooks, documents and chat exports into plain files.
 
 This package may import ``atoll.node.hub``, ``atoll.node.models`` and ``atoll.protocol``.
 """
@@ -32,6 +33,7 @@ from . import stdlib, text
 from .cache import ShardCache
 from .holdout import File, split
 from .pinning import pin_sharded, read_pinned
+from .secret_files import why_secret
 from .selection import is_clutter
 from .tokens.tokenizer import ByteTokenizer
 
@@ -61,9 +63,20 @@ def pin(config: DataConfig) -> DataConfig:
     files = _read(config)
     if config.source == "text" and config.path is not None:
         text.refuse_keys(Path(config.path))
+        _refuse_secrets(Path(os.path.expanduser(config.path)), files)
     _split(files, config)
     python = platform.python_version() if config.source == "stdlib" else None
     return config.model_copy(update={"files": list_hash(files), "python": python, "count": len(files)})
+
+
+def _refuse_secrets(root: Path, files: list[File]) -> None:
+    """Raise :class:`DataError` for a secret in a folder of text, of which no file can be left out."""
+    for file in files if root.is_dir() else ():
+        if reason := why_secret(file.name, root / file.name):
+            raise DataError(
+                f"{root / file.name} is a secret ({reason}), and every node would get it; move it to another folder, "
+                'or write source = "files" in [data], which leaves it out'
+            )
 
 
 def size(config: DataConfig, *, exact: bool = False) -> int:

@@ -12,12 +12,13 @@ from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import split_paths
 
+from .candidates import Candidate
 from .formats.columns import NAMES, is_examples
 from .formats.documents import SAMPLE_ROWS, Chunk, Reader, find_column, find_columns, format_of
 from .formats.examples import PREFERENCE, UNPAIRED
 from .formats.streams import Source
 from .index import Index
-from .selection import Candidate, assign_splits, local_candidates
+from .selection import assign_splits, local_candidates, mark_titles
 from .tokens.packing import Encoder
 from .tokens.templates import template_of
 from .tokens.tokenizer import Tokenizer
@@ -87,6 +88,7 @@ def held_out_faults(config: DataConfig, index: Index) -> list[str]:
     files = [Candidate(file.name, file.size) for file in index.files]
     with contextlib.suppress(DataError):  # Only the files themselves have a card beside them.
         files = local_candidates(split_paths(config.path), split_paths(config.val_path)) or files
+    mark_titles([file for file in files if file.path is not None])
     with contextlib.suppress(DataError):
         skipped = assign_splits(files)
         not_for_training = [file.name for file in files if file.split != "train" or file.name in skipped]

@@ -17,13 +17,14 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import SCHEME as SCHEME
 from atoll.protocol.sync.file_list import Piece, split_paths
 
+from .candidates import Candidate
 from .formats.columns import NAMES
 from .formats.documents import check_features, format_of, needs_rows
 from .formats.report import Report
 from .formats.rows import column_key
 from .formats.streams import compression_of
 from .index import Index, IndexedFile, Shard, group, shard_size
-from .selection import Adjust, Candidate, select
+from .selection import Adjust, select
 from .survey import Survey
 from .tokens.tokenizer import ByteTokenizer, Tokenizer
 

@@ -19,10 +19,11 @@ from blake3 import blake3
 from atoll.node.hub.access import cache_home
 from atoll.node.models.config import AnyModelConfig, DataConfig
 from atoll.protocol.base.errors import DataError, UsageError
-from atoll.protocol.sync.file_list import SEPARATOR, OnProgress, local_paths, locate, parse_index
+from atoll.protocol.sync.file_list import SEPARATOR, OnProgress, local_paths, parse_index
 
 from . import hub, text
 from .cache import write_atomically
+from .converted_files import keep, locate_copy, publish_converted
 from .counting import count_examples, hold_out_rows
 from .faults import MAX_FILES, REMEDY, find_faults, held_out_faults
 from .formats.copies import Repeats
@@ -30,10 +31,11 @@ from .formats.documents import Reader, find_columns, format_of
 from .formats.streams import Source, compression_of
 from .index import Index
 from .mixture import Mixture
+from .released_choice import is_unchanged_since
 from .row_cache import survey_once
 from .samples import bos_of
 from .schedule import FEW_PARTS as FEW_PARTS
-from .selection import local_candidates, select
+from .selection import as_released, local_candidates, select
 from .shards import schedule_of
 from .sources import has_sources, survey_sources
 from .survey import Survey, survey_local
@@ -132,7 +134,7 @@ def data_table(
         candidates = local_candidates(paths, as_list(val_data))
         rules = {key: value for key, value in (further or {}).items() if key in _SELECTING}
         config = DataConfig.from_table(sharded_table([], None, text_field) | rules)
-        files = select(candidates, text_field, ", ".join(paths), config).files
+        files = select(candidates, text_field, ", ".join(paths), config, on_progress=_watchers.get()[0]).files
         is_plain = all(f.split == "train" and format_of(f.name) == "text" and not compression_of(f.name) for f in files)
         is_small = sum(file.size for file in candidates) <= SMALL_TEXT
         if is_bytes and len(paths) == 1 and not (text_field or config.columns) and is_plain and is_small:
@@ -193,6 +195,9 @@ def pin_sharded(config: DataConfig, tokenizer: Tokenizer, context: int | None = 
     survey = survey_of(config, tokenizer, context)
     digest = survey.index.digest()
     write_atomically(cache_home() / "files" / digest, [survey.index.encode()])
+    for file, indexed in zip(survey.selection.files, survey.index.files, strict=True):
+        if file.original is not None and file.path is not None:
+            keep(indexed, file.path)
     pins = {"files": digest, "count": len(survey.index.files), "revision": survey.revision}
     if survey.tally is not None and not survey.tally.has_examples:
         pins["packing"] = None  # The trainer need not prepare for several examples in a sequence.
@@ -235,6 +240,8 @@ def publish(config: DataConfig, folder: Path) -> None:
         content = text.matching_list(config.path, config.files)
     if content is not None:
         write_atomically(folder / str(config.files), [content])
+        if config.source == "files":
+            publish_converted(parse_index(content), folder)
 
 
 def open_index(
@@ -258,8 +265,8 @@ def open_index(
         if not is_local:
             return index, None
         on_progress, _ = _watchers.get()
-        return index, locate(parse_index(content), roots, on_progress)
-    survey = survey_of(config, tokenizer, context)
+        return index, locate_copy(parse_index(content), roots, on_progress)
+    survey = _survey_as_before(config, tokenizer, context, known)
     if config.source != "private" and config.files not in (None, survey.index.digest()):
         raise DataError(
             f"the training data differs from the run's: {config.count} files are pinned, and {config.path} has "
@@ -270,6 +277,24 @@ def open_index(
     if not is_local:
         return survey.index, None
     return survey.index, [file.path for file in survey.selection.files if file.path]
+
+
+def _survey_as_before(config: DataConfig, tokenizer: Tokenizer, context: int | None, known: Sequence[Path]) -> Survey:
+    """Survey a node's files. They are chosen as in 0.7.0 if only that gives the index that the node must have."""
+    paths = local_paths(config.path, config.val_path)
+    expected = config.files
+    if config.source == "private":  # Private data pins nothing, so it keeps its files until the user changes them.
+        earlier = next((index for index in known if is_unchanged_since(index, paths)), None)
+        expected = hashlib.sha256(earlier.read_bytes()).hexdigest() if earlier else None
+    survey = survey_once(_survey, config, tokenizer, context)
+    if paths and expected not in (None, survey.index.digest()):
+        with as_released(paths), contextlib.suppress(DataError):
+            released = survey_once(_survey, config, tokenizer, context)
+            if released.index.digest() == expected:
+                survey = released
+    _, on_survey = _watchers.get()
+    on_survey(survey)
+    return survey
 
 
 def recipe_of(config: DataConfig, tokenizer: Path | None, context: int) -> bytes:

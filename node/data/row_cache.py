@@ -26,7 +26,7 @@ from .formats.columns import is_examples
 from .formats.documents import Chunk, Reader
 from .formats.report import Report
 from .formats.streams import Source
-from .selection import local_candidates
+from .selection import kept_roots, local_candidates
 from .tokens.packing import Encoded, Encoder
 from .tokens.tokenizer import PretrainedTokenizer, Tokenizer
 
@@ -92,7 +92,7 @@ def survey_once(
         return read(config, tokenizer, context)
     files = local_candidates(local_paths(config.path, config.val_path))
     stamps = tuple(_stamp(file.path) for file in files if file.path)
-    key = (read, _settings(config, _RESULTS), _name(tokenizer), context, stamps)
+    key = (read, _settings(config, _RESULTS), _name(tokenizer), context, stamps, kept_roots.get())
     if key not in memory.surveys:
         memory.surveys[key] = read(config, tokenizer, context)
     return cast(_Survey, memory.surveys[key])  # The key includes ``read``.

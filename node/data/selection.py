@@ -2,32 +2,29 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import replace
 from pathlib import Path
-from typing import Literal
 
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import human_bytes
-from atoll.protocol.sync.file_list import portable_name, walk
+from atoll.protocol.sync.file_list import OnProgress, portable_name, walk
 
+from .candidates import Candidate, Selection
 from .formats.card import Configuration, card_splits, configurations, read_card
 from .formats.documents import NoTextColumn, find_columns, format_of
 from .formats.saved import leftovers
 from .formats.streams import Source, detect_encoding, head_of, plain_name
+from .layout import MORE_SPLITS, SPLITS, Split, components, named_for_splits, words_of
+from .own_files import NO_COLUMN, prepare_own_files
 
-Split = Literal["train", "validation", "test"]
-SPLITS: dict[str, Split] = {
-    "train": "train", "training": "train", "val": "validation", "valid": "validation", "validation": "validation",
-    "dev": "validation", "eval": "validation", "test": "test", "testing": "test",
-}  # fmt: skip
-_MORE_SPLITS: dict[str, Split] = SPLITS | {"evaluation": "validation", "holdout": "test", "heldout": "test"}
-"""The words of ``data.reader = 2``, which also finds them in names such as testset and TestData."""
 _BY_PRIORITY: tuple[Split, ...] = ("test", "validation", "train")
 MAX_FILES = 200_000
 _UNLISTED = "the card does not list it for training or validation"
@@ -42,7 +39,7 @@ _WAYS_TO_INCLUDE = {
     _ARCHIVE: "unpack them",
     _NO_SPLIT: "name them with --data",
     "binary": "convert them to text",
-    "no text column": "name their column with --text-field",
+    NO_COLUMN: "name their column with --text-field",
 }
 """The reasons for which a file may be skipped against the user's intention, and how to train on it."""
 
@@ -62,48 +59,22 @@ _CODE = (
 _LFS_POINTER = b"version https://git-lfs.github.com/spec/"
 
 
-@dataclass
-class Candidate:
-    """A file that may be part of the data.
-
-    Attributes:
-        name: The portable name of the file within the data set.
-        size: The size in bytes.
-        path: The local path, or None for a file on the Hub.
-        digest: The hash that the Hub lists for the file.
-        is_named: Whether the user named this very file, as opposed to its folder.
-        split: What the file is used for. It is None until that is decided.
-        column: The key of the text column, or None if the file has not been looked into.
-        root: The path that the user has named, under which the file was found.
-    """
-
-    name: str
-    size: int
-    path: Path | None = None
-    digest: str = ""
-    is_named: bool = False
-    split: Split | None = None
-    column: str | None = None
-    root: str = ""
-
-    @property
-    def within(self) -> str:
-        """The file's path in the folder or the Hub data set in which it was found."""
-        return self.name if self.path is None else self.path.relative_to(self.root).as_posix()
-
-
-@dataclass
-class Selection:
-    """The files to use, training files first, and the reason for each skipped file by its name."""
-
-    files: list[Candidate] = field(default_factory=list)
-    skipped: dict[str, str] = field(default_factory=dict)
-    notes: list[str] = field(default_factory=list)
-    """What the user should know about how the card was read."""
-    warnings: list[str] = field(default_factory=list)
-
-
 Adjust = Callable[[list[Candidate]], list[Candidate]]
+kept_roots: ContextVar[frozenset[str]] = ContextVar("kept_roots", default=frozenset())
+"""The absolute paths that are inside :func:`as_released`."""
+
+
+@contextlib.contextmanager
+def as_released(paths: Iterable[str | Path]) -> Iterator[None]:
+    """Within the block, choose the files at ``paths`` as 0.7.0 did, so that a run of that release keeps its files.
+
+    Nothing is converted, no secret is looked for, and the names of splits count in any folder.
+    """
+    token = kept_roots.set(frozenset(os.path.abspath(os.path.expanduser(path)) for path in paths))
+    try:
+        yield
+    finally:
+        kept_roots.reset(token)
 
 
 def is_clutter(name: str, *, descriptions: bool = True) -> str | None:
@@ -132,6 +103,8 @@ def local_candidates(paths: Sequence[str | Path], val_paths: Sequence[str | Path
                     name = f"_/{name}"
                 names.add(name)
                 found[real] = Candidate(name, path.stat().st_size, path, is_named=is_file, split=split, root=str(root))
+            elif is_file and str(root) not in kept_roots.get():  # It is named after its folder.
+                found[real].is_named = True
     return sorted(found.values(), key=lambda file: file.name)
 
 
@@ -141,6 +114,7 @@ def select(
     where: str,
     config: DataConfig | None = None,
     card: object = None,
+    on_progress: OnProgress = lambda done, total: None,
 ) -> Selection:
     """Choose the files to use. Local files are looked into, and Hub files are judged by their names.
 
@@ -150,6 +124,7 @@ def select(
         where: The location of the data set, for messages.
         config: The run's data, which replaces ``text_field``. Without it, the rules of older manifests apply.
         card: The metadata of a Hub data set.
+        on_progress: Called while files are converted.
 
     Raises:
         DataError: There is no training data, or a file that should be data cannot be used.
@@ -159,17 +134,15 @@ def select(
             f"{where} has {len(candidates):,} files, and at most {MAX_FILES:,} are supported; combine them into JSON "
             "Lines files, or name a subfolder"
         )
-    result = Selection(list(candidates))
-
-    def skip(reason_for: Callable[[Candidate], str | None]) -> None:
-        result.skipped |= {file.name: reason for file in result.files if (reason := reason_for(file))}
-        result.files = [file for file in result.files if file.name not in result.skipped]
-
+    result = Selection(list(candidates), found={file.name: file for file in candidates})
+    skip = result.skip
     config = config or DataConfig(source="files", text_field=text_field)
     if config.examples:
         stale = leftovers({file.name: file.path for file in candidates})
         skip(lambda file: None if file.is_named or file.name not in stale else _by_name(file) or stale[file.name])
+    _prepare(result, config, on_progress)
     skip(lambda file: _unusable(file, has_scripts=bool(config.scripts)))
+    mark_titles([file for file in result.files if _is_own(file)])
     if config.has_third_reader:
         unsplit = assign_splits(result.files, card, result.notes)
     elif config.reader:
@@ -188,7 +161,9 @@ def select(
     all_text_size = sum(file.size for file in result.files if format_of(file.name) == "text")
     table_size = sum(file.size for file in result.files) - all_text_size
     # A stray table beside a larger amount of plain text, or of source code, does not make the data set unusable.
-    skip(lambda file: _find_column(file, config, may_skip=max(text_size, all_text_size // 10) > table_size))
+    is_stray = max(text_size, all_text_size // 10) > table_size
+    has_several = len({file.found_at for file in result.files}) > 1  # Nor does a workbook beside any other file.
+    skip(lambda file: _find_column(file, config, may_skip=is_stray or (has_several and file.original is not None)))
     has_tables = 10 * sum(file.size for file in result.files if format_of(file.name) != "text") > all_text_size
     if has_tables and not config.scripts:
         skip(lambda file: _SCRIPT if _is_script(file) else None)
@@ -198,9 +173,51 @@ def select(
         reasons += [f"{file.name}: validation split" for file in result.files]
         more = f"; and {len(reasons) - 5} more" if len(reasons) > 5 else ""
         detail = printable("; ".join(reasons[:5])) + more or "it has no files"
-        raise DataError(f"no text in {where} to train on ({detail}); name a file itself with --data to use it")
-    result.warnings = _left_out(result, candidates, where)
+        raise DataError(f"no text in {where} to train on ({detail}){_way_out(result, config)}")
+    result.warnings += _left_out(result, list(result.found.values()), where)
     return result
+
+
+def _is_own(file: Candidate) -> bool:
+    """Return whether a file may be any file of the user's. One on the Hub is part of a data set."""
+    return file.path is not None and file.root not in kept_roots.get()
+
+
+def _prepare(selection: Selection, config: DataConfig, on_progress: OnProgress) -> None:
+    """Do :func:`prepare_own_files` for the user's own files, except those whose name or size rules them out."""
+    others = [file for file in selection.files if not _is_own(file)]
+    selection.files = [file for file in selection.files if _is_own(file)]
+    selection.skip(lambda file: None if file.is_named else _by_name(file))
+    selection.skip(lambda file: None if file.size else "empty")
+    prepare_own_files(selection, config, on_progress)
+    selection.files += others
+
+
+def _way_out(selection: Selection, config: DataConfig) -> str:
+    """Return the end of the error for data without a training file. It advises naming a file only if that works."""
+    unnamed = [file for file in selection.found.values() if not file.is_named and not file.is_secret]
+    fault = ""
+    for file in unnamed[:5]:
+        alone = replace(file, is_named=True, split=None)
+        try:
+            select([alone], config.text_field, file.name, config)
+        except NoTextColumn as error:
+            fault = fault or f"; {error}"
+        except DataError:
+            continue
+        else:
+            return f"; name a file itself with --data to use it, such as {printable(str(file.found_at or file.name))}"
+    if "binary" in selection.skipped.values():
+        return fault or "; save documents as .docx, .pdf or .txt, and tables as .xlsx or .csv"
+    return fault
+
+
+def mark_titles(files: Sequence[Candidate]) -> None:
+    """Mark the local files that are not laid out as a data set, so that no word in their paths names a split."""
+    undecided = [file for file in files if file.split is None]
+    named = named_for_splits({file.label or file.name: file.size for file in undecided})
+    for file in undecided:
+        file.is_titled = (file.label or file.name) not in named
 
 
 def _left_out(selection: Selection, candidates: Sequence[Candidate], where: str) -> list[str]:
@@ -263,40 +280,42 @@ def _find_column(file: Candidate, config: DataConfig, *, may_skip: bool) -> str 
     except NoTextColumn:
         if file.is_named or not may_skip:
             raise
-        return "no text column"
+        return NO_COLUMN
     return None
 
 
 def _split_words(name: str, is_wide: bool = False) -> list[tuple[Split, bool]]:
     """Return the splits that a path mentions, innermost first, and whether each is the only word of its component."""
-    splits = _MORE_SPLITS if is_wide else SPLITS
-    if is_wide:
-        name = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()  # TestData becomes test_data.
-        name = re.sub(r"(h[eo]ld)[ _-]out", r"\1out", name)  # held-out becomes heldout.
-        name = re.sub(r"(?<=[a-z])(sets?|data(set)?|split)(?![a-z])", "", name)  # testset becomes test.
-    folder, _, _ = name.lower().rpartition("/")
+    splits = MORE_SPLITS if is_wide else SPLITS
     found = []
-    for component in (Path(plain_name(name)).stem, *reversed(folder.split("/"))):
-        words = [word for word in re.findall(r"[^\W\d_]+", component) if word not in ("of", "set", "data", "split")]
+    for component in reversed(components(name)):
+        words = words_of(component, is_wide=is_wide)
         found += [(splits[word], len(words) == 1) for word in words if word in splits]
     return found
+
+
+def _split_name(file: Candidate) -> str:
+    """Return the path whose words decide a file's split."""
+    return "" if file.is_titled else file.label or file.name
 
 
 def _stem_words(name: str) -> tuple[str, ...]:
     return tuple(re.findall(r"[^\W\d_]+", Path(plain_name(name)).stem))
 
 
-def check_all_used(selection: Selection, candidates: Sequence[Candidate], paths: Sequence[str]) -> None:
+def check_all_used(
+    selection: Selection, candidates: Sequence[Candidate], paths: Sequence[str], config: DataConfig | None = None
+) -> None:
     """Raise :class:`DataError` if every file at one of the ``paths`` that the user has named was skipped."""
     for given in paths:
         root = Path(os.path.abspath(os.path.expanduser(given)))
-        own = [file.name for file in candidates if file.path is not None and file.path.is_relative_to(root)]
+        own = [file.name for file in candidates if file.found_at and file.found_at.is_relative_to(root)]
         reasons = {name: selection.skipped[name] for name in own if name in selection.skipped}
         if own and len(reasons) == len(own) and set(reasons.values()) != {"test split"}:
-            raise DataError(
-                f"no file of {given} would be used ({printable(own[0])}: {reasons[own[0]]}); name its files "
-                "themselves, or leave it out"
-            )
+            files = Selection(skipped=reasons, found={file.name: file for file in candidates if file.name in reasons})
+            way_out = _way_out(files, config or DataConfig(source="files")).replace("; name", ", or name", 1)
+            cause = printable(f"{own[0]}: {reasons[own[0]]}")
+            raise DataError(f"no file of {given} would be used ({cause}); leave it out{way_out}")
 
 
 def assign_splits(files: Sequence[Candidate], card: object = None, notes: list[str] | None = None) -> dict[str, str]:
@@ -393,8 +412,9 @@ def _splits_by_name(files: Sequence[Candidate]) -> dict[str, str]:
 
     named_for_training: dict[tuple[str, Path | None], str] = {}
     without_split = []
+    split_names = {file.name: _split_name(file) for file in files}
     for name, scope in scopes.items():
-        words = _split_words(name, is_wide=True)
+        words = _split_words(split_names[name], is_wide=True)
         is_table = scope[1] is None
         if not words:
             without_split.append(name)
@@ -413,15 +433,15 @@ def _assign_splits(files: Sequence[Candidate], *, is_wide: bool = False) -> None
     A longer name such as corpus_val.txt counts only beside files that are named for training, or beside corpus.txt.
     With ``is_wide``, it always counts for a table that was found in a folder.
     """
-    stems = {_stem_words(file.name) for file in files}
-    undecided = [(file, _split_words(file.name, is_wide=is_wide)) for file in files if file.split is None]
+    stems = {_stem_words(file.label or file.name) for file in files}
+    undecided = [(file, _split_words(_split_name(file), is_wide=is_wide)) for file in files if file.split is None]
     has_train = any(split == "train" for _, words in undecided for split, _ in words)
     has_only_train = any({split for split, _ in words} == {"train"} for _, words in undecided)
     for file, words in undecided:
         if is_wide and has_only_train and not file.is_named:  # The last word decides in train_prepared_valid.jsonl.
-            file_name = file.name.rpartition("/")[2]
+            file_name = _split_name(file).rpartition("/")[2]
             words = _split_words(file_name, is_wide=True)[-1:] + words
-        own = _stem_words(file.name)
+        own = _stem_words(file.label or file.name)
         rest = tuple(word for word in own if word not in SPLITS)
         longer_name_counts = has_train or (rest != own and rest in stems)
         if is_wide and not file.is_named and format_of(file.name) != "text":

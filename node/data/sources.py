@@ -15,10 +15,10 @@ from atoll.protocol.base.errors import DataError, UsageError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import SCHEME, SEPARATOR, OnProgress, split_paths
 
+from .candidates import Candidate, Selection
 from .formats.overlap import Overlap
 from .hub import Location, survey_hub
 from .index import Index, IndexedFile, Shard
-from .selection import Candidate, Selection
 from .survey import Survey, survey_local
 from .tokens.tokenizer import Tokenizer
 
@@ -133,7 +133,7 @@ def survey_sources(
 
 def _identity(file: Candidate) -> str:
     """Return what a file is recognised by in several sources: its hash on the Hub, or its real path."""
-    return file.digest or os.path.realpath(str(file.path))
+    return file.digest or os.path.realpath(str(file.found_at))
 
 
 def _names(paths: Sequence[str]) -> list[str]:

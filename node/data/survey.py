@@ -15,6 +15,8 @@ from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import OnProgress, Piece, hash_range, split_paths
 
+from .candidates import Candidate, Selection
+from .formats.columns import NEEDED_ROW
 from .formats.copies import Repeats
 from .formats.documents import Chunk, format_of
 from .formats.overlap import Overlap
@@ -23,7 +25,7 @@ from .formats.rows import MAX_ROW, is_json_lines
 from .formats.streams import Source, compression_of, detect_encoding, head_of
 from .index import Index, IndexedFile, Member, Shard, group, shard_size
 from .row_cache import RememberingReader
-from .selection import Adjust, Candidate, Selection, check_all_used, local_candidates, select
+from .selection import Adjust, check_all_used, local_candidates, select
 from .sequences import Tally
 from .tokens.packing import Encoder, check_ids
 from .tokens.tokenizer import ByteTokenizer, Tokenizer
@@ -78,14 +80,16 @@ class Survey:
         return sum(self.documents[file.name] for file in self.selection.files if file.split == split)
 
 
-def select_local(config: DataConfig, adjust: Adjust = list) -> Selection:
+def select_local(
+    config: DataConfig, adjust: Adjust = list, on_progress: OnProgress = lambda done, total: None
+) -> Selection:
     """Choose the files to use among those at ``config.path`` and ``config.val_path``."""
     if not (paths := split_paths(config.path)):
         raise DataError(f'[data] source = "{config.source}" needs path = "…", a folder or a file')
     val_paths = split_paths(config.val_path)
     candidates = adjust(local_candidates(paths, val_paths))
-    selection = select(candidates, config.text_field, ", ".join(paths), config)
-    check_all_used(selection, candidates, [*paths, *val_paths])
+    selection = select(candidates, config.text_field, ", ".join(paths), config, on_progress=on_progress)
+    check_all_used(selection, list(selection.found.values()), [*paths, *val_paths], config)
     return selection
 
 
@@ -115,7 +119,7 @@ def survey_local(
     Raises:
         DataError: There is no usable data, or it does not fit the tokenizer.
     """
-    selection = select_local(config, adjust)
+    selection = select_local(config, adjust, on_progress)
     paths = [Path(str(file.path)) for file in selection.files]
     total = sum(file.size for file in selection.files)
     size, done = shard_size(total), 0
@@ -165,6 +169,8 @@ def survey_local(
         names = [file.name for file in selection.files if file.split == split]
         if names and sum(shard.tokens for shard in survey.index.shards if shard.is_validation == is_held) < 2:
             reasons = "; ".join(survey.report.lines()) or "its rows are empty, broken, or rejected by the chat template"
+            if any(file.column == "messages=messages" for file in selection.files if file.split == split):
+                reasons += f"; {NEEDED_ROW}"
             raise DataError(f"the {split} data ({printable(', '.join(names[:3]))}) has no usable document: {reasons}")
     if encoder is not None:
         survey.report.spell(encoder.report.spelled, encoder.report.unknown)

@@ -26,6 +26,7 @@ from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.signed_manifest import load_signed
+from atoll.protocol.sync.file_list import CONVERTED
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.delegation import Grant, grant_from_text, may_pause
@@ -194,9 +195,10 @@ class HostFolder:
     def copy_manifest(self, source: Path) -> None:
         """Copy a manifest and the files that it pins into the folder."""
         try:
-            for file in files_beside(source).glob("*"):
+            pinned = files_beside(source)
+            for file in (*pinned.glob("*"), *pinned.glob(f"{CONVERTED}/*")):
                 if file.is_file():
-                    link(file, self.files / file.name)
+                    link(file, self.files / file.relative_to(pinned))
             content = source.read_bytes()
             if self.manifest.exists() and self.manifest.read_bytes() != content:
                 print_warning(set_aside(self.manifest))

@@ -263,7 +263,7 @@ async def upload(
             return False
         if await is_served():
             return True
-        pieces = await transport.offload(lambda: locate_pieces(data, read_list(data, files), paths))
+        pieces = await transport.offload(lambda: locate_pieces(data, read_list(data, files), paths, pinned=files))
         await _put(transport, stream, pieces, on_progress)
         return await is_served()
 

@@ -52,9 +52,15 @@ def piece_digests(data: Mapping[str, Any], listing: bytes) -> list[str]:
 
 
 def locate_pieces(
-    data: Mapping[str, Any], listing: bytes, paths: Sequence[Path], on_progress: OnProgress = lambda done, total: None
+    data: Mapping[str, Any],
+    listing: bytes,
+    paths: Sequence[Path],
+    on_progress: OnProgress = lambda done, total: None,
+    pinned: Path | None = None,
 ) -> list[SharedRange]:
     """Find and verify every piece of a list under ``paths``, or else under the paths that the table names.
+
+    ``pinned`` is the folder of pinned files, which holds the files that were converted.
 
     Raises:
         DataError: A file is missing, or differs from the pinned one.
@@ -67,6 +73,6 @@ def locate_pieces(
     files = parse_index(listing)
     return [
         SharedRange(piece.digest, path, offset, piece.size)
-        for file, path in zip(files, locate(files, paths or named, on_progress), strict=True)
+        for file, path in zip(files, locate(files, paths or named, on_progress, pinned), strict=True)
         for offset, piece in file.ranges()
     ]

@@ -30,6 +30,8 @@ SEPARATOR = "|"
 """Separates several paths in one field of the ``[data]`` table."""
 SCHEME = "hf://"
 """Begins a path on the Hugging Face Hub."""
+CONVERTED = "converted"
+"""The subfolder of a folder of pinned files with the plain forms of workbooks, documents and chat exports."""
 RENAMED_CANDIDATES = 4
 """How many files of the right size but with another name are compared with a listed file."""
 
@@ -160,18 +162,31 @@ def hash_range(path: Path, hasher: Hasher, offset: int = 0, size: int | None = N
     return hasher.hexdigest()
 
 
+def converted_path(pinned: Path, file: ListedFile) -> Path:
+    """Return where a folder of pinned files keeps ``file``, if that was converted from another format."""
+    return pinned / CONVERTED / hashlib.sha256("".join(piece.digest for piece in file.pieces).encode()).hexdigest()
+
+
 def locate(
-    files: Sequence[ListedFile], roots: Sequence[Path], on_progress: OnProgress = lambda done, total: None
+    files: Sequence[ListedFile],
+    roots: Sequence[Path],
+    on_progress: OnProgress = lambda done, total: None,
+    pinned: Path | None = None,
 ) -> list[Path]:
     """Return the verified local path of each file of an index. Other files under ``roots`` are ignored.
+
+    Converted files are taken from ``pinned``, a folder of pinned files, and need no original under ``roots``.
 
     Raises:
         DataError: A file is missing or has other content. The message names it.
     """
+    converted = {}
+    if pinned is not None and (pinned / CONVERTED).is_dir():
+        converted = {file.name: [path] for file in files if (path := converted_path(pinned, file)).is_file()}
     by_name: dict[str, Path] = {}
     by_size: dict[int, list[Path]] = defaultdict(list)
     by_base: dict[tuple[str, int], list[Path]] = defaultdict(list)
-    for root in roots:
+    for root in roots if not files or len(converted) < len(files) else ():
         for name, path in walk(root):
             if path.exists():
                 size = path.stat().st_size
@@ -192,7 +207,8 @@ def locate(
     for file in files:
         named = [by_name[file.name]] if file.name in by_name else []
         moved = by_base[file.name.rpartition("/")[2], file.size]
-        candidates = dict.fromkeys([*named, *moved, *by_size[file.size][:RENAMED_CANDIDATES]])
+        kept = converted.get(file.name, [])
+        candidates = dict.fromkeys([*named, *moved, *kept, *by_size[file.size][:RENAMED_CANDIDATES]])
         found = next((path for path in candidates if matches(file, path)), None)
         if found is None:
             raise _mismatch(file.name, by_name.get(file.name), roots)

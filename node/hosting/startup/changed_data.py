@@ -10,12 +10,13 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+from atoll.node.data.converted_files import locate_copy, original_names
 from atoll.node.models.config import DataConfig
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import DataChanged, DataError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES, locate_pieces, read_list
-from atoll.protocol.sync.file_list import local_paths, walk
+from atoll.protocol.sync.file_list import local_paths, parse_index, walk
 
 from ..folder import HostFolder
 from ..options import RunOptions, ServerOptions
@@ -75,8 +76,15 @@ def _added_file(host: Host, manifest: Manifest) -> Path | None:
     may_lack_file = any(path.stat().st_ctime_ns >= pinned_at for path in folders)
     if not written and not may_lack_file:  # Hashing a large corpus takes minutes.
         return None
-    pinned = {piece.path for piece in locate_pieces(manifest.data, read_list(manifest.data, folder), ())}
-    suffixes = {path.suffix for path in pinned}
+    listing = read_list(manifest.data, folder)
+    if data.source == "text":
+        listed = []
+        pinned = {piece.path for piece in locate_pieces(manifest.data, listing, ())}
+    else:
+        listed = parse_index(listing)
+        pinned = set(locate_copy(listed, roots, folder=folder))
+    originals = {name for file in listed for name in original_names(file.name)}
+    suffixes = {path.suffix for path in pinned} | {path.suffix for path in files if path.name in originals}
     return next((path for path in written if path not in pinned and path.suffix in suffixes), None)
 
 

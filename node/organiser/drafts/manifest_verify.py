@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from atoll.node.data import load
+from atoll.node.data.converted_files import locate_copy
 from atoll.node.data.pinning import read_pinned
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import (
@@ -18,7 +19,7 @@ from atoll.protocol.rules.manifest import (
     AUTO,
     Manifest,
 )
-from atoll.protocol.sync.file_list import local_paths, locate, locate_text, parse_index, parse_text_list
+from atoll.protocol.sync.file_list import local_paths, locate_text, parse_index, parse_text_list
 
 from .manifest_defaults import DERIVED, PINNED, ROUNDS, Tables, initial_digest, packing_problem, protocol_needed
 from .model_pins import check_model
@@ -169,7 +170,7 @@ def data_here(config: DataConfig, context: int, folder: Path | None = None) -> s
         if config.source == "files" and listed is None:
             return "the list of data files is missing from the manifest's .files folder; copy that folder here"
         if config.source == "files" and listed is not None:
-            locate(parse_index(listed), roots)
+            locate_copy(parse_index(listed), roots, folder=folder)
         elif not config.is_sharded:
             if listed is not None and config.path is not None:
                 locate_text(parse_text_list(listed), [Path(config.path)])  # This names a file that differs.

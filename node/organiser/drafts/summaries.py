@@ -127,6 +127,7 @@ def summary(survey: Survey) -> str:
 def survey_notes(survey: Survey) -> Notes:
     """Return a few lines that describe a data set, and warnings about what is lost of it."""
     notes = Notes(_sizes(survey), _losses(survey))
+    notes.add(Notes.caution(survey.selection.counts()))
     if skipped := survey.selection.skipped:
         examples = [f"{name} ({reason})" for name, reason in list(skipped.items())[:3]]
         if len(skipped) > 3:
@@ -140,7 +141,7 @@ def survey_notes(survey: Survey) -> Notes:
 
 def totals(survey: Survey) -> list[str]:
     """Return the size of each split of a data set, and what is lost of it."""
-    return _sizes(survey) + [f"warning: {line}" for line in _losses(survey)]
+    return [*_sizes(survey), survey.selection.counts(), *(f"warning: {line}" for line in _losses(survey))]
 
 
 def _losses(survey: Survey) -> list[str]:

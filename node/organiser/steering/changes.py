@@ -5,11 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 from atoll.node.data.pinning import absolute
+from atoll.node.data.released_choice import released_sources
+from atoll.node.data.selection import as_released
 from atoll.node.models.config import InnerConfig
-from atoll.node.models.data_config import SHARDED
+from atoll.node.models.data_config import SHARDED, DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.node.runtime.joining import read_address
 from atoll.protocol.base.errors import DataError, ManifestError, UsageError
@@ -120,8 +123,10 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     raw = _with(raw, {key: value for key, value in _round_sizes(current, values).items() if key not in values})
     raw = _with(raw, _following(before, raw, values.keys()))
     has_new_data = any(key.startswith("data.") for key in changed)
+    released = _released_sources(current, values) if has_new_data else []
     if has_new_data:
-        raw["data"] = _data_table(raw, values, changed)
+        with as_released(released):
+            raw["data"] = _data_table(raw, values, changed)
     # Only these need the model's files, which the organiser's machine may lack.
     has_shapes = raw["codec"]["name"] == "lowrank" or raw["round"]["average"] == "radial"
     is_reshaped = has_shapes and bool(changed & {"codec.name", "round.average"})
@@ -131,7 +136,9 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
         raw["state"]["layers"] = ()
     if raw["codec"]["name"] != "lowrank":
         raw["state"]["columns"] = ()
-    manifest = Manifest.from_dict(complete(raw, digest=False) if has_new_data or is_reshaped else _with_defaults(raw))
+    with as_released(released):
+        raw = complete(raw, digest=False) if has_new_data or is_reshaped else _with_defaults(raw)
+    manifest = Manifest.from_dict(raw)
     check_change(current.first, manifest.model_copy(update={"owner": current.owner}))
     typed = Tables.of(manifest.model_dump())
     problems = setting_problems(manifest, typed)
@@ -263,6 +270,13 @@ def _with_defaults(raw: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``raw`` with the defaults of its missing fields. The node's own tables stay as they are."""
     full = with_rules(with_usual_values(Given.read(raw)))
     return full | {name: raw[name] for name in ("model", "data", "inner")}
+
+
+def _released_sources(current: Manifest, values: Mapping[str, Any]) -> list[Path]:
+    """Return the sources that keep the files which 0.7.0 has chosen. --data without weights chooses them anew."""
+    if "data.path" in values and "weights" not in current.data and "data.weights" not in values:
+        return []
+    return released_sources(DataConfig.from_table(current.data))
 
 
 def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[str]) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from typing import Any
 
 from atoll.node.data import hub, load, text
 from atoll.node.data.cache import FOLDER, ShardCache
+from atoll.node.data.converted_files import locate_copy
 from atoll.node.data.index import Index
 from atoll.node.data.pinning import read_pinned, survey_of
 from atoll.node.hub.access import list_files
@@ -19,7 +20,7 @@ from atoll.node.models.files import MAX_LISTING, Pin, PinnedFile, listing, looki
 from atoll.protocol.base.errors import DataError, NetworkError, StateError
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.sync.data_pieces import hasher_of, locate_pieces, piece_digests
-from atoll.protocol.sync.file_list import MAX_LIST, split_paths
+from atoll.protocol.sync.file_list import MAX_LIST, local_paths, parse_index
 from atoll.protocol.sync.files import fetch_file, who_serves
 from atoll.protocol.wire.transport import PeerId, Transport
 
@@ -141,9 +142,10 @@ class FileCheck:
 
 
 def _check_copy(data: DataConfig, listed: bytes | None) -> Finding:
-    if listed is not None:
-        roots = [str(data.path)] if data.source == "text" else split_paths(data.path) + split_paths(data.val_path)
-        locate_pieces(data.to_table(), listed, [Path(root) for root in roots])
+    if listed is not None and data.source == "text":
+        locate_pieces(data.to_table(), listed, [Path(str(data.path))])
+    elif listed is not None:
+        locate_copy(parse_index(listed), local_paths(data.path, data.val_path))
     elif data.source == "files":
         if len(survey_of(data, None).index.files) != data.count:
             raise DataError(f"the run pins {data.count} files, and your copy has another number; get the organiser's")

@@ -89,7 +89,7 @@ def test_scripts_are_pinned_on_request_and_a_small_one_is_skipped_quietly(code, 
         return len(found["files"]), sum("is left out" in warning for warning in found["warnings"])
 
     put(tmp_path / "table", {"a.jsonl": jsonl(), "prepare.py": "print(1)\n", "test.jsonl": jsonl() * 3})
-    put(tmp_path / "papers", {"a.txt": "notes", "b.pdf": b"%PDF-1.4" + bytes(900)})
+    put(tmp_path / "papers", {"a.txt": "notes", "b.doc": bytes(900)})
     assert shown("code") == (1, 1)
     assert shown("code:1", "table:1") == (2, 1)
     assert shown("code", "--set", "data.scripts=true") == (11, 0)

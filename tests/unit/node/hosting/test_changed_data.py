@@ -15,6 +15,7 @@ from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.address import RunAddress
 from tests.support.hosting import SMALL, corpus
+from tests.unit.node.data.inputs import WRITTEN
 
 pytestmark = pytest.mark.slow
 WORDS = [*SMALL, "--data", "corpus", "--admit", "ticket"]
@@ -60,6 +61,19 @@ def test_the_ways_forward(host):
     second = Manifest.load(Path("server-2/run.toml"))
     assert second.access.admit == "ticket"
     assert second.data["files"] != Manifest.load(folder.manifest).data["files"]
+
+
+def test_an_edited_document_is_reported_and_the_run_keeps_its_text(host):
+    document = Path(shutil.copy(WRITTEN / "handbook.docx", "handbook.docx"))
+    words = [*SMALL, "--data", str(document)]
+    first = host(*words)
+    assert "files: 1 trained, 0 for validation, 0 left out" in first.out
+    (kept,) = (first.server.folder.files / "converted").iterdir()
+    document.write_bytes(b"edited")
+    again = host(*words)
+    assert again.code == 0
+    assert "handbook.docx is newer than the run" in again.err
+    assert kept.read_text("utf-8").startswith("Tides")
 
 
 def test_a_deleted_file_is_a_change_too(host):

@@ -1,0 +1,77 @@
+"""A file that may be part of the data, and the choice among such files."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from .layout import Split
+
+
+@dataclass
+class Candidate:
+    """A file that may be part of the data.
+
+    Attributes:
+        name: The portable name of the file within the data set.
+        size: The size in bytes.
+        path: The local path, or None for a file on the Hub.
+        digest: The hash that the Hub lists for the file.
+        is_named: Whether the user named this very file, as opposed to its folder.
+        split: What the file is used for. It is None until that is decided.
+        column: The key of the text column, or None if the file has not been looked into.
+        root: The path that the user has named, under which the file was found.
+        original: The workbook, document or export of which ``path`` is the plain form.
+        label: The path in which the name of a split is looked for, if that is not ``name``.
+        is_titled: Whether its path names no split, whatever words it has.
+        is_secret: Whether it plainly holds a key, a token or passwords.
+    """
+
+    name: str
+    size: int
+    path: Path | None = None
+    digest: str = ""
+    is_named: bool = False
+    split: Split | None = None
+    column: str | None = None
+    root: str = ""
+    original: Path | None = None
+    label: str = ""
+    is_titled: bool = False
+    is_secret: bool = False
+
+    @property
+    def found_at(self) -> Path | None:
+        """The user's own file, or None for a file on the Hub."""
+        return self.original or self.path
+
+    @property
+    def within(self) -> str:
+        """The file's path in the folder or the Hub data set in which it was found."""
+        return self.name if self.found_at is None else self.found_at.relative_to(self.root).as_posix()
+
+
+@dataclass
+class Selection:
+    """The files to use, training files first, and the reason for each skipped file by its name."""
+
+    files: list[Candidate] = field(default_factory=list)
+    skipped: dict[str, str] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    """What the user should know about how the card was read."""
+    warnings: list[str] = field(default_factory=list)
+    found: dict[str, Candidate] = field(default_factory=dict)
+    """The used and the skipped files by name. The plain forms of a file stand in its place."""
+
+    def counts(self) -> str:
+        """Return a line with the number of files that are trained on, validated on and left out."""
+        trained = sum(file.split == "train" for file in self.files)
+        return (
+            f"files: {trained:,} trained, {len(self.files) - trained:,} for validation, {len(self.skipped):,} left out"
+        )
+
+    def skip(self, reason_for: Callable[[Candidate], str | None]) -> None:
+        """Leave out the files for which there is a reason."""
+        self.skipped |= {file.name: reason for file in self.files if (reason := reason_for(file))}
+        self.files = [file for file in self.files if file.name not in self.skipped]

@@ -1,0 +1,151 @@
+"""Turns the conversations.json of ChatGPT or Claude into conversations with only the visible text of each turn."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from atoll.protocol.base.units import several
+
+from ..formats.rows import json_rows
+from ..formats.streams import Source, detect_encoding, head_of
+from ..secret_files import secret_in
+from .output import Output, Unreadable
+
+_KEYS = ("mapping", "chat_messages")
+_CITATION = re.compile(r" ?(\ue200(?!entity)[^\ue200\ue201]*\ue201|【[^【】†]*†[^【】]*】)|[\ue203\ue204\ue206]")
+_ENTITY = re.compile(r'\ue200entity\ue202\["[^"]*", ?"([^"]*)"[^\ue200\ue201]*\ue201')
+"""ChatGPT's marks for a source, and for a name that it shows as a link."""
+_PLACEHOLDER = re.compile(r"```\nThis block is not supported on your current device yet\.\n```\n?")
+_HAS_FILE = "a picture or a file that the export does not hold as text"
+
+Row = Mapping[str, Any]
+
+
+class _Turn(NamedTuple):
+    role: str
+    text: str
+    has_file: bool = False
+
+
+def is_chat_export(source: Source) -> bool:
+    """Return whether a JSON file is an export of ChatGPT or Claude. Raises :class:`DataError`."""
+    head = head_of(source)
+    start = head.decode((detect_encoding(head) or "legacy").replace("legacy", "latin-1"), "replace")
+    if not re.search(r'(?<!\\)"(mapping"\s*:\s*\{|chat_messages"\s*:\s*\[)', start):
+        return False
+    with contextlib.closing(json_rows(source, _KEYS)) as rows:
+        match next(rows, None):
+            case {"mapping": dict(nodes)}:
+                return any(isinstance(node, dict) and {"message", "parent"} <= node.keys() for node in nodes.values())
+            case {"chat_messages": list(messages), "uuid": _}:
+                return all(isinstance(message, dict) and "sender" in message for message in messages)
+    return False
+
+
+def convert_chats(path: Path) -> Output:
+    """Return JSON Lines with the current branch of each conversation."""
+    output = Output()
+    output.parts[""] = _lines(Source(path.name, path), output.losses)
+    return output
+
+
+def _lines(source: Source, losses: list[str]) -> Iterator[str]:
+    faults: Counter[str] = Counter()
+    is_empty = True
+    for row in json_rows(source, _KEYS):
+        try:
+            messages = _messages(_chatgpt_turns(row) if "mapping" in row else _claude_turns(row), faults)
+        except (AttributeError, KeyError, TypeError):
+            faults["left out for an unknown structure"] += 1
+            continue
+        secret = secret_in("\n".join(message["content"] for message in messages))
+        if secret:
+            faults[f"left out for holding {secret}"] += 1
+        elif messages:
+            is_empty = False
+            yield json.dumps({"messages": messages}, ensure_ascii=False) + "\n"
+    losses += [f"{several(count, 'conversation')} {fault}" for fault, count in faults.items()]
+    if is_empty:
+        raise Unreadable("; ".join(["it has no conversation with a question and an answer", *losses]))
+
+
+def _messages(turns: Iterator[_Turn], faults: Counter[str]) -> list[dict[str, str]]:
+    """Return turns that alternate, from the user's first to the assistant's last, as chat templates require."""
+    merged: list[tuple[str, list[str]]] = []
+    for role, text, has_file in turns:
+        if has_file:  # The answers from here on speak of something that the model would not see.
+            faults[f"cut off at {_HAS_FILE}"] += 1
+            break
+        if not text.strip() or (role == "assistant" and not merged):
+            continue
+        if not merged or merged[-1][0] != role:
+            merged.append((role, []))
+        merged[-1][1].append(text.strip())
+    if merged and merged[-1][0] == "user":
+        merged.pop()
+    return [{"role": role, "content": "\n\n".join(texts)} for role, texts in merged]
+
+
+def _branch(nodes: Mapping[Any, Row], leaf: Any, parent_key: str) -> list[Row]:
+    """Return the nodes from the root of a tree to ``leaf``."""
+    branch: dict[Any, Row] = {}
+    while leaf in nodes and leaf not in branch:
+        branch[leaf] = nodes[leaf]
+        leaf = nodes[leaf].get(parent_key)
+    return list(branch.values())[::-1]
+
+
+def _chatgpt_turns(row: Row) -> Iterator[_Turn]:
+    nodes = row["mapping"]
+    leaf = row.get("current_node")
+    if leaf not in nodes:
+        times = {key: (node.get("message") or {}).get("create_time") or 0 for key, node in nodes.items()}
+        leaf = max(reversed(times), key=times.__getitem__, default=None)
+    for node in _branch(nodes, leaf, "parent"):
+        message = node.get("message")
+        if not message or message["author"]["role"] not in ("user", "assistant"):
+            continue
+        content = message["content"]
+        metadata = message.get("metadata") or {}
+        is_for_tool = (message.get("recipient") or "all") != "all"
+        is_hidden = metadata.get("is_visually_hidden_from_conversation") or message.get("channel") == "commentary"
+        if is_for_tool or is_hidden or content["content_type"] not in ("text", "multimodal_text"):
+            continue
+        parts = content.get("parts") or []
+        texts = [part if isinstance(part, str) else part.get("text") or "" for part in parts if part]  # Or speech.
+        has_picture = any(
+            isinstance(part, dict) and part.get("content_type") == "image_asset_pointer" for part in parts
+        )
+        text = _CITATION.sub("", _ENTITY.sub(r"\1", "\n".join(filter(None, texts))))
+        yield _Turn(message["author"]["role"], text, has_picture or bool(metadata.get("attachments")))
+
+
+def _claude_turns(row: Row) -> Iterator[_Turn]:
+    messages = row["chat_messages"]
+    if any(message.get("parent_message_uuid") for message in messages):  # Older exports have no branches.
+        nodes = {message["uuid"]: message for message in messages}
+        leaf = row.get("current_leaf_message_uuid")
+        if leaf not in nodes:
+            leaf = max(reversed(messages), key=lambda message: message.get("created_at") or "")["uuid"]
+        messages = _branch(nodes, leaf, "parent_message_uuid")
+    for message in messages:
+        # "text" also has the thoughts, and a placeholder for each use of a tool.
+        blocks = message.get("content") or [{"type": "text", "text": _PLACEHOLDER.sub("", message.get("text") or "")}]
+        pasted = [attachment.get("extracted_content") for attachment in message.get("attachments") or ()]
+        texts = [*pasted, *map(_claude_text, blocks)]
+        is_user = message["sender"] in ("human", "user")
+        has_file = is_user and len(message.get("files") or ()) > sum(map(bool, pasted))
+        yield _Turn("user" if is_user else "assistant", "\n\n".join(filter(None, texts)), has_file)
+
+
+def _claude_text(block: Row) -> str:
+    """Return the text of a block. An artifact is a part of the answer, although it is stored as the use of a tool."""
+    if block.get("type") == "tool_use" and block.get("name") == "artifacts":
+        return ((block.get("input") or {}).get("content") or "").strip()
+    return (block.get("text") or "").strip() if block.get("type") == "text" else ""

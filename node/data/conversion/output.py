@@ -1,0 +1,54 @@
+"""What every converter returns and raises, and the limit on how far a file may expand."""
+
+from __future__ import annotations
+
+import zipfile
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+MAX_UNPACKED = 256_000_000
+"""The most bytes to which a workbook, a document or a PDF may expand, without its pictures."""
+_COMPOUND_FILE = b"\xd0\xcf\x11\xe0"
+"""Starts the files of Office 97, and newer ones that have a password."""
+
+
+class Unreadable(Exception):
+    """A file cannot be converted. The text is the cause and the fix, without the file's name."""
+
+
+@dataclass
+class Output:
+    """The result of a converter. ``losses`` is complete only when all parts have been read."""
+
+    parts: dict[str, Iterable[str]] = field(default_factory=dict)
+    """The text of each sheet by its name. A file without sheets has the one part ""."""
+    losses: list[str] = field(default_factory=list)
+    """What the user may expect in the result, and is missing from it."""
+
+
+def check_size(size: int) -> None:
+    """Raise :class:`Unreadable` if ``size`` bytes are above :data:`MAX_UNPACKED`."""
+    if size > MAX_UNPACKED:
+        raise Unreadable(f"it expands to more than {MAX_UNPACKED // 1_000_000} MB; divide it into smaller files")
+
+
+def open_office_file(path: Path) -> zipfile.ZipFile:
+    """Open the archive that a workbook or a Word document is. Raises :class:`Unreadable`."""
+    with path.open("rb") as file:
+        if file.read(len(_COMPOUND_FILE)) == _COMPOUND_FILE:
+            raise Unreadable(
+                f"it is encrypted, or in the format of Office 97; save it as {path.suffix} without a password"
+            )
+    archive = zipfile.ZipFile(path)
+    try:
+        # zipfile never returns more than the size that an entry states.
+        check_size(sum(entry.file_size for entry in archive.infolist() if not _is_media(entry.filename)))
+    except Unreadable:
+        archive.close()
+        raise
+    return archive
+
+
+def _is_media(name: str) -> bool:
+    return ("/media/" in name or "/embeddings/" in name) and not name.endswith((".xml", ".rels"))

@@ -1,0 +1,125 @@
+"""Converts a file once, and keeps the result in the cache under the hash of the original."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import os
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from atoll.node.hub.access import cache_home
+from atoll.protocol.base.errors import DataError
+from atoll.protocol.base.printable import printable
+from atoll.protocol.sync.file_list import hash_range
+
+from ..cache import disk_errors, write_atomically
+from ..formats.documents import format_of
+from ..formats.streams import Source
+from .chat_exports import convert_chats, is_chat_export
+from .output import Output, Unreadable
+from .pdf import convert_pdf
+from .word import convert_document
+from .workbooks import convert_workbook
+
+VERSION = 1
+"""Raise this when a converter gives another result, so that new runs do not use the cached one."""
+_RECORD = "record.json"
+
+
+class Kind(NamedTuple):
+    """A kind of file that is converted."""
+
+    name: str
+    suffix: str
+    """What is added to the name of the original to name the result."""
+    read: Callable[[Path], Output]
+
+
+WORKBOOK = Kind("workbook", ".csv", convert_workbook)
+DOCUMENT = Kind("Word document", ".txt", convert_document)
+PDF = Kind("PDF", ".txt", convert_pdf)
+CHAT_EXPORT = Kind("chat export", ".jsonl", convert_chats)
+_BY_SUFFIX = {".xlsx": WORKBOOK, ".xlsm": WORKBOOK, ".docx": DOCUMENT, ".docm": DOCUMENT, ".pdf": PDF}
+
+
+class _Record(msgspec.Struct):
+    sizes: dict[str, int]
+    """The bytes of each part by its name. The files are named by their positions here."""
+    losses: list[str]
+
+
+class Conversion(NamedTuple):
+    """The file of each part by its name (see :class:`.Output`), and what is missing from them."""
+
+    parts: dict[str, Path]
+    losses: list[str]
+
+
+def kind_of(path: Path) -> Kind | None:
+    """Return how a file is converted, or None if it is read as it is."""
+    if format_of(path.name) == "json":
+        with contextlib.suppress(DataError):  # Reading it as a table reports the fault.
+            return CHAT_EXPORT if is_chat_export(Source(path.name, path)) else None
+    return _BY_SUFFIX.get(path.suffix.lower())
+
+
+def convert(path: Path, kind: Kind) -> Conversion:
+    """Return the plain form of a file.
+
+    Raises:
+        Unreadable: The file is damaged, encrypted, too large or has no text.
+        DataError: The file cannot be read, or the cache cannot be written.
+    """
+    status = path.stat()
+    digest = _digest(path, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+    folder = cache_home() / "converted" / f"{digest}-{VERSION}{kind.suffix}"
+    record = _stored(folder) or _write(path, kind, folder)
+    return Conversion({name: folder / str(number) for number, name in enumerate(record.sizes)}, record.losses)
+
+
+@functools.lru_cache(maxsize=1 << 16)
+def _digest(path: Path, *stamp: int) -> str:
+    return hash_range(path, hashlib.sha256())
+
+
+def _stored(folder: Path) -> _Record | None:
+    with contextlib.suppress(OSError, msgspec.MsgspecError):
+        record = msgspec.json.decode((folder / _RECORD).read_bytes(), type=_Record)
+        if all((folder / str(number)).stat().st_size == size for number, size in enumerate(record.sizes.values())):
+            return record
+    return None
+
+
+def _write(path: Path, kind: Kind, folder: Path) -> _Record:
+    output = _read(path, kind)
+    sizes = {}
+    with disk_errors(folder):
+        folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # Only the user may be able to read the original.
+        # Several nodes of one machine may convert the same file at once.
+        with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".new-") as scratch:
+            for number, (name, texts) in enumerate(output.parts.items()):
+                part = Path(scratch, str(number))
+                write_atomically(part, (text.encode(errors="replace") for text in texts))
+                sizes[name] = part.stat().st_size
+            record = _Record(sizes, output.losses)
+            write_atomically(Path(scratch, _RECORD), [msgspec.json.encode(record)])
+            folder.mkdir(exist_ok=True)
+            for name in (*map(str, range(len(sizes))), _RECORD):
+                os.replace(Path(scratch, name), folder / name)
+    return record
+
+
+def _read(path: Path, kind: Kind) -> Output:
+    try:
+        return kind.read(path)
+    except (Unreadable, ImportError):
+        raise
+    except Exception as error:  # The parsers raise nearly every type for a damaged file.
+        reason = printable(str(error).partition("\n")[0] or type(error).__name__, 100)
+        raise Unreadable(f"it is damaged, or is no {kind.name} ({reason}); save it again") from None

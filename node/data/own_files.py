@@ -1,0 +1,159 @@
+"""Prepares the local files of a selection: leaves out secrets, and puts plain forms in the place of other formats."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path, PurePosixPath
+
+from atoll.node.models.data_config import DataConfig
+from atoll.protocol.base.errors import DataError
+from atoll.protocol.base.printable import printable
+from atoll.protocol.base.units import several
+from atoll.protocol.sync.file_list import OnProgress
+
+from .candidates import Candidate, Selection
+from .conversion.output import Unreadable
+from .conversion.store import CHAT_EXPORT, Kind, convert, kind_of
+from .formats.columns import is_examples
+from .formats.documents import find_columns
+from .formats.streams import Source
+from .layout import MORE_SPLITS, words_of
+from .secret_files import why_secret
+
+NO_COLUMN = "no text column"
+LISTED = 5
+"""The most files that one warning names."""
+_ACCOUNT_FILES = ("user.json", "users.json", "chat.html")
+"""One of these shows that a folder is a whole chat export."""
+_OF_AN_EXPORT = re.compile(r"[^/]*\.json|chat\.html|(file[-_]|user-|dalle-generations/).*")
+
+
+def prepare_own_files(selection: Selection, config: DataConfig, on_progress: OnProgress) -> None:
+    """Change ``selection`` so that it has only plain files that are no secrets, and warn of what that leaves out.
+
+    Raises:
+        DataError: A file that the user has named cannot be converted.
+    """
+    kinds = {file.name: kind for file in selection.files if not file.original and (kind := kind_of(_path(file)))}
+    exports = [file for file in selection.files if kinds.get(file.name) is CHAT_EXPORT]
+    _skip_rest_of_exports(selection, exports)
+    _convert_all(selection, kinds, config, on_progress)
+    _skip_secrets(selection, config)
+    if exports:
+        names = _listing([file.name for file in exports])
+        selection.warnings.append(f"the chats in {names} are personal, and {_exposure(config)}")
+
+
+def _path(file: Candidate) -> Path:
+    return Path(str(file.path))
+
+
+def _listing(items: Sequence[str]) -> str:
+    more = f"; and {len(items) - LISTED:,} more" if len(items) > LISTED else ""
+    return printable("; ".join(items[:LISTED])) + more
+
+
+def _exposure(config: DataConfig) -> str:
+    """Say who gets to read the training data."""
+    if config.source == "private":
+        return "although the text stays on this machine, the model can learn it and repeat it to anybody"
+    return "everybody who can join the run can download the text; in an open run, that is anybody with its address"
+
+
+def _skip_rest_of_exports(selection: Selection, exports: Sequence[Candidate]) -> None:
+    """Skip the account's details, its uploads and the page with all branches, which lie beside the conversations."""
+    folders = {_path(file).parent for file in exports}
+    folders = {folder for folder in folders if any((folder / name).exists() for name in _ACCOUNT_FILES)}
+    names = {file.name for file in exports}
+
+    def reason(file: Candidate) -> str | None:
+        inside = [_path(file).relative_to(folder) for folder in folders if _path(file).is_relative_to(folder)]
+        is_part = any(_OF_AN_EXPORT.fullmatch(path.as_posix()) for path in inside)
+        is_wanted = file.is_named or file.name in names
+        return "in a chat export, but not its conversations" if is_part and not is_wanted else None
+
+    selection.skip(reason)
+
+
+def _skip_secrets(selection: Selection, config: DataConfig) -> None:
+    reasons = {file.name: why for file in selection.files if (why := why_secret(file.name, _path(file)))}
+    secrets = [file for file in selection.files if file.name in reasons]
+    for file in secrets:
+        file.is_secret = True
+    selection.skip(lambda file: f"a secret: {reasons[file.name]}" if file.is_secret and not file.is_named else None)
+    if left_out := [f"{file.name} ({reasons[file.name]})" for file in secrets if not file.is_named]:
+        selection.warnings.append(f"left out {several(len(left_out), 'file')} with secrets: {_listing(left_out)}")
+    if used := [f"{file.name} ({reasons[file.name]})" for file in secrets if file.is_named]:
+        selection.warnings.append(f"you have named a secret as data: {_listing(used)}; {_exposure(config)}")
+
+
+def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfig, on_progress: OnProgress) -> None:
+    total = sum(file.size for file in selection.files if file.name in kinds)
+    done = 0
+    files = []
+    refusals = []
+    losses = []
+    for file in selection.files:
+        if file.name not in kinds:
+            files.append(file)
+            continue
+        on_progress(done, total)
+        done += file.size
+        try:
+            conversion = convert(_path(file), kinds[file.name])
+        except Unreadable as error:
+            if file.is_named:
+                raise DataError(printable(f"{file.name} cannot be used: {error}")) from None
+            selection.skipped[file.name] = str(error)
+            refusals.append(f"{file.name} ({error})")
+            continue
+        losses += [f"{file.name}: {loss}" for loss in conversion.losses]
+        del selection.found[file.name]
+        parts = _plain_forms(file, kinds[file.name], conversion.parts)
+        for part in parts:
+            while part.name in selection.found:
+                part.name = f"_/{part.name}"
+            selection.found[part.name] = part
+        selection.skipped |= _unused_sheets(parts, config)
+        files += [part for part in parts if part.name not in selection.skipped]
+    selection.files = files
+    if refusals:
+        selection.warnings.append(f"cannot convert {several(len(refusals), 'file')}: {_listing(refusals)}")
+    if losses:
+        selection.warnings.append(_listing(losses))
+
+
+def _plain_forms(file: Candidate, kind: Kind, parts: dict[str, Path]) -> list[Candidate]:
+    """Return faq.xlsx.csv for a file with one part, and faq.xlsx/SHEET.csv for each of several."""
+    stem = str(PurePosixPath(file.name).with_suffix(""))
+    # A sheet "Training" beside "Billing" is a topic, but "train" beside "test" is a split.
+    are_splits = all(MORE_SPLITS.keys() & words_of(sheet, is_wide=True) for sheet in parts)
+    # A document is judged like a note, and not like the .txt file of a corpus.
+    label_suffix = _path(file).suffix if kind.suffix == ".txt" else kind.suffix
+    forms = []
+    for sheet, path in parts.items():
+        inner = f"/{sheet}" if len(parts) > 1 else ""
+        name = file.name + inner + kind.suffix
+        label = stem + (inner if are_splits else "") + label_suffix
+        forms.append(replace(file, name=name, label=label, path=path, size=path.stat().st_size, original=file.path))
+    return forms
+
+
+def _unused_sheets(sheets: Sequence[Candidate], config: DataConfig) -> dict[str, str]:
+    """Return why further sheets are skipped. One of notes must not stand in for the table that the workbook is for."""
+    if len(sheets) == 1:
+        return {}
+    columns = {}
+    for sheet in sheets:
+        with contextlib.suppress(DataError):
+            columns[sheet.name] = find_columns(Source(sheet.name, _path(sheet)), config)
+    largest = max(sheets, key=lambda sheet: sheet.size).name
+    used = [name for name in columns if is_examples(columns[name])]
+    if not used and largest in columns:
+        used = [name for name in columns if columns[name] == columns[largest]]
+    used = used or [largest]  # The search for its columns then says what is wrong.
+    unused = [sheet.name for sheet in sheets if sheet.name not in used]
+    return {name: "a sheet with other columns than the data" if name in columns else NO_COLUMN for name in unused}

@@ -1,0 +1,190 @@
+"""A folder of somebody's own files loses none to its names, shares no secret, and gets only advice that works."""
+
+import json
+import re
+import shlex
+
+import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from atoll.node.data import pin
+from atoll.node.data.pinning import data_table, open_index, survey_of
+from atoll.node.data.selection import as_released
+from atoll.node.data.tokens.tokenizer import ByteTokenizer
+from atoll.node.models.data_config import DataConfig
+from atoll.node.organiser.drafts.manifest_draft import build_manifest
+from atoll.node.organiser.drafts.summaries import survey_notes
+from atoll.node.organiser.steering.changes import revise
+from atoll.protocol.base.errors import DataError
+
+from .chats import config
+from .inputs import TEXT, jsonl, put, table
+
+NOTES = [f"Journal/Day {number}.md" for number in range(6)]
+
+
+@pytest.fixture(autouse=True)
+def own_cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
+
+
+def folder_of(tmp_path, names):
+    tables = {".csv": table(), ".jsonl": jsonl()}
+    return put(tmp_path / "in", {name: tables.get(name[name.rfind(".") :], f"{name}\n{TEXT}") for name in names})
+
+
+def survey(path, **fields):
+    return survey_of(config(reader=4, path=str(path), **fields), None)
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        [*NOTES, "Journal/Training.md"],
+        [*NOTES, "Journal/Training.md", "Journal/Testing.md", "Validation.md"],
+        [*NOTES, "Dev/a.md", "Dev/b.md", "Testing/a.md", "Dev/prices.csv"],
+        ["Train to Berlin.md", "Blood test results.md"],
+        ["train-to-berlin.md", "blood-test-results.md", "tides.md"],
+        ["Train to Berlin.txt", "Blood test results.txt", "test.txt", "Tides.txt"],
+        [*(f"{letter}.txt" for letter in "abcdef"), "train.txt"],
+        ["Training.csv", "Billing.csv", "Blood test results.csv"],
+        ["src/tide.py", "test/test_tide.py", "dev/setup.py"],
+    ],
+)
+def test_a_title_names_no_split(tmp_path, names):
+    files = survey(folder_of(tmp_path, names)).selection.files
+    assert {file.name: file.split for file in files} == dict.fromkeys(names, "train")
+
+
+@pytest.mark.parametrize(
+    ("train", "validation", "left_out"),
+    [
+        (["train.txt"], ["val.txt"], ["input.txt", "test.txt"]),
+        (["Train/a.md", "Train/b.md"], ["Dev/a.md"], ["Test/a.md"]),
+        (["wiki.train.raw"], ["wiki.valid.raw"], ["wiki.test.raw"]),
+        (["corpus.txt"], ["corpus_dev.txt"], []),
+        (["a.txt", "b.txt", "c.txt"], ["validation/a.txt"], []),
+        (["a.jsonl", "b.jsonl"], ["dev.jsonl"], ["qa_test.jsonl"]),
+        (["Training.csv"], [], ["Testing.csv"]),
+    ],
+)
+def test_a_data_set_has_its_splits_and_the_first_screen_counts_them(tmp_path, train, validation, left_out):
+    found = survey(folder_of(tmp_path, train + validation + left_out))
+    splits = dict.fromkeys(train, "train") | dict.fromkeys(validation, "validation")
+    assert {file.name: file.split for file in found.selection.files} == splits
+    counts = f"files: {len(train)} trained, {len(validation)} for validation, {len(left_out)} left out"
+    assert counts in survey_notes(found).cautions
+
+
+def key(form):
+    encoding = serialization.Encoding.PEM
+    return Ed25519PrivateKey.from_private_bytes(bytes(32)).private_bytes(encoding, form, serialization.NoEncryption())
+
+
+PEM = key(serialization.PrivateFormat.PKCS8).decode()
+SECRETS = {
+    "server": key(serialization.PrivateFormat.OpenSSH),
+    "Journal/Setup.md": f"The key of the server:\n\n{PEM}",
+    "windows.txt": PEM.replace("\n", "\r\n").encode("utf-16"),
+    "account.json": json.dumps({"type": "service_account", "private_key": PEM}),
+    "token.txt": "hf_" + "aB" * 17,
+    "prod.env": "PASSWORD=tide",
+    "Browser.csv": "name,url,username,password,note\nBank,example.org,ann,tide,The one for the savings account\n",
+}
+
+
+@pytest.mark.parametrize("name", SECRETS)
+def test_a_secret_is_left_out_and_named(tmp_path, name):
+    folder = put(folder_of(tmp_path, NOTES), {name: SECRETS[name]})
+    found = survey(folder)
+    assert [file.name for file in found.selection.files] == NOTES
+    assert f"left out 1 file with secrets: {name}" in found.warnings[0]
+    if name != "windows.txt":  # Text in memory is the whole folder, except files with NUL bytes.
+        assert data_table(folder)["source"] == "files"
+        with pytest.raises(DataError, match="is a secret"):
+            pin(DataConfig(source="text", path=str(folder)))
+
+
+def test_a_text_about_secrets_is_none(tmp_path):
+    text = "A key starts with -----BEGIN PRIVATE KEY-----, and a token looks like hf_" + "x" * 34
+    folder = put(tmp_path / "in", {"Secrets.md": text, "corpus.txt": PEM + TEXT * 30})
+    assert not survey(folder).selection.skipped
+
+
+def test_a_secret_that_is_named_is_used_with_a_warning(tmp_path):
+    folder = put(folder_of(tmp_path, NOTES), {"example.md": PEM})
+    found = survey(f"{folder}|{folder / 'example.md'}")
+    assert not found.selection.skipped
+    assert "you have named a secret" in found.warnings[0]
+
+
+@pytest.mark.parametrize("source", ["files", "private"])
+def test_a_node_of_an_existing_run_keeps_its_files(tmp_path, source):
+    folder = folder_of(tmp_path, [*NOTES, "Dev/a.md", "Testing/a.md"])
+    data = config(reader=4, source=source, path=str(folder))
+    with as_released([folder]):
+        before = survey_of(data, ByteTokenizer()).index
+    assert len(before.files) == 7
+    known = tmp_path / "index"
+    if source == "private":
+        known.write_bytes(before.encode())
+    else:
+        data = data.model_copy(update={"files": before.digest()})
+    assert open_index(data, ByteTokenizer(), known)[0] == before
+    if source == "private":
+        known.unlink()
+        assert len(open_index(data, ByteTokenizer(), known)[0].files) == 8
+
+
+def test_a_change_of_an_existing_run_keeps_its_files_until_they_are_named_again(tmp_path):
+    folder = str(folder_of(tmp_path, [*NOTES, "Dev/a.md", "Testing/a.md"]))
+    other = str(put(tmp_path / "other", {"Testing.md": TEXT, "Tides.md": TEXT * 2}))
+    table = config(reader=4, path=folder).to_table()
+    with as_released([folder]):
+        old = build_manifest({"data": table}, digest=False)
+    assert revise(old, {"data.val_tokens": 500}).data["count"] == 7
+    assert revise(old, {"data.path": [folder, other], "data.weights": "1,1"}).data["count"] == 7 + 2
+    assert revise(old, {"data.path": [folder, other]}).data["count"] == 8 + 2
+    new = build_manifest({"data": table}, digest=False)
+    assert revise(new, {"data.val_tokens": 500}).data["count"] == 8
+
+
+ASK, TELL = "When is high water today?", "It comes at six in the evening."
+LOG = [{"from": "Ann", "text": ASK}, {"from": "Bob", "text": TELL}]
+EXPORTS = {
+    "Telegram": {"name": "Bob", "type": "personal_chat", "messages": LOG},
+    "all of Telegram": {"about": ASK, "chats": {"about": TELL, "list": [{"messages": LOG}]}},
+    "Discord": {"channel": {"name": "tides"}, "messages": [{"author": {"name": "Ann"}, "content": ASK}]},
+    "Slack": [{"user": "U1", "text": ASK, "replies": [{"user": "U2", "ts": "1.5"}]}] * 2,
+    "titled log": [{"name": "About the tides at the harbour", "log": LOG}] * 2,
+    "no text": [{"question": ASK, "responses": [{"score": 1}]}] * 2,
+}
+
+
+@pytest.mark.parametrize("name", EXPORTS)
+def test_another_export_gets_a_row_that_works_and_no_columns(tmp_path, name):
+    with pytest.raises(DataError) as error:
+        survey(put(tmp_path, {"result.json": json.dumps(EXPORTS[name])}) / "result.json")
+    assert "--columns" not in str(error.value)
+    row = re.search(r'\{"messages".*\]\}', str(error.value))[0]
+    assert survey(put(tmp_path, {"row.jsonl": row}) / "row.jsonl").first == "user: When?\nassistant: At six."
+
+
+def test_advised_columns_work_as_printed(tmp_path):
+    rows = [{"question": ASK, "best replies": [{"text": TELL, "author": "Bob"}]}] * 2
+    path = put(tmp_path, {"forum.jsonl": jsonl(rows)}) / "forum.jsonl"
+    with pytest.raises(DataError) as error:
+        survey(path)
+    (columns,) = shlex.split(re.search(r"write --columns (.*), or", str(error.value))[1])
+    assert survey(path, columns=columns).first == f"user: {ASK}\nassistant: {TELL}"
+
+
+def test_naming_a_file_is_advised_only_if_that_works(tmp_path):
+    folder = put(tmp_path / "in", {"old.xls": bytes(600)})
+    for path in (folder, folder / "old.xls"):
+        with pytest.raises(DataError, match=r"binary\); save documents as"):
+            survey(path)
+    put(folder, {"README.md": TEXT})
+    with pytest.raises(DataError, match=r"name a file itself .* such as .*README\.md"):
+        survey(folder)
