@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from atoll.node.models.config import DataConfig
 from atoll.node.planning.server import ServerPlan
-from atoll.protocol.base.units import human_bytes
+from atoll.protocol.base.units import human_bytes, several
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import GRANTERS_PROTOCOL
 from atoll.protocol.sync.file_list import split_paths
@@ -115,7 +115,10 @@ class Summary:
         if len(names) > 3:
             names[2:] = [f"and {len(names) - 2} more"]
         named = {"private": "each volunteer's own files", "stdlib": "Python's standard library"}
-        return f"Training {model}, on {named.get(data.source) or ', '.join(names)}"
+        if data.source in named:
+            return f"Training {model}, on {named[data.source]}"
+        count = f" ({several(data.count, 'file')})" if data.count else ""
+        return f"Training {model}, on {', '.join(names)}{count}"
 
     def _short_join(self, fields: dict[str, Any]) -> str:
         """Return the command with the page's URL, if volunteers can reach the page and need nothing else."""

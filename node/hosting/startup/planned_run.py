@@ -148,6 +148,7 @@ def _is_verbose(host: Host) -> bool:
 
 
 def _tell(host: Host, notes: Notes) -> None:
-    for line in notes.lines if _is_verbose(host) else notes.cautions:
+    brief = [line for line in notes.cautions if line not in notes.details]
+    for line in notes.lines if _is_verbose(host) else brief:
         host.command_line.say(line)
     warn(notes.warnings)

@@ -127,7 +127,10 @@ def summary(survey: Survey) -> str:
 def survey_notes(survey: Survey) -> Notes:
     """Return a few lines that describe a data set, and warnings about what is lost of it."""
     notes = Notes(_sizes(survey), _losses(survey))
-    notes.add(Notes.caution(survey.selection.counts()))
+    counts = survey.selection.counts()
+    notes.add(Notes.caution(counts))
+    if not survey.selection.skipped and all(file.split == "train" for file in survey.selection.files):
+        notes.details.append(counts)  # A command that states the number of files elsewhere may save this line.
     if skipped := survey.selection.skipped:
         examples = [f"{name} ({reason})" for name, reason in list(skipped.items())[:3]]
         if len(skipped) > 3:

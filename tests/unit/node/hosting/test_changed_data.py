@@ -67,7 +67,7 @@ def test_an_edited_document_is_reported_and_the_run_keeps_its_text(host):
     document = Path(shutil.copy(WRITTEN / "handbook.docx", "handbook.docx"))
     words = [*SMALL, "--data", str(document)]
     first = host(*words)
-    assert "files: 1 trained, 0 for validation, 0 left out" in first.out
+    assert "on handbook.docx (1 file)" in first.out
     (kept,) = (first.server.folder.files / "converted").iterdir()
     document.write_bytes(b"edited")
     again = host(*words)
