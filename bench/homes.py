@@ -7,7 +7,8 @@ nodes, from the seal to the commit.
 
 ``--bytes`` counts the bytes of a round at the interfaces instead, with all packet headers, and fails if the plan is
 more than 15 % off. As in ``atoll host``, the relay's server is the helper, unless every node has an open port. No
-router allows hole punching, which is what a plan assumes.
+router allows hole punching, which is what a plan assumes. The links must be slower than the cores, because a helper
+that is late loses its share to the relay, which costs more bytes.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class Homes:
         self.address = relay.wait("its address", lambda: relay.out.read_text().strip())
         hosts = range(2, len(internet.names))
         self.nodes = [self.start(host, "node", self.address, "--device", "cpu", "--threads", "1") for host in hosts]
-        self._seen = self.partial = self.outer_step = 0
+        self._seen = self.partial = self.round = 0
 
     def start(self, host: int, *words: str) -> Process:
         name, is_public = f"host{host}", self._internet.kinds[host] == "public"
@@ -96,7 +97,7 @@ class Homes:
         first = self.nodes[0]
         first.next("commit", PATIENCE)
         event = first.all("commit")[-1]
-        self._seen, self.outer_step = event["height"], event["outer_step"]
+        self._seen, self.round = event["height"], event["round"]
 
     def aborted(self) -> int:
         return len({event["roster"] for node in self.nodes for event in node.all("void") if event["roster"]})
@@ -157,16 +158,20 @@ def count_bytes(options: argparse.Namespace, ports: int, folder: Path) -> float:
     with internet_of(options, kinds) as internet, place(folder) as here:
         internet.send_whole_packets()
         homes = Homes(here, internet, "--archive", "--helper" if is_helped else "--no-helper")
-        homes.rounds(SETTLING + (EARNING if is_helped else 0))
+        homes.rounds(SETTLING)
         homes.catch_up()
-        first, began = homes.outer_step, time.monotonic()
+        first, began = homes.round, time.monotonic()
         before = np.array([internet.sent(), internet.received()])
         homes.rounds(options.rounds)
         homes.catch_up()
-        rounds = homes.outer_step - first
+        rounds = homes.round - first
         sent, received = (np.array([internet.sent(), internet.received()]) - before) / rounds
         seconds = (time.monotonic() - began) / rounds
         print(f"{ports} open ports: {rounds} rounds of {seconds:.1f} s, {homes.aborted()} aborted")
+        if is_helped:
+            commits = homes.nodes[0].all("commit")[-rounds:]
+            share = statistics.fmean(sum(commit.get("helpers", {}).values()) for commit in commits)
+            print(f"  the helper averages {share:.0%}, planned {plan.found.round.helped:.0%}")
 
     traffic = plan.run_traffic
     assert traffic is not None

@@ -30,7 +30,7 @@ from unittest import mock
 import numpy as np
 from bench.support.options import at_least
 
-from atoll.node.data.cache import DEFAULT_LIMIT
+from atoll.node.data.cache import DEFAULT_LIMIT, UNPACKED
 from atoll.node.data.index import Index, IndexedFile, Shard, shard_size
 from atoll.node.data.loader import open_samples
 from atoll.node.data.mixing.traffic import affordable_mix_mb
@@ -40,7 +40,6 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
 from atoll.node.organiser.drafts.new_draft import DraftOptions, make_draft
 from atoll.node.organiser.drafts.run_settings import RunSettings
-from atoll.node.runtime.fetching.data_feed import UNPACKED
 from atoll.node.training.evaluate import Evaluator
 from atoll.protocol.diloco.outer_step import outer_step
 from atoll.protocol.rules.allotments import allot

@@ -11,6 +11,7 @@ from dataclasses import asdict, astuple, dataclass, replace
 from typing import Any, NamedTuple
 
 from atoll.node.organiser.drafts.run_settings import NAMED_DATA, RunSettings
+from atoll.protocol.base.rates import LINE_BYTES
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.watch.attendance.hours import ALWAYS, SLOT, WEEK_SLOTS, Hours
 
@@ -75,7 +76,10 @@ class Outbound:
 
 @dataclass(frozen=True)
 class TrafficPlan:
-    """The traffic of a run that finishes. It assumes that all downloads of states and files pass through the server."""
+    """The traffic of a run that finishes. It assumes that all downloads of states and files pass through the server.
+
+    The rounds are counted as a provider counts them, with their packet headers.
+    """
 
     found: Prediction
     given: RunSettings
@@ -85,21 +89,23 @@ class TrafficPlan:
     def outbound(self) -> Outbound:
         each = self.found.round.server_bytes
         return Outbound(
-            helper=round(self._averages * each.sent),
-            relay=round(self._averages * each.relayed + self._activation_bytes()),
+            helper=round(LINE_BYTES * self._averages * each.sent),
+            relay=round(LINE_BYTES * (self._averages * each.relayed + self._activation_bytes())),
             joins=round(self._join_bytes()),
             files=round(self._file_bytes()),
         )
 
     @property
     def inbound(self) -> int:
-        return round(self._averages * self.found.round.server_bytes.received) + self.outbound.relay
+        return round(LINE_BYTES * self._averages * self.found.round.server_bytes.received) + self.outbound.relay
 
     def of_node(self, kind: int) -> NodeBytes:
         """Return the bytes of one of the machines with this index."""
         found = self.found
         job = found.job
-        each = found.round.sent[kind] + found.round.received[kind]
+        # The server's archive fetches from the nodes what it has not averaged itself.
+        archived = (1 - found.round.helped) * found.round.average * found.groups / found.replicas
+        each = LINE_BYTES * (found.round.sent[kind] + found.round.received[kind] + archived)
         rounds = found.actual_rounds * found.uptime * found.settings.fragments * each
         joins = (self._join_bytes() / found.replicas + 2 * job.shape.frozen) / found.settings.stages
         peers = found.needs[kind].peers

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from atoll.node.models.config import DataConfig
 from atoll.protocol.base.errors import AtollError
+from atoll.protocol.base.rates import LINE_BYTES
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.watch.attendance.hours import read_node_hours
 
@@ -24,8 +25,6 @@ LOOK_EVERY = 0.5
 SAVE_EVERY = 10.0
 BY_OWNER = "its owner has run `atoll pause`; `atoll resume` continues"
 MONTHS_KEPT = 12
-OVERHEAD = 1.1
-"""The bytes on the line for each byte of a stream, which allows for headers and the DHT."""
 
 
 class OwnerLimits:
@@ -56,7 +55,7 @@ class OwnerLimits:
         transport = self._session.transport
         moved = transport.bytes_sent + transport.bytes_received
         previous = next(reversed(self._months), month)
-        used = self._months.pop(month, 0) + round(OVERHEAD * (moved - self._counted))
+        used = self._months.pop(month, 0) + round(LINE_BYTES * (moved - self._counted))
         if month < previous:  # The clock was ahead, so that traffic belongs to this month.
             used += self._months[previous]
         if month != previous:  # Otherwise a node whose rounds once outgrew the cap would never try again.
@@ -90,7 +89,7 @@ class OwnerLimits:
         manifest = self._session.manifest
         self._read_newest_round()
         per_round = max(2 * round_bytes(manifest), self._busiest_round)
-        return OVERHEAD * per_round * (manifest.round.fragments + 1)
+        return LINE_BYTES * per_round * (manifest.round.fragments + 1)
 
     def _outside_hours(self, now: time.struct_time) -> str:
         """Return the reason to rest, or "" within the hours. ``now`` is this machine's time."""

@@ -7,6 +7,7 @@ import pytest
 from atoll.node.data.mixing.traffic import DataCost
 from atoll.node.planning.planner import PlanOptions, make_plan, plan_for_host
 from atoll.node.planning.traffic import MONTH, monthly_traffic
+from atoll.protocol.base.rates import LINE_BYTES
 from atoll.protocol.base.units import human_bytes
 
 
@@ -17,7 +18,7 @@ def plan(**options):
 @pytest.mark.parametrize("fragments", [1, 4])
 def test_the_helper_sends_each_node_every_average_and_a_relay_carries_more(fragments):
     helped = plan(fragments=fragments)
-    averages = 8 * helped.found.rounds * helped.found.job.shape.trained
+    averages = LINE_BYTES * 8 * helped.found.rounds * helped.found.job.shape.trained
     assert averages < helped.traffic.inbound < helped.traffic.outbound.total < 1.25 * averages
     relayed = plan(fragments=fragments, settings=["round.helpers=false"]).traffic.outbound
     assert relayed.helper == 0
@@ -58,10 +59,17 @@ def test_a_plan_without_a_server_has_no_traffic():
     assert make_plan(PlanOptions.read({"parameters": 10**8})).traffic is None
 
 
+def test_nodes_without_a_helper_also_send_each_average_to_the_archive():
+    direct = plan(open_ports=True, fragments=1, settings=["round.helpers=false"])
+    each = direct.found.round
+    on_the_line = direct.run_traffic.volunteer.rounds / direct.found.actual_rounds
+    assert on_the_line == pytest.approx(LINE_BYTES * (each.sent[0] + each.received[0] + each.average / 8))
+
+
 def test_a_volunteers_month_has_each_round_both_ways_and_the_data():
     found = plan(codec="int8", inner_steps=100).found
     month = monthly_traffic(found)
-    updates = 2 * found.job.shape.trained * MONTH / found.cycle
+    updates = LINE_BYTES * 2 * found.job.shape.trained * MONTH / found.cycle
     assert updates < month.volunteer < 1.15 * updates
     assert month.server == pytest.approx(8 * month.volunteer / 2, rel=0.1)
     reading = monthly_traffic(
