@@ -44,9 +44,10 @@ def exact_manifest(data, **stages):
     A lane gets a second lease if the other has made no step after half the failure timeout, so that timeout is long.
     """
     lease = STEPS * BATCH
+    patience = min(scaled(60.0), 120.0)  # A manifest allows no more.
     return new_manifest(
         data=data, model=MODEL | {"layers": 3}, inner={"batch": BATCH, "grad_clip": 0.05}, codec="float32",
-        rounds=ROUNDS, round={"inner_steps": STEPS, "first_lease": lease, "max_lease": lease, "silence": scaled(60.0)},
+        rounds=ROUNDS, round={"inner_steps": STEPS, "first_lease": lease, "max_lease": lease, "silence": patience},
         stages=stages,
     ).sign(OWNER)  # fmt: skip
 
