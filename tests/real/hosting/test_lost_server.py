@@ -14,7 +14,7 @@ from bench.support.network import Unavailable, enter
 
 from tests.support.hosting import corpus, small_run
 
-from ..harness import LEAVE, START, Process, place
+from ..harness import LEAVE, START, Process, place, silence
 from ..namespaces import Internet
 from .onlooker import FETCH, commit_together, printed
 
@@ -97,7 +97,7 @@ def scenario(tmp_path, internet, here, chdir):
     second = serve(1, "second", "--join", invitation, "--every", "20")
     waiting = page(second, lambda run: "once the organiser has signed" in run["next_round"])
     assert (waiting["about"]["description"], waiting["join"]) == (TEXTS["description"], None)
-    time.sleep(3 * 2)  # An archive raises an alarm after two failure timeouts.
+    time.sleep(3 * silence())  # An archive raises an alarm after two failure timeouts.
     owner(*printed(second, "atoll run set"), "--yes")
     began = time.time()
     copy = page(second, lambda run: run["join"] and run["outer_step"] and run["leaderboard_complete"])

@@ -23,8 +23,6 @@ pytestmark = [
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc"),
 ]
 
-"""Seconds within which a process must have ended after SIGTERM."""
-
 
 @pytest.mark.long
 @pytest.mark.early

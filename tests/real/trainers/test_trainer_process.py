@@ -587,7 +587,7 @@ def test_a_child_that_hangs_is_noticed_though_nobody_asks_it_anything(monkeypatc
 
         # A child that already hangs when it is resumed is detected too.
         stop(island.pid or 0)
-        await asyncio.sleep(3)
+        await asyncio.sleep(scaled(3))
         assert island.failed is None, "a frozen one has nothing to do"
         await island.resume(reload=False, spent=1, outer_step=1)
         await until(lambda: island.restarts == 3 and island.progress().steps > 10)
@@ -602,25 +602,25 @@ def test_who_stands_still_for_a_reason_is_not_taken_to_hang(monkeypatch: pytest.
     shorten(monkeypatch)
 
     async def body(island: TrainerProcess, events: Events) -> None:
-        await asyncio.sleep(4)
+        await asyncio.sleep(scaled(4))
         island.lease([Span(0, 43)])
         await island.resume(reload=True, spent=1, outer_step=0)
         await until(lambda: island.progress().steps == 10)
-        await asyncio.sleep(4)
+        await asyncio.sleep(scaled(4))
         island.lease([Span(100, 1_000_000)])
         await until(lambda: island.progress().steps > 20)
         await island.freeze()
-        await asyncio.sleep(4)
+        await asyncio.sleep(scaled(4))
         await island.resume(reload=False, spent=0, outer_step=0)
         await until(lambda: island.progress().steps > 40)
         snapshot = await island.snapshot(3, [slice(0, len(island.local))])
         await until(lambda: island.progress().steps == snapshot.steps + 3)
-        await asyncio.sleep(4)
+        await asyncio.sleep(scaled(4))
         await island.resume(reload=False, spent=0, outer_step=0)
         await until(lambda: island.progress().steps > snapshot.steps + 20)
         child = island.pid or 0
         stop(child)
-        stall = 1 + watchdog.CHECK_INTERVAL + watchdog.MAX_CHECK_DELAY + 2
+        stall = 1 + watchdog.CHECK_INTERVAL + watchdog.MAX_CHECK_DELAY + watchdog.SLACK
         time.sleep(stall)  # noqa: ASYNC251 - this process stands still
         os.kill(child, signal.SIGCONT)
         await until(lambda: island.progress().steps > snapshot.steps + 40)
