@@ -351,9 +351,18 @@ def others(swarm: Swarm, process: Process) -> set[Path]:
     return {path for path in swarm.here.temporary.iterdir() if str(path) not in own}
 
 
+def new_node(swarm: Swarm, name: str) -> Process:
+    """Start a node for a cold test, in place of the fork that an earlier test may have left running."""
+    if name in swarm.nodes:
+        swarm.nodes[name].signal(signal.SIGTERM)
+        swarm.nodes[name].ended(LEAVE)
+    return node(swarm, name)
+
+
 @pytest.mark.cold
 def test_sigint_while_training_shuts_the_node_down_cleanly(swarm: Swarm) -> None:
-    victim = node(swarm, "d")
+    victim = new_node(swarm, "d")
+    assert "libtorch" not in Path(f"/proc/{victim.pid}/maps").read_text(), "it is a fork"
     before, since = others(swarm, victim), time.time()
     victim.next("state", state="training")
     leaves(swarm, victim, signal.SIGINT, before)
@@ -365,7 +374,7 @@ def test_sigint_while_training_shuts_the_node_down_cleanly(swarm: Swarm) -> None
 @pytest.mark.long
 @pytest.mark.cold
 def test_sigterm_while_averaging_shuts_the_node_down_cleanly(swarm: Swarm) -> None:
-    victim = node(swarm, "d")
+    victim = new_node(swarm, "d")
     before = others(swarm, victim)
     pids, held = [victim.pid, *victim.below()], victim.note_sockets()
     # Stopped between seal and commit, it finds the signal when it goes on, in the very middle of the round.
@@ -390,7 +399,7 @@ def test_sigterm_while_averaging_shuts_the_node_down_cleanly(swarm: Swarm) -> No
 @pytest.mark.cold
 def test_repeated_signals_do_not_break_the_shutdown(swarm: Swarm) -> None:
     """Whoever presses Ctrl-C again, because leaving takes a second or two, must not break the leaving."""
-    victim = node(swarm, "d")
+    victim = new_node(swarm, "d")
     before = others(swarm, victim)
     pids, held = [victim.pid, *victim.below()], victim.note_sockets()
     began = time.monotonic()

@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 @pytest.mark.long
+@pytest.mark.cold
 def test_the_observer_restarts_after_sigterm(tmp_path):
     def logged(kind):
         return [event for event in read_events(host.state / "observer" / "events.jsonl") if event["event"] == kind]
