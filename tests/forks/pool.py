@@ -18,11 +18,14 @@ ROOT = Path(__file__).parents[2]
 
 @functools.cache
 def is_supported():
-    """Return whether this system has the calls that a fork needs. Some sandboxes refuse them."""
+    """Return whether this system has the calls and the files in /proc that a fork needs. Some sandboxes do not."""
     if sys.platform != "linux" or linux.CLONE is None:
         return False
-    code = "import os; from tests.forks import linux; linux.show(['a'], {}); linux.fork_sibling() or os._exit(0)"
-    waiting = f"import os, sys; os.spawnl(os.P_WAIT, sys.executable, 'python', '-Sc', {code!r}); os.wait()"
+    code = (
+        "import os; from tests.forks import attributes, linux; attributes.read(); attributes.unchangeable(); "
+        "linux.show(['a'], {}); linux.fork_sibling() or os._exit(0)"
+    )
+    waiting = f"import os, sys; os.spawnl(os.P_WAIT, sys.executable, sys.executable, '-Sc', {code!r}); os.wait()"
     return subprocess.run([sys.executable, "-Sc", waiting], cwd=ROOT, capture_output=True).returncode == 0
 
 
@@ -46,15 +49,18 @@ class Pool:
             self._accepts = before
 
     def start(self):
-        """Start the servers unless they run, and wait until they have loaded the libraries."""
+        """Start the servers unless they run, and wait for their imports. If those fail, all starts are cold."""
         if self._servers is not None:
             return
         self._servers = []
         with self.forking(None):
             started = [self._start_server() for _ in range(SERVERS if is_supported() else 0)]
         for process, requests in started:
-            assert requests.recv(16), f"the fork server has ended with code {process.wait()}; --cold does without it"
-        self._servers = started
+            if requests.recv(16):
+                self._servers.append((process, requests))
+            else:  # An exception would end the whole session. The tests of the forks fail instead.
+                requests.close()
+                print(f"a fork server has ended with code {process.wait()}", file=sys.stderr)
 
     def _start_server(self):
         ours, theirs = server.channel()

@@ -140,6 +140,16 @@ def test_a_search_path_gives_a_cold_start_if_it_would_change_the_imports(tmp_pat
     assert output(f"print({IS_FORK})", env=os.environ | {"PYTHONPATH": str(tmp_path / folder)}).stdout == expected
 
 
+def test_starts_are_cold_if_the_servers_cannot_load_the_libraries(tmp_path, monkeypatch, capfd):
+    (tmp_path / "atoll.py").write_text("raise SystemExit(3)")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with cold_starts():  # This restores the session's own pool afterwards.
+        broken = pool.Pool()
+        with broken.forking(lambda program: True):
+            assert output(f"print({IS_FORK})").stdout == "False\n"
+    assert "a fork server has ended with code 3" in capfd.readouterr().err
+
+
 def test_a_child_that_may_outlive_its_thread_starts_cold():
     with ThreadPoolExecutor() as threads:
         started = threads.submit(subprocess.Popen, [sys.executable, "-c", f"exit({IS_FORK})"])
