@@ -10,6 +10,7 @@ from .runs import RUN
 
 
 @pytest.mark.slow
+@pytest.mark.cold
 def test_the_page_outlives_a_sigterm_like_its_process(tmp_path):
     with MonitorProcess(RUN, tmp_path) as monitor:
         page = fetch(monitor.url)
