@@ -28,7 +28,7 @@ LISTED = 5
 """The most files that one warning names."""
 _ACCOUNT_FILES = ("user.json", "users.json", "chat.html")
 """One of these shows that a folder is a whole chat export."""
-_OF_AN_EXPORT = re.compile(r"[^/]*\.json|chat\.html|(file[-_]|user-|dalle-generations/).*")
+_OF_AN_EXPORT = re.compile(r"[^/]*\.json|chat\.html|projects/[^/]*\.json|(file[-_]|user-|dalle-generations/).*")
 
 
 def prepare_own_files(selection: Selection, config: DataConfig, on_progress: OnProgress) -> None:
@@ -79,7 +79,7 @@ def _skip_rest_of_exports(selection: Selection, exports: Sequence[Candidate]) ->
 
 
 def _skip_secrets(selection: Selection, config: DataConfig) -> None:
-    reasons = {file.name: why for file in selection.files if (why := why_secret(file.name, _path(file)))}
+    reasons = {file.name: why for file in selection.files if (why := why_secret(file.name, _path(file), file.original))}
     secrets = [file for file in selection.files if file.name in reasons]
     for file in secrets:
         file.is_secret = True

@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 from .formats.documents import format_of
+from .formats.rows import TITLE_ROWS
 from .formats.streams import HEAD, Source, detect_encoding, head_of, plain_name
 
 _BASE64 = "[A-Za-z0-9+/]"
@@ -35,9 +36,21 @@ def secret_in(text: str) -> str | None:
     return next((kind for kind, pattern in _CONTENTS.items() if pattern.search(text)), None)
 
 
-def why_secret(name: str, path: Path) -> str | None:
-    """Return what makes a file a secret, or None. A corpus that quotes a key somewhere is none."""
-    if _NAME.fullmatch(plain_name(name)):
+def _header(table: str) -> set[str]:
+    """Return the cells of the first line that has several. Titles may stand above it."""
+    for line in table.lower().split("\n")[:TITLE_ROWS]:
+        cells = {cell.strip('" \r') for cell in re.split(r"[,;\t]", line)} - {""}
+        if len(cells) > 1:
+            return cells
+    return set()
+
+
+def why_secret(name: str, path: Path, original: Path | None = None) -> str | None:
+    """Return what makes a file a secret, or None. A corpus that quotes a key somewhere is none.
+
+    ``original`` is the file from which it was converted. The name of a sheet does not end in that of its workbook.
+    """
+    if _NAME.fullmatch(plain_name(name)) or (original and _NAME.fullmatch(plain_name(original.name))):
         return "named like a file of passwords or keys"
     if format_of(name) not in ("text", "json", "csv"):
         return None
@@ -47,7 +60,7 @@ def why_secret(name: str, path: Path) -> str | None:
         return None
     text = head.decode("latin-1" if encoding == "legacy" else encoding, "replace")
     if format_of(name) == "csv":
-        columns = {cell.strip('" \r') for cell in re.split(r"[,;\t]", text.partition("\n")[0].lower())}
+        columns = _header(text)
         if columns & {"password", "login_password"} and columns & _LOGIN_COLUMNS:
             return "a table of passwords"
         if "secret access key" in columns:

@@ -24,7 +24,7 @@ class Output:
     parts: dict[str, Iterable[str]] = field(default_factory=dict)
     """The text of each sheet by its name. A file without sheets has the one part ""."""
     losses: list[str] = field(default_factory=list)
-    """What the user may expect in the result, and is missing from it."""
+    """How the result differs from what the user sees in the original."""
 
 
 def check_size(size: int) -> None:

@@ -145,7 +145,10 @@ def _whole_lines(pieces: Iterator[_Line]) -> list[_Line]:
 
 
 def _without_headers(pages: list[list[_Line]]) -> list[list[_Line]]:
-    """Remove the lines that stand apart at the top or bottom of many pages, and differ only in their numbers."""
+    """Remove the lines that stand apart at the top or bottom of many pages, and differ only in their numbers.
+
+    Such a line must also recur exactly, or count the pages. "Rule 5" and "Rule 10" on pages 2 and 3 are headings.
+    """
 
     def key(line: _Line) -> tuple[str, int]:
         return re.sub(r"\d+", "0", line.text), round(line.top)
@@ -155,12 +158,19 @@ def _without_headers(pages: list[list[_Line]]) -> list[list[_Line]]:
         pairs = [ordered[:2], ordered[-2:][::-1]] if len(ordered) > 1 else []
         return [edge for edge, inner in pairs if abs(edge.top - inner.top) > 1.5 * edge.height]
 
+    def constants(line: _Line, page: int) -> set[object]:
+        """Return what may stay the same from page to page: the text, or a number less the page's position."""
+        offsets = {(key(line), int(number) - page) for number in re.findall(r"\d{1,6}", line.text)}
+        return {line.text, *offsets}
+
     edges = [outermost(lines) for lines in pages]
     counts = Counter(key(line) for lines in edges for line in lines)
+    recurrences = Counter(same for page, lines in enumerate(edges) for line in lines for same in constants(line, page))
     often = max(2, len(pages) // 3)  # Left and right pages may have different headers.
     kept = []
-    for lines, own_edges in zip(pages, edges, strict=True):
-        headers = [line for line in own_edges if counts[key(line)] >= often]
+    for page, lines in enumerate(pages):
+        alike = [line for line in edges[page] if counts[key(line)] >= often]
+        headers = [line for line in alike if any(recurrences[same] > 1 for same in constants(line, page))]
         kept.append([line for line in lines if line not in headers])
     return kept
 

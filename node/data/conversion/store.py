@@ -27,7 +27,7 @@ from .pdf import convert_pdf
 from .word import convert_document
 from .workbooks import convert_workbook
 
-VERSION = 1
+VERSION = 2
 """Raise this when a converter gives another result, so that new runs do not use the cached one."""
 _RECORD = "record.json"
 

@@ -16,16 +16,22 @@ from .output import Output, Unreadable, check_size, open_office_file
 
 _UNCALCULATED = re.compile(rb'<c (?![^<>]*t="str")[^<>]*><f[^<>]*>[^<>]*</f>(<v ?/>|<v></v>)?</c>')
 """Matches a formula without a result, as libraries write it. A result that is empty text has the type "str"."""
+_HIDDEN = re.compile(rb'<(row|col) [^<>]*hidden="(1|true)"')
 
 
 def convert_workbook(path: Path) -> Output:
     """Return a part for each sheet that is neither hidden nor empty. Raises :class:`Unreadable`."""
     import openpyxl
 
+    has_hidden_cells = False
     with open_office_file(path) as archive:
-        if _has_uncalculated_formula(archive):
-            raise Unreadable("it has formulas without results; open it in a spreadsheet program, and save it again")
+        for content in _sheet_contents(archive):
+            if b"</f>" in content and _UNCALCULATED.search(content):
+                raise Unreadable("it has formulas without results; open it in a spreadsheet program, and save it again")
+            has_hidden_cells |= bool(_HIDDEN.search(content))
     output = Output()
+    if has_hidden_cells:
+        output.losses.append("hidden rows and columns are read like the others, so delete any that are private")
     size = 0
     with path.open("rb") as file, warnings.catch_warnings():
         warnings.filterwarnings("ignore", module="openpyxl")  # It names the features that saving would lose.
@@ -49,9 +55,9 @@ def convert_workbook(path: Path) -> Output:
     return output
 
 
-def _has_uncalculated_formula(archive: zipfile.ZipFile) -> bool:
+def _sheet_contents(archive: zipfile.ZipFile) -> Iterator[bytes]:
     sheets = (name for name in archive.namelist() if re.fullmatch(r"xl/worksheets/[^/]*\.xml", name))
-    return any(b"</f>" in content and _UNCALCULATED.search(content) for content in map(archive.read, sheets))
+    return map(archive.read, sheets)
 
 
 def _rows(sheet: Any) -> Iterator[list[str]]:

@@ -103,6 +103,29 @@ def test_a_sheet_of_notes_does_not_stand_in_for_a_table_with_unusual_columns(tmp
     assert survey(tmp_path / "faq.xlsx", columns="instruction=frage,output=antwort").count("train") == 9
 
 
+@pytest.mark.parametrize(
+    ("name", "sheets"),
+    [
+        ("passwords.xlsx", {"Bank": FAQ, "Shops": FAQ}),
+        ("club.xlsx", {"A": [["Our logins"], [], ["url", "password", "text"], ["example.org", "tide", "The bank"]]}),
+    ],
+    ids=["several sheets", "title rows"],
+)
+def test_a_workbook_of_passwords_is_left_out(tmp_path, name, sheets):
+    found = survey(put(tmp_path / "in", {name: workbook(**sheets), "notes.txt": TEXT}))
+    assert [file.name for file in found.selection.files] == ["notes.txt"]
+    assert f"with secrets: {name}" in found.warnings[0]
+
+
+@pytest.mark.parametrize("hidden", [None, "row", "column"])
+def test_hidden_cells_get_a_warning(tmp_path, hidden):
+    book = openpyxl.load_workbook(io.BytesIO(workbook(A=FAQ)))
+    book.active.row_dimensions[2].hidden = hidden == "row"
+    book.active.column_dimensions["B"].hidden = hidden == "column"
+    book.save(tmp_path / "faq.xlsx")
+    assert any("hidden" in warning for warning in survey(tmp_path / "faq.xlsx").warnings) == bool(hidden)
+
+
 def test_a_word_document_gives_its_visible_text():
     start = "Tides\nHigh water is at six.[1] See the table.\n1. Moor\na) Bow\n2. Pay\n- Rope\nMonday\t6:00\n"
     assert text_of(WRITTEN / "handbook.docx") == start + ESSAY + "[1] In summer.\n"
@@ -114,6 +137,16 @@ def test_a_pdf_gives_its_paragraphs_without_headers():
     assert ".1 See the table." in text
     # A paragraph whose last line is full cannot be told from one that goes on.
     assert len(set(text.splitlines()) & set(ESSAY.splitlines())) >= 39
+
+
+def test_a_numbered_heading_at_the_top_of_pages_is_no_running_header(tmp_path):
+    rules = [1, 5, 10]
+    pages = [
+        page(f"Rule {rule}", "", "", "Moor at the bow.", "Pay at the office.", "", "", f"Part {rule}, page {number}")
+        for number, rule in enumerate(rules, 7)
+    ]
+    text = text_of(put(tmp_path, {"a.pdf": pdf(*pages)}) / "a.pdf")
+    assert text == "".join(f"Rule {rule}\nMoor at the bow.\nPay at the office.\n" for rule in rules)
 
 
 def test_only_the_hyphens_of_the_typesetter_are_removed(tmp_path):
@@ -205,6 +238,7 @@ CLAUDE = {
 @pytest.mark.parametrize("rows", [[CHATGPT], [CLAUDE | {"chat_messages": []}, CLAUDE]], ids=["ChatGPT", "Claude"])
 def test_a_chat_export_gives_the_current_branch_and_nothing_of_the_account(tmp_path, rows):
     others = {"user.json": '{"email": "a@example.org"}', "chat.html": TEXT, "file-abc-upload.txt": TEXT}
+    others["projects/1.json"] = json.dumps({"description": TEXT})
     folder = put(tmp_path / "export", {"conversations.json": json.dumps(rows)} | others)
     turns = [{"role": "user", "content": "When is high water?"}, {"role": "assistant", "content": "At six."}]
     found = survey(folder)
