@@ -17,7 +17,7 @@ from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import AddressError, ResourceError, UsageError
 from atoll.protocol.watch.attendance.hours import read_hours
 
-from .data import ChatTemplateOption, ColumnsOption, LossOnOption, ValDataOption, reporting
+from .data import ChatTemplateOption, ColumnsOption, LossOnOption, TextFieldOption, ValDataOption, reporting
 from .manifest_output import VerboseOption, loading_model, print_draft, print_notes
 from .options.arguments import QueryTimeoutOption, print_json, warn_unused
 from .options.counts import parse_count
@@ -228,6 +228,7 @@ def plan(
     attendance: AttendanceOption = None,
     quorum: Annotated[int | None, _fixed("--quorum")] = None,
     verbose: VerboseOption = False,
+    text_field: TextFieldOption = None,
 ) -> int:
     """Predict whether a run will work and how long it will take, and choose its settings.
 
@@ -287,6 +288,7 @@ def plan(
         stages=stages,
         data=data,
         val_data=val_data,
+        text_field=text_field,
         columns=columns,
         chat_template=chat_template,
         loss_on=loss_on,

@@ -104,6 +104,7 @@ class RunOptions(DateOptions):
     # The data
     data: list[str] | None = None
     val_data: list[str] | None = None
+    text_field: str | None = None
     columns: str | None = None
     chat_template: str | None = None
     loss_on: str | None = None

@@ -465,11 +465,12 @@ def check_options(options: PlanOptions) -> None:
         raise UsageError(f"--plot: the plot is a PNG file; the nearest name is {plot.parent / plot.stem}.png")
     check_length(epochs=options.epochs, tokens=options.tokens)
     keys_of_flags = options.given.values.keys() - options.given.assigned
-    has_example_flags = not keys_of_flags.isdisjoint(EXAMPLE_FLAGS.values())
+    has_example_flags = not keys_of_flags.isdisjoint([*EXAMPLE_FLAGS.values(), "data.text_field"])
     describes_data = has_example_flags or options.epochs is not None or "data.val_path" in options.given.values
     if describes_data and not options.has_data:
         raise UsageError(
-            "--epochs, --val-data, --columns, --chat-template and --loss-on describe the data; give --data too"
+            "--epochs, --val-data, --text-field, --columns, --chat-template and --loss-on describe the data; "
+            "give --data too"
         )
 
 

@@ -47,6 +47,15 @@ def test_epochs_set_the_budget_and_are_stated_with_what_is_lost(capsys):
     assert (manifest["protocol"], manifest["data"]["packing"], manifest["access"]["steerable"]) == (8, "best-fit", True)
 
 
+def test_a_plan_takes_the_option_that_its_error_advises(capsys):
+    plan = ["plan", "--preset", "demo", "--up", "1Gbit", "--epochs", "1", "-o", "run.toml"]
+    assert "give --data too" in said(capsys, *plan[:3], "--text-field", "q", code=2)
+    put(Path(), {"odd/a.jsonl": jsonl([{"frage": f"{number} {TEXT}", "antwort": TEXT} for number in range(9)])})
+    assert "--text-field" in said(capsys, *plan, "--data", "odd", code=5)
+    said(capsys, *plan, "--data", "odd", "--text-field", "frage")
+    assert written()["data"]["text_field"] == "frage"
+
+
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("data", [DATA, ["--data", "text"]])
 def test_more_than_four_epochs_are_a_warning(capsys, data):
