@@ -244,7 +244,8 @@ def _int2_codes(payload: Bytes, n: int) -> Bytes:
     octets, whole = payload[2 * -(-n // BLOCK) :], n // BLOCK * (BLOCK // 4)
     shifts = np.array([[0], [2], [4], [6]], np.uint8)
     parts = octets[:whole].reshape(-1, 1, BLOCK // 4) >> shifts, octets[whole:] >> shifts
-    return np.concatenate(parts, axis=None) & np.uint8(3)
+    shifted: Bytes = np.concatenate(parts, axis=None)
+    return shifted & np.uint8(3)
 
 
 def int2_valid(payload: Bytes, n: int, limit: int) -> bool:
