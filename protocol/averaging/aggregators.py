@@ -205,6 +205,10 @@ class CenteredClipping(ClippedNorms):
 
     def _clip(self, payloads: list[BytesLike], size: int, sizes: robust.Sizes) -> robust.Clipping:
         codec = self._codec
+        if codec.is_noisy:
+            # Noise adds to a contribution's product with itself, which would hide that it opposes the others. The rule
+            # for a divided batch leaves out most of that product.
+            sizes = replace(sizes, is_divided=True)
 
         def of_decoded(*, is_precise: bool) -> robust.Doubles:
             return robust.gram_matrix(

@@ -50,6 +50,8 @@ class Codec(ABC):
     """Whether the length of a payload depends only on the number of values."""
     level_bits: ClassVar[int] = 0
     """The bits of a value's code, if :mod:`.kernels_blocks` can multiply payloads without decoding them, or else 0."""
+    is_noisy: ClassVar[bool] = False
+    """Whether the error adds so much to a contribution's length that robust merging must allow for it."""
     averages: str = ""
     """The name of the codec that encodes averages of these contributions, or empty for this codec."""
     loss_cost: float = 0.0

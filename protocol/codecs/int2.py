@@ -28,7 +28,9 @@ class Int2(Codec):
     protocol = 9
     lossless = False
     level_bits = 2
+    is_noisy = True
     loss_cost = 0.1
+    """About twice the worst seed of the trials, which cannot tell ``int2`` from ``int8`` but cover only tiny models."""
     device_encoder = "int2_torch"
     _invalid = "a magnitude that is NaN, infinite or too large, or nonzero padding"
 

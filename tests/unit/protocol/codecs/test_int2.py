@@ -6,8 +6,12 @@ from fractions import Fraction
 import numpy as np
 import pytest
 
+from atoll.protocol.averaging.aggregators import aggregator
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.codecs import CODECS, kernels
+from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.diloco.merging import Merging
+from atoll.protocol.wire.messages import Member
 
 from .vectors import compiled, decoded, each_special
 
@@ -154,3 +158,14 @@ def test_an_outlier_does_not_inflate_its_neighbours():
     found = sent(values)
     assert np.flatnonzero(found).tolist() == [7]
     assert found[7] == pytest.approx(1e6, rel=1 / 32)
+
+
+def test_noise_does_not_hide_a_reversed_update_in_a_run_without_a_divided_batch():
+    updates = 0.4 * NORMAL + np.random.default_rng(4).standard_normal((8, NORMAL.size), np.float32)
+    updates[:2] *= -1
+    members = [Member(str(number), bytes(16), 10, 10, 0, 0.0, 0.0, True) for number in range(8)]
+    merging = Merging("tokens", 100, 10, robust=True, speed_of=lambda _: 1)
+    merger = aggregator(merging, INT2, ChunkLayout(NORMAL.size, NORMAL.size), members)
+    for number, update in enumerate(updates):
+        merger.add(number, 0, bytes(INT2.encode(update)))
+    assert list(merger.finish(0, range(8)).clipped) == [255] * 2 + [0] * 6
