@@ -65,6 +65,7 @@ class Homes:
     def __init__(self, here: Place, internet: Internet, *relay_options: str) -> None:
         self._here, self._internet = here, internet
         relay = self.start(0, "bootstrap", "-m", str(here.folder / "run.toml"), "--relay", *relay_options)
+        self.relay = relay
         self.address = relay.wait("its address", lambda: relay.out.read_text().strip())
         hosts = range(2, len(internet.names))
         self.nodes = [self.start(host, "node", self.address, "--device", "cpu", "--threads", "1") for host in hosts]
@@ -158,6 +159,8 @@ def count_bytes(options: argparse.Namespace, ports: int, folder: Path) -> float:
     with internet_of(options, kinds) as internet, place(folder) as here:
         internet.send_whole_packets()
         homes = Homes(here, internet, "--archive", "--helper" if is_helped else "--no-helper")
+        homes.relay.wait_for("commit", PATIENCE, averaged=True)  # Its archive first fetches the initial weights.
+        homes.catch_up()
         homes.rounds(SETTLING)
         homes.catch_up()
         first, began = homes.round, time.monotonic()
