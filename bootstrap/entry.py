@@ -48,7 +48,7 @@ from .anchors import EXPIRES_IN as EXPIRES_IN
 from .anchors import PUBLISH_EVERY as PUBLISH_EVERY
 from .archive import ArchiveOptions, archive_events, check_archive, check_folder, keep_manifest, permission_expiry
 from .sharing import PhaseFiles, SharedRange, missing_files, shared_data, unshared_data
-from .traffic import count_traffic
+from .traffic import count_traffic, follow_helper_share, with_helper_share
 from .watch import monitor_events
 
 if TYPE_CHECKING:
@@ -301,6 +301,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             )  # fmt: skip
             duties.append(relay.run())
         duties.append(count_traffic(run.folder, transport, lambda: 0 if relay is None else relay.bytes_relayed))
+        duties.append(follow_helper_share(run.folder, transport))
         async with running(*duties) as tasks:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         log.write("exit", code=ending().code, reason=ending().reason, finished=False)
@@ -320,6 +321,7 @@ async def _open_transport(
     if again := _were_there(run.folder, listen):
         await wait_for_ports(again, lambda text: _warn(log, text))
     often, known = book.seeds()
+    caps = with_helper_share(options.caps, run.folder)
     transport = await HivemindTransport.create(
         identity_path=run.folder / IDENTITY_FILE,
         run_id=run.manifest.run_id,
@@ -328,7 +330,7 @@ async def _open_transport(
         seeds=[*options.peers, *often],
         known=known,
         validator=gate,
-        caps=replace(options.caps, relay=min(options.relay_rate or 0.0, options.caps.upload, options.caps.download)),
+        caps=replace(caps, relay=min(options.relay_rate or 0.0, caps.upload, caps.download)),
     )
     transport.add_runs(chain.run_id for chain in run.manifest.chains)
     try:

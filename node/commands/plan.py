@@ -11,7 +11,7 @@ import typer
 
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.drafts.summaries import Notes
-from atoll.node.planning import DEFAULT_NODES, DOWNTIME, RTT
+from atoll.node.planning import DEFAULT_NODES, DOWNTIME, HOME_TRAFFIC, RTT
 from atoll.node.planning import MAX_TICKET_GROUP as MAX_TICKET_GROUP
 from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import AddressError, ResourceError, UsageError
@@ -63,6 +63,18 @@ ExpectedHoursOption = Annotated[
         callback=_warn_of_unclear_hours,
     ),
 ]
+VolunteerTrafficOption = Annotated[
+    str | None,
+    option(
+        "--volunteer-traffic",
+        "The most that a node sends and receives in a month, or 'none'.",
+        "SIZE",
+        default=f"{HOME_TRAFFIC} on home links",
+    ),
+]
+ServerTrafficOption = Annotated[
+    str | None, option("--server-traffic", "The most that the server sends in a month.", "SIZE", default="none")
+]
 AttendanceOption = Annotated[
     Path | None,
     option("--attendance", "Forecast a live run from the last days in this state folder of its server.", "FOLDER"),
@@ -87,6 +99,8 @@ def _plan_live(
     key: Path | None,
     expected_hours: str | None,
     attendance: Path | None,
+    volunteer_traffic: str | None,
+    server_traffic: str | None,
     timeout: float,
     as_json: bool,
     is_verbose: bool,
@@ -98,7 +112,16 @@ def _plan_live(
     from atoll.protocol.base.shutdown import run_to_end
     from atoll.protocol.wire.address import RunAddress
 
-    allowed = (*LIVE_OPTIONS, "as_json", "verbose", "days", "until", "expected_hours")
+    allowed = (
+        *LIVE_OPTIONS,
+        "as_json",
+        "verbose",
+        "days",
+        "until",
+        "expected_hours",
+        "volunteer_traffic",
+        "server_traffic",
+    )
     for parameter in ctx.command.params:
         is_given = getattr(ctx.get_parameter_source(parameter.name or ""), "name", "") == "COMMANDLINE"
         if is_given and parameter.name not in allowed:
@@ -108,6 +131,7 @@ def _plan_live(
             )
     # A run that is late for its date has to be told how to end.
     goal = Goal.read(days, until, keep, may_have_passed=True).with_attendance(expected_hours, attendance)
+    goal = goal.with_traffic(volunteer_traffic, server_traffic)
     try:
         text = read_address(address)
         RunAddress.parse(text)
@@ -229,11 +253,14 @@ def plan(
     quorum: Annotated[int | None, _fixed("--quorum")] = None,
     verbose: VerboseOption = False,
     text_field: TextFieldOption = None,
+    volunteer_traffic: VolunteerTrafficOption = None,
+    server_traffic: ServerTrafficOption = None,
 ) -> int:
     """Predict whether a run will work and how long it will take, and choose its settings.
 
     The plan has the inner steps, fragments, overlap, codec and stages that reach 95 % utilisation at the least cost in
-    learning, or else names the bottleneck. The exit code is 7 if the model does not fit the machines.
+    learning, or else names the bottleneck. Among settings of practically equal loss it takes the fewest bytes, and it
+    keeps the budgets for a month's traffic. The exit code is 7 if the model does not fit the machines.
 
     It is the plan that `atoll host` makes from the same options: the nodes are behind NAT, and the server relays and
     helps. Only a model of --parameters, which cannot be hosted, is planned with open ports and without a server.
@@ -265,6 +292,8 @@ def plan(
             key=key,
             expected_hours=expected_hours,
             attendance=attendance,
+            volunteer_traffic=volunteer_traffic,
+            server_traffic=server_traffic,
             timeout=timeout,
             as_json=as_json,
             is_verbose=verbose,
@@ -332,6 +361,8 @@ def plan(
         until=until,
         open_ports=open_ports,
         expected_hours=expected_hours,
+        volunteer_traffic=volunteer_traffic,
+        server_traffic=server_traffic,
     )
     with reporting(), loading_model(model):
         recommendation = recommend(flags.plan_options())
@@ -365,6 +396,8 @@ def plan(
             "server_disk": planned.server.to_json(),
             "server_traffic": planned.traffic and planned.traffic.to_json(),
             "volunteer_traffic": planned.run_traffic and planned.run_traffic.volunteer_json(),
+            "traffic_budget_cost": round(planned.budget_cost, 4),
+            "helper_rate": 8 * job.helper or None,
             "preset": options.given.model.preset,
             "presets": recommendation.to_json() if recommendation else [],
             "until": options.deadline and round(options.deadline.at),

@@ -22,7 +22,7 @@ from .data import TextFieldOption, reporting
 from .manifest_output import print_notes
 from .options.arguments import AddressArgument, KeyOption, QueryTimeoutOption, data_option, print_json
 from .options.counts import parse_count
-from .plan import AttendanceOption, ExpectedHoursOption, KeepOption
+from .plan import AttendanceOption, ExpectedHoursOption, KeepOption, ServerTrafficOption, VolunteerTrafficOption
 from .ticket import DEFAULT_KEY
 
 if TYPE_CHECKING:
@@ -220,6 +220,8 @@ def tune(
     keep: KeepOption = None,
     expected_hours: ExpectedHoursOption = None,
     attendance: AttendanceOption = None,
+    volunteer_traffic: VolunteerTrafficOption = None,
+    server_traffic: ServerTrafficOption = None,
 ) -> int:
     """Measure a run, and propose the settings with which it learns fastest.
 
@@ -237,6 +239,7 @@ def tune(
     from atoll.node.planning.live.goal import Goal
 
     goal = Goal.read(days, until, keep).with_attendance(expected_hours, attendance)
+    goal = goal.with_traffic(volunteer_traffic, server_traffic)
     options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
     return _steer(options, lambda steering: propose_tuning(steering, keeps_budget=keep_budget, goal=goal))
 

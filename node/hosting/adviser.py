@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import shlex
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -27,6 +27,7 @@ LASTS = 3 * LOOK_EVERY
 """The seconds for which the page shows advice that is not renewed."""
 REPEAT_AFTER = 86400.0
 """The seconds after which the terminal repeats advice for the same phase."""
+LESS_TRAFFIC = "`atoll run tune` with --volunteer-traffic or --server-traffic finds settings that send less."
 
 
 class _Gain(msgspec.Struct):
@@ -41,6 +42,8 @@ class _Advised(_Gain):
     is_urgent: bool = False
     notes: list[Note] = []
     failure: str = ""
+    helper_share: float | None = None
+    traffic_excess: str = ""
 
 
 class _Measured(msgspec.Struct):
@@ -54,9 +57,9 @@ class _Report(msgspec.Struct):
     advice: _Advised
 
 
-def tune_command(address: str, key: Path | None) -> str:
+def tune_command(address: str, key: Path | None, options: Sequence[str] = ()) -> str:
     """Return the command that the organiser is shown."""
-    return shlex.join(["atoll", "run", "tune", address, "--key", str(key or "owner.key")])
+    return shlex.join(["atoll", "run", "tune", address, "--key", str(key or "owner.key"), *options])
 
 
 def advice_in(output: bytes, now: float) -> Advice | None:
@@ -76,7 +79,12 @@ async def _act_on(output: bytes, tuner: Tuner) -> None:
     advised = report.advice
     if report.measured is not None:
         request = Request(report.measured.phase, advised.values, advised.reason) if advised.values else None
+        has_new_share = tuner.offer_helper_share(advised.helper_share)
+        if has_new_share and not advised.is_urgent:
+            return  # The rest of the advice is for the earlier share.
         await tuner.act(request, advised.notes, is_urgent=advised.is_urgent)
+        if advised.traffic_excess and not tuner.is_run_tuned:
+            tuner.tell_once(Note("traffic", f"{advised.traffic_excess} {LESS_TRAFFIC}"))
     elif advised.failure:
         tuner.note_failure(printable(advised.failure, 500))
     else:

@@ -13,6 +13,7 @@ from atoll.node.organiser.drafts.data_checks import epoch_of
 from atoll.node.organiser.steering.permission import permission_for
 from atoll.node.planning.dates import Deadline, format_date, is_time_alone
 from atoll.protocol.base.errors import AtollError, UsageError
+from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.tables.tuning_section import TUNED_KEYS
@@ -53,7 +54,10 @@ def with_permission(
     fields = permission_for(manifest, server, time.time(), until, epoch.tokens if epoch else None)
     fields |= {key.removeprefix("tuning."): value for key, value in given.items() if key.startswith("tuning.")}
     kept = {*given, *fields.get("keep", ()), *(["budget.rounds"] if has_budget else [])}
-    return manifest.replace(tuning=fields | {"keep": [key for key in TUNED_KEYS if key in kept]})
+    protocol = manifest.protocol
+    if "protocol" not in given and "codec.name" not in kept:  # A server cannot raise the version for a codec.
+        protocol = max(protocol, get_codec("int2").protocol)
+    return manifest.replace(protocol=protocol, tuning=fields | {"keep": [key for key in TUNED_KEYS if key in kept]})
 
 
 def adopt_signed_date(settings: Settings, newest: Manifest) -> None:

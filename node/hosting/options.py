@@ -15,6 +15,7 @@ import msgspec
 
 from atoll.node.data.pinning import absolute
 from atoll.node.data.sources import split_weights
+from atoll.node.planning.traffic_budget import TrafficBudget
 from atoll.protocol.sync.file_list import SCHEME
 from atoll.protocol.watch.options import EVERYWHERE
 from atoll.protocol.watch.recruiting import Recruiting
@@ -237,8 +238,21 @@ class ServerOptions(BootstrapOptions, ObserverOptions):
     skip_check: bool | None = None
     pause_on_divergence: bool | None = None
     auto_tune: bool | None = None
+    volunteer_traffic: str | None = None
+    server_traffic: str | None = None
     data: list[str] | None = None
     """This server's copy of the data, if the run is from elsewhere or its data has moved."""
+
+    @property
+    def traffic_budget(self) -> TrafficBudget:
+        """Raises :class:`UsageError`."""
+        return TrafficBudget.read(self.volunteer_traffic, self.server_traffic)
+
+    @property
+    def traffic_words(self) -> list[str]:
+        """The options that give ``atoll plan ADDRESS`` and ``atoll run tune`` these budgets."""
+        budgets = {"--volunteer-traffic": self.volunteer_traffic, "--server-traffic": self.server_traffic}
+        return [f"{flag}={size}" for flag, size in budgets.items() if size is not None]
 
 
 @dataclass(frozen=True)

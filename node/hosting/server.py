@@ -33,6 +33,7 @@ from atoll.protocol.phases.log import FILE, FOLDER, PhaseLog
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.watch.attendance.record import RunDate, write_date
+from atoll.protocol.watch.compute.server_traffic import ServerLimits, write_limits
 from atoll.protocol.watch.results.answers import ANSWERS_FILE, PROMPTS_FILE
 from atoll.protocol.wire.address import Multiaddr, RunAddress, read_address
 from atoll.protocol.wire.identity import Ed25519Signer
@@ -84,6 +85,9 @@ class Server:
     """Whether it uses a permission to tune the run, if it has one."""
     stated: RunDate | None = None
     """What its monitor and its planner are told. It is None for a second server, which asks the first."""
+    limits: ServerLimits | None = None
+    traffic_words: Sequence[str] = ()
+    """The options that give its planner the traffic budgets."""
 
     def dates_in(self, phase: Phase) -> Dates | None:
         """Return the run's dates, which the owner can move while the server runs."""
@@ -108,6 +112,8 @@ async def serve(server: Server, on_serving: Callable[[dict[str, Any]], None], wa
     """
     if server.stated is not None:
         write_date(server.folder.path, server.stated)
+    if server.limits is not None:
+        write_limits(server.folder.path, server.limits)
     async with _running(server, ["bootstrap", "--json", *server.bootstrap], subprocess.PIPE) as bootstrap:
         assert bootstrap.stdout is not None
         if line := await bootstrap.stdout.readline():
@@ -201,9 +207,9 @@ async def _advise(server: Server, address: RunAddress, shown: str, say: Callable
     async def plan() -> bytes:
         has_list = phases.newest().manifest.access.admit == "list"
         identity = [f"--key={folder.identity}"] if has_list else []
-        return await _plan_once(server, address, [*identity, *tuner.plan_options()])
+        return await _plan_once(server, address, [*identity, *server.traffic_words, *tuner.plan_options()])
 
-    await keep_advising(folder.path, plan, tune_command(shown, server.key), say, tuner)
+    await keep_advising(folder.path, plan, tune_command(shown, server.key, server.traffic_words), say, tuner)
 
 
 class _StoredPhases:

@@ -5,6 +5,7 @@ All that it remembers across a restart is in the run's phases, apart from the no
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ from atoll.protocol.rules.tables.tuning_section import CHOSEN_KEYS
 from atoll.protocol.watch.attendance.hours import DAY
 from atoll.protocol.watch.attendance.record import has_attendance
 from atoll.protocol.watch.compute.advice import read_notes, write_notes
+from atoll.protocol.watch.compute.server_traffic import read_limits, write_limits
 from atoll.protocol.watch.phase_rows import phase_row
 
 INTERVAL = DAY / 4
@@ -130,6 +132,7 @@ class Tuner:
         self._failed_at: list[float] = []
         """The Unix times of the failed looks since the last good one."""
         self._last_failure = ""
+        self._share_changed_at = -math.inf
 
     @property
     def _dates(self) -> Dates | None:
@@ -179,12 +182,31 @@ class Tuner:
         """Act on one measurement of the run. ``request`` is None if nothing should change."""
         if self.is_active:
             for note in notes:
-                self._tell_once(self._with_date(note))
+                self.tell_once(self._with_date(note))
             if request is not None and request.phase == self._newest().number and self._is_due(request, is_urgent):
                 await self._change(request)
             else:
                 self.forget_failures()
         self._tell_end_of_permission()
+
+    def offer_helper_share(self, share: float | None) -> bool:
+        """Let the server's helper offer this share of its rate, if that is left to it. Return whether it has changed.
+
+        The rate is the server's own, so this needs no permission. It is lowered at most once in an interval.
+        """
+        limits = read_limits(self._folder)
+        if share is None or limits.helper_share in (None, share):
+            return False
+        is_lower = share < (limits.helper_share or 0)
+        if is_lower and self._clock() < self._share_changed_at + self._interval():
+            return False
+        self._share_changed_at = self._clock()
+        write_limits(self._folder, msgspec.structs.replace(limits, helper_share=share))
+        if is_lower:
+            self._say(f"The nodes reach each other, so the server now averages with {share:.0%} of its rate.")
+        else:
+            self._say(f"The nodes need more help, so the server now averages with {share:.0%} of its rate.")
+        return True
 
     def note_failure(self, why: str, kind: Failure = "measurement") -> None:
         """Count a look that has failed. If that lasts, the organiser is told of each kind once in a phase."""
@@ -195,7 +217,7 @@ class Tuner:
         if len(self._failed_at) >= FAILURES and lasted >= URGENT * self._interval():
             risk = "" if self._dates is None else ", which may miss its date"
             text = f"The server keeps failing to tune the run{risk}: {why}."
-            self._tell_once(Note(f"failure {kind} {self._newest().id.hex()[:8]}", text))
+            self.tell_once(Note(f"failure {kind} {self._newest().id.hex()[:8]}", text))
 
     def forget_failures(self) -> None:
         """Count a look that has not failed."""
@@ -254,14 +276,14 @@ class Tuner:
             return
         if refusal := phase.tuning_refusal(self._server, self._clock()):
             text = f"The run no longer tunes itself, because {refusal}. `atoll run auto-tune` renews the permission."
-            self._tell_once(Note(f"permission {phase.owners.id.hex()[:8]}", text))
+            self.tell_once(Note(f"permission {phase.owners.id.hex()[:8]}", text))
 
     def _with_date(self, note: Note) -> Note:
         if note.kind not in DATED_NOTES or self._dates is None:
             return note
         return Note(f"{note.kind} {self._dates.until:.0f}", note.text)
 
-    def _tell_once(self, note: Note) -> None:
+    def tell_once(self, note: Note) -> None:
         if note.kind not in self._notes:
             self._notes[note.kind] = note.text
             write_notes(self._folder, self._notes)

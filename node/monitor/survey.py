@@ -77,14 +77,16 @@ class Surveyor:
         if testimony is None:
             return None
         server_records = [record for record in records if record.peer in servers]
+        helpers = filter(is_helper, server_records)
         return Survey(
             self._manifest,
             testimony,
             volunteers,
             compute_use(testimony.window, volunteers),
-            # A server's record states its relay's cap in place of its upload rate. It helps at that rate too.
+            # A server's record states its relay's cap in place of its upload rate. It helps at that rate too,
+            # unless it states a lower download.
             relay=max((record.upload for record in server_records), default=0.0),
-            helper=sum(record.upload for record in server_records if is_helper(record)),
+            helper=sum(min(record.upload, record.download or record.upload) for record in helpers),
             age=self._transport.wall() - testimony.window.commits[-1].time,
         )
 

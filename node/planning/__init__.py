@@ -8,3 +8,5 @@ DEFAULT_NODES, RTT, DOWNTIME = 4, "100ms", "1min"
 """The defaults of ``--nodes``, ``--rtt`` and ``--downtime``."""
 MAX_TICKET_GROUP = 128
 """The most peers in a round of a run with tickets."""
+HOME_TRAFFIC = "600GB"
+"""The default of ``--volunteer-traffic``."""

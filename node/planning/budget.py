@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from atoll.node.data.schedule import MANY_EPOCHS
@@ -15,6 +15,7 @@ from .corpus import data_for
 from .dates import DAY, Deadline, end_of_training, format_date
 from .flaws import shortfall
 from .prediction import Job, Prediction, predict
+from .saving import Saver
 from .search import choose, least_tokens
 from .units import count, duration
 from .waiting import with_waiting
@@ -38,12 +39,14 @@ class Budgets:
         fixed: The fields of :class:`Settings` that the user has set.
         may_cut: Whether the model can be cut into stages.
         epoch: The tokens of one pass over the data, or infinity if they are unknown.
+        saver: What keeps the traffic low.
     """
 
     job: Job
     fixed: Mapping[str, Any]
     may_cut: bool = True
     epoch: float = math.inf
+    saver: Saver = field(default_factory=Saver)
 
     @property
     def one_step(self) -> int:
@@ -57,8 +60,9 @@ class Budgets:
 
     def plan(self, tokens: float) -> Prediction:
         """Return the plan for a budget. Fine-tuning that uses all its data waits for its rounds where that pays."""
-        fastest = self._fastest(tokens)
-        return with_waiting(fastest, self.fixed) if self.job.is_tuned and tokens >= self.epoch else fastest
+        if self.job.is_tuned and tokens >= self.epoch:
+            return self._waiting(tokens)
+        return self._fastest(tokens)
 
     def check_epochs(self, epochs: float) -> None:
         """Raise :class:`UsageError` if so many passes over the data are too few for a plan."""
@@ -69,8 +73,14 @@ class Budgets:
                 f"--epochs {_round_up(least / self.epoch):g}"
             )
 
-    def _fastest(self, tokens: float) -> Prediction:
+    def _searched(self, tokens: float) -> Prediction:
         return choose(replace(self.job, tokens=int(tokens)), self.fixed, may_cut=self.may_cut)
+
+    def _fastest(self, tokens: float) -> Prediction:
+        return self.saver.save(self._searched(tokens), self.fixed)
+
+    def _waiting(self, tokens: float, seconds: float | None = None) -> Prediction:
+        return self.saver.save(with_waiting(self._searched(tokens), self.fixed, seconds), self.fixed)
 
     def usual(self) -> Prediction:
         """Return the plan with 20 tokens a parameter, or more if that mends it and the data allows it."""
@@ -84,7 +94,7 @@ class Budgets:
         """Return the plan that ends by a date, or earlier if the data is used up. Raises :class:`UsageError`."""
         fastest = self._fastest_by(deadline)
         if is_short_of_data(fastest, deadline):
-            return with_waiting(fastest, self.fixed, SPARE_TIME * deadline.seconds)
+            return self._waiting(fastest.job.tokens, SPARE_TIME * deadline.seconds)
         return fastest
 
     def possible_by(self, deadline: Deadline) -> int:
@@ -109,8 +119,9 @@ class Budgets:
                 "machines; give the run more time"
             )
         exact = predict(replace(found.job, tokens=int(tokens)), found.settings)
-        # The last few percent can cost the fortieth round, which settings for the exact budget keep.
-        if shortfall(exact) > 1 >= shortfall(found):
+        # The last few percent can cost the fortieth round or a traffic budget, which settings for the exact one keep.
+        loses_traffic_budget = self.saver.is_over_budget(exact) and not self.saver.is_over_budget(found)
+        if shortfall(exact) > 1 >= shortfall(found) or loses_traffic_budget:
             chosen = self._fastest(tokens)
             if abs(chosen.finish / exact.finish - 1) < 0.02:
                 return chosen

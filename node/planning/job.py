@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from atoll.node.data.mixing.traffic import DataCost
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs.sparse import KEPT, with_density
+from atoll.protocol.rules.versions import NEWEST_PROTOCOL
 
 from .machines import Machine
 
@@ -64,6 +65,8 @@ class Job:
     """The mean for data of counted examples, by which a fine-tuning run sizes its steps."""
     data: DataCost = field(default_factory=DataCost)
     """What the training data costs a node in downloads and disk space."""
+    protocol: int = NEWEST_PROTOCOL
+    """The highest protocol version that the run may need."""
 
     @property
     def nodes(self) -> int:

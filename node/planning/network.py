@@ -44,6 +44,10 @@ class ServerBytes:
     relayed: float = 0.0
     """What the relay both receives and sends."""
 
+    @property
+    def outbound(self) -> float:
+        return self.sent + self.relayed
+
 
 @dataclass(frozen=True)
 class Round:
@@ -86,7 +90,7 @@ class Round:
 
 
 @lru_cache
-def _bytes_per_parameter(codec: str, members: int) -> tuple[float, float]:
+def bytes_per_parameter(codec: str, members: int) -> tuple[float, float]:
     """Return the encoded bytes per parameter of a contribution and of an average."""
     contribution = get_codec(codec).encoded_size(_SAMPLE)
     average = averages_codec(codec).expected_size(_SAMPLE, members)
@@ -126,7 +130,7 @@ def predict_round(
         relayed: The share of the pairs behind NAT that need the relay.
         helper: The bytes per second of a helper on the relay's server, or 0 if there is none.
     """
-    contribution, average = (parameters * size for size in _bytes_per_parameter(codec, members))
+    contribution, average = (parameters * size for size in bytes_per_parameter(codec, members))
     chunks = parameters / suggested_chunk(math.ceil(parameters))
     load = Load(contribution, average, math.ceil(chunks))
 

@@ -129,7 +129,7 @@ def _cautions(plan: Plan) -> list[str]:
     if found.stretch * TARGET > 1:
         lines.append(report.describe_stretch(found))
     if plan.traffic is not None and plan.traffic.monthly >= LARGE:
-        lines.append("Check what the server's traffic costs. `atoll plan --verbose` says how to lower it.")
+        lines.append("Check what the server's traffic costs. --server-traffic plans within a budget for a month.")
     lines += [f"Warning: {note}." for note in report.warnings(found, plan.remedy)]
     return [*lines, *plan.short_run_lines()]
 

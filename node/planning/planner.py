@@ -6,7 +6,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +26,9 @@ from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.archive.quota import wanted_budget
 from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.base.rates import Caps
+from atoll.protocol.base.units import human_bytes
 from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
+from atoll.protocol.rules.versions import NEWEST_PROTOCOL
 from atoll.protocol.watch.attendance.hours import ALWAYS, Hours, read_hours
 
 from . import DEFAULT_NODES, DOWNTIME, MAX_TICKET_GROUP, RTT, flaws, given_settings, report, units
@@ -37,14 +39,17 @@ from .given_settings import PlannedData
 from .machines import FIELDS, Machine, make_machine, read_machines
 from .models import can_be_cut, planned_shape, resolved
 from .prediction import MFU, Job, Prediction, predict
+from .saving import Saver, extra_loss
 from .search import fits_in
 from .server import ServerPlan, model_files, planned_size
 from .traffic import TrafficPlan
+from .traffic_budget import HOME_UP as HOME_UP
+from .traffic_budget import NEGLIGIBLE, NO_BUDGET, TrafficBudget
 
-HOME_UP = 6.25e6
-"""The fastest uplink that counts as a home's, in bytes per second: 50 Mbit/s."""
 HOME_SILENCE = 15
-"""The longest failure timeout in seconds that a plan chooses for such uplinks."""
+"""The longest failure timeout in seconds that a plan chooses for a home's uplink."""
+NOTABLE_COST = 0.0005
+"""The least share of the loss that is named as the cost of a traffic budget."""
 JOINING_SECONDS = 600
 """A run that is shorter ends before most invited volunteers have installed atoll and fetched the model."""
 
@@ -60,6 +65,7 @@ class PlanOptions:
         server: The caps of the server of ``atoll host``, and whether it helps.
         deadline: The end that ``--days`` or ``--until`` names.
         tokenizer_notes: What to say about the tokenizer, or None until it has been chosen.
+        may_spare_helper: Whether the server may leave the averaging to nodes that reach each other.
     """
 
     given: RunSettings
@@ -86,6 +92,8 @@ class PlanOptions:
     deadline: Deadline | None = None
     open_ports: bool = False
     hours: Hours = ALWAYS
+    traffic_budget: TrafficBudget = field(default_factory=TrafficBudget)
+    may_spare_helper: bool = True
 
     @classmethod
     def read(cls, arguments: Mapping[str, Any]) -> PlanOptions:
@@ -93,9 +101,10 @@ class PlanOptions:
         values = {name: value for name, value in arguments.items() if value is not None}
         parameter_of = {key: key for key in FIELDS} | {"count": "nodes"}
         machine = {key: values[name] for key, name in parameter_of.items() if name in values}
-        own = {field.name: values[field.name] for field in fields(cls) if field.name in values}
+        own = {each.name: values[each.name] for each in fields(cls) if each.name in values}
         check_length(**{name: values.get(name) for name in ("days", "until", "epochs", "tokens")})
         own["hours"] = read_hours(values.get("expected_hours"))
+        own["traffic_budget"] = TrafficBudget.read(values.get("volunteer_traffic"), values.get("server_traffic"))
         deadline = Deadline.read(values.get("days"), values.get("until"))
         own["deadline"] = None if deadline is None else deadline.within(own["hours"])
         return cls(RunSettings.read(values, values.get("settings")), machine, **own)
@@ -149,6 +158,8 @@ class Plan:
     """The machines that the user has described. Small data is planned for only some of them."""
     cautions: Sequence[str] = ()
     """What even the short report says of the tokenizer, the nodes and the data."""
+    budget_cost: float = 0.0
+    """The share by which the traffic budgets raise the loss."""
 
     @property
     def is_written(self) -> bool:
@@ -183,7 +194,13 @@ class Plan:
         """The traffic of the volunteers and of any server, or None if the run cannot finish."""
         if not self.found.fits or math.isinf(self.found.finish):
             return None
-        return TrafficPlan(self.found, self.options.given, self.options.hours)
+        return TrafficPlan(self.found, self.options.given, self.options.hours, self.options.traffic_budget)
+
+    @property
+    def helper_share(self) -> float:
+        """The share of its rate that the server offers as a helper."""
+        _, full = _server_rates(self.options)
+        return self.found.job.helper / full if full else 1.0
 
     def lines(self, server: ServerPlan | None = None) -> list[str]:
         """Return the full report, by default for :attr:`server`. A draft states the epochs itself."""
@@ -192,7 +209,13 @@ class Plan:
             epochs, _ = describe_epochs(self.found.job.tokens, self.epoch)
         tokenizer = self.options.tokenizer_notes or Notes()
         text = report.to_text(
-            self.found, self.learning_rates, server or self.server, self.remedy, waits=self.waits, traffic=self.traffic
+            self.found,
+            self.learning_rates,
+            server or self.server,
+            self.remedy,
+            waits=self.waits,
+            traffic=self.traffic,
+            node_traffic=self.run_traffic,
         )
         return [*tokenizer.lines, *self.budget_lines, *text, *self._hours_lines(), *epochs, *self.short_run_lines()]
 
@@ -286,9 +309,10 @@ def make_plan(options: PlanOptions) -> Plan:
     epoch = data.epoch
     prediction, length_lines = _with_length(options, budgets, epoch)
     standby = fine_tuning.standby_notes(budgets.job.nodes, expected.nodes)
-    budget_lines = [*data.lines, *standby.lines, *length_lines]
+    budget_cost, traffic_lines = _cost_of_budgets(options, budgets, epoch, prediction)
+    budget_lines = [*data.lines, *standby.lines, *length_lines, *traffic_lines]
     data_advice = length_lines[1:]  # The first line states the budget.
-    cautions = [*(options.tokenizer_notes or Notes()).cautions, *standby.cautions, *data_advice]
+    cautions = [*(options.tokenizer_notes or Notes()).cautions, *standby.cautions, *data_advice, *traffic_lines]
     data_warnings = list(data.warnings)
     length_warnings: list[str] = []
     if options.is_tuned and data.examples is not None:
@@ -319,7 +343,33 @@ def make_plan(options: PlanOptions) -> Plan:
     if epoch is not None and not plan.is_written:
         _, epoch_warnings = describe_epochs(job.tokens, epoch)
         plan.warnings.extend(epoch_warnings)
-    return replace(plan, expected=expected.machines, cautions=cautions)
+    if plan.run_traffic is not None:
+        plan.warnings.extend(plan.run_traffic.warnings())
+    return replace(plan, expected=expected.machines, cautions=cautions, budget_cost=budget_cost)
+
+
+def _cost_of_budgets(
+    options: PlanOptions, budgets: Budgets, epoch: Epoch | None, found: Prediction
+) -> tuple[float, list[str]]:
+    """Return :attr:`Plan.budget_cost`, and a line about it if it is notable."""
+    if not found.fits or math.isinf(found.finish):
+        return 0.0, []
+    saver = budgets.saver
+    if saver.budget == TrafficBudget() and saver.traffic(found).volunteer.total < NEGLIGIBLE:
+        return 0.0, []
+    free, _ = _with_length(options, replace(budgets, saver=replace(saver, budget=NO_BUDGET)), epoch)
+    if not saver.is_over_budget(free):
+        return 0.0, []
+    cost = max(extra_loss(found, free), 0.0)
+    if cost < NOTABLE_COST:
+        return cost, []
+    traffic = saver.traffic(free)
+    if traffic.volunteer_overshoot() >= traffic.server_overshoot():
+        flag, budget, times = "--volunteer-traffic", traffic.volunteer_budget, traffic.volunteer_overshoot()
+    else:
+        flag, budget, times = "--server-traffic", saver.budget.server, traffic.server_overshoot()
+    needed = human_bytes(times * budget)
+    return cost, [f"traffic: {flag} {human_bytes(budget)} costs about {cost:.1%} of loss, and {needed} nothing"]
 
 
 def _sized_by_examples(
@@ -385,7 +435,9 @@ def budgets_for(options: PlanOptions, given: RunSettings, shape: ModelShape, epo
     may_cut = can_be_cut(model, given.model.lora)
     if not may_cut and fixed.get("stages", 1) > 1:
         raise UsageError(f"--stages: the architecture of {model} cannot be cut into stages; the nearest is 1")
-    return Budgets(job, fixed, may_cut, epoch_tokens)
+    may_spare_helper = options.may_spare_helper and options.helper_rate is None
+    saver = Saver(options.traffic_budget, options.given, options.hours, may_spare_helper)
+    return Budgets(job, fixed, may_cut, epoch_tokens, saver)
 
 
 def _job(options: PlanOptions, given: RunSettings, shape: ModelShape, kinds: Sequence[Machine]) -> Job:
@@ -411,6 +463,7 @@ def _job(options: PlanOptions, given: RunSettings, shape: ModelShape, kinds: Seq
         is_pretrained=choice.model is not None or choice.lora is not None,
         is_tuned=options.is_tuned,
         data=DataCost() if has_own_data else assumed_cost(shape),
+        protocol=given.values.get("protocol", NEWEST_PROTOCOL),
         mfu=options.mfu or MFU,
         is_mfu_fixed=bool(options.mfu),
         rtt=units.read_seconds(options.rtt, "--rtt", may_be_zero=True),

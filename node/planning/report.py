@@ -242,6 +242,7 @@ def to_text(
     *,
     waits: bool = False,
     traffic: TrafficPlan | None = None,
+    node_traffic: TrafficPlan | None = None,
 ) -> list[str]:
     """Return the lines of the report. ``rates`` are the run's peak learning rates, by their keys in ``[inner]``.
 
@@ -263,7 +264,8 @@ def to_text(
     if not found.fits:
         return [*lines, "", *misfit_lines(found)]
 
-    lines += ["", *(f"{name:<16}{text}" for name, text in _rows(found, rates, server, traffic).items()), ""]
+    rows = _rows(found, rates, server, traffic, node_traffic)
+    lines += ["", *(f"{name:<16}{text}" for name, text in rows.items()), ""]
     if waits:
         lines.append(f"{WAITING.capitalize()}.")
     else:
@@ -305,7 +307,11 @@ def _chart(prediction: Prediction) -> list[str]:
 
 
 def _rows(
-    prediction: Prediction, rates: Mapping[str, float] | None, server: ServerPlan | None, traffic: TrafficPlan | None
+    prediction: Prediction,
+    rates: Mapping[str, float] | None,
+    server: ServerPlan | None,
+    traffic: TrafficPlan | None,
+    node_traffic: TrafficPlan | None,
 ) -> dict[str, str]:
     """Return the table in the middle of the report, by the title of each row."""
     job = prediction.job
@@ -324,6 +330,8 @@ def _rows(
         rows["relay"] = f"the nodes behind NAT share its cap of {format_rate(job.relay)}"
     if averaging.helped:
         rows["helper"] = f"averages {averaging.helped:.0%} within {format_rate(job.helper)}"
+    elif traffic is not None and not job.helper:
+        rows["helper"] = "none; the nodes average among themselves"
 
     rows["utilisation"] = f"{prediction.utilisation:.1%}"
     if prediction.stretch * TARGET > 1:
@@ -343,6 +351,8 @@ def _rows(
     unit = " GPUs" if settings.stages > 1 else ""
     rows["more nodes"] = f"help up to {_useful(prediction)}{unit}; further ones {further}"
 
+    if node_traffic is not None:
+        rows["node traffic"] = node_traffic.describe_volunteer()
     if traffic is not None:
         rows["server traffic"] = traffic.describe()
     if server is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
 from atoll.node.organiser.drafts import scaling
@@ -18,6 +19,7 @@ from atoll.protocol.wire.messages import MAX_MEMBERS
 
 from . import relay_streams
 from .flaws import largest_step
+from .formats import FINE, Format, dense_codecs, is_sparse_useful
 from .lanes import as_nodes
 from .learning import learning_speed
 from .needs import busy_batch
@@ -49,6 +51,9 @@ USEFUL = 0.25
 CURVE = tuple(2 ** (exponent / 2) for exponent in range(-10, 11))
 """The factors on the links for which the utilisation is plotted."""
 
+_predicted = lru_cache(maxsize=1024)(predict)
+"""The searches of one choice, with more and fewer formats, try mostly the same settings."""
+
 
 def choose(job: Job, fixed: Mapping[str, Any], *, may_cut: bool = True) -> Prediction:
     """Return the prediction for the first settings that reach :data:`TARGET`, or else for the best ones.
@@ -62,21 +67,31 @@ def choose(job: Job, fixed: Mapping[str, Any], *, may_cut: bool = True) -> Predi
         UsageError: The fixed settings contradict each other or the job.
     """
     _check(job, fixed)
-    densities = [fixed["density"]] if "density" in fixed else DENSITIES[::-1]
-    fastest = _choose_among(job, fixed, may_cut, densities)
-    if fastest.settings.codec != "sparse" or "codec" in fixed:
+    _predicted.cache_clear()
+    formats = _formats(job, fixed)
+    fastest = _choose_among(job, fixed, may_cut, formats)
+    if fastest.settings.codec in FINE or "codec" in fixed:
         return fastest
-    # The sparse codec raises the loss, so its gain in speed must be worth more than that. A choice of density 128
-    # competes with the best settings without the sparse codec, and with the best that may use density 256.
-    position = densities.index(fastest.settings.density)
-    milder = [_choose_among(job, fixed, may_cut, densities[:count]) for count in range(position + 1)]
+    # A coarse format raises the loss, so its gain in speed must be worth more than that. A choice of density 256
+    # competes with the best settings of the fine codecs, and with the best that may use int2.
+    position = formats.index((fastest.settings.codec, fastest.settings.density))
+    milder = [_choose_among(job, fixed, may_cut, formats[:count]) for count in range(len(FINE), position + 1)]
     return max([*milder, fastest], key=learning_speed)
 
 
-def _choose_among(job: Job, fixed: Mapping[str, Any], may_cut: bool, densities: Sequence[int]) -> Prediction:
-    """Like :func:`choose`, by utilisation alone and with only these densities of the sparse codec."""
+def _formats(job: Job, fixed: Mapping[str, Any]) -> list[Format]:
+    """Return the formats that may be chosen, in the order of their cost in learning."""
+    densities = [fixed["density"]] if "density" in fixed else DENSITIES[::-1]
+    sparse = [("sparse", density) for density in densities]
+    if "codec" in fixed:
+        return sparse if fixed["codec"] == "sparse" else [(fixed["codec"], KEPT)]
+    return [(codec, KEPT) for codec in dense_codecs(job.protocol)] + sparse
+
+
+def _choose_among(job: Job, fixed: Mapping[str, Any], may_cut: bool, formats: Sequence[Format]) -> Prediction:
+    """Like :func:`choose`, by utilisation alone and with only these formats."""
     # Longer rounds are a cost in learning, so the search asks what the links allow at the planned length.
-    best = _search(_at_planned_length(job), fixed, may_cut, densities)
+    best = _search(_at_planned_length(job), fixed, may_cut, formats)
     settings = best.settings
     if "overlap" not in fixed and may_train_through(job, settings):
         training_through = predict(job, replace(settings, overlap=settings.inner_steps // settings.fragments))
@@ -94,11 +109,11 @@ def _is_harder(needs: Needs, before: Needs) -> bool:
     return needs.compute_seconds / needs.size > before.compute_seconds / before.size / TARGET
 
 
-def _search(job: Job, fixed: Mapping[str, Any], may_cut: bool, densities: Sequence[int]) -> Prediction:
+def _search(job: Job, fixed: Mapping[str, Any], may_cut: bool, formats: Sequence[Format]) -> Prediction:
     stages = fixed.get("stages") or (_best_stages(job, fixed) if may_cut else 1)
     best: Prediction | None = None
-    for settings in _candidates(job, fixed, stages, densities):
-        prediction = predict(job, settings)
+    for settings in _candidates(job, fixed, stages, formats):
+        prediction = _predicted(job, settings)
         if prediction.utilisation >= TARGET:
             best = prediction
             break
@@ -168,11 +183,11 @@ def _best_stages(job: Job, fixed: Mapping[str, Any]) -> int:
     counts = [stages for stages in counts if 2 * stages <= job.gpus] or counts
     box = max(machine.gpus for machine in job.machines)
     suited_to_box = [stages for stages in counts if stages % box == 0 or box % stages == 0]
-    densities = [fixed.get("density", max(DENSITIES))]
+    formats = _formats(job, fixed)
     best = counts[0]
     best_speed = 0.0
     for stages in suited_to_box or counts:
-        cheapest = next(_candidates(job, fixed, stages, densities))
+        cheapest = next(_candidates(job, fixed, stages, formats))
         speed = predict(job, cheapest).tokens_per_second
         if speed > best_speed * STAGE_GAIN:
             best = stages
@@ -187,7 +202,7 @@ def _suited_batch(job: Job, replicas: int) -> int:
     return scaling.example_batch(trained, job.examples_per_sequence, replicas)
 
 
-def _candidates(job: Job, fixed: Mapping[str, Any], stages: int, densities: Sequence[int]) -> Iterator[Settings]:
+def _candidates(job: Job, fixed: Mapping[str, Any], stages: int, formats: Sequence[Format]) -> Iterator[Settings]:
     """Yield settings in the order of their cost in learning, as measured in docs/reference/results.md."""
     replicas = sum(as_nodes(machine, stages).count for machine in job.machines) // stages
     batch = fixed.get("batch") or _suited_batch(job, replicas)
@@ -207,13 +222,14 @@ def _candidates(job: Job, fixed: Mapping[str, Any], stages: int, densities: Sequ
         lengths.append(min(math.ceil(lengths[-1] * GROWTH), longest))
     room = min(max(16, replicas + replicas // 4), MAX_MEMBERS)  # More volunteers than expected may come.
     sizes = [fixed["max_group"]] if "max_group" in fixed else [room, *(size for size in (128, 64) if size < replicas)]
-    codecs = [fixed["codec"]] if "codec" in fixed else ["int8", "int4", "sparse"]
-    plan = [(length, codec, KEPT) for length in lengths for codec in codecs if codec != "sparse"]
-    if "sparse" in codecs:
-        lengths = [length for length in lengths if "codec" in fixed or steps / length >= SPARSE_ROUNDS]
-        plan += [(length, "sparse", density) for density in densities for length in lengths]
+    plan = [(length, codec, KEPT) for length in lengths for codec, _ in formats if codec != "sparse"]
+    lengths = [length for length in lengths if "codec" in fixed or steps / length >= SPARSE_ROUNDS]
+    plan += [(length, codec, density) for codec, density in formats if codec == "sparse" for length in lengths]
     for length, codec, density in plan:
         for size in sizes:
+            members = math.ceil(replicas / math.ceil(replicas / size))
+            if codec == "sparse" and "codec" not in fixed and not is_sparse_useful(density, members, job.protocol):
+                continue
             nodes = replicas if job.is_divided and replicas <= size else 0
             settings = Settings(batch, length, codec, max_group=size, stages=stages, density=density, nodes=nodes)
             yield from _overlapped(job, settings, fixed)
@@ -231,7 +247,7 @@ def _overlapped(job: Job, plain: Settings, fixed: Mapping[str, Any]) -> Iterator
         settings = replace(plain, fragments=fragments, overlap=fixed.get("overlap", 0))
         yield settings
         if "overlap" not in fixed:
-            prediction = predict(job, settings)
+            prediction = _predicted(job, settings)
             needed = math.ceil(MARGIN * prediction.round.seconds / min(kind.step_seconds for kind in prediction.needs))
             yield replace(settings, overlap=min(needed, length // max(fragments, min(FRAGMENTS, length))))
 

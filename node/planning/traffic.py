@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import os
-from dataclasses import asdict, astuple, dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Any, NamedTuple
 
 from atoll.node.organiser.drafts.run_settings import NAMED_DATA, RunSettings
@@ -16,18 +16,18 @@ from atoll.protocol.base.units import human_bytes
 from atoll.protocol.watch.attendance.hours import ALWAYS, SLOT, WEEK_SLOTS, Hours
 
 from . import flaws
-from .dates import DAY
+from .formats import dense_codecs
 from .lanes import stage_of
 from .needs import ACTIVATION_BYTES
 from .prediction import Prediction, predict
 from .search import MAX_INNER_STEPS
+from .traffic_budget import MONTH as MONTH
+from .traffic_budget import NO_BUDGET, WEEK, TrafficBudget, allowance
 from .units import BYTES_PER_SUBWORD, LARGEST_BYTE_VOCABULARY
 
-MONTH = 30 * DAY
-WEEK = 7 * DAY
-"""The traffic of a shorter run is stated in total, and not for a month."""
 LARGE = 1e12
 """The outbound bytes in a month from which a plan says how to lower them."""
+NOTABLE_OVERSHOOT = 1.05
 WORTH_NAMING = 0.8
 """A remedy must leave at most this share of the traffic."""
 
@@ -54,10 +54,12 @@ class NodeBytes:
     joins: int
     """The states that it downloads, and any frozen weights."""
     data: int
+    activations: int
+    """What it exchanges with the neighbouring stages on other machines."""
 
     @property
     def total(self) -> int:
-        return self.rounds + self.joins + self.data
+        return self.rounds + self.joins + self.data + self.activations
 
 
 @dataclass(frozen=True)
@@ -71,7 +73,7 @@ class Outbound:
 
     @property
     def total(self) -> int:
-        return sum(astuple(self))
+        return self.helper + self.relay + self.joins + self.files
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,7 @@ class TrafficPlan:
     found: Prediction
     given: RunSettings
     hours: Hours = ALWAYS
+    budget: TrafficBudget = NO_BUDGET
 
     @property
     def outbound(self) -> Outbound:
@@ -110,7 +113,8 @@ class TrafficPlan:
         joins = (self._join_bytes() / found.replicas + 2 * job.shape.frozen) / found.settings.stages
         peers = found.needs[kind].peers
         data = job.data.download(job.tokens, found.replicas)
-        return NodeBytes(round(peers * rounds), round(peers * joins), round(data))
+        activations = 2 * self._cut_bytes() / job.nodes  # One node sends them, and another receives them.
+        return NodeBytes(round(peers * rounds), round(peers * joins), round(data), round(activations))
 
     @property
     def volunteer(self) -> NodeBytes:
@@ -132,6 +136,41 @@ class TrafficPlan:
         """The outbound bytes in 30 days, or in the whole run if that is shorter."""
         return round(min(self.month.server, self.outbound.total))
 
+    @property
+    def volunteer_budget(self) -> float:
+        """The lowest budget that a node has."""
+        return min(self.budget.of_node(machine.up) for machine in self.found.job.machines)
+
+    def volunteer_overshoot(self) -> float:
+        """Return the most that a node moves, as a multiple of its budget."""
+        machines = enumerate(self.found.job.machines)
+        used = max(self.of_node(kind).total / self.budget.of_node(machine.up) for kind, machine in machines)
+        return used / self._budgeted_months
+
+    def server_overshoot(self) -> float:
+        return self.outbound.total / self.budget.server / self._budgeted_months
+
+    def overshoot(self) -> float:
+        """Return the traffic as a multiple of the tightest budget. It is at most 1 if the run keeps them all."""
+        return max(self.volunteer_overshoot(), self.server_overshoot())
+
+    @property
+    def _budgeted_months(self) -> float:
+        return self.seconds / MONTH * allowance(self.seconds)
+
+    def warnings(self) -> list[str]:
+        """Name each budget that the run exceeds."""
+        budgets = [
+            ("a volunteer", "--volunteer-traffic", self.volunteer_budget, self.volunteer_overshoot()),
+            ("the server", "--server-traffic", self.budget.server, self.server_overshoot()),
+        ]
+        return [
+            f"{who} needs {times:.1f} times the budget of {human_bytes(budget)} a month, and no setting that is left "
+            f"open saves enough; raise {flag}, or choose a smaller model"
+            for who, flag, budget, times in budgets
+            if times >= NOTABLE_OVERSHOOT
+        ]
+
     def describe_volunteer(self) -> str:
         total = human_bytes(self.volunteer.total)
         if self.seconds < WEEK:
@@ -140,7 +179,12 @@ class TrafficPlan:
 
     def volunteer_json(self) -> dict[str, Any]:
         busiest = self.volunteer
-        return {"per_month": round(self.month.volunteer), "total": busiest.total, "parts": asdict(busiest)}
+        return {
+            "per_month": round(self.month.volunteer),
+            "total": busiest.total,
+            "parts": asdict(busiest),
+            "budget": _limit(self.volunteer_budget),
+        }
 
     def describe(self) -> str:
         total = self.outbound.total
@@ -168,7 +212,7 @@ class TrafficPlan:
             sentences.append(f"It would send {', or '.join(remedies)}.")
         if self.outbound.files > (1 - WORTH_NAMING) * self.outbound.total:
             sentences.append(f"Moving your files to the Hub saves {human_bytes(self.outbound.files)}.")
-        sentences.append("`atoll host --max-upload` sets a limit: 10Mbit allows 3.2 TB a month.")
+        sentences.append("--server-traffic plans within a budget for a month.")
         return " ".join(sentences)
 
     def to_json(self) -> dict[str, Any]:
@@ -178,6 +222,7 @@ class TrafficPlan:
             "outbound_per_month": self.monthly,
             "parts": asdict(self.outbound),
             "advice": self.advice(),
+            "budget": _limit(self.budget.server),
         }
 
     def _alternatives(self) -> dict[str, Prediction]:
@@ -185,15 +230,16 @@ class TrafficPlan:
         job = self.found.job
         settings = self.found.settings
         alternatives = {}
-        if settings.codec in ("float32", "float16", "int8"):
-            alternatives["--codec int4"] = predict(job, replace(settings, codec="int4"))
+        if settings.codec != "sparse":
+            coarsest = dense_codecs(job.protocol)[-1]
+            alternatives[f"--codec {coarsest}"] = predict(job, replace(settings, codec=coarsest))
         steps = 2 * settings.inner_steps
         longer = predict(job, replace(settings, inner_steps=steps, overlap=2 * settings.overlap))
         if steps <= MAX_INNER_STEPS and longer.actual_rounds >= flaws.needed_rounds(longer):
             alternatives[f"--inner-steps {steps}"] = longer
         reachable = tuple(replace(machine, is_behind_nat=False) for machine in job.machines)
         direct = predict(replace(job, machines=reachable, helper=0.0), settings)
-        alternatives["open ports on all nodes and --set round.helpers=false"] = direct
+        alternatives["open ports on all nodes and no helper"] = direct
         return {options: found for options, found in alternatives.items() if math.isfinite(found.finish)}
 
     @property
@@ -205,13 +251,17 @@ class TrafficPlan:
         # Rounds are due by tokens, so absent nodes make them rarer and smaller, and not more.
         return found.actual_rounds * found.uptime * found.groups * found.settings.fragments * stages
 
-    def _activation_bytes(self) -> float:
-        """Return the relayed bytes between stages. Each cut carries activations one way, and gradients the other."""
+    def _cut_bytes(self) -> float:
+        """Return the bytes between the machines of all lanes. A cut carries activations one way, and gradients back."""
         job = self.found.job
         cuts = math.ceil(job.machines_in_lane(self.found.settings.stages)) - 1
+        return 2 * cuts * job.tokens * job.shape.width * ACTIVATION_BYTES
+
+    def _activation_bytes(self) -> float:
+        """Return the relayed bytes between stages."""
+        job = self.found.job
         hidden_share = sum(machine.count for machine in job.machines if machine.is_behind_nat) / job.nodes
-        relayed_cuts = cuts * job.relayed * hidden_share**2
-        return 2 * relayed_cuts * job.tokens * job.shape.width * ACTIVATION_BYTES
+        return job.relayed * hidden_share**2 * self._cut_bytes()
 
     def _join_bytes(self) -> float:
         """Return a state for each node and period of attendance, and the averages that failed nodes have missed."""
@@ -243,3 +293,7 @@ class TrafficPlan:
 
 def _is_local(path: str) -> bool:
     return path not in NAMED_DATA and "://" not in path
+
+
+def _limit(budget: float) -> int | None:
+    return round(budget) if math.isfinite(budget) else None

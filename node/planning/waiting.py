@@ -14,6 +14,7 @@ from typing import Any
 from atoll.node.organiser.drafts import scaling
 from atoll.protocol.codecs.sparse import KEPT
 
+from .formats import FINE
 from .learning import loss_cost
 from .prediction import Prediction, predict
 from .search import MAX_INNER_STEPS
@@ -65,5 +66,5 @@ def _candidates(fastest: Prediction, fixed: Mapping[str, Any]) -> Iterator[Predi
         if "codec" in fixed:
             yield predict(job, replace(plain, inner_steps=length))
             continue
-        for codec in ("int8", "int4"):
+        for codec in FINE:
             yield predict(job, replace(plain, inner_steps=length, codec=codec, density=KEPT))

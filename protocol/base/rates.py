@@ -23,6 +23,8 @@ class Caps:
     """The most that it relays between other peers, or 0 if it is no relay."""
     is_helper: bool = False
     """Whether it reduces for other peers, although it does not train."""
+    helper_share: float = 1.0
+    """The share of :attr:`helping` that it offers now. A server lowers it to leave the averaging to the nodes."""
 
     @property
     def helping(self) -> float:

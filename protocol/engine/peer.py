@@ -592,7 +592,8 @@ class Peer:
 
     def _record(self, expires: float) -> Record:
         progress = self.island.progress() if self.island is not None else Progress()
-        record_type = HelperRecord if self._runner.helping.is_offered else Record
+        helping = self._runner.helping
+        record_type = HelperRecord if helping.is_willing else Record
         return record_type(
             run=self.manifest.run_id,
             peer=self.transport.peer_id,
@@ -604,7 +605,7 @@ class Peer:
             step_time=progress.step_time,
             tokens=self.contributed,
             upload=self._context.stated_upload(self._context.me),
-            download=self.rates.download,
+            download=helping.lowered_rate or self.rates.download,
             version=self.version,
             reachable=self._context.reachable,
             name=self.name,

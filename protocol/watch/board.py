@@ -17,6 +17,7 @@ from .alerts.tracker import Alerts, Change
 from .attendance.outlook import Outlook, Progress, Timetable, outlook_of
 from .attendance.recorder import Recorder
 from .compute.advice import Advice
+from .compute.server_traffic import MonthUse
 from .compute.use import ComputeUse, compute_use
 from .compute.window import RecentCommits
 from .credits import Credits
@@ -205,10 +206,10 @@ class Board:
         self.log_losses(SETTLES_IN)
         self.history.flush()
 
-    def judge(self, expiries: Iterable[Expiry] = ()) -> list[Change]:
+    def judge(self, expiries: Iterable[Expiry] = (), month_use: MonthUse | None = None) -> list[Change]:
         """Bring the view's alerts up to date, and return those that have begun or ended."""
         view = self.current()
-        changes = self._alerts.update(Facts(self._clock(), view, tuple(expiries)))
+        changes = self._alerts.update(Facts(self._clock(), view, tuple(expiries), month_use=month_use))
         self._current = replace(view, alerts=self._alerts.rows)
         self._json = None
         return changes

@@ -13,6 +13,7 @@ import signal
 import socket
 import sqlite3
 import sys
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -28,7 +29,7 @@ from .alerts.tracker import Alerts
 from .attendance.recorder import Recorder
 from .board import Board
 from .compute.advice import read_advice, read_notes
-from .compute.server_traffic import read_traffic
+from .compute.server_traffic import read_month_use, read_traffic
 from .credits import SavedCredits
 from .history import History
 from .loggers import Loggers, Notify
@@ -81,7 +82,7 @@ async def serve(notify: Notify) -> None:
                 notify(Notice("verdict", {"message": with_address_file(text, shown_folder)}))
 
     def tell(update: Update) -> None:
-        changes = board.judge(update.expiries)
+        changes = board.judge(update.expiries, read_month_use(folder, time.time()))
         print_verdict(update.address)
         view = board.current()
         if update.timetable is not None:

@@ -95,6 +95,8 @@ class PlanFlags(SettingFlags):
     until: str | None = None
     open_ports: bool = False
     expected_hours: str | None = None
+    volunteer_traffic: str | None = None
+    server_traffic: str | None = None
 
     def plan_options(self) -> PlanOptions:
         from atoll.node.planning.planner import PlanOptions

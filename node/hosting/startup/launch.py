@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from dataclasses import dataclass, replace
@@ -14,6 +15,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.watch.attendance.record import RunDate
+from atoll.protocol.watch.compute.server_traffic import ServerLimits, read_limits
 from atoll.protocol.wire.address import Multiaddr, announce_addresses
 
 from .. import notifying, service
@@ -68,7 +70,16 @@ def server_for(ready: ReadyHost) -> Server:
         dates=dates,
         may_tune=may_tune,
         stated=stated,
+        limits=_limits(host),
+        traffic_words=host.options.traffic_words,
     )
+
+
+def _limits(host: Host) -> ServerLimits:
+    """Return the server's budget, and the helper's share if the plan has left that to the server."""
+    budget = host.options.traffic_budget.server
+    share = read_limits(host.folder.path).helper_share if host.options.helper is None else None
+    return ServerLimits(budget=round(budget) if math.isfinite(budget) else 0, helper_share=share)
 
 
 def _bootstrap_words(host: Host, manifest: Manifest, public: Multiaddr) -> list[str]:

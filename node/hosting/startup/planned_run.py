@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -11,7 +12,7 @@ from atoll.node.organiser.drafts.new_draft import Draft
 from atoll.node.organiser.drafts.signing import sign_draft
 from atoll.node.organiser.drafts.summaries import Notes
 from atoll.node.organiser.drafts.unused_settings import warn
-from atoll.node.planning import given_settings, overview
+from atoll.node.planning import HOME_TRAFFIC, given_settings, overview
 from atoll.node.planning.models import planned_shape, resolved
 from atoll.node.planning.planner import Plan, PlanOptions, plan_for_host, write_plan
 from atoll.node.planning.recommendation import recommend
@@ -19,10 +20,11 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.libp2p.streams.rate_options import read_caps
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.versions import NEWEST_PROTOCOL
+from atoll.protocol.watch.compute.server_traffic import ServerLimits, write_limits
 from atoll.protocol.watch.page_texts import store_planned_traffic
 
 from .. import auto_tuning, needs
-from ..options import RunOptions
+from ..options import RunOptions, ServerOptions
 from ..time_zone import with_zone
 from .context import Host
 
@@ -55,6 +57,8 @@ def _plan_options(host: Host, run: RunOptions) -> PlanOptions:
         plot=None if run.plot is None else Path(run.plot),
         relay_rate=host.options.relay_rate,
         server=replace(caps, is_helper=host.options.helper is not False),
+        traffic_budget=host.options.traffic_budget,
+        may_spare_helper=host.options.helper is None,
         output=host.folder.manifest,
         force=True,
     )
@@ -107,6 +111,9 @@ def _keep_plan(host: Host, options: PlanOptions, plan: Plan) -> None:
     if options.deadline is not None:
         host.settings.until = options.deadline.at
         host.settings.since = options.deadline.since
+    if plan.run_traffic is not None and math.isfinite(plan.run_traffic.volunteer_budget):
+        host.options = host.options.over(ServerOptions(volunteer_traffic=HOME_TRAFFIC))
+    write_limits(host.folder.path, ServerLimits(helper_share=plan.helper_share))
     host.folder.save(host.settings)  # Without a run id, it marks the manifest as unfinished.
 
 

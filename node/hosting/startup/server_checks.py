@@ -7,6 +7,7 @@ import shlex
 from dataclasses import replace
 
 from atoll.node.monitor.command_warnings import print_warning
+from atoll.node.planning.traffic_budget import TrafficBudget
 from atoll.node.runtime.checkpoint_command import split_command
 from atoll.protocol.base import units
 from atoll.protocol.base.errors import NetworkError, UsageError
@@ -67,6 +68,7 @@ def _check_values(options: ServerOptions) -> None:
     announce_addresses(options.announce or ())
     read_caps(options.max_upload, options.max_download)
     read_relay_rate(True, options.relay_rate)
+    TrafficBudget.read(options.volunteer_traffic, options.server_traffic)
     if options.archive_size is not None:
         units.parse_size(options.archive_size, "--archive-size")
 

@@ -12,6 +12,7 @@ from atoll.protocol.codecs.sparse import KEPT, STRETCH, with_density
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.versions import lowest_version
 
+from ..formats import dense_codecs
 from ..search import FRAGMENTS, MAX_INNER_STEPS
 from .seats import Seats
 
@@ -100,7 +101,7 @@ def _rank(name: str) -> int:
 def _codecs(manifest: Manifest) -> list[tuple[str, int]]:
     """Return pairs of a codec and its density, beginning with the current one."""
     now = Choice.of(manifest)
-    codecs = [(now.codec, now.density), ("int8", KEPT), ("int4", KEPT)]
+    codecs = [(now.codec, now.density), *((name, KEPT) for name in dense_codecs(manifest.protocol))]
     state = manifest.state
     # A codec would erase buffers that are not exact, and gains less than forecast if much is sent as float32 anyway.
     if (state.buffers and not state.exact) or state.exact > NEGLIGIBLE_EXACT * state.parameters:

@@ -33,6 +33,7 @@ from atoll.protocol.watch.recruiting import has_own_loop
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import load_identity
 
+from ..traffic_budget import WEEK
 from . import report
 from .decay import decay_start
 from .goal import BUDGET, NO_GOAL, Goal
@@ -151,6 +152,8 @@ async def examine(
         kept=goal.kept,
         decay=decay_start([earlier.manifest for earlier in phase.line], newest.outer_step, newest.tokens),
         is_lull=is_in_lull(attendance, present_speed, newest.time),
+        traffic_budget=goal.traffic_budget,
+        attended=_attended(attendance, speed, newest.time),
     )
     tuning = await aside(choose)
     lines = [*report.describe_measurement(tuning), "", *report.describe_advice(tuning)]
@@ -160,6 +163,11 @@ async def examine(
             "word. --expected-hours or --attendance replaces that."
         )
     return Verdict(phase, lines, report.to_json(tuning), report.warnings(tuning)), tuning
+
+
+def _attended(attendance: Attendance, speed: float, now: float) -> float:
+    """Return the share of the coming week that the expected tokens would take at the present speed."""
+    return min(attendance.tokens_between(now, now + WEEK) / (speed * WEEK), 1.0) or 1.0
 
 
 def _stated_speed(goal: Goal, snapshot: Snapshot, speed: float) -> float:

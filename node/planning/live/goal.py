@@ -1,9 +1,9 @@
-"""What the owner asks of a tuning: a date, and settings that must stay."""
+"""What the owner asks of a tuning: a date, settings that must stay, and budgets for the traffic."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from atoll.node.models.config import manifest_fields
@@ -13,6 +13,7 @@ from atoll.protocol.watch.attendance.hours import ALWAYS, Hours, read_hours
 from atoll.protocol.watch.attendance.record import RECORD_FILE, TokenRecord, has_attendance, read_date, read_record
 
 from ..dates import Deadline
+from ..traffic_budget import TrafficBudget
 
 BUDGET = "budget.rounds"
 
@@ -27,6 +28,7 @@ class Goal:
     """The manifest keys that must stay. For :data:`BUDGET` that means the tokens, however long the rounds become."""
     hours: Hours = ALWAYS
     record: TokenRecord | None = None
+    traffic_budget: TrafficBudget = field(default_factory=TrafficBudget)
 
     @classmethod
     def read(
@@ -49,6 +51,10 @@ class Goal:
         if not has_attendance(folder):
             raise UsageError(f"--attendance: {folder} has no {RECORD_FILE}; name the state folder of the run's server")
         return replace(self, hours=read_hours(hours or read_date(folder).hours), record=read_record(folder))
+
+    def with_traffic(self, volunteer: str | None, server: str | None) -> Goal:
+        """Add what ``--volunteer-traffic`` and ``--server-traffic`` say. Raises :class:`UsageError`."""
+        return replace(self, traffic_budget=TrafficBudget.read(volunteer, server))
 
     @property
     def keeps_budget(self) -> bool:

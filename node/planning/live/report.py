@@ -14,7 +14,7 @@ from atoll.node.monitor.console import several
 from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.drafts.scaling import TESTED_GROUP
 from atoll.node.training.schedule import rate
-from atoll.protocol.base.units import format_progress, format_rate
+from atoll.protocol.base.units import format_progress, format_rate, human_bytes
 from atoll.protocol.rules.pace import acceptable
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.compute.witnesses import WITNESSES
@@ -75,6 +75,7 @@ def describe_measurement(tuning: Tuning) -> list[str]:
     load = _server_load(current)
     if forecaster.server.relay and load:
         rows["server"] = f"about {load:.0%} of its {format_rate(forecaster.server.relay)} are in use"
+    rows["traffic"] = _describe_month(tuning, current)
     finish = duration(tuning.on_calendar(current.seconds_left))
     rows["time to finish"] = f"{finish} ({count(current.speed)} {unit}/s reach the model)"
     return [*compute_bar(survey.use).plain.splitlines(), "", *(f"{name:<16}{text}" for name, text in rows.items())]
@@ -86,6 +87,8 @@ def describe_advice(tuning: Tuning, *, is_brief: bool = False) -> list[str]:
         lines = [reason(tuning)]
     elif tuning.values:
         lines = [f"Change {_changes(tuning.best, tuning.current)}.", *_gains(tuning)]
+        if tuning.saves_traffic:
+            lines.append(f"The traffic budget requires it. Then {_describe_month(tuning, tuning.best)}.")
     elif tuning.is_budget_waiting:
         lines = ["The budget does not fit the date at the present pace, but that can wait: the run was changed lately."]
     elif tuning.is_held_back:
@@ -132,6 +135,8 @@ def reason(tuning: Tuning) -> str:
     changes = _changes(tuning.best, tuning.current)
     if tuning.is_deserted:
         return f"With only {present} left, the batch shrinks and the seats change to {tuning.best.choice.max_group}."
+    if tuning.saves_traffic:
+        return f"With {present}, the run would exceed its traffic budget without changing {changes}."
     if changes:
         return f"With {present}, the run learns about {tuning.gain:.0%} faster after changing {changes}."
     assert tuning.ending is not None
@@ -152,6 +157,7 @@ def notes(tuning: Tuning) -> list[dict[str, str]]:
         "link": [*_remedy(tuning), *_stream_shortage(tuning)],
         "late": _late_end(tuning),
         "decay": _long_decay(tuning),
+        "traffic": _excess(tuning, tuning.best),
     }
     return [{"kind": kind, "text": " ".join(sentences)} for kind, sentences in texts.items() if sentences]
 
@@ -163,6 +169,7 @@ def no_advice(line: str, failure: str = "") -> dict[str, Any]:
     """
     advice = {"settings": {}, "gain": 0.0, "loss_change": 0.0, "server": None, "summary": "", "explanation": [line]}
     advice |= {"values": {}, "reason": "", "is_urgent": False, "notes": [], "failure": failure}
+    advice |= {"helper_share": None, "traffic_excess": ""}
     return {"measured": None, "current": None, "tuned": None, "advice": advice}
 
 
@@ -207,6 +214,8 @@ def to_json(tuning: Tuning) -> dict[str, Any]:
         "is_urgent": tuning.is_urgent,
         "failure": "",
         "notes": notes(tuning),
+        "helper_share": tuning.traffic.helper_share(),
+        "traffic_excess": " ".join(_excess(tuning, tuning.current)),
     }
     return {
         "measured": measured,
@@ -217,12 +226,28 @@ def to_json(tuning: Tuning) -> dict[str, Any]:
 
 
 def _outlook(tuning: Tuning, forecast: Forecast, seconds_left: float) -> dict[str, float]:
+    month = tuning.traffic.month(forecast)
     return {
+        "volunteer_traffic": round(month.volunteer),
+        "server_traffic": round(month.server),
         "tokens_per_second": round(forecast.speed, 1),
         "merged_share": round(forecast.merged_share, 4),
         "seconds_to_finish": round(tuning.on_calendar(seconds_left), 1),
         "tokens_left": round(forecast.speed * seconds_left),
     }
+
+
+def _describe_month(tuning: Tuning, forecast: Forecast) -> str:
+    month = tuning.traffic.month(forecast)
+    return f"a volunteer moves {human_bytes(month.volunteer)} a month, and the server sends {human_bytes(month.server)}"
+
+
+def _excess(tuning: Tuning, forecast: Forecast) -> list[str]:
+    traffic = tuning.traffic
+    if not traffic.is_over_budget(forecast):
+        return []
+    times = traffic.overshoot(forecast)
+    return [f"The run needs {times:.1f} times its traffic budget: {_describe_month(tuning, forecast)}."]
 
 
 def _spread(rates: Sequence[float]) -> str:

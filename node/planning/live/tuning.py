@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
@@ -16,7 +17,10 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.phase_rows import settings_of
 from atoll.protocol.watch.recruiting import has_own_loop
 
+from ..formats import is_sparse_useful
+from ..learning import token_value
 from ..search import MIN_ROUNDS
+from ..traffic_budget import TrafficBudget
 from .choices import Choice, choices
 from .decay import DecayStart
 from .ending import Ending
@@ -25,6 +29,7 @@ from .goal import BUDGET
 from .seats import Seats, after_desertion, seat_choices
 from .swarm import Swarm
 from .time_left import TimeLeft
+from .traffic import WORTH_MORE_BYTES, LiveTraffic
 
 WORTH = 0.05
 """The least gain for which a change is proposed."""
@@ -76,6 +81,7 @@ class Tuning:
     is_held_back: bool
     """Whether a change would gain something, but too little to undo a recent one."""
     remedy: Remedy | None
+    traffic: LiveTraffic
     loss_change: float = 0.0
     """The share by which the new settings raise the loss for the same tokens."""
     ending: Ending | None = None
@@ -84,6 +90,8 @@ class Tuning:
     """The tokens that the run should still train by its date, if its data allows clearly fewer."""
     is_deserted: bool = False
     """Whether the change takes back the batch of a crowd that has left."""
+    saves_traffic: bool = False
+    """Whether a traffic budget forces the change."""
 
     @property
     def is_budget_waiting(self) -> bool:
@@ -118,6 +126,8 @@ def tune(
     kept: Collection[str] = (),
     decay: DecayStart | None = None,
     is_lull: bool = False,
+    traffic_budget: TrafficBudget | None = None,
+    attended: float = 1.0,
 ) -> Tuning:
     """Return the best change for a surveyed run, which must have a node with a seat and rounds left.
 
@@ -129,12 +139,15 @@ def tune(
         kept: See :attr:`.goal.Goal.kept`. A budget that is kept follows no date.
         decay: Where the decay of the learning rate has begun, if it has.
         is_lull: Whether most tokens are trained by a clearly faster crowd, which the settings should go on suiting.
+        traffic_budget: The stated budgets for a month's traffic.
+        attended: The share of the time in which the run trains as it does now.
     """
     manifest = survey.manifest
     forecaster = Forecaster(survey, Swarm.of(survey))
     ending = None if time is None or BUDGET in kept else Ending(forecaster, time, epoch_tokens(), decay)
     shrunk = None if recent or is_lull else after_desertion(manifest, forecaster.swarm)
-    ranking = _Ranking(forecaster, ending, kept, shrunk)
+    traffic = LiveTraffic(forecaster, traffic_budget or TrafficBudget(), attended)
+    ranking = _Ranking(forecaster, ending, kept, shrunk, traffic)
     history = [*map(Choice.of, recent), forecaster.current.choice]
 
     def least_gain(forecast: Forecast) -> float:
@@ -151,6 +164,9 @@ def tune(
     # The batch of a crowd that has left shrinks even without a predicted gain, because the rates suit the planned one.
     shrinking = [forecast for forecast in ranking.forecasts if forecast.choice.seats == shrunk]
     best = ranking.best_of(forecast for forecast in shrinking if ranking.gain(forecast) > -WORTH)
+    saving = ranking.best_of(traffic.savings(ranking.forecasts))
+    if best is ranking.unchanged:
+        best = saving
     if best is ranking.unchanged:
         best = ranking.best_of(steady)
     is_unchanged = best is ranking.unchanged
@@ -171,10 +187,12 @@ def tune(
         fullest=ranking.first_valid(sorted(ranking.forecasts, key=_fullness, reverse=True)),
         is_held_back=is_unchanged and any(_undoes(forecast, history) for forecast in worthwhile),
         remedy=remedy,
+        traffic=traffic,
         loss_change=best.loss_cost - ranking.unchanged.loss_cost,
         ending=ending,
         wanted_tokens=_wanted_tokens(ranking),
         is_deserted=best.choice.seats == shrunk,
+        saves_traffic=best is saving and not is_unchanged,
     )
 
 
@@ -182,9 +200,15 @@ class _Ranking:
     """The forecasts of all choices, each fitted to the date if there is one, and what they gain over no change."""
 
     def __init__(
-        self, forecaster: Forecaster, ending: Ending | None, kept: Collection[str], shrunk: Seats | None
+        self,
+        forecaster: Forecaster,
+        ending: Ending | None,
+        kept: Collection[str],
+        shrunk: Seats | None,
+        traffic: LiveTraffic,
     ) -> None:
         self.forecaster = forecaster
+        self.traffic = traffic
         self.ending = ending
         self._kept = kept
         self.unchanged = self.forecast(forecaster.current.choice)
@@ -200,11 +224,29 @@ class _Ranking:
             for choice in choices(manifest, seating, self._total_steps())
             if (choice.values(manifest).keys() - {"round.quorum"}).isdisjoint(kept)
         ]
-        self.forecasts = [
+        forecasts = [
             forecast
             for forecast in map(self.forecast, possible)
-            if _has_enough_rounds(forecast, self.unchanged) and not _overloads_links(forecast, self.unchanged)
+            if _has_enough_rounds(forecast, self.unchanged)
+            and not _overloads_links(forecast, self.unchanged)
+            and not _is_needlessly_sparse(forecast, manifest, kept)
+            and traffic.allows(forecast)
         ]
+        self.forecasts = self._worth_their_bytes(forecasts)
+
+    def _worth_their_bytes(self, forecasts: Sequence[Forecast]) -> list[Forecast]:
+        """Leave out the choices that send more, and end with practically the same loss as one that does not."""
+        frugal_worth: dict[Seats, float] = defaultdict(float)
+        lavish = []
+        for forecast in forecasts:
+            if self.traffic.adds_bytes(forecast):
+                lavish.append(forecast)
+            else:
+                seats = forecast.choice.seats
+                frugal_worth[seats] = max(frugal_worth[seats], self.worth(forecast))
+        discount = token_value(WORTH_MORE_BYTES, self.unchanged.loss_exponent)
+        wasteful = {each.choice for each in lavish if discount * self.worth(each) <= frugal_worth[each.choice.seats]}
+        return [forecast for forecast in forecasts if forecast.choice not in wasteful]
 
     def _total_steps(self) -> float:
         current = self.forecaster.current
@@ -258,6 +300,14 @@ def _has_enough_rounds(forecast: Forecast, current: Forecast) -> bool:
     if is_newly_sparse and forecast.rounds_left < SPARSE_ROUNDS:
         return False
     return choice.inner_steps <= current.choice.inner_steps or forecast.rounds_left >= MIN_ROUNDS
+
+
+def _is_needlessly_sparse(forecast: Forecast, manifest: Manifest, kept: Collection[str]) -> bool:
+    """Return whether a choice brings in a sparse format although a dense codec has less loss and fewer bytes."""
+    choice = forecast.choice
+    if choice.codec != "sparse" or choice.format == manifest.codec.format or "codec.name" in kept:
+        return False
+    return not is_sparse_useful(choice.density, forecast.prediction.replicas, manifest.protocol)
 
 
 def _overloads_links(forecast: Forecast, current: Forecast) -> bool:
@@ -353,6 +403,7 @@ def _remedy(best: Forecast, ranking: _Ranking) -> Remedy | None:
     for factor in (1, *SERVER_FACTORS):
         faster = Server(factor * server.relay, factor * server.helper)
         found = max((ranking.forecast(rival.choice, faster) for rival in rivals), key=ranking.worth)
-        remedies.append(Remedy(faster, ranking.worth(found) / present_worth - 1, found.prediction.replicas))
+        gain = ranking.worth(found) / present_worth - 1 if ranking.traffic.allows(found) else 0.0
+        remedies.append(Remedy(faster, gain, found.prediction.replicas))
     min_gain = max(NEARLY * max(remedy.gain for remedy in remedies), WORTH_A_RESTART)
     return next((remedy for remedy in remedies if remedy.gain >= min_gain), None)

@@ -75,8 +75,23 @@ class Helping:
         self._has_warned = False
         self.is_offered = context.island is None and context.transport.caps.is_helper and context.manifest.round.helpers
         """Whether this peer is a helper."""
-        self._rate = context.transport.caps.helping / context.manifest.whole.stages.count
+
+    @property
+    def is_willing(self) -> bool:
+        """Whether this peer is a helper that offers any of its rate now."""
+        return self.is_offered and self._context.transport.caps.helper_share > 0
+
+    @property
+    def lowered_rate(self) -> float:
+        """The bytes per second that it offers in all if those are fewer than its caps allow, or else 0."""
+        caps = self._context.transport.caps
+        return caps.helper_share * caps.helping if self.is_offered and caps.helper_share < 1 else 0.0
+
+    @property
+    def _rate(self) -> float:
         """The bytes per second that it offers. Each stage of a run gets an equal part of its link."""
+        rate = self.lowered_rate or self._context.transport.caps.helping
+        return rate / self._manifest.whole.stages.count
 
     def called(self, peer: PeerId, call: Call) -> None:
         """Answer an invitation with an offer, or decline it."""
@@ -94,7 +109,8 @@ class Helping:
         if place(call.base, call.fragment, context.layout) < context.head.outer_step:
             return False  # A commit has already taken that slot.
         return (
-            context.reachable
+            self.is_willing
+            and context.reachable
             and not context.stopping
             and self._can_take_another_round()
             and self._has_room_for_evidence(call.fragment)

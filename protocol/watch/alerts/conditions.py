@@ -12,8 +12,9 @@ from typing import Literal, NamedTuple
 from atoll.protocol.base.errors import Lack
 from atoll.protocol.base.event_log import quorum_for
 from atoll.protocol.base.printable import printable
-from atoll.protocol.base.units import format_duration, format_rate
+from atoll.protocol.base.units import format_duration, format_rate, human_bytes
 
+from ..compute.server_traffic import MonthUse
 from ..results.verdict import OWNER
 from ..updates import Expiry
 from ..view.judgements import (
@@ -62,6 +63,7 @@ class Facts:
     expiries: tuple[Expiry, ...] = ()
     excused_at: float = 0.0
     """When the run last had a known reason to take no outer step."""
+    month_use: MonthUse | None = None
 
 
 class Finding(NamedTuple):
@@ -263,6 +265,27 @@ def _relay(facts: Facts) -> Judgement:
     return Finding(text, "atoll host --join ADDRESS --public-name second.example.org")
 
 
+def _traffic(facts: Facts) -> Judgement:
+    use = facts.month_use
+    if use is None:
+        return None
+    if is_over(facts.view):
+        return UNKNOWN
+    seconds = use.ends - facts.now
+    remaining = remaining_seconds(facts.view)
+    if remaining is not None:
+        seconds = min(seconds, remaining)
+    if use.sent + use.pace * seconds <= use.budget:
+        return None
+    text = f"The server has sent {human_bytes(use.sent)} this month, and its budget is {human_bytes(use.budget)}."
+    is_used_up = use.sent >= use.budget
+    if not is_used_up:
+        text += f" At this pace, the rest lasts {format_duration((use.budget - use.sent) / use.pace)}."
+    text += " Ask volunteers to open a port, tune the run for less traffic, or raise --server-traffic."
+    command = _steering(facts, "tune", f"--server-traffic {use.budget / 1e9:g}GB")
+    return Finding(text, command, frozenset(["used up"] if is_used_up else []))
+
+
 def _disk(facts: Facts) -> Judgement:
     warnings = facts.view.full_disks
     if not warnings:
@@ -335,6 +358,7 @@ CONDITIONS = {
     "late": Condition(_late, 3 * HOUR, "The run will miss its date", "The run is no longer late."),
     "suspects": Condition(_suspects, 2 * MINUTE, "A node is suspect", "No suspect is left in the run."),
     "relay": Condition(_relay, 10 * MINUTE, "The relay is full", "The relay has room again."),
+    "traffic": Condition(_traffic, 10 * MINUTE, "The server's traffic is too high", "The traffic fits its budget."),
     "disk": Condition(_disk, MINUTE, "A disk is filling up", "The disks have room again."),
     "expiry": Condition(_expiry, 10 * MINUTE, "An expiry is near", "Nothing expires within a week."),
     "tuning": Condition(_tuning, 30 * MINUTE, "The run could learn faster", "Tuning would gain little now."),

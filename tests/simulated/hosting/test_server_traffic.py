@@ -1,6 +1,7 @@
 """The planner's bytes of a server agree with those that the simulated network delivers."""
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
@@ -8,7 +9,7 @@ from atoll.node.planning.live.swarm import CARD
 from atoll.node.planning.machines import Machine
 from atoll.node.planning.network import predict_round
 
-from ..support.home_links import PARAMETERS, UPLINK, homes, rounds
+from ..support.home_links import PARAMETERS, UPLINK, homes, rounds, told
 
 PEERS = 6
 SETTLED = 6
@@ -51,3 +52,21 @@ def test_the_plan_predicts_the_bytes_of_a_round(helps, ports, rate, monkeypatch)
     ratios = [(planned.sent + planned.relayed) / counted["out"], (planned.received + planned.relayed) / counted["in"]]
     print("planned over counted, out and in:", ratios)
     assert ratios == pytest.approx([1, 1], abs=0.15)
+
+
+@pytest.mark.slow
+def test_a_server_that_lowers_its_rate_leaves_the_averaging_to_the_nodes():
+    swarm = homes(4, ports=4, relay=4, helps=True)
+    shares = {2: 0.25, 4: 0.0}
+
+    def lower(name, event, fields):
+        if event == "commit" and fields["outer_step"] in shares:
+            transport = swarm.server.peer.transport
+            transport.caps = replace(transport.caps, helper_share=shares.pop(fields["outer_step"]))
+
+    swarm.hooks.append(lower)
+    rounds(swarm, 7)
+    helped = [fields["share"] for event, fields in swarm.server.events if event == "helped"]
+    assert 4 <= len(helped) <= 5
+    assert 0 < helped[3] < helped[1] / 2
+    assert not told(swarm, "void")

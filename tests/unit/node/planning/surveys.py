@@ -42,7 +42,7 @@ def planned(*settings: str):
     return make_draft(plan_for_host(PlanOptions.read(options)).draft_options()).manifest
 
 
-def survey_of(manifest, homes, server=100.0, done=20, trained=None):
+def survey_of(manifest, homes, server=100.0, done=20, trained=None, helper_share=1.0, relayed=1.0):
     """Return the survey after ``done`` rounds. The homes beyond any seats stand by, and the server has its Mbit/s.
 
     ``trained`` is the tokens so far, if earlier rounds had other settings.
@@ -54,10 +54,11 @@ def survey_of(manifest, homes, server=100.0, done=20, trained=None):
         Machine(seated.count(home), CARD, 1, home.up * MBIT, home.down * MBIT, None, not home.is_open, home.speed)
         for home in kinds
     )
+    helper = server * MBIT * rules.helpers * helper_share
     job = Job(
         ModelShape.from_parameters(manifest.state.parameters, context=context), machines, 1, "adamw",
         step_time=batch * context, silence=rules.silence, pace=rules.pace, relay=server * MBIT,
-        helper=server * MBIT * rules.helpers, is_checked=rules.is_checked, counts_tokens=manifest.is_elastic,
+        helper=helper, relayed=relayed, is_checked=rules.is_checked, counts_tokens=manifest.is_elastic,
     )  # fmt: skip
     settings = Settings(
         batch, rules.inner_steps, manifest.codec.name, rules.fragments, rules.overlap, rules.max_group,
@@ -72,8 +73,9 @@ def survey_of(manifest, homes, server=100.0, done=20, trained=None):
             volunteers.append(Volunteer(peer, "standby"))
             continue
         share = found.share(kinds.index(home))
-        work[peer] = Work(home.speed * seconds * found.utilisation, batch * context, share, share, 1e6)
-        link = Link(slow=share < 1)
+        traffic = found.round.sent[kinds.index(home)] + found.round.received[kinds.index(home)]
+        work[peer] = Work(home.speed * seconds * found.utilisation, batch * context, share, share, traffic)
+        link = Link(slow=share < 1, relayed=relayed)
         volunteers.append(
             Volunteer(peer, "seated", home.speed, 0, home.up * MBIT, home.down * MBIT, home.is_open, link)
         )
@@ -88,4 +90,4 @@ def survey_of(manifest, homes, server=100.0, done=20, trained=None):
     window = Window.of(rows, rules_of(manifest))
     testimony = witnesses.Testimony(window, found.round.seconds, witnesses.WITNESSES, [window] * witnesses.WITNESSES)
     use = compute_use(window, volunteers)
-    return Survey(manifest, testimony, volunteers, use, server * MBIT, server * MBIT * rules.helpers, 0.0)
+    return Survey(manifest, testimony, volunteers, use, server * MBIT, helper, 0.0)

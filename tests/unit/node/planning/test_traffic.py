@@ -12,7 +12,8 @@ from atoll.protocol.base.units import human_bytes
 
 
 def plan(**options):
-    return plan_for_host(PlanOptions.read({"preset": "150m", "nodes": 8, "tokens": 4 * 10**11} | options))
+    usual = {"preset": "150m", "nodes": 8, "tokens": 4 * 10**11, "codec": "int8", "inner_steps": 100}
+    return plan_for_host(PlanOptions.read(usual | options))
 
 
 @pytest.mark.parametrize("fragments", [1, 4])
@@ -27,7 +28,7 @@ def test_the_helper_sends_each_node_every_average_and_a_relay_carries_more(fragm
 
 def test_only_large_traffic_gets_advice_and_its_figures_hold():
     text = "\n".join(plan().lines())
-    assert f"{human_bytes(plan(codec='int4').traffic.outbound.total)} with --codec int4" in text
+    assert f"{human_bytes(plan(codec='int2').traffic.outbound.total)} with --codec int2" in text
     assert f"{human_bytes(plan(inner_steps=200).traffic.outbound.total)} with --inner-steps 200" in text
     (line,) = (line for line in plan(tokens=3 * 10**9).lines() if "server traffic" in line)
     assert line.endswith("for the whole run")
@@ -35,7 +36,7 @@ def test_only_large_traffic_gets_advice_and_its_figures_hold():
 
 @pytest.mark.parametrize("options", [{}, {"settings": ["round.helpers=false"]}, {"stages": 2}])
 def test_a_full_server_sends_what_its_rate_allows(options):
-    planned = plan(relay_rate="1Mbit", codec="int8", inner_steps=100, **options)
+    planned = plan(relay_rate="1Mbit", **options)
     sent = planned.traffic.outbound
     assert 0.6 < (sent.helper + sent.relay) / (planned.found.finish * 1e6 / 8) <= 1
 
@@ -67,7 +68,7 @@ def test_nodes_without_a_helper_also_send_each_average_to_the_archive():
 
 
 def test_a_volunteers_month_has_each_round_both_ways_and_the_data():
-    found = plan(codec="int8", inner_steps=100).found
+    found = plan().found
     month = monthly_traffic(found)
     updates = LINE_BYTES * 2 * found.job.shape.trained * MONTH / found.cycle
     assert updates < month.volunteer < 1.15 * updates

@@ -25,7 +25,7 @@ class Run:
 
     def __init__(self, folder=None, info=STEERED):
         self.now, self.step, self.folder, self.info, self.phases = 1e9, 0, folder, info, []
-        self.advice = self.publication = self.timetable = None
+        self.advice = self.publication = self.timetable = self.month_use = None
         self.history, self.messages = History(None, RUN.run_id), []
         self.restart()
 
@@ -47,7 +47,7 @@ class Run:
                 update.chains = [[replace(commit(self.step), time=self.now)]]
                 update.losses = [LossRow("a", self.step, True, loss)] if loss else []
             self.board.apply(update)
-            changes = self.board.judge(update.expiries)
+            changes = self.board.judge(update.expiries, self.month_use)
             self.messages += [describe_change(change, self.board.current(), ADDRESS) for change in changes]
             if self.alerts.take_summary(self.now):
                 self.messages.append(describe_day(self.board.current()))

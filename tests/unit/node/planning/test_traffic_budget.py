@@ -1,0 +1,174 @@
+"""A plan saves bytes where that costs practically no loss, and keeps the budgets, as does a live run."""
+
+import math
+from dataclasses import replace
+from functools import cache
+
+import pytest
+
+from atoll.node.organiser.drafts.new_draft import make_draft
+from atoll.node.planning import overview
+from atoll.node.planning.formats import is_sparse_useful
+from atoll.node.planning.learning import planned_loss
+from atoll.node.planning.live import report
+from atoll.node.planning.live.choices import Choice, choices
+from atoll.node.planning.live.tuning import tune
+from atoll.node.planning.planner import PlanOptions, plan_for_host
+from atoll.node.planning.prediction import predict
+from atoll.node.planning.traffic import monthly_traffic
+from atoll.node.planning.traffic_budget import TrafficBudget
+from atoll.protocol.base.errors import UsageError
+
+from .surveys import Home, survey_of
+
+GB = 1e9
+
+
+@cache
+def plan(preset="150m", nodes=12, gpu="rtx3060", settings=(), **more):
+    options = {"preset": preset, "nodes": nodes, "gpu": gpu, "days": 14, "settings": list(settings)} | more
+    return plan_for_host(PlanOptions.read(options).with_tokenizer(expects_text=True))
+
+
+def loss(found):
+    return planned_loss(found, found.job.shape.trained, found.job.tokens)
+
+
+@pytest.mark.parametrize(
+    ("run", "codec", "steps"),
+    [
+        (("150m", 12, "rtx3060"), "int8", 100),
+        (("400m", 30, "rtx3060"), "int8", 100),
+        (("1b", 30, "rtx4090"), "int4", 247),
+    ],
+)
+def test_a_run_of_weeks_fits_a_home_and_costs_its_server_far_less_than_the_first_settings_would(run, codec, steps):
+    found = plan(*run).found
+    overlap = steps // found.settings.fragments
+    first = predict(found.job, replace(found.settings, codec=codec, inner_steps=steps, overlap=overlap))
+    assert monthly_traffic(found).volunteer <= 600 * GB < monthly_traffic(first).volunteer
+    assert monthly_traffic(found).server <= 0.4 * monthly_traffic(first).server
+    assert loss(found) <= 1.01 * loss(first)
+
+
+def test_the_server_helps_only_nodes_that_need_it():
+    direct = plan(open_ports=True)
+    assert direct.helper_share == 0
+    assert direct.traffic.month.server <= 100 * GB
+    assert direct.traffic.month.volunteer <= 600 * GB
+    assert plan().helper_share == 1
+    assert plan(open_ports=True, helper_rate="100Mbit").found.round.helped > 0.3
+    # Without any help, these rounds would exceed the nodes' budget.
+    tight = plan(open_ports=True, codec="int2", inner_steps=100, volunteer_traffic="490GB")
+    assert 0 < tight.helper_share < 1
+    assert tight.traffic.month.volunteer <= 490 * GB
+
+
+@pytest.mark.parametrize(("who", "size"), [("volunteer", 100), ("server", 700)])
+def test_a_tight_budget_is_kept_and_says_what_it_costs(who, size):
+    tight = plan(**{f"{who}_traffic": f"{size}GB"})
+    assert 0.7 * size * GB < getattr(tight.traffic.month, who) <= size * GB
+    assert tight.budget_cost == pytest.approx(loss(tight.found) / loss(plan().found) - 1, rel=0.1)
+    assert f"--{who}-traffic {size}.0 GB costs about {tight.budget_cost:.1%}" in "\n".join(overview.host_lines(tight))
+    assert not tight.warnings
+    assert plan().budget_cost == 0
+
+
+def test_a_budget_that_cannot_be_kept_is_a_warning():
+    assert "times the budget of 600.0 GB" in plan(codec="int8", inner_steps=100).warnings[0]
+    assert not plan(codec="int8", inner_steps=100, volunteer_traffic="none").warnings
+    assert not plan(codec="int8", inner_steps=100, up="1Gbit").warnings
+    assert "--server-traffic" in plan(server_traffic="1GB").warnings[0]
+
+
+@pytest.mark.parametrize("size", ["0", "600", "-1GB", "much", "5kB", "nan"])
+def test_a_wrong_budget_is_refused(size):
+    with pytest.raises(UsageError, match="--volunteer-traffic"):
+        TrafficBudget.read(size, None)
+
+
+def test_a_small_run_gives_up_nothing():
+    small = plan("10m", 4, days=None, tokens=10**9, open_ports=True)
+    assert (small.found.settings.codec, small.helper_share) == ("int8", 1)
+
+
+def test_an_older_protocol_gets_only_its_own_codecs_and_still_keeps_the_budget():
+    old = plan(settings=("protocol=8",), data=("private",))
+    assert make_draft(old.draft_options()).manifest.protocol == 8
+    assert old.traffic.month.volunteer <= 600 * GB
+
+
+def test_sparse_is_not_chosen_where_int2_has_less_loss_and_fewer_bytes():
+    assert is_sparse_useful(256, 2, 9)
+    assert not is_sparse_useful(256, 30, 9)
+    assert not is_sparse_useful(64, 100, 9)
+
+
+# --- live runs
+
+
+@cache
+def live(*settings, is_open=False, **survey):
+    planned = plan(settings=settings, data=("private",), tokenizer="bytes")
+    home = Home(speed=planned.found.tokens_per_second / 12, is_open=is_open)
+    return survey_of(make_draft(planned.draft_options()).manifest, [home] * 12, **survey)
+
+
+LAVISH = "codec.name=int8", "round.inner_steps=100"
+
+
+def test_a_tuning_does_not_undo_the_savings_of_a_plan():
+    assert not tune(live()).values
+
+
+@pytest.mark.parametrize(("protocol", "codecs"), [(9, {"int4", "int2"}), (8, {"int4", "sparse"})])
+@pytest.mark.parametrize(
+    "budget", [TrafficBudget(200 * GB), TrafficBudget(math.inf, 1200 * GB)], ids=["node", "server"]
+)
+def test_a_run_over_its_budget_is_brought_back_with_a_codec_that_its_nodes_have(budget, protocol, codecs):
+    tuning = tune(live(*LAVISH, f"protocol={protocol}"), traffic_budget=budget)
+    month = tuning.traffic.month(tuning.best)
+    assert month.volunteer <= budget.volunteer
+    assert month.server <= budget.server
+    assert tuning.best.choice.codec in codecs
+    assert "traffic budget" in report.reason(tuning)
+    assert report.to_json(tuning)["advice"]["traffic_excess"]
+
+
+def test_only_a_stated_budget_forces_a_change_and_it_counts_the_measured_bytes():
+    survey = live(*LAVISH)
+    assert tune(survey).traffic.month(tune(survey).current).volunteer > 600 * GB
+    assert not tune(survey).saves_traffic
+    budget = TrafficBudget(2000 * GB)
+    assert not tune(survey, traffic_budget=budget).saves_traffic
+    heavier = replace(survey, use=replace(survey.use, usual_traffic=3 * survey.use.usual_traffic))
+    assert tune(heavier, traffic_budget=budget).saves_traffic
+    assert not tune(heavier, traffic_budget=budget, attended=0.25).saves_traffic
+
+
+def test_a_budget_that_kept_settings_break_is_a_note():
+    tuning = tune(live(*LAVISH), traffic_budget=TrafficBudget(100 * GB), kept={"codec.name", "round.inner_steps"})
+    assert not tuning.values
+    assert "traffic" in [note["kind"] for note in report.notes(tuning)]
+
+
+@pytest.mark.parametrize(
+    ("survey", "share"),
+    [
+        ({}, None),
+        ({"relayed": 0.0}, 0.0),
+        ({"is_open": True}, 0.0),
+        ({"is_open": True, "helper_share": 0.0}, None),
+        ({"helper_share": 0.0}, 1.0),
+    ],
+    ids=["relayed", "punched", "open", "open and unhelped", "relayed and unhelped"],
+)
+def test_the_helper_follows_the_measured_connections(survey, share):
+    assert tune(live(**survey), traffic_budget=TrafficBudget(600 * GB)).traffic.helper_share() == share
+
+
+def test_only_a_run_of_protocol_9_is_offered_int2():
+    for protocol in (8, 9):
+        manifest = live(*LAVISH, f"protocol={protocol}").manifest
+        offered = {choice.codec for choice in choices(manifest, [Choice.of(manifest).seats], 10_000)}
+        assert ("int2" in offered) == (protocol == 9)
