@@ -20,10 +20,12 @@ from .flaws import needed_rounds
 from .formats import Format, dense_codecs, is_sparse_useful
 from .learning import loss_cost, loss_exponent
 from .prediction import Prediction, Settings, predict
-from .search import GROWTH, MAX_INNER_STEPS, SPARSE_ROUNDS, TARGET
+from .search import MAX_INNER_STEPS, SPARSE_ROUNDS, TARGET
 from .traffic import TrafficPlan
 from .traffic_budget import EQUAL_LOSS, HELPER_SHARES, NEGLIGIBLE, TrafficBudget
 
+GROWTH = 1.1
+"""The factor from one length of a round that is tried to the next. A larger one saves more than a budget asks."""
 SAME_SPEED = 0.99
 """A saving that no budget requires must keep this share of the speed."""
 SAME_OVERSHOOT = 1.1

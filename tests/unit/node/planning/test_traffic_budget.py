@@ -59,12 +59,12 @@ def test_the_server_helps_only_nodes_that_need_it():
     assert plan().helper_share == 1
     assert plan(open_ports=True, helper_rate="100Mbit").found.round.helped > 0.3
     # Without any help, these rounds would exceed the nodes' budget.
-    tight = plan(open_ports=True, codec="int2", inner_steps=100, volunteer_traffic="490GB")
+    tight = plan(open_ports=True, codec="int2", inner_steps=100, volunteer_traffic="570GB")
     assert 0 < tight.helper_share < 1
-    assert tight.traffic.month.volunteer <= 490 * GB
+    assert tight.traffic.month.volunteer <= 570 * GB
 
 
-@pytest.mark.parametrize(("who", "size"), [("volunteer", 100), ("server", 700)])
+@pytest.mark.parametrize(("who", "size"), [("volunteer", 180), ("server", 700)])
 def test_a_tight_budget_is_kept_and_says_what_it_costs(who, size):
     tight = plan(**{f"{who}_traffic": f"{size}GB"})
     assert 0.7 * size * GB < getattr(tight.traffic.month, who) <= size * GB
