@@ -112,7 +112,7 @@ MACHINE_ACCESS = {
         "libp2p/", "base/disk", "base/event_log", "wire/identity", "watch/board", "watch/loggers", "watch/web",
         "watch/alerts/receivers", "base/file_lock",
     ),
-    "datetime": ("base/validation_errors", "wire/ticket", "watch/attendance/hours", "watch/attendance/forecast"),
+    "datetime": ("base/validation_errors", "wire/ticket", "watch/attendance/hours", "watch/attendance/forecast", "watch/compute/server_traffic"),
     "random": ("libp2p/", "sim/", "wire/transport"),
     "secrets": ("libp2p/", "base/file_lock", "wire/identity", "wire/ticket"),
     "uuid": (),
