@@ -13,7 +13,6 @@ import signal
 import socket
 import sqlite3
 import sys
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -82,7 +81,7 @@ async def serve(notify: Notify) -> None:
                 notify(Notice("verdict", {"message": with_address_file(text, shown_folder)}))
 
     def tell(update: Update) -> None:
-        changes = board.judge(update.expiries, read_month_use(folder, time.time()))
+        changes = board.judge(update.expiries, read_month_use(folder, board.current().updated))
         print_verdict(update.address)
         view = board.current()
         if update.timetable is not None:
