@@ -101,7 +101,9 @@ def host(
 
       atoll host --service systemd
 
-      atoll host --expected-hours sat,sun --relay-rate 50Mbit --skip-check
+      atoll host --expected-hours sat,sun --skip-check
+
+      atoll host --volunteer-traffic 300GB --server-traffic 2TB --relay-rate 50Mbit
 
       atoll host --description Sailing --contact me@example.org --prompts prompts.jsonl --install URL
 
