@@ -118,7 +118,7 @@ def test_many_stages_and_kinds_of_machines_fit_a_screen(say):
 
 
 def test_a_long_run_keeps_its_date_and_the_warning_about_its_traffic(say):
-    text = say("plan --preset 150m --nodes 8 --days 40")
+    text = say("plan --preset 150m --nodes 30 --days 40")
     check_screen(text)
     assert re.search(r"by 2\d{3}-.*out a.*traffic costs", text, re.DOTALL)
 

@@ -59,9 +59,9 @@ def test_the_server_helps_only_nodes_that_need_it():
     assert plan().helper_share == 1
     assert plan(open_ports=True, helper_rate="100Mbit").found.round.helped > 0.3
     # Without any help, these rounds would exceed the nodes' budget.
-    tight = plan(open_ports=True, codec="int2", inner_steps=100, volunteer_traffic="570GB")
+    tight = plan(open_ports=True, codec="int2", inner_steps=100, volunteer_traffic="620GB")
     assert 0 < tight.helper_share < 1
-    assert tight.traffic.month.volunteer <= 570 * GB
+    assert tight.traffic.month.volunteer <= 620 * GB
 
 
 @pytest.mark.parametrize(("who", "size"), [("volunteer", 180), ("server", 700)])
