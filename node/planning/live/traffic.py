@@ -6,6 +6,8 @@ import math
 import statistics
 from collections.abc import Sequence
 
+from atoll.protocol.base.rates import LINE_BYTES
+
 from ..dates import DAY
 from ..learning import token_value
 from ..prediction import Prediction
@@ -50,8 +52,8 @@ class LiveTraffic:
         volunteer_rate = forecaster.survey.use.usual_traffic / DAY * _node_rate(then) / _node_rate(now)
         round_seconds = forecaster.round_seconds * then.cycle / now.cycle
         server_rate = then.settings.fragments * then.groups * then.round.server_bytes.outbound / round_seconds
-        seconds = MONTH * self._attended
-        return MonthlyTraffic(volunteer_rate * seconds, server_rate * seconds)
+        factor = LINE_BYTES * MONTH * self._attended
+        return MonthlyTraffic(volunteer_rate * factor, server_rate * factor)
 
     def overshoot(self, forecast: Forecast) -> float:
         """Return the traffic as a multiple of the tightest budget."""
