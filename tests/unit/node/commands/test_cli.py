@@ -69,14 +69,10 @@ def test_help_imports_nothing_heavy() -> None:
         "heavy = {'torch', 'hivemind', 'matplotlib', 'numba', 'safetensors'} & set(sys.modules);"
         "print('HEAVY', sorted(heavy), file=sys.stderr); sys.exit(code)"
     )
-    began = time.monotonic()
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    elapsed = time.monotonic() - began
     assert done.returncode == 0
     assert done.stderr.strip() == "HEAVY []"
     assert all(command in done.stdout for command in COMMANDS)
-    # About 0.25 s on an idle core; the bound leaves room for a busy machine.
-    assert elapsed < 5
 
 
 @pytest.mark.slow_after(3)

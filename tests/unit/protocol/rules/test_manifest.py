@@ -401,7 +401,7 @@ def test_every_problem_is_named() -> None:
         assert part in text
 
 
-@pytest.mark.parametrize("version", [0, 9, 99])
+@pytest.mark.parametrize("version", [0, 10, 99])
 def test_another_protocol_version(version: int) -> None:
     with pytest.raises(VersionError, match=f"speaks protocol version {version}, and this atoll speaks 1"):
         Manifest.from_dict(changed(protocol=version, novelty={"x": 1}))
