@@ -605,7 +605,7 @@ class Peer:
             step_time=progress.step_time,
             tokens=self.contributed,
             upload=self._context.stated_upload(self._context.me),
-            download=helping.lowered_rate or self.rates.download,
+            download=helping.stated_rate or self.rates.download,
             version=self.version,
             reachable=self._context.reachable,
             name=self.name,

@@ -82,15 +82,15 @@ class Helping:
         return self.is_offered and self._context.transport.caps.helper_share > 0
 
     @property
-    def lowered_rate(self) -> float:
-        """The bytes per second that it offers in all if those are fewer than its caps allow, or else 0."""
+    def stated_rate(self) -> float:
+        """The bytes per second that a relay offers in all as a helper, which its record states, or else 0."""
         caps = self._context.transport.caps
-        return caps.helper_share * caps.helping if self.is_offered and caps.helper_share < 1 else 0.0
+        return caps.helper_share * caps.helping if self.is_offered and caps.relay else 0.0
 
     @property
     def _rate(self) -> float:
         """The bytes per second that it offers. Each stage of a run gets an equal part of its link."""
-        rate = self.lowered_rate or self._context.transport.caps.helping
+        rate = self.stated_rate or self._context.transport.caps.helping
         return rate / self._manifest.whole.stages.count
 
     def called(self, peer: PeerId, call: Call) -> None:

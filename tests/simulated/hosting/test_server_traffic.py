@@ -70,3 +70,18 @@ def test_a_server_that_lowers_its_rate_leaves_the_averaging_to_the_nodes():
     assert 4 <= len(helped) <= 5
     assert 0 < helped[3] < helped[1] / 2
     assert not told(swarm, "void")
+
+
+@pytest.mark.parametrize("share", [1.0, 0.25])
+def test_a_servers_record_states_its_offer_and_not_a_guess_at_its_link(share):
+    swarm = homes(2, relay=4, helps=True)
+    stated = []
+
+    def look():
+        peer = swarm.server.peer
+        peer.transport.caps = replace(peer.transport.caps, helper_share=share)
+        peer.rates.recall(UPLINK / 2, UPLINK / 2)  # With --max-download, it assumes such a low rate.
+        stated.append(peer._record(0).download)
+
+    rounds(swarm, 2, look)
+    assert stated == [share * 4 * UPLINK]
