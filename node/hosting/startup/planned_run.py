@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -16,6 +15,7 @@ from atoll.node.planning import HOME_TRAFFIC, given_settings, overview
 from atoll.node.planning.models import planned_shape, resolved
 from atoll.node.planning.planner import Plan, PlanOptions, plan_for_host, write_plan
 from atoll.node.planning.recommendation import recommend
+from atoll.node.planning.traffic_budget import HOME_UP
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.libp2p.streams.rate_options import read_caps
 from atoll.protocol.rules.manifest import Manifest
@@ -111,7 +111,8 @@ def _keep_plan(host: Host, options: PlanOptions, plan: Plan) -> None:
     if options.deadline is not None:
         host.settings.until = options.deadline.at
         host.settings.since = options.deadline.since
-    if plan.run_traffic is not None and math.isfinite(plan.run_traffic.volunteer_budget):
+    # The tuner holds a stated budget against the median node, so the default is stated only if that is a home.
+    if 2 * sum(machine.count for machine in job.machines if machine.up <= HOME_UP) > job.nodes:
         host.options = host.options.over(ServerOptions(volunteer_traffic=HOME_TRAFFIC))
     write_limits(host.folder.path, ServerLimits(helper_share=plan.helper_share))
     host.folder.save(host.settings)  # Without a run id, it marks the manifest as unfinished.

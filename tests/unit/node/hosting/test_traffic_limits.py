@@ -25,6 +25,12 @@ def test_a_new_run_gets_the_default_budget_and_a_restart_can_change_both(host):
     assert "--server-traffic" in host("--server-traffic", "lots").errors[0]
 
 
+def test_a_few_homes_do_not_put_their_budget_on_a_faster_majority(host, tmp_path):
+    machines = tmp_path / "machines.toml"
+    machines.write_text('[[machine]]\ncount = 1\nup = "20Mbit"\n[[machine]]\ncount = 3\nup = "1Gbit"\n')
+    assert host(*DEMO, "--machines", str(machines)).server.traffic_words == []
+
+
 def test_a_run_from_elsewhere_keeps_its_settings(host, signed):
     server = host(*signed, "--skip-check").server
     assert (server.traffic_words, server.limits) == ([], ServerLimits())
