@@ -368,8 +368,8 @@ def _cost_of_budgets(
         flag, budget, times = "--volunteer-traffic", traffic.volunteer_budget, traffic.volunteer_overshoot()
     else:
         flag, budget, times = "--server-traffic", saver.budget.server, traffic.server_overshoot()
-    needed = human_bytes(times * budget)
-    return cost, [f"traffic: {flag} {human_bytes(budget)} costs about {cost:.1%} of loss, and {needed} nothing"]
+    remedy = f"{human_bytes(times * budget)} would cost nothing"
+    return cost, [f"traffic: {flag} {human_bytes(budget)} costs about {cost:.1%} of loss; {remedy}"]
 
 
 def _sized_by_examples(

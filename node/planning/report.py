@@ -222,7 +222,7 @@ def warnings(found: Prediction, remedy: str = REMEDY) -> list[str]:
     if found.settings.codec == "sparse":
         notes.append(
             "the sparse codec raised the loss by about 6 % in small trials with density 64, and by 1 % with 256; "
-            "faster links avoid it"
+            "faster links or a larger traffic budget avoid it"
         )
     if behind := _behind(found):
         notes.append(f"{several(behind, 'node')} cannot download the averages as fast as they are made")

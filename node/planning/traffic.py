@@ -189,7 +189,11 @@ class TrafficPlan:
     def describe(self) -> str:
         total = self.outbound.total
         text = f"about {human_bytes(total)} out and {human_bytes(self.inbound)} in for the whole run"
-        return f"{text}; {human_bytes(self.monthly)} out a month" if self.monthly < 0.95 * total else text
+        if self.monthly < 0.95 * total:
+            return f"{text}; {human_bytes(self.monthly)} out a month"
+        if math.isfinite(self.budget.server) and self.seconds >= WEEK:  # The budget limits the pace of a shorter run.
+            return f"{text}; {human_bytes(self.month.server)} out a month at that pace"
+        return text
 
     def describe_both(self) -> str:
         """Return a volunteer's and the server's traffic in one short line."""

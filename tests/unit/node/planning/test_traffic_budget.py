@@ -71,6 +71,7 @@ def test_a_tight_budget_is_kept_and_says_what_it_costs(who, size):
     assert tight.budget_cost == pytest.approx(loss(tight.found) / loss(plan().found) - 1, rel=0.1)
     assert f"--{who}-traffic {size}.0 GB costs about {tight.budget_cost:.1%}" in "\n".join(overview.host_lines(tight))
     assert not tight.warnings
+    assert tight.traffic.describe().endswith("out a month at that pace") == (who == "server")
     assert plan().budget_cost == 0
 
 
