@@ -25,6 +25,7 @@ TINY = {
     "api_step": ("--parameters 1000 --steps 5", ""),
     "api_trainer": ("--rounds 1 --inner-steps 2", ""),
     "codec_levels": ("--rounds 1 --only int8", "bench.STEPS = 2"),
+    "codec_loss": ("--seeds 1", "bench.CASES = {name: bench.Trial(peers=3, rounds=2) for name in bench.CASES}"),
     "codecs": ("--elements 1048576 --threads 1 --seconds 0.001 --codecs int8 --implementations numba", ""),
     "data_download": ("--nodes 2 --seconds 15 --files 6 --megabytes 1 --train 2 --download 0.1", ""),
     "data_memory": ("--small 1 --large 2", ""),

@@ -24,7 +24,7 @@ def sealed_by(coordinator):
 
 
 def test_a_helper_takes_two_rounds_more_than_may_be_in_flight():
-    transport = Mock(peer_id="helper", now=lambda: 0.0, caps=Mock(helping=0.0))
+    transport = Mock(peer_id="helper", now=lambda: 0.0, caps=Mock(helping=0.0, helper_share=1.0))
     context = Mock(manifest=RUN, layout=RUN.layout, me="helper", head=GENESIS, transport=transport, stopping=False)
     context.directory.candidates.return_value = []
     context.flights.helped = {}
