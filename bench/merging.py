@@ -187,7 +187,7 @@ class Poisoned(Simulation):
 
 def train(run: Run, seed: int, codec: str = "int8") -> Outcome:
     torch.set_num_threads(1)
-    options = {"quorum": default_quorum(run.peers, run.max_group), "codec": codec} | run.options
+    options: dict[str, Any] = {"quorum": default_quorum(run.peers, run.max_group), "codec": codec} | run.options
     manifest = new_manifest(
         model=MODEL, inner_steps=INNER_STEPS, batch=BATCH, max_group=run.max_group, state={"chunk": CHUNK},
         round={"robust": run.robust, "allowance": run.allowance, "minority": run.robust},
