@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from atoll.node.models.module_config import is_module
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import human_bytes, several
 
@@ -58,6 +57,7 @@ def model_lines(manifest: Manifest, tables: Tables) -> list[str]:
 def model_notes(manifest: Manifest, tables: Tables, most_nodes: int | None = None) -> Notes:
     """Describe the model, its training settings and the gaps in its protection. See ``describe_protection``."""
     from atoll.node.models.catalog import spec_of
+    from atoll.node.models.module_config import is_module
 
     from .protection import describe_protection
     from .stage_drafts import describe_stages

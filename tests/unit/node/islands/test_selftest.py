@@ -18,7 +18,7 @@ def test_the_cpu_passes():
     assert result.ok, str(result)
     assert tuple(seen) == result.checks
     assert torch.__version__ in str(result).splitlines()[0]
-    assert "11 of 11 checks passed" in str(result)
+    assert "12 of 12 checks passed" in str(result)
 
 
 @pytest.mark.long
