@@ -8,7 +8,6 @@ import time
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from atoll.node.models.config import DataConfig
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.rates import LINE_BYTES
 from atoll.protocol.base.units import human_bytes
@@ -131,4 +130,6 @@ class OwnerLimits:
 
 
 def _reads_from_hub(session: Session) -> bool:
+    from atoll.node.models.config import DataConfig  # `atoll --help` imports this module, and must not load pydantic.
+
     return session.data.source == "hub" or "hf://" in (DataConfig.from_table(session.manifest.data).path or "")

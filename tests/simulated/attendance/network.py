@@ -47,6 +47,7 @@ class ModelledSteering(Steering):
     timeout = 1.0
     passes = None
     _records = ()
+    _finder = SimpleNamespace(warning="")
 
     def __init__(self, swarm, folder):
         self._swarm = swarm
