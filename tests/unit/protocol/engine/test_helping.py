@@ -26,6 +26,7 @@ def sealed_by(coordinator):
 def test_a_helper_takes_two_rounds_more_than_may_be_in_flight():
     transport = Mock(peer_id="helper", now=lambda: 0.0, caps=Mock(helping=0.0, helper_share=1.0))
     context = Mock(manifest=RUN, layout=RUN.layout, me="helper", head=GENESIS, transport=transport, stopping=False)
+    context.island = None
     context.directory.candidates.return_value = []
     context.flights.helped = {}
     context.tasks.spawn = lambda work: work.close()  # The rounds never run, so none of them ends.
