@@ -19,6 +19,8 @@ from ..harness import LEAVE, place, until
 pytestmark = pytest.mark.slow
 
 IS_FORK = "'libtorch' in open('/proc/self/maps').read()"
+CATCH_SIGINT = "signal.signal(signal.SIGINT, signal.default_int_handler)"
+"""A shell's background jobs ignore SIGINT, and so do their children."""
 LOOK = f"""
 import json, os, resource, signal, sys, tempfile
 from tests.forks import linux
@@ -76,7 +78,7 @@ def test_a_fork_inherits_what_a_new_program_would(tmp_path, options, preexec_fn)
     [
         ("import atexit, sys; atexit.register(print, 'bye', file=sys.stderr); sys.exit(7)", 7, "bye"),
         ("1 / 0", 1, "ZeroDivisionError"),
-        ("import signal; signal.raise_signal(signal.SIGINT)", -signal.SIGINT, "KeyboardInterrupt"),
+        (f"import signal; {CATCH_SIGINT}; signal.raise_signal(signal.SIGINT)", -signal.SIGINT, "KeyboardInterrupt"),
         ("import signal, threading; signal.pthread_kill(threading.get_ident(), 15)", -signal.SIGTERM, ""),
     ],
 )
