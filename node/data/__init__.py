@@ -9,6 +9,8 @@ Start at :func:`.loader.open_samples`, which returns the samples of any run. The
   into sequences, and :mod:`.counting` records their number in the index. Before any of that, :mod:`.own_files` leaves
   out secrets, and has :mod:`.conversion` turn workbooks, documents and chat exports into plain files.
 
+:mod:`.rehearsal` adds ordinary conversations to the batches of a chat model.
+
 This package may import ``atoll.node.hub``, ``atoll.node.models`` and ``atoll.protocol``.
 """
 

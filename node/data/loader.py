@@ -19,6 +19,7 @@ from . import load
 from .cache import ShardCache, disk_errors
 from .index import Index
 from .pinning import open_index, recipe_of
+from .rehearsal import Rehearsal
 from .samples import ArraySamples, Samples, bos_of
 from .shards import ShardSamples, ShardTokenizer, schedule_of
 from .tokens.packing import Encoder
@@ -55,15 +56,17 @@ def _open_shards(data: DataConfig, model: ModelSpec, folder: Path | None, is_fed
     cache = ShardCache(folder or Path(tempfile.mkdtemp(prefix="atoll-data-")))
     if folder is None:
         weakref.finalize(cache, shutil.rmtree, cache.folder, ignore_errors=True)
+    rehearsal = Rehearsal(data, model) if data.rehearsal else None
     if is_fed:
         with disk_errors(cache.index):
-            return ShardSamples(schedule_of(data, Index.decode(cache.index.read_bytes()), model.config), cache)
+            index = Index.decode(cache.index.read_bytes())
+        return ShardSamples(schedule_of(data, index, model.config), cache, rehearsal=rehearsal)
     tokenizer = load_tokenizer(model.tokenizer_folder())
     context = model.config.context
     index, paths = open_index(data, tokenizer, cache.index, context=context)
     cache.set_index(index.encode(), recipe_of(data, model.tokenizer_folder(), context))
     shards = ShardTokenizer(data, index, paths, cache, tokenizer, context)
-    return ShardSamples(schedule_of(data, index, model.config), cache, shards.prepare)
+    return ShardSamples(schedule_of(data, index, model.config), cache, shards.prepare, rehearsal)
 
 
 def _tokenized(text: NDArray[np.uint8], tokenizer: Tokenizer, start: Sequence[int]) -> NDArray[np.int32]:

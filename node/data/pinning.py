@@ -299,7 +299,8 @@ def _survey_as_before(config: DataConfig, tokenizer: Tokenizer, context: int | N
 
 def recipe_of(config: DataConfig, tokenizer: Path | None, context: int) -> bytes:
     """Return what the token files of a run depend on besides its index. ``tokenizer`` is the pinned folder."""
-    table = config.model_dump(exclude_none=True, exclude={"path", "val_path", "epoch_units", "weights", "positions"})
+    unrelated = {"path", "val_path", "epoch_units", "weights", "positions", "rehearsal"}
+    table = config.model_dump(exclude_none=True, exclude=unrelated)
     return json.dumps([table, tokenizer and tokenizer.name, context], sort_keys=True).encode()
 
 

@@ -38,6 +38,8 @@ class Batch(_Pair):
     """
 
     positions: NDArray[np.int64] | None = None
+    rehearsed: Rehearsed | None = None
+    """What a step on this batch rehearses. :meth:`rows` leaves it out."""
 
     def __new__(
         cls,
@@ -55,6 +57,14 @@ class Batch(_Pair):
         """Return some of the sequences."""
         mask = None if self.mask is None else self.mask[rows]
         return Batch(self.tokens[rows], mask, None if self.positions is None else self.positions[rows])
+
+
+class Rehearsed(NamedTuple):
+    """Ordinary conversations, one in each sequence, on which a model should predict what its base does."""
+
+    rows: Batch
+    weight: float
+    """The factor of each scored token's KL divergence, beside the mean loss of the batch."""
 
 
 class Samples(Protocol):

@@ -28,6 +28,7 @@ from .formats.streams import Source
 from .index import Index, Member
 from .mixing.validation import PLACES, Split
 from .mixture import Mixture
+from .rehearsal import Rehearsal
 from .samples import Batch, with_bos
 from .schedule import HELD_OUT_SHARE, Part, Schedule
 from .sequences import HELD_OUT_MAGIC, Layout, Sequences, Tally, batch_of, held_out_rows, token_file
@@ -286,12 +287,18 @@ class ShardSamples:
         schedule: The order of the data.
         cache: The cache with the token files.
         prepare: Called with a part before it is read, if nothing else fills the cache.
+        rehearsal: Chooses what is rehearsed beside each batch.
     """
 
     def __init__(
-        self, schedule: Schedule | Mixture, cache: ShardCache, prepare: Callable[[Part], object] | None = None
+        self,
+        schedule: Schedule | Mixture,
+        cache: ShardCache,
+        prepare: Callable[[Part], object] | None = None,
+        rehearsal: Rehearsal | None = None,
     ) -> None:
         self.schedule, self._cache, self._prepare = schedule, cache, prepare
+        self._rehearsal = rehearsal
 
     def batch(self, units: NDArray[np.int64]) -> Batch:
         has_examples = False
@@ -322,7 +329,10 @@ class ShardSamples:
                 elif targets >= 1:
                     start, stop = _slot_range(turn, slots, epoch, targets, context)
                     pieces[row] = [self._window(part, split.locate(start, stop + 1), schedule.bos)]
-        return batch_of(pieces, self.schedule.context + 1, has_examples=has_examples)
+        batch = batch_of(pieces, self.schedule.context + 1, has_examples=has_examples)
+        if self._rehearsal is not None:
+            batch.rehearsed = self._rehearsal.beside(batch, units)
+        return batch
 
     def validation(self) -> list[Batch]:
         sets = self.validation_sets()

@@ -28,6 +28,7 @@ MIX_MB = 1000
 MAX_TEMPLATE = 1 << 15
 """Characters in the longest chat template that a manifest can hold."""
 MAX_SOURCES = 64
+MAX_REHEARSAL = 0.75
 _POSITION = r"[0-9a-f]{12}:[0-9]{1,18}( [0-9]{1,18}\+[1-9][0-9]{0,17})*"
 _WEIGHT = r"([0-9]{1,15}\.?|[0-9]{0,15}\.[0-9]{1,20})(e-?[0-9])?"
 
@@ -117,6 +118,9 @@ class DataConfig(Table):
     """The share of the tokens for each source in ``path``, as in 55,20,25. By default the paths are one data set."""
     positions: str | None = Field(default=None, pattern=rf"^{_POSITION}(\|{_POSITION})*$")
     """The sequences of each source that earlier phases have not used. ``atoll run`` writes it."""
+    rehearsal: float | None = Field(default=None, gt=0, le=MAX_REHEARSAL)
+    """The share of the trained rows that are ordinary conversations, on which a chat model with LoRA is kept close to
+    its base. They come with atoll, and do not count towards the budget."""
 
     @field_validator("columns")
     @classmethod
@@ -130,7 +134,7 @@ class DataConfig(Table):
     def _consistent(self) -> Self:
         if self.source == "stdlib" and self.path is not None:
             raise ValueError('path is only for source = "text", "files" or "hub"; remove it, or change the source')
-        for name in ("val_path", "val_tokens", "text_field", "columns", "epoch_units", "reader"):
+        for name in ("val_path", "val_tokens", "text_field", "columns", "epoch_units", "reader", "rehearsal"):
             if getattr(self, name) is not None and not self.is_sharded:
                 raise ValueError(f'{name} does not apply to source = "{self.source}"; write source = "files"')
         if self.source != "hub":
@@ -139,7 +143,7 @@ class DataConfig(Table):
             for name in hub_fields:
                 if getattr(self, name) is not None:
                     raise ValueError(f'{name} is only for source = "hub"; remove it')
-        for name in ("columns", "loss_on", "chat_template", "packing", "overlong", "reader"):
+        for name in ("columns", "loss_on", "chat_template", "packing", "overlong", "reader", "rehearsal"):
             if getattr(self, name) is not None and not self.examples:
                 raise ValueError(f"{name} needs examples = true and protocol = 4; set them, or remove it")
         paths = f"{self.path or ''}|{self.val_path or ''}"

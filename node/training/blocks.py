@@ -121,6 +121,19 @@ class Blocks:
         ):
             yield
 
+    @contextlib.contextmanager
+    def eagerly(self) -> Iterator[None]:
+        """Run the blocks without compiled code, for passes whose shapes it is not meant for."""
+        code = self._code
+        if code is None:
+            yield
+            return
+        self.discard_compiled()
+        try:
+            yield
+        finally:
+            self.use(code)
+
     def _install(self) -> None:
         for block, plain in zip(self._blocks, self._plain, strict=True):
             forward = plain if self._code is None else functools.partial(self._code.block, plain)

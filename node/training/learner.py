@@ -10,16 +10,18 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from typing import cast
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from atoll.node.data.samples import ArraySamples, Batch, Samples
+from atoll.node.data.samples import ArraySamples, Batch, Rehearsed, Samples
 from atoll.node.data.tokens.token_mix import add_batch
 from atoll.node.data.units import Units
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig
+from atoll.node.models.network import chunk_rows
 from atoll.node.models.spec import ModelSpec
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW, longest
 from atoll.node.sizing.device import Fit, device_memory
@@ -48,6 +50,7 @@ from .options import DeviceOptions
 from .passes.trial_passes import TrialPass, trial_passes
 from .passes.trimming import Pass, split, trim, trimmed_lengths
 from .passes.verdicts import Verdict
+from .rehearsal import Adapted, divergence, rehearsal_passes
 
 LISTENS = 1.0
 """The target number of seconds between two points at which a step can be interrupted. A sequence is never split."""
@@ -293,10 +296,30 @@ class Learner(DeviceModel):
         """Leave the gradient of the mean loss, times any loss scale, in the parameters' ``grad``.
 
         Return that loss and the gradient's norm. The mean is over the predictions that the batch's mask keeps. If it
-        keeps none, the loss is NaN and the gradient is zero.
+        keeps none, the loss is NaN and the gradient is zero. What is rehearsed adds to the gradient, but not to the
+        returned loss.
         """
+        if batch.rehearsed is not None:
+            self._rehearse(batch.rehearsed, between)
         batch, lengths = self._ordered(batch)
         return self._accumulate(batch, lengths, between)
+
+    def _rehearse(self, rehearsed: Rehearsed, between: Callable[[], None] | None) -> None:
+        """Add the gradient of the weighted divergence from the base, times any loss scale."""
+        context = self._spec.config.context
+        size = self.micro_batch if self.loan is None else self.loan.micro_batch
+        tokens_at_once = min(size, self._uninterrupted(context)) * context
+        vocabulary = self._spec.vocabulary or 1
+        tokens_at_once = chunk_rows(self._network.logits_at_once, tokens_at_once, vocabulary) or tokens_at_once
+        weight = rehearsed.weight * (1.0 if self.loss_scale is None else self.loss_scale.value)
+        for number, part in enumerate(rehearsal_passes(rehearsed.rows, tokens_at_once)):
+            if number and between is not None:
+                between()
+            tokens, _, mask, _, scored = part.arguments(self.device, "sum")
+            with self.blocks.eagerly(), self._autocast():
+                loss = divergence(cast(Adapted, self.model), tokens, mask, scored)
+            (loss * weight).backward()  # type: ignore[no-untyped-call]
+            float(loss.detach())  # Wait for the device, which may still be copying from ``part``.
 
     def _ordered(self, batch: Batch) -> tuple[Batch, list[int]]:
         """Return the sequences in the order of their passes, and the length to which each may be trimmed."""

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from atoll.node.data.samples import PADDING, Batch, Samples
+from atoll.node.data.samples import PADDING, Batch, Rehearsed, Samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig
 from atoll.node.models.network import Network
@@ -96,10 +96,23 @@ class _SharedSamples:
     def batch(self, units: NDArray[np.int64]) -> Batch:
         if self._samples is not None:
             batch = self._samples.batch(units)
-            mask = None if batch.mask is None else batch.mask.tobytes()
-            positions = None if batch.positions is None else batch.positions.astype("<i4").tobytes()
-            self._ranks.tell((len(batch.tokens), batch.tokens.astype("<i4").tobytes(), mask, positions))
+            self._tell(batch)
+            self._ranks.tell(None if batch.rehearsed is None else batch.rehearsed.weight)
+            if batch.rehearsed is not None:
+                self._tell(batch.rehearsed.rows)
             return batch
+        batch = self._hear()
+        weight = self._ranks.hear(float | None)
+        if weight is not None:
+            batch.rehearsed = Rehearsed(self._hear(), weight)
+        return batch
+
+    def _tell(self, batch: Batch) -> None:
+        mask = None if batch.mask is None else batch.mask.tobytes()
+        positions = None if batch.positions is None else batch.positions.astype("<i4").tobytes()
+        self._ranks.tell((len(batch.tokens), batch.tokens.astype("<i4").tobytes(), mask, positions))
+
+    def _hear(self) -> Batch:
         rows, tokens, kept, places = self._ranks.hear(tuple[int, bytes, bytearray | None, bytes | None])
         return Batch(
             np.frombuffer(tokens, "<i4").astype(np.int64).reshape(rows, -1),
@@ -303,6 +316,7 @@ class ShardedLearner(Learner):
         return super().step(units, outer_step, steps, pause if between is not None else None)
 
     def _gradient(self, batch: Batch, between: Callable[[], None] | None) -> tuple[float, float]:
+        rehearsed = batch.rehearsed
         batch, lengths = self._ordered(batch)
         # All ranks must make the same passes, so each sequence counts as the longest of those dealt out with it.
         common = [shape.length for shape in fixed_passes(lengths, self.ranks.size)]
@@ -310,6 +324,8 @@ class ShardedLearner(Learner):
         # FSDP2 takes the plain mean of the ranks' gradients.
         self._sharded.weight = self.ranks.size * predictions(mine) / max(total, 1)
         try:
+            if rehearsed is not None:
+                self._rehearse(Rehearsed(self._share(rehearsed.rows), self.ranks.size * rehearsed.weight), between)
             loss, norm = self._accumulate(mine, common, between)
         except RuntimeError as error:
             if is_retryable(error):  # Change the type, because the other ranks would not take part in a retry.

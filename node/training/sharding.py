@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -63,15 +63,13 @@ class ShardedNetwork(nn.Module):
         self.named = {name: nn.Parameter(_local(parameter).zero_()) for name, parameter in self._sharded.items()}
         """This rank's rows of each trained tensor, as plain parameters that share the memory of FSDP2's."""
 
-    def forward(
-        self,
-        tokens: Tensor,
-        reduction: str,
-        mask: Tensor | None,
-        positions: Tensor | None = None,
-        scored: Tensor | None = None,
-    ) -> Tensor:
-        return self.network.loss(tokens, reduction, mask, positions, scored) * self.weight
+    def forward(self, method: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
+        """Call a method of the network as the forward pass, around which FSDP2 gathers the weights."""
+        return method(*args, **kwargs)
+
+    def scored_logits(self, tokens: Tensor, scored: Tensor | None, *, is_base: bool = False) -> Tensor:
+        """See :class:`.rehearsal.Adapted`."""
+        return self(self.network.scored_logits, tokens, scored, is_base=is_base)
 
     def loss(
         self,
@@ -81,8 +79,8 @@ class ShardedNetwork(nn.Module):
         positions: Tensor | None = None,
         scored: Tensor | None = None,
     ) -> Tensor:
-        """Return the network's loss times :attr:`weight`. It is the forward pass, around which FSDP2 gathers."""
-        return self(tokens, reduction, mask, positions, scored)
+        """Return the network's loss times :attr:`weight`."""
+        return self(self.network.loss, tokens, reduction, mask, positions, scored) * self.weight
 
     def abandon_pass(self) -> None:
         """Make the network usable again after a pass that failed on all ranks."""

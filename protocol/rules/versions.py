@@ -113,6 +113,7 @@ FEATURES: tuple[Feature, ...] = (
     Feature(7, "model", "license_hash", is_any_value=True),
     Feature(8, "data", "sampling", is_any_value=True),
     Feature(8, "data", "mix_mb", is_any_value=True),
+    Feature(9, "data", "rehearsal", is_any_value=True),
 )
 
 

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from atoll.node.data.samples import Batch
+from atoll.node.data.samples import Batch, Rehearsed
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.node.training import fitting, loss_scale, sharded_learner, sharding
@@ -49,6 +49,19 @@ class Samples:
         mask = chance.random((len(units), self.context)) < 0.5
         mask[1] = False  # With three sequences on two ranks, rank 1 has nothing that counts.
         return Batch(tokens, mask)
+
+
+class Rehearsing:
+    """Adds none to three rows, so that some ranks have none and some steps have two passes."""
+
+    def __init__(self, samples):
+        self.samples = samples
+
+    def batch(self, units):
+        batch = self.samples.batch(units)
+        if count := units[0] // len(units):
+            batch.rehearsed = Rehearsed(Samples(9, True, False).batch(units + 100).rows(slice(count)), 5.0)
+        return batch
 
 
 class Cancelled(Exception):
@@ -91,6 +104,8 @@ def run_case(ranks, case):
     samples, originals, notices = Samples(model.context, case.get("masked"), case.get("packed")), [], []
     if "chats" in case:
         samples = ChatSamples(case["chats"], model.context)
+    if case.get("rehearses"):
+        samples = Rehearsing(samples)
     precision = getattr(torch, case.get("precision", "float32"))
     build = sharding.ShardedNetwork.__init__
 

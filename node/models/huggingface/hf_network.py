@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -99,6 +99,28 @@ class HFNetwork(nn.Module):
             loss = self._cross_entropy(inputs, targets, reduction, scored, options | {"output_router_logits": True})
         weight = self._balancing * (counts.sum() if reduction == "sum" else 1)
         return loss + weight * found[-1] if found else loss
+
+    def scored_logits(self, tokens: Tensor, scored: Tensor | None, *, is_base: bool = False) -> Tensor:
+        """Return the logits of the ``scored`` predictions (see :meth:`loss`), with LoRA's adapters or without."""
+        with self._as_base() if is_base else contextlib.nullcontext():
+            return scored_output(self.model, tokens.shape, scored, {"input_ids": tokens, "use_cache": False}).logits
+
+    @contextlib.contextmanager
+    def _as_base(self) -> Iterator[None]:
+        """Switch off the adapters and dropout. peft's ``disable_adapter`` would freeze parameters that FSDP holds."""
+        from peft.tuners.lora import LoraLayer
+
+        layers = [module for module in self.model.modules() if isinstance(module, LoraLayer)]
+        was_training = self.training
+        self.eval()
+        for layer in layers:
+            layer.set_scale("default", 0)
+        try:
+            yield
+        finally:
+            for layer in layers:
+                layer.set_scale("default", 1)
+            self.train(was_training)
 
     def _cross_entropy(
         self, inputs: Tensor, targets: Tensor, reduction: str, scored: Tensor | None, options: Mapping[str, Any]

@@ -23,6 +23,7 @@ from atoll.protocol.sync.file_list import local_paths, locate_text, parse_index,
 
 from .manifest_defaults import DERIVED, PINNED, ROUNDS, Tables, initial_digest, packing_problem, protocol_needed
 from .model_pins import check_model
+from .rehearsing import rehearsal_problem
 from .stage_drafts import stage_problems
 
 
@@ -45,7 +46,7 @@ def verify(manifest: Manifest, *, trial: bool = False, digest: bool = True) -> T
     state, round_ = manifest.state, manifest.round
     if manifest.protocol < (needed := protocol_needed(tables)):
         problems.append(f"protocol = {manifest.protocol} lacks features that this manifest uses; set it to {needed}")
-    problems += filter(None, [packing_problem(tables.data, tables.model)])
+    problems += filter(None, [packing_problem(tables.data, tables.model), rehearsal_problem(tables)])
     if isinstance(tables.model, ModelConfig):
         preset = PRESETS[tables.model.preset]
         sizes = {key: getattr(tables.model, key) for key in preset}

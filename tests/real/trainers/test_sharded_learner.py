@@ -35,6 +35,10 @@ CASES = {
         "micro_batch": 1, "checkpointing": True,
     },
     "lora": {"family": "llama", "model": {"lora_rank": 1}, "inner": {"batch": 3}},
+    "rehearsal": {
+        "family": "llama", "model": {"lora_rank": 1}, "inner": {"batch": 3}, "rehearses": True, "micro_batch": 1,
+        "checkpointing": True,
+    },
     "qlora": {
         "family": "llama", "model": {"lora_rank": 2, "base_dtype": "nf4"}, "inner": {"batch": 2},
         "precision": "bfloat16", "checkpointing": True, "tolerance": 0.2,
