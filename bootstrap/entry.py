@@ -41,6 +41,7 @@ from atoll.protocol.watch.options import WatchOptions
 from atoll.protocol.watch.service import Watch
 from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
 from atoll.protocol.wire.identity import Ed25519Signer, open_identity
+from atoll.protocol.wire.local_address import keep_local_address
 from atoll.protocol.wire.peer_records import RecordGate
 from atoll.protocol.wire.transport import PeerId
 
@@ -335,6 +336,7 @@ async def _open_transport(
     transport.add_runs(chain.run_id for chain in run.manifest.chains)
     try:
         _keep_ports(run.folder, transport.bound())
+        keep_local_address(run.folder, transport.peer_id, transport.bound())
     except OSError as error:
         _warn(log, f"the port could not be saved ({error.strerror}), so this peer's address may change on a restart")
     return transport

@@ -9,7 +9,6 @@ import re
 import secrets
 import socket
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 
 from atoll.protocol.base.errors import AddressError, NetworkError, ResourceError, UsageError
@@ -17,6 +16,7 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.libp2p.daemon.ports import reserve
 from atoll.protocol.libp2p.nat.interfaces import is_own
 from atoll.protocol.wire.address import Multiaddr, announce_addresses
+from atoll.protocol.wire.local_address import from_here as from_here
 
 PATIENCE = 4.0
 """Seconds for the DNS lookup, and for the test connection."""
@@ -91,11 +91,6 @@ async def check_public(public: Multiaddr, listen: Sequence[Multiaddr]) -> None:
     at = "" if hosts == [public.name] else f" ({', '.join(hosts[:3])})"
     raise NetworkError(
         f"--public-name {public.name}{at} is not this machine, and its TCP port {public.port} does not lead here; "
-        "correct the name, or open and forward the port. If that works only from outside, add --skip-check"
+        "correct the name, or open and forward the port. If both are right, the router does not loop connections "
+        "back, as is common at home: add --skip-check, and test from outside with `atoll doctor`"
     )
-
-
-def from_here(listening: Multiaddr) -> Multiaddr:
-    """Return where this machine reaches an address on which it listens."""
-    loopback_of = {"0.0.0.0": "127.0.0.1", "::": "::1"}
-    return replace(listening, name=loopback_of.get(listening.name, listening.name))

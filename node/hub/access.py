@@ -10,6 +10,7 @@ import os
 import random
 import re
 import shutil
+import ssl
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -23,6 +24,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.base.state_folder import state_home
 from atoll.protocol.sync.file_list import hash_range
 
+from .certificates import stale_variable, trust_advice
 from .login import login_advice
 from .proxy import accept_socks, proxies, proxy_error
 
@@ -128,6 +130,12 @@ def hub_errors(
             raise
         reason = str(error.__cause__ or error).strip().partition("\n")[0]
         place = f"{'to' if verb == 'upload' else 'from'} {endpoint}"
+        is_untrusted = "CERTIFICATE_VERIFY_FAILED" in reason
+        stale = stale_variable() if is_untrusted or isinstance(error, FileNotFoundError | ssl.SSLError) else None
+        if stale is not None:
+            raise stale from None
+        if is_untrusted:
+            raise NetworkError(f"cannot {verb} the {kind} {name} {place} ({reason}); {trust_advice()}") from None
         suspect = f"the proxy in {' and '.join(sorted(proxies()))}" if proxies() else "the network"
         raise NetworkError(
             f"cannot {verb} the {kind} {name} {place} ({reason}); check {suspect}, or set HF_ENDPOINT to a mirror"

@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 import ipaddress
+import ssl
 import threading
 import time
 from concurrent.futures import Future
 
 import httpx2
 
+from atoll.node.hub.certificates import stale_variable, trust_advice
 from atoll.node.hub.proxy import accept_socks, proxy_error
 from atoll.protocol.base.errors import AddressError, NetworkError, PageDown
 from atoll.protocol.base.printable import printable
 from atoll.protocol.wire.ticket import without_secrets
 
+from .connection import Connection
+
 MAX_BYTES = 1 << 20
 MAX_REDIRECTS = 5
 _HEADERS = {"Accept": "application/json", "Accept-Encoding": "identity"}
+_FROM_INSIDE = (
+    ". In the server's own home, give its local address, such as http://127.0.0.1:8080 or http://192.168.1.5:8080, "
+    "because many routers do not loop connections back"
+)
 
 
 def is_loopback(url: httpx2.URL) -> bool:
@@ -26,18 +34,20 @@ def is_loopback(url: httpx2.URL) -> bool:
         return url.host == "localhost"
 
 
-def download(page: str, route: str, deadline: float) -> bytes | None:
+def download(page: str, route: str, deadline: float, connection: Connection) -> bytes | None:
     """Return the body of a route below the URL ``page``, or None if the server has nothing suitable there.
+
+    ``connection`` is filled in.
 
     Raises:
         PageDown: There was no answer until ``deadline``, a value of :func:`time.monotonic`.
-        NetworkError: The server refuses, redirects to another host or has a bad certificate, or the proxy is unusable.
+        NetworkError: The server refuses, redirects to another host or has a bad certificate, or a variable is wrong.
     """
     result: Future[bytes | None] = Future()
 
     def work() -> None:
         try:
-            result.set_result(_follow(page, route, deadline))
+            result.set_result(_follow(page, route, deadline, connection))
         except Exception as error:
             result.set_exception(error)
 
@@ -45,42 +55,60 @@ def download(page: str, route: str, deadline: float) -> bytes | None:
     threading.Thread(target=work, name="atoll-page", daemon=True).start()
     try:
         return result.result(deadline - time.monotonic())
-    except (TimeoutError, httpx2.TimeoutException):
-        raise PageDown(f"{page} does not answer in time; check the URL, and that its port is open") from None
     except NetworkError:
         raise
     except Exception as error:  # The client passes on errors of the TLS, SOCKS and IDNA libraries.
-        raise proxy_error(error) or _explained(page, error) from None
+        raise proxy_error(error) or _explained(page, error, connection) from None
 
 
-def _follow(page: str, route: str, deadline: float) -> bytes | None:
+def _follow(page: str, route: str, deadline: float, connection: Connection) -> bytes | None:
     url = httpx2.URL(f"{page}/{route}")
     accept_socks()
-    with httpx2.Client(
-        headers=_HEADERS,
-        timeout=max(deadline - time.monotonic(), 0.1),
-        verify=httpx2.create_ssl_context(),
-        trust_env=not is_loopback(url),  # A proxy would ask its own machine.
-    ) as client:
-        for _ in range(MAX_REDIRECTS + 1):
-            with client.stream("GET", url) as response:
-                if response.next_request is None:
-                    return _body(page, response, deadline)
-                target = response.next_request.url
-            if target.host != url.host or target.scheme not in (url.scheme, "https"):
-                shown = _shown(str(target).removesuffix(f"/{route}"))
-                raise AddressError(f"{page} redirects to {shown}; give that URL if you trust it")
-            url = target
+    for _ in range(MAX_REDIRECTS + 1):
+        connection.url = url
+        extensions = {"trace": connection.trace}
+        with _client(url, deadline) as client, client.stream("GET", url, extensions=extensions) as response:
+            if response.next_request is None:
+                _check_status(page, response.status_code, connection)
+                return _body(response, deadline)
+            target = response.next_request.url
+        if target.host != url.host or target.scheme not in (url.scheme, "https"):
+            shown = _shown(str(target).removesuffix(f"/{route}"))
+            raise AddressError(f"{page} redirects to {shown}; give that URL if you trust it")
+        url = target
     raise AddressError(f"{page} redirects more than {MAX_REDIRECTS} times; ask the organiser for the run's address")
 
 
-def _body(page: str, response: httpx2.Response, deadline: float) -> bytes | None:
-    status = response.status_code
-    if status in (401, 403, 407):
+def _client(url: httpx2.URL, deadline: float) -> httpx2.Client:
+    # Plain http needs no authorities, so it must not fail for a variable that names them.
+    trusted = httpx2.create_ssl_context() if url.scheme == "https" else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    return httpx2.Client(
+        headers=_HEADERS,
+        timeout=max(deadline - time.monotonic(), 0.1),
+        verify=trusted,
+        trust_env=not is_loopback(url),  # A proxy would ask its own machine.
+    )
+
+
+def _check_status(page: str, status: int, connection: Connection) -> None:
+    is_down = status >= 500 or status == 429
+    is_denied = status in (401, 403, 407)
+    # With https, a proxy cannot answer in the server's place.
+    if connection.is_proxied and connection.url is not None and connection.url.scheme == "http":
+        answer = f"{connection.proxy} answers with HTTP {status} for {page}"
+        if status == 407:
+            raise NetworkError(f"{answer}; put your user name and password for the proxy into its URL")
+        if is_down or is_denied:
+            kind = PageDown if is_down else AddressError
+            raise kind(f"{answer}; {connection.proxy_advice}. If the proxy works, the answer is the server's")
+    if is_denied:
         raise AddressError(f"{page} denies access (HTTP {status}); open it in a browser, and copy the full address")
-    if status >= 500 or status == 429:
+    if is_down:
         raise PageDown(f"{page} answers with HTTP {status}; try again later, or ask the organiser")
-    if status != 200:
+
+
+def _body(response: httpx2.Response, deadline: float) -> bytes | None:
+    if response.status_code != 200:
         return None
     body = bytearray()
     for piece in response.iter_raw():  # Nothing is decompressed, so the limit also bounds the memory.
@@ -92,16 +120,36 @@ def _body(page: str, response: httpx2.Response, deadline: float) -> bytes | None
     return bytes(body)
 
 
-def _explained(page: str, error: Exception) -> NetworkError:
-    cause = _shown(str(error) or type(error).__name__)
-    if "CERTIFICATE_VERIFY_FAILED" in cause:
-        return AddressError(
-            f"the certificate of {page} is not trusted ({cause}); tell the organiser, or name its authority's "
-            "certificate in SSL_CERT_FILE"
-        )
+def _explained(page: str, error: Exception, connection: Connection) -> NetworkError:
+    is_timeout = isinstance(error, TimeoutError | httpx2.TimeoutException)
+    cause = "no answer in time" if is_timeout else _shown(str(error) or type(error).__name__)
+    is_untrusted = "CERTIFICATE_VERIFY_FAILED" in cause
+    has_failed_to_load = isinstance(error, OSError) and not is_timeout  # The client wraps the network's errors.
+    stale = stale_variable() if is_untrusted or has_failed_to_load else None
+    if stale is not None:
+        return stale
+    if is_untrusted:
+        is_of_unknown_authority = "issuer" in cause or "self-signed" in cause or "self signed" in cause
+        advice = trust_advice() if is_of_unknown_authority else "check this machine's clock, and tell the organiser"
+        return AddressError(f"the certificate of {page} is not trusted ({cause}); {advice}")
+    if connection.is_proxied and connection.ip is None:
+        return PageDown(f"{connection.proxy} does not answer ({cause}); {connection.proxy_advice}")
     if "[SSL" in cause:
         return AddressError(f"{page} does not speak https ({cause}); check whether the URL begins with http://")
-    return PageDown(f"{page} does not answer ({cause}); check the URL and its port, and that the server is running")
+    if connection.is_proxied:
+        return PageDown(f"{connection.proxy} does not connect to {page} ({cause}); {connection.proxy_advice}")
+    from_inside = _FROM_INSIDE if connection.ip is None and _may_be_public(httpx2.URL(page)) else ""
+    if is_timeout:
+        return PageDown(f"{page} does not answer in time; check the URL, and that its port is open{from_inside}")
+    advice = f"check the URL and its port, and that the server is running{from_inside}"
+    return PageDown(f"{page} does not answer ({cause}); {advice}")
+
+
+def _may_be_public(url: httpx2.URL) -> bool:
+    try:
+        return ipaddress.ip_address(url.host).is_global
+    except ValueError:
+        return "." in url.host and not url.host.endswith(".local")
 
 
 def _shown(text: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 import time
 from dataclasses import dataclass
@@ -11,9 +12,10 @@ import httpx2
 import msgspec
 
 from atoll.protocol.base.errors import AddressError, AtollError
-from atoll.protocol.wire.address import MAX_ADDRESS, PageAddress, RunAddress
+from atoll.protocol.wire.address import MAX_ADDRESS, Multiaddr, PageAddress, RunAddress
 from atoll.protocol.wire.ticket import without_secrets
 
+from .connection import Connection
 from .download import download, is_loopback
 
 ANSWER_WITHIN = 10.0
@@ -28,6 +30,8 @@ class ShownRun:
     address: RunAddress
     """It includes the invitation that the page publishes, if there is one."""
     has_tickets: bool = False
+    shortcut: str | None = None
+    """The multiaddress of the page's server at the page's host, if that is in a private network."""
 
 
 class _OlderPage(msgspec.Struct):
@@ -62,7 +66,8 @@ def is_protected(page: str) -> bool:
 def ask(page: str) -> ShownRun:
     """Return the run of a result of :func:`page_url`. Raises :class:`NetworkError`."""
     deadline = time.monotonic() + ANSWER_WITHIN
-    answer = _decoded(download(page, "api/address", deadline), PageAddress)
+    connection = Connection()
+    answer = _decoded(download(page, "api/address", deadline, connection), PageAddress)
     if answer is None:
         return _ask_older(page, deadline)
     if answer.address is None and answer.admit == "list":
@@ -71,11 +76,28 @@ def ask(page: str) -> ShownRun:
         raise AddressError(
             f"{page} is a member's page of a closed run; ask the organiser for an invitation, or for the server's URL"
         )
-    return ShownRun(_parsed(page, answer.address), has_tickets=answer.admit == "ticket")
+    address = _parsed(page, answer.address)
+    shortcut = _shortcut(httpx2.URL(page), answer.listener, address) if connection.is_local else None
+    return ShownRun(address, has_tickets=answer.admit == "ticket", shortcut=shortcut)
+
+
+def _shortcut(page: httpx2.URL, listener: str | None, run: RunAddress) -> str | None:
+    """Return where to dial the page's server. The page chooses the port, and only the user's URL names the host."""
+    if listener is None or re.fullmatch(r"/tcp/[0-9]+/p2p/\w+", listener) is None:
+        return None
+    try:
+        kind = f"ip{ipaddress.ip_address(page.host).version}"
+    except ValueError:
+        kind = "dns"
+    try:
+        shortcut = Multiaddr.parse(f"/{kind}/{page.raw_host.decode()}{listener}")
+    except AddressError:
+        return None
+    return str(shortcut) if shortcut.peer in run.peer_ids else None
 
 
 def _ask_older(page: str, deadline: float) -> ShownRun:
-    answer = _decoded(download(page, "api/run?limit=0&leaders=0", deadline), _OlderPage)
+    answer = _decoded(download(page, "api/run?limit=0&leaders=0", deadline, Connection()), _OlderPage)
     if answer is None:
         raise AddressError(f"{page} is not the page of an atoll run; open it in a browser, and check its port and path")
     found = re.search(r"""atoll:[^\s'"]+""", answer.join or "")

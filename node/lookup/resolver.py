@@ -9,8 +9,10 @@ from pathlib import Path
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import NetworkError, PageDown, StateError, TicketRefused, UsageError
 from atoll.protocol.base.state_folder import default_state, state_home
+from atoll.protocol.libp2p.peers import shortcuts
 from atoll.protocol.wire.address import RunAddress
 
+from . import directions
 from .memory import PageMemory
 from .page import ShownRun, ask, is_protected, page_url
 
@@ -42,6 +44,7 @@ def join(url: str, state: Path | None, timeout: float) -> RunAddress:
         )
     if known is None or known.with_secret() != shown.address.with_secret():
         memory.write(shown.address)
+    directions.remember(shown.address, state, page)
     return shown.address
 
 
@@ -49,7 +52,7 @@ def look_up(url: str, state: Path | None, *, is_signing: bool) -> RunAddress:
     """Return the address for a command that does not join. Nothing is stored. Raises :class:`NetworkError`."""
     page = page_url(url)
     known = remembered(page, state)
-    shown = ask(page) if known is None else _refreshed(page, known)
+    shown = ask_and_note(page) if known is None else _refreshed(page, known)
     address = shown.address
     if known is not None and address.run_id != known.run_id:
         print_warning(f"{_other_run(page, known, shown)}; this command uses the new one")
@@ -71,6 +74,14 @@ def remembered(url: str, state: Path | None) -> RunAddress | None:
         return None
 
 
+def ask_and_note(page: str) -> ShownRun:
+    """Ask a page, and let this process dial the shortcut that it offers. Raises :class:`NetworkError`."""
+    shown = ask(page)
+    if shown.shortcut is not None:
+        shortcuts.add(shown.shortcut)
+    return shown
+
+
 def _may_have_badge(address: RunAddress, state: Path | None) -> bool:
     """Return whether a peer of this machine has used an invitation to the run before, and so needs none now."""
     if state is not None:
@@ -84,7 +95,7 @@ def _wait_for(page: str, timeout: float) -> ShownRun:
     is_first_try = True
     while True:
         try:
-            return ask(page)
+            return ask_and_note(page)
         except PageDown as error:
             if time.monotonic() + RETRY_EVERY > deadline:
                 raise
@@ -97,7 +108,7 @@ def _wait_for(page: str, timeout: float) -> ShownRun:
 def _refreshed(page: str, known: RunAddress) -> ShownRun:
     """Return what a page shows now, completed by what it has shown before."""
     try:
-        shown = ask(page)
+        shown = ask_and_note(page)
     except NetworkError as error:
         print_warning(f"continuing with run {known.run_id.hex()[:12]} as before, although {error}")
         return ShownRun(known)

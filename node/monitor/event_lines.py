@@ -29,6 +29,7 @@ WORKING = ("training", "averaging")
 BELOW_QUORUM = "nothing is committed until more arrive; nodes that have samples keep training for the next round"
 OFFLINE = "this node is offline"
 WHILE_OFFLINE = "check its network and the bootstrap peer. It keeps its work, and reconnects by itself"
+IF_MOVED = "unless the server has a new address; then start it again with that address, or with the run's URL"
 ALONE = "such commits are discarded if other peers have committed together in the meantime"
 """Explains a single-peer commit to the user, as :data:`BELOW_QUORUM` explains a missing quorum."""
 
@@ -108,7 +109,10 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
     if kind == "link":
         return describe_link(event)
     if kind == "offline":
-        return f"{OFFLINE}: {event['reason']}; {WHILE_OFFLINE}" if event.get("reason") else "this node is online again"
+        if not event.get("reason"):
+            return "this node is online again"
+        if_moved = "also if the run's page shows a new address" if event.get("follows_page") else IF_MOVED
+        return f"{OFFLINE}: {event['reason']}; {WHILE_OFFLINE}, {if_moved}"
     if kind == "published":
         return f"{outer_step(event, of)}: uploaded to {event.get('url')}"
     if kind == "metrics":
@@ -252,6 +256,8 @@ def describe_reachable(event: dict[str, Any]) -> str:
     if event.get("reachable"):
         return f"peers can open connections to this node, at TCP port {ports}"
     answers = event.get("answers", "?")
+    if answers == 0:
+        return "this node is in the server's own network, so peers outside reach it through the run's relay"
     seen = " or ".join(event.get("seen") or ["its address"])
     through = "the run's relay" if event.get("relayed") else "reachable peers, which do its share of the averaging"
     return (

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from atoll.protocol.base.errors import AtollError
 from atoll.protocol.libp2p.daemon.ports import ALL_INTERFACES
+
+if TYPE_CHECKING:
+    from atoll.protocol.wire.address import RunAddress
 
 DEFAULT_LISTEN = ALL_INTERFACES
 LOCAL_LISTEN = ("/ip4/127.0.0.1/tcp/0",)
@@ -41,6 +46,7 @@ def read_address(text: str, state: Path | None = None, *, is_signing: bool = Fal
 
     given = address.read_address(text)
     if not address.is_page_url(given):
+        _find_hosted(given, text)
         return given
     from atoll.node.lookup import resolver
 
@@ -53,12 +59,33 @@ def address_to_join(text: str, state: Path | None, timeout: float = 0.0, data: P
 
     given = address.read_address(text)
     if not address.is_page_url(given):
+        run = _find_hosted(given, text)
+        if run is not None:
+            from atoll.node.lookup import directions
+
+            if state is not None:
+                _check_outside(data, state)
+            directions.remember(run, state)
         return given
     from atoll.node.lookup import resolver
 
     if state is not None:
         _check_outside(data, state)
     return resolver.join(given, state, timeout).with_secret()
+
+
+def _find_hosted(given: str, text: str) -> RunAddress | None:
+    """Return the run if this machine hosts it, in a default folder or that of ``@FILE``, and add the shortcut to it."""
+    from atoll.node.lookup import directions
+    from atoll.protocol.wire.address import RunAddress, trim_address
+
+    try:
+        run = RunAddress.parse(given)
+    except AtollError:  # The caller reports it.
+        return None
+    trimmed = trim_address(text)
+    folders = [Path(trimmed[1:]).parent] if trimmed.startswith("@") else []
+    return run if directions.add_hosted_shortcuts(run, folders) else None
 
 
 def joined_state(text: str) -> Path:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,7 @@ from atoll.protocol.base.shutdown import aside, on_signals
 from atoll.protocol.base.vectors import SMALL, Floats
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.libp2p.nat.reachability import Finding, ReachabilityWatch
+from atoll.protocol.libp2p.peers.shortcuts import is_public
 from atoll.protocol.phases.follower import Superseded
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.phases import Phase
@@ -338,7 +340,13 @@ async def _wait(told: asyncio.Event, task: asyncio.Future[None], grace: float) -
 async def _watch_reachability(session: Session, peers: Sequence[Peer]) -> None:
     """Test whether others can connect to this peer, log the result, and act as a DHT client if not."""
 
+    async def is_at_home() -> bool:
+        return has_relay(session.transport.addresses()) and await session.transport.is_in_servers_home()
+
     async def told(finding: Finding) -> None:
+        if finding.reachable and not any(map(is_public, finding.seen)) and await is_at_home():
+            # Only neighbours have connected, so the others need the relay.
+            finding = replace(finding, reachable=False, seen=(), answers=0)
         session.transport.reached_at(finding.outside)
         await session.transport.serve_dht(finding.reachable)
         if session.steering is not None:
@@ -359,5 +367,8 @@ async def _watch_reachability(session: Session, peers: Sequence[Peer]) -> None:
         is_admitted = session.manifest.admits(peer, session.transport.passes)
         return is_admitted or session.transport.admission.is_bootstrap(peer)  # A bootstrap peer needs no listing.
 
+    if await is_at_home():  # The server cannot test this peer from outside, and peers behind NAT cannot either.
+        ports = tuple(dict.fromkeys(port for _, port in session.transport.listening()))
+        await told(Finding(reachable=False, ports=ports, seen=(), answers=0))
     known = partial(list[PeerId], peers[0].directory.known)
     await ReachabilityWatch(session.transport, known, told, may_ask).run()

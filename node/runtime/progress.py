@@ -60,7 +60,7 @@ class ProgressReporter:
     def __init__(self, session: Session) -> None:
         self._session = session
         self.use = UseOfTime()
-        self._offline = OfflineDetector(session.event)
+        self._offline = OfflineDetector(partial(session.event, follows_page=session.follows_page))
         self._steps: deque[tuple[float, int]] = deque(maxlen=PACE_STEPS + 1)
         """When the recent outer steps were taken, and their numbers."""
         self._lacks_quorum = False

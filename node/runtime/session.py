@@ -55,6 +55,7 @@ from atoll.protocol.wire.peer_records import published_name
 
 from .fetching.model_download import fetch_model
 from .names import public_name
+from .server_moves import recall
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -134,6 +135,8 @@ class Session:
     """The locked folder, which restores files that disappear."""
     proofs: ProofKeeper | None = None
     """Stores the proofs of lies that this session's peers find, and exchanges news of liars with bootstrap peers."""
+    follows_page: bool = False
+    """Whether the peer knows the run's page, at which it finds a server that has moved."""
     _peer: weakref.ref[Peer] | None = None
 
     def cursor(self) -> int | Cursor | None:
@@ -230,6 +233,8 @@ async def open_session(
             gate = RecordGate(run.run_id, signer)
             gate.admits = lambda peer: not admitted or admitted[0].admits(peer, gate.passes) or peer == signer.peer_id
             remember_box(gate.passes, run.run_id, signer.peer_id, box_pass, lambda box: True)
+            # The folders of a box's further nodes are inside that of its first.
+            moves = recall(run, [folder, folder.parent] if box_pass else [folder])
             often, known = PeerBook(folder).seeds()
             transport = await HivemindTransport.create(
                 identity_path=folder / IDENTITY_FILE, run_id=run.run_id, listen=list(listen),
@@ -243,6 +248,9 @@ async def open_session(
                 tell_reasons(transport, lambda reasons: log.write("unreached", reasons=dict(reasons)))
             )
             stack.callback(looking.cancel)
+            if moves is not None:
+                following = moves.follow(transport, lambda message: log.write("warning", message=message))
+                stack.callback(asyncio.create_task(following).cancel)
             if manifest is None:
                 await transport.wait_joined(timeout)
                 async with naming_dropped_packets(run.peers):
@@ -291,6 +299,7 @@ async def open_session(
             inner = InnerConfig.from_table(manifest.inner)
             session = Session(folder, run.run_id, manifest, model, source, inner, signer, transport, store, log, files)
             session.state, session.role = locked, role
+            session.follows_page = moves is not None
             session.proofs = await stack.enter_async_context(ProofKeeper(gossip, signer, folder))
             if first.access.steerable:
                 follower = PhaseFollower(

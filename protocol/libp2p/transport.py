@@ -143,8 +143,10 @@ class HivemindTransport(Transport):
         self._book = Acquaintances()
         self._tasks: set[asyncio.Task[None]] = set()
         self._reserves_relays = False
-        self._added: dict[PeerId, list[asyncio.Task[None]]] = {}
-        """The tasks for each bootstrap peer that only a transition names."""
+        self._keeping: dict[PeerId, list[asyncio.Task[None]]] = {}
+        """The tasks for each bootstrap peer."""
+        self._added: set[PeerId] = set()
+        """The bootstrap peers that only a transition names."""
         self._closing: asyncio.Task[None] | None = None
         if keys is None:
             keys = [dht_key(run_id, bucket) for bucket in range(BUCKETS)]
@@ -272,10 +274,14 @@ class HivemindTransport(Transport):
             raise
         return self
 
-    def _keep(self, item: BootstrapPeer) -> list[asyncio.Task[None]]:
+    def _keep(self, item: BootstrapPeer) -> None:
         """Stay in contact with a bootstrap peer, and hold a reservation if it relays."""
         works = [self._discovery.keep(item), *([self._relay.keep(item)] if self._reserves_relays else [])]
-        return [self._spawn(work, f"bootstrap peer {item.peer}") for work in works]
+        self._keeping[item.peer] = [self._spawn(work, f"bootstrap peer {item.peer}") for work in works]
+
+    def _let_go(self, item: BootstrapPeer) -> None:
+        for task in self._keeping.pop(item.peer):
+            task.cancel()
 
     # The Transport interface
 
@@ -385,12 +391,13 @@ class HivemindTransport(Transport):
         seeds = self._discovery.seeds
         for item in [item for item in seeds if item.peer in self._added and peers.get(item.peer) != item.addresses]:
             seeds.remove(item)
-            for task in self._added.pop(item.peer):
-                task.cancel()
+            self._added.remove(item.peer)
+            self._let_go(item)
         for peer, addresses in peers.items():
             if peer != self.peer_id and self._closing is None and all(item.peer != peer for item in seeds):
                 seeds.append(BootstrapPeer(peer, addresses))
-                self._added[peer] = self._keep(seeds[-1])
+                self._added.add(peer)
+                self._keep(seeds[-1])
         self._dht.set_seeds(item.peer for item in seeds)
 
     async def close(self) -> None:
@@ -406,6 +413,24 @@ class HivemindTransport(Transport):
             if isinstance(self._validator, RecordGate):
                 self._validator.add_run(run_id)
             self._dht.add_keys(dht_key(run_id, bucket) for bucket in range(BUCKETS))
+
+    def move_seed(self, peer: PeerId, addresses: list[str]) -> bool:
+        """Dial a bootstrap peer at these multiaddresses from now on, and return whether they are new.
+
+        The first one also becomes the address of this peer's relay.
+        """
+        addresses = list(dict.fromkeys(map(_without_peer, addresses)))
+        for item in self._discovery.seeds:
+            if item.peer == peer and item.addresses != addresses and self._closing is None:
+                self._let_go(item)
+                item.addresses = addresses
+                self._keep(item)
+                return True
+        return False
+
+    async def is_in_servers_home(self) -> bool:
+        """Return whether this peer shares a private network with a server whose other peers come from outside."""
+        return await self._discovery.is_in_servers_home()
 
     def bound(self) -> list[str]:
         """Return the listen multiaddresses with their actual ports, regardless of what is announced."""
@@ -466,6 +491,8 @@ class HivemindTransport(Transport):
             known = all(" answers: " in reason or "MTU" in reason for reason in reasons)
             check = "that the address is current, that the bootstrap peer is running, and that no firewall blocks it"
             advice = "" if known else f". Check {check}"
+            if any("x509" in reason for reason in reasons):
+                advice = ". Its certificate is not trusted; docs/reference/node.md says how to add a private authority"
             raise NetworkError(
                 f"no peer of the run could be reached within {timeout:g} s: {'; '.join(reasons)}{advice}"
             ) from None

@@ -28,6 +28,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import RunAddress, peer_of
 from atoll.protocol.wire.identity import Signer
+from atoll.protocol.wire.local_address import listener_of
 from atoll.protocol.wire.messages import Member
 from atoll.protocol.wire.passes import Passes
 from atoll.protocol.wire.transport import Admission, PeerId, Transport
@@ -186,6 +187,7 @@ class Watch:
             return msgspec.structs.replace(
                 info,
                 address=published_address(info, current_address(), is_server=feed is None),
+                listener=listener_of(folder) if feed is None else None,
                 is_shut_out=admission.is_shut_out,
                 has_changed_data=has_changed_data(),
                 epoch_tokens=read_epoch(folder, poller.manifest),

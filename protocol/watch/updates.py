@@ -92,6 +92,8 @@ class RunInfo(msgspec.Struct, frozen=True):
     address: str | None = None
     """The address for commands that are given the page's URL."""
     admit: str = "open"
+    listener: str | None = None
+    """See :class:`atoll.protocol.wire.address.PageAddress`."""
 
 
 class Settings(msgspec.Struct, frozen=True):

@@ -62,7 +62,7 @@ def create_app(board: Board) -> Starlette:
         return _json(view | page | {"leaderboard": board.leaderboard(_number(request, "leaders", LEADERS))})
 
     async def address(request: Request) -> Response:
-        return _json(PageAddress(board.run.address, board.run.admit))
+        return _json(PageAddress(board.run.address, board.run.admit, board.run.listener))
 
     async def metric_curves(request: Request) -> Response:
         return _json(board.metric_curves())

@@ -274,6 +274,8 @@ class PageAddress(msgspec.Struct, frozen=True):
     """The run address, with any valid invitation that the organiser publishes. A closed run may give none."""
     admit: str
     """The run's ``access.admit``."""
+    listener: str | None = None
+    """``/tcp/PORT/p2p/ID`` of the server that serves the page. Its own network reaches it there, at the page's host."""
 
 
 def is_page_url(text: str) -> bool:

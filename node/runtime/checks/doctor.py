@@ -48,6 +48,7 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.state_folder import LOCK_FILE
 from atoll.protocol.libp2p.daemon.ports import reserve
 from atoll.protocol.libp2p.nat.reachability import Answer, ReachabilityWatch, judge
+from atoll.protocol.libp2p.peers.shortcuts import is_public
 from atoll.protocol.libp2p.transport import HivemindTransport
 from atoll.protocol.membership.admission import TicketAdmission, open_admission, refusal_of
 from atoll.protocol.membership.clock_skew import POSSIBLE, TOLERANCE, ClockWatch, correction
@@ -483,7 +484,10 @@ async def _check_reachability(transport: HivemindTransport, options: NodeOptions
         pass
 
     watch = ReachabilityWatch(transport, list, ignore)
-    return reachability_finding(await watch.check(), watch.ports)
+    answers = await watch.check()
+    if await transport.is_in_servers_home():
+        answers = [answer for answer in answers if is_public(answer.seen)]
+    return reachability_finding(answers, watch.ports)
 
 
 def reachability_finding(answers: list[Answer], ports: tuple[int, ...]) -> Finding:

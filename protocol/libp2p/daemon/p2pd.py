@@ -36,6 +36,7 @@ from atoll.protocol.base.process_limits import HAS_PRCTL
 from atoll.protocol.wire.identity import base58_decode, base58_encode
 from atoll.protocol.wire.transport import PeerId
 
+from ..peers.names import has_name, resolved
 from ..streams.pipes import Pipe
 from .hivemind_import import P2PD, Multiaddr, p2pd_pb2
 
@@ -54,6 +55,8 @@ NOT_YET = "is not tried again yet"
 _WITH_VALUE = ("ip4", "ip6", "dns", "dns4", "dns6", "tcp", "udp")
 _P2P_CODE = b"\xa5\x03"
 """The varint 421, which is the code of the multiaddress component ``/p2p/``."""
+_SNI_CODE = b"\xc1\x03"
+"""The varint 449, for ``/sni/``, which hivemind's encoder does not know."""
 
 _DIE_WITH_PARENT = """
 import ctypes, os, sys, time
@@ -439,6 +442,10 @@ class Daemon:
         Raises:
             PeerUnreachable: The dial failed.
         """
+        if any(map(has_name, addresses)):
+            if peer in await self.peers():
+                return
+            addresses = await resolved(addresses, timeout / 2)
         request = p2pd_pb2.Request(
             type=p2pd_pb2.Request.CONNECT,
             connect=p2pd_pb2.ConnectRequest(
@@ -633,6 +640,9 @@ def multiaddr_bytes(address: str) -> bytes:
             if word == "p2p":
                 peer = base58_decode(words.pop(0))
                 data += _P2P_CODE + _varint(len(peer)) + peer
+            elif word == "sni":
+                name = words.pop(0).encode()
+                data += _SNI_CODE + _varint(len(name)) + name
             else:
                 value = f"/{words.pop(0)}" if word in _WITH_VALUE else ""
                 data += bytes(Multiaddr(f"/{word}{value}").to_bytes())

@@ -22,6 +22,7 @@ from atoll.protocol.wire.transport import PeerId, Stream
 from ..daemon.p2pd import NOT_YET
 from ..daemon.supervisor import Supervisor
 from ..streams.pipes import Pipe
+from . import shortcuts
 from .address_book import Acquaintances
 from .diagnosis import AddressReport, Cause
 from .run_handshake import NO_PART, NOT_SERVED, WHICH, ask_which
@@ -129,7 +130,8 @@ class Discovery:
                 # libp2p can mistake a dead connection for a live one for minutes, so reconnect.
                 await self.supervisor.current().disconnect(item.peer)
             # The peer may have moved, so try its most recently published addresses first.
-            addresses = list(dict.fromkeys([*filter(can_be_tried, self.book.addresses(item.peer)), *item.addresses]))
+            published = filter(can_be_tried, self.book.addresses(item.peer))
+            addresses = list(dict.fromkeys([*shortcuts.to(item.peer), *published, *item.addresses]))
             problem = await self._try_ports(addresses)
             if problem is not None:
                 return problem
@@ -169,6 +171,16 @@ class Discovery:
                 return await ask_which(self.make_stream(pipe, peer), self.run)
         except (TransportError, TimeoutError):
             return NOT_SERVED
+
+    async def is_in_servers_home(self) -> bool:
+        """Return whether a shortcut leads to a bootstrap peer that others reach through a router or a tunnel."""
+        for item in list(self.seeds):
+            nearby = shortcuts.to(item.peer)
+            if nearby and await shortcuts.is_on_internet(item.addresses, PROBE_TIMEOUT):
+                reports = await self.examine(item.peer, nearby, PROBE_TIMEOUT)
+                if any(report.cause is Cause.REACHABLE for report in reports):
+                    return True
+        return False
 
     async def explore(self) -> None:
         for wait in _EXPLORE_AT:

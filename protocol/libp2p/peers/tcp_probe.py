@@ -5,21 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import functools
 import os
-import socket
 from collections.abc import AsyncIterator, Collection, Coroutine, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
 from atoll.protocol.base.errors import NetworkError
-from atoll.protocol.base.shutdown import aside
 from atoll.protocol.wire.address import Multiaddr
 from atoll.protocol.wire.transport import PeerId
 
 from ..nat.dialback import identify
 from ..nat.interfaces import is_own
 from .diagnosis import AddressReport, Cause
+from .names import look_up
 from .packet_size import drops_large_packets
 
 DIAL_TIMEOUT = 8.0
@@ -122,19 +120,12 @@ class _Probe:
         name = str(address)
         if not can_be_tried(name):
             return [AddressReport(name, Cause.UNCHECKED, "not checked, because it is not a direct TCP address")]
-        if address.host in ("ip4", "ip6"):
-            return await self._try_host(address, address.name)
-        family = {"dns4": socket.AF_INET, "dns6": socket.AF_INET6}.get(address.host, socket.AF_UNSPEC)
-        ask = functools.partial(socket.getaddrinfo, address.name, address.port, family, socket.SOCK_STREAM)
         try:
-            async with asyncio.timeout(self.timeout):
-                # Avoid the loop's executor: shutdown waits for its threads, and a silent resolver blocks one for 30 s.
-                found = await aside(ask)
+            hosts = await look_up(address.host, address.name, self.timeout)
         except TimeoutError:
             return [AddressReport(name, Cause.UNKNOWN_HOST, f"the DNS lookup got no answer within {self.timeout:g} s")]
         except OSError:
             return [AddressReport(name, Cause.UNKNOWN_HOST, "the host name is unknown")]
-        hosts = dict.fromkeys(str(place[0]) for *_, place in found)
         return await _until_one_works(self._try_host(address, host) for host in hosts)
 
     async def _try_host(self, address: Multiaddr, host: str) -> list[AddressReport]:

@@ -3,6 +3,7 @@
 import asyncio
 import gzip
 import json
+import os
 import re
 import shutil
 import ssl
@@ -17,17 +18,22 @@ import pytest
 
 import atoll
 from atoll.__main__ import run
+from atoll.node.hub.access import hub_errors
 from atoll.node.lookup import download, resolver
 from atoll.node.lookup import page as page_module
 from atoll.node.monitor.command_warnings import begin_command
+from atoll.node.monitor.event_lines import describe
+from atoll.node.runtime import server_moves
 from atoll.node.runtime.joining import address_to_join, joined_state, read_address
 from atoll.protocol.base.errors import AddressError, NetworkError, StateError, TicketRefused, UsageError
 from atoll.protocol.base.state_folder import StateFolder
+from atoll.protocol.libp2p.peers import shortcuts
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.service import describe_run, published_address
 from atoll.protocol.watch.web import create_app
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer
+from atoll.protocol.wire.local_address import keep_local_address, listener_of
 from atoll.protocol.wire.ticket import LATEST, Invitation
 
 OWNER = Ed25519Signer.generate()
@@ -82,6 +88,7 @@ def page(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
     monkeypatch.delenv("SSL_CERT_FILE", raising=False)  # Loading it would take most of the time.
+    monkeypatch.setattr(shortcuts, "_KNOWN", {})
     begin_command()
     server = Page()
     yield server
@@ -329,3 +336,123 @@ def test_https(page, monkeypatch):
     page.routes["/api/address"] = 302, {"Location": f"{page.url}/api/address"}, b""
     with pytest.raises(AddressError, match="redirects to http:"):
         read_address(url)
+    monkeypatch.setenv("SSL_CERT_FILE", "key")
+    with pytest.raises(NetworkError, match=r"^SSL_CERT_FILE names key, which holds no certificate"):
+        read_address(url)
+    monkeypatch.delenv("SSL_CERT_FILE")
+    monkeypatch.setenv("SSL_CERT_DIR", "gone")
+    with pytest.raises(NetworkError, match=r"^SSL_CERT_DIR names gone, which cannot be read"):
+        read_address(url)
+
+
+def test_only_https_needs_the_certificates(page, monkeypatch):
+    monkeypatch.setenv("SSL_CERT_FILE", "gone.pem")
+    assert read_address(page.url) == ADDRESS
+    with pytest.raises(NetworkError, match=r"^SSL_CERT_FILE names gone\.pem, which cannot be read"):
+        read_address(page.url.replace("http", "https"))
+
+
+def test_the_hub_names_the_variable_that_cuts_it_off(page, monkeypatch):
+    def failure(error):
+        with pytest.raises(NetworkError) as raised, hub_errors("model", "a/b", UsageError):
+            raise error
+        return str(raised.value)
+
+    monkeypatch.setenv("SSL_CERT_FILE", "gone.pem")
+    assert failure(FileNotFoundError(2, "No such file")).startswith("SSL_CERT_FILE names gone.pem")
+    monkeypatch.delenv("SSL_CERT_FILE")
+    monkeypatch.setenv("SSL_CERT_DIR", str(Path(__file__).parent))
+    assert "SSL_CERT_DIR limits this machine" in failure(httpx2.ConnectError("[SSL: CERTIFICATE_VERIFY_FAILED]"))
+
+
+@pytest.mark.parametrize(
+    ("scheme", "status", "words"),
+    [
+        ("http", None, "does not answer"),
+        ("https", None, "does not answer"),
+        ("http", 503, "answers with HTTP 503"),
+        ("http", 407, "answers with HTTP 407.*password"),
+        ("https", 501, "does not connect to.*501"),
+    ],
+)
+def test_a_failing_proxy_is_named(page, monkeypatch, scheme, status, words):
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv(f"{scheme}_proxy", page.url.replace("//", "//user:secret@"))
+    page.routes["http://run.invalid/api/address"] = status, {}, b""
+    if status is None:
+        page.stop()
+    with pytest.raises(NetworkError, match=f"^the proxy in {scheme}_proxy {words}") as raised:
+        read_address(f"{scheme}://run.invalid")
+    assert "secret" not in str(raised.value)
+
+
+def serve(page, port, run=b"\xaa" * 32, server=OWNER.peer_id, listener=None):
+    address = str(RunAddress(run, [f"/dns/home.invalid/tcp/{port}/p2p/{server}"]))
+    body = {"address": address, "admit": "open", "listener": listener}
+    page.routes["/api/address"] = 200, {}, json.dumps(body).encode()
+    return address
+
+
+def test_a_local_page_gives_a_shortcut_that_stays_out_of_the_address(page):
+    address = serve(page, 1, listener=f"/tcp/2/p2p/{OWNER.peer_id}")
+    assert address_to_join(page.url, Path("state")) == address
+    shortcuts._KNOWN.clear()  # As in a process that the node starts.
+    assert server_moves.recall(RunAddress.parse(address), [Path("state")]).page == page.url
+    assert shortcuts.to(OWNER.peer_id) == ["/ip4/127.0.0.1/tcp/2"]
+
+
+@pytest.mark.parametrize(
+    "listener",
+    ["/tcp/2/p2p/{other}", "/tcp/0/p2p/{own}", ".example.org/tcp/2/p2p/{own}", "/tcp/2/p2p/{own}/p2p-circuit"],
+)
+def test_a_page_chooses_only_the_port_of_a_shortcut(page, listener):
+    serve(page, 1, listener=listener.format(own=OWNER.peer_id, other=Ed25519Signer.generate().peer_id))
+    read_address(page.url)
+    assert not shortcuts._KNOWN
+
+
+@pytest.mark.parametrize("folder", ["home/atoll/host", "elsewhere"])
+def test_the_servers_machine_finds_its_shortcut_in_the_state_folder(page, folder):
+    address = serve(page, 1)
+    Path(folder).mkdir(parents=True)
+    Path(folder, "address").write_text(address)
+    keep_local_address(Path(folder), OWNER.peer_id, ["/ip4/127.0.0.1/tcp/3/ws", "/ip4/0.0.0.0/tcp/2"])
+    assert read_address("@elsewhere/address" if folder == "elsewhere" else address) == address
+    assert shortcuts.to(OWNER.peer_id) == ["/ip4/127.0.0.1/tcp/2"]
+    assert listener_of(Path(folder)) == f"/tcp/2/p2p/{OWNER.peer_id}"
+
+
+@pytest.mark.parametrize("change", ["port", "run", "server"])
+def test_a_peer_follows_only_its_own_server(page, monkeypatch, change):
+    monkeypatch.setattr(server_moves, "FIRST_PAUSE", 0.001)
+    serve(page, 1)
+    run = RunAddress.parse(address_to_join(page.url, None))
+    others = {"run": b"\xbb" * 32, "server": Ed25519Signer.generate().peer_id}
+    shown = serve(page, 2, **{name: value for name, value in others.items() if name == change})
+    seeds, warnings = {}, []
+
+    def move_seed(peer, addresses):
+        is_new = seeds.get(peer) != addresses
+        seeds[peer] = addresses
+        return is_new
+
+    async def follow():
+        transport = SimpleNamespace(daemon_pid=1, unreached=lambda: {OWNER.peer_id: "refused"}, move_seed=move_seed)
+        following = asyncio.create_task(server_moves.recall(run, []).follow(transport, warnings.append))
+        async with asyncio.timeout(10):
+            while len(page.asked) < 4:  # noqa: ASYNC110
+                await asyncio.sleep(0.005)
+        following.cancel()
+
+    asyncio.run(follow())
+    has_moved = change == "port"
+    assert seeds == ({OWNER.peer_id: [*RunAddress.parse(shown).peers, *run.peers]} if has_moved else {})
+    assert str(resolver.remembered(page.url, None)) == (shown if has_moved else str(run))
+    assert len(warnings) == (change != "server")
+
+
+def test_the_offline_line_promises_to_follow_only_with_a_url():
+    event = {"event": "offline", "reason": "no peer answers"}
+    assert "start it again" in describe(event)
+    assert "start it again" not in describe(event | {"follows_page": True})

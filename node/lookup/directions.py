@@ -1,0 +1,66 @@
+"""What a peer knows about the way to a run's servers beyond its address: the run's page, and shortcuts.
+
+They are kept in a file, so that they reach the processes that a node starts, and later starts without the URL.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+import msgspec
+
+from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.errors import AtollError
+from atoll.protocol.base.state_folder import later_host_folders, state_home
+from atoll.protocol.libp2p.peers import shortcuts
+from atoll.protocol.wire.address import Multiaddr, RunAddress
+from atoll.protocol.wire.local_address import read_local_address
+
+_MAX_BYTES = 1 << 15
+
+
+class Directions(msgspec.Struct, frozen=True):
+    page: str | None = None
+    """The URL through which this machine has joined the run."""
+    shortcuts: tuple[str, ...] = ()
+    """Multiaddresses with peer ids; see :mod:`atoll.protocol.libp2p.peers.shortcuts`."""
+
+
+def remember(run: RunAddress, state: Path | None, page: str | None = None) -> None:
+    """Save this process's shortcuts to a run and its ``page``, or else the page that was saved before."""
+    known = read(run, state)
+    found = tuple(f"{address}/p2p/{peer}" for peer in run.peer_ids for address in shortcuts.to(peer))
+    directions = Directions(page or known.page, found or known.shortcuts)
+    if directions != known:
+        with contextlib.suppress(OSError, AtollError):  # The peer explains an unusable folder when it opens it.
+            file = _file(run, state)
+            file.parent.mkdir(parents=True, exist_ok=True)
+            replace_file(file, msgspec.json.encode(directions))
+
+
+def read(run: RunAddress, state: Path | None) -> Directions:
+    """Return what :func:`remember` has saved. A damaged file counts as none."""
+    try:
+        with _file(run, state).open("rb") as file:
+            directions = msgspec.json.decode(file.read(_MAX_BYTES), type=Directions)
+        for address in directions.shortcuts:
+            Multiaddr.parse(address)
+    except (OSError, ValueError, RecursionError, msgspec.DecodeError, AtollError):
+        return Directions()
+    return directions
+
+
+def add_hosted_shortcuts(run: RunAddress, folders: list[Path]) -> bool:
+    """Add shortcuts to the run's servers whose state is in ``folders`` or a default one. Return whether any is."""
+    with contextlib.suppress(OSError, AtollError):
+        folders = [state_home() / "host", *later_host_folders(), *folders]
+    local = [address for address in map(read_local_address, folders) if address and address.peer in run.peer_ids]
+    needed = [str(address) for address in local if str(address) not in run.peers]
+    for address in needed:
+        shortcuts.add(address)
+    return bool(needed)
+
+
+def _file(run: RunAddress, state: Path | None) -> Path:
+    return (state_home() if state is None else state) / "pages" / f"{run.run_id.hex()[:16]}.json"
