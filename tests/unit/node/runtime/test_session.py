@@ -147,6 +147,7 @@ def test_the_bootstrap_peer_of_a_listed_run_is_asked_whether_the_node_is_reachab
     monkeypatch.setattr(peer_runner, "ReachabilityWatch", watch := Mock(return_value=AsyncMock()))
     admits = {"member", "in my box"}.__contains__
     transport = SimpleNamespace(local_peers=["in my box"], admission=Admission(admits, ["bootstrap"]), passes=None)
+    transport.addresses = list
     session = SimpleNamespace(transport=transport, manifest=SimpleNamespace(admits=lambda peer, passes: admits(peer)))
     asyncio.run(peer_runner._watch_reachability(session, [Mock()]))
     asked = filter(watch.call_args.args[3], ["member", "in my box", "bootstrap", "stranger"])

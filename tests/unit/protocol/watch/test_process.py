@@ -42,6 +42,7 @@ needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="ne
 def serving(folder, **settings):
     write_advice(folder, Advice(0, time.time() + 3600, 0.25, MARKUP))
     run = replace(RUN, name=MARKUP, about=ABOUT, rules=RULES, tune="atoll run tune ADDRESS --key owner.key")
+    run = replace(run, address="atoll:run+secret-ticket@server")
     with MonitorProcess(run, folder, **settings) as monitor:
         update = steps(1, 40, PEERS, start=time.time() - 400)
         update.failures.append(FailureRow(41, time.time(), MARKUP + "x" * 250))
@@ -216,6 +217,7 @@ def test_tensorboard_and_offline_wandb_receive_the_losses(tmp_path):
     assert written[f"metrics/{MARKUP}"] == [(10, pytest.approx(0.1)), (40, pytest.approx(0.4))]
     (log,) = tmp_path.glob("wandb/offline-run-*/*.wandb")
     assert log.read_bytes().count(b"loss/validation") >= 40
+    assert b"secret-ticket" not in log.read_bytes()
 
 
 @pytest.mark.long
