@@ -72,6 +72,7 @@ unknown events and fields, because newer nodes may write more.
 ``ticket``      The ticket that this peer joins with: ticket (its id), expires (Unix time), role (member or guest).
 ``evaluation``  An observer's score: round, outer_step, tokens, bytes, val_loss (nats per token).
 ``metrics``     Values that the user has named, with ``run.log`` or ``--on-checkpoint``: outer_step, values (by name).
+                An observer adds the loss on each source of a mixture, and a chat model's drift_from_base.
 ``link``        How this node's link keeps up with the rounds: share (of its work that is averaged, 0 to 1), upload and
                 download (its rates), needed_upload and needed_download (the rates that would suffice; all in bytes per
                 second, 0 if unknown), slow (whether the last roster listed it as a slow member), behind (whether

@@ -31,12 +31,14 @@ from atoll.protocol.base.errors import AtollError, Lack, ResourceError, UsageErr
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.base.state_folder import folder_error
+from atoll.protocol.base.vectors import Floats
 from atoll.protocol.pipeline.whole import WholeModel
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.storage.store import Store
 from atoll.protocol.watch.curves import METRIC
 from atoll.protocol.watch.results.answers import write_prompts
+from atoll.protocol.watch.results.drift import DRIFT
 from atoll.protocol.watch.results.epochs import write_epoch
 from atoll.protocol.wire.address import RunAddress
 
@@ -52,6 +54,7 @@ from .member import run_member
 from .model_jobs.answering import Answering, has_unanswered_prompts
 from .model_jobs.job import LOSS_WITHIN, Losses, ModelJob
 from .model_jobs.publisher import Publisher, PublishOptions, describe_storage
+from .model_jobs.side_work import SideWork
 from .names import public_name
 from .obstacles import Obstacle, keep_trying, obstacle_of, outlasting
 from .options import NodeOptions, ObserverOptions
@@ -355,7 +358,10 @@ async def _evaluate_after_stop(
                 await feed.prepare_validation()
         evaluator = await _start_evaluator(session, options, is_first)
         if not losses.done():
-            losses.set_result(_results_of(evaluator, await aside(partial(evaluator.loss, whole.params))))
+            loss = await aside(partial(evaluator.loss, whole.params))
+            metrics = await _metrics_of(evaluator, whole.params, _drift_work(session), is_needed=True)
+            if not losses.done():
+                losses.set_result(_results_of(loss, metrics))
     except (AtollError, TimeoutError) as error:
         missed = "the prompts were not answered" if is_asked else "the last model was not evaluated"
         session.event("warning", message=f"{missed}: {str(error) or 'the data has not arrived in time'}")
@@ -365,20 +371,33 @@ async def _evaluate_after_stop(
         await aside(partial(_answering(session).answer, evaluator, whole.params, step, is_last=True))
 
 
-def _results_of(evaluator: Any, loss: float) -> dict[str, float]:
-    """Return the evaluation that has just given ``loss``, under the names that a model card uses."""
-    sources = getattr(evaluator, "source_losses", None) or {}
-    results = {VALIDATION: loss} | {METRIC + name: value for name, value in sources.items()}
+async def _metrics_of(evaluator: Any, params: Floats, drift_work: SideWork, *, is_needed: bool) -> dict[str, float]:
+    """Return the metrics of the weights that have just been scored: each source's loss, and the drift if it is due."""
+    metrics = dict(getattr(evaluator, "source_losses", None) or {})
+    drift = await aside(partial(drift_work.attempt, partial(evaluator.drift, params), is_needed=is_needed))
+    if drift is not None and math.isfinite(drift):
+        metrics[DRIFT] = drift
+    return metrics
+
+
+def _results_of(loss: float, metrics: dict[str, float]) -> dict[str, float]:
+    """Return an evaluation under the names that a model card uses."""
+    results = {VALIDATION: loss} | {METRIC + name: value for name, value in metrics.items()}
     return {name: value for name, value in results.items() if math.isfinite(value)}
 
 
-def _answering(session: Session) -> Answering:
+def _warn_from_thread(session: Session) -> Callable[[str], object]:
     loop = asyncio.get_running_loop()
+    return lambda message: loop.call_soon_threadsafe(partial(session.event, "warning", message=message))
+
+
+def _drift_work(session: Session) -> SideWork:
+    return SideWork("the drift from the base was not measured", _warn_from_thread(session))
+
+
+def _answering(session: Session) -> Answering:
     return Answering(
-        session.folder,
-        session.manifest,
-        lambda: spec_of(session.model).initial(),
-        lambda message: loop.call_soon_threadsafe(partial(session.event, "warning", message=message)),
+        session.folder, session.manifest, lambda: spec_of(session.model).initial(), _warn_from_thread(session)
     )
 
 
@@ -404,6 +423,7 @@ async def _observe(
     divergence = await divergence_detector(session)
     cadence = Cadence()
     answering = _answering(session)
+    drift_work = _drift_work(session)
 
     def is_scored(step: int) -> bool:
         if every <= 0:
@@ -443,10 +463,12 @@ async def _observe(
             session.event(
                 "evaluation", round=position.head.round, outer_step=scored, tokens=position.tokens, val_loss=loss
             )
-            if values := getattr(evaluator, "source_losses", None):
-                session.event("metrics", outer_step=scored, values=values)
-            tell_jobs(scored, _results_of(evaluator, loss))
             divergence.on_evaluation(scored, loss)
+            is_needed = scored >= rounds or scored in awaited
+            metrics = await _metrics_of(evaluator, whole.params, drift_work, is_needed=is_needed)
+            if metrics:
+                session.event("metrics", outer_step=scored, values=metrics)
+            tell_jobs(scored, _results_of(loss, metrics))
             await aside(partial(answering.answer, evaluator, whole.params, scored, is_last=scored >= rounds))
 
     async def rest(wait: Waiting) -> None:

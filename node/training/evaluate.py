@@ -1,4 +1,4 @@
-"""Validation loss of a parameter vector on the whole held-out set, at fixed windows."""
+"""Validation loss of a parameter vector on the whole held-out set, at fixed windows, and its drift from the base."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from atoll.node.data.loader import open_samples
 from atoll.node.data.samples import ArraySamples, Batch, Samples
 from atoll.node.data.shards import ShardSamples
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import AnyModelConfig, DataConfig
+from atoll.node.models.config import AnyModelConfig, DataConfig, HFModelConfig
 from atoll.node.sizing.passes import pass_lengths
 from atoll.protocol.base.errors import DataError
 
 if TYPE_CHECKING:
+    from .drift import BaseReference
     from .generate import Answerer
 
 BATCH_TOKENS = 4096
@@ -123,6 +124,51 @@ class Evaluator:
         if "" in losses:
             return losses[""]
         return sum(totals.values()) / max(sum(counts.values()), 1)
+
+    def drift(self, params: NDArray[np.float32]) -> float | None:
+        """Return the mean KL(base ‖ model) of ``params`` on held-out ordinary conversations, in nats per token.
+
+        It is None unless the run fine-tunes a chat model. The first call also computes the base's predictions.
+
+        Raises:
+            AtollError: The initial weights are not on this machine, or no conversation fits the context.
+        """
+        import torch
+
+        from .learner import within_memory
+
+        with within_memory(self._device), torch.inference_mode():
+            if self._base is None:
+                return None
+            self._flat.copy_(torch.from_numpy(params))
+            return self._base.drift()
+
+    @cached_property
+    def _base(self) -> BaseReference | None:
+        """The base's predictions, if it is a chat model. Computing them overwrites the network's weights."""
+        model = self._config
+        if not isinstance(model, HFModelConfig) or model.from_scratch or model.lora_tokens or model.added_rows:
+            return None
+        import torch
+
+        from atoll.node.data.rehearsal import held_out_batch
+        from atoll.node.data.tokens.templates import template_of
+
+        from .drift import BaseReference
+
+        tokenizer = self.answerer.tokenizer
+        own_template = template_of(tokenizer)
+        uses_own_template = own_template is not None and own_template == template_of(tokenizer, self._data)
+        if not (uses_own_template or self._data.rehearsal):
+            return None
+        rows = held_out_batch(self._data, tokenizer, model.context)
+        if model.lora_rank:
+            self._flat.zero_()
+        elif self._device.type == "cpu":  # In place, because a small server has no room for another copy.
+            spec_of(model).initial(self._flat.numpy())
+        else:
+            self._flat.copy_(torch.from_numpy(spec_of(model).initial()))
+        return BaseReference(self._model, rows, self._device, BATCH_TOKENS_WITH_TOKENIZER)
 
     def ngrams(self) -> dict[str, float]:
         """Return the losses of the unigram, bigram and trigram baselines. Only bytes in memory have them."""

@@ -31,6 +31,7 @@ GAUGES = {
     "best_train_loss": ("best_train_loss", "Lowest training loss so far."),
     "validation_loss": ("validation_loss", "Latest validation loss in nats per token."),
     "best_validation_loss": ("best_validation_loss", "Lowest validation loss so far."),
+    "drift": ("drift", "Latest KL divergence from the base on ordinary conversations, in nats per token."),
     "non_finite_peers": ("non_finite_peers", "Peers that saw a NaN or infinite gradient or loss in the last minute."),
     "diverged_peers": ("diverged_peers", "Peers whose loss is worse than guessing or no longer finite."),
     "nodes": ("nodes", "Nodes that can take part in a round."),

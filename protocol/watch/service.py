@@ -54,6 +54,7 @@ from .recruiting import (
     unit_of,
 )
 from .results.commands import export_command, extend_command
+from .results.drift import drift_remedy
 from .results.epochs import read_epoch
 from .results.last_vote import serve_last_vote
 from .results.prompt_requests import serve_prompts
@@ -426,6 +427,8 @@ def describe_run(
         round_tokens=manifest.round_tokens,
         address=address if admits else None,
         admit=manifest.access.admit,
+        drift_remedy=drift_remedy(manifest),
+        has_examples=bool(manifest.data.get("examples")),
     )
 
 

@@ -92,6 +92,10 @@ class RunInfo(msgspec.Struct, frozen=True):
     address: str | None = None
     """The address for commands that are given the page's URL."""
     admit: str = "open"
+    drift_remedy: str = "--lora and --rehearse"
+    """The options with which a new run would drift less from its base."""
+    has_examples: bool = False
+    """Whether the data consists of conversations or other examples, and not of plain text."""
     listener: str | None = None
     """See :class:`atoll.protocol.wire.address.PageAddress`."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,10 +18,11 @@ from atoll.protocol.base.vectors import Floats
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.results.answers import Answer, Answers, Prompt, read_answers, read_prompts, write_answers
 
+from .side_work import SideWork
+
 if TYPE_CHECKING:
     from atoll.node.training.evaluate import Evaluator
 
-SHARE_OF_TIME = 0.1
 OPENINGS = [Prompt("The best way to learn is"), Prompt("In the morning, the"), Prompt("This article describes")]
 """What a model that is trained from scratch continues, unless the organiser has given prompts."""
 
@@ -64,10 +66,7 @@ class Answering:
         self._folder = folder
         self._default = OPENINGS if _starts_untrained(manifest) else []
         self._initial = initial
-        self._warn = warn
-        self._clock = clock
-        self._rests_until = clock()
-        self._warning = ""
+        self._work = SideWork("the prompts were not answered", warn, clock)
 
     def _prompts(self) -> list[Prompt]:
         prompts = read_prompts(self._folder)
@@ -75,18 +74,13 @@ class Answering:
 
     def answer(self, evaluator: Evaluator, params: Floats, outer_step: int, *, is_last: bool) -> None:
         """Store the answers of a model if it is time. The last model of a run is always answered. This blocks."""
-        began = self._clock()
-        if (began < self._rests_until and not is_last) or not (prompts := self._prompts()):
-            return
-        try:
-            answers = Answers(outer_step, self._rows(evaluator, params, prompts))
-            if self._prompts() == prompts:  # The owner may have withdrawn them meanwhile.
-                write_answers(self._folder, answers)
-        except Exception as error:  # Not every architecture can generate, and the validation loss matters more.
-            if str(error) != self._warning:
-                self._warn(f"the prompts were not answered: {error}")
-            self._warning = str(error)
-        self._rests_until = began + (self._clock() - began) / SHARE_OF_TIME
+        if prompts := self._prompts():
+            self._work.attempt(partial(self._store, evaluator, params, outer_step, prompts), is_needed=is_last)
+
+    def _store(self, evaluator: Evaluator, params: Floats, outer_step: int, prompts: list[Prompt]) -> None:
+        answers = Answers(outer_step, self._rows(evaluator, params, prompts))
+        if self._prompts() == prompts:  # The owner may have withdrawn them meanwhile.
+            write_answers(self._folder, answers)
 
     def _rows(self, evaluator: Evaluator, params: Floats, prompts: list[Prompt]) -> list[Answer]:
         answerer = evaluator.answerer

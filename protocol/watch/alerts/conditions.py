@@ -15,6 +15,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import format_duration, format_rate, human_bytes
 
 from ..compute.server_traffic import MonthUse
+from ..results.drift import DRIFT
 from ..results.verdict import OWNER
 from ..updates import Expiry
 from ..view.judgements import (
@@ -145,7 +146,7 @@ def _rising(facts: Facts) -> Judgement:
         return None
     text = (
         "The loss is far above its lowest value, although the present nodes report no divergence. The model may be "
-        "overfitting, or a peer may have reported a false loss. Look at the curves on the page."
+        "overfitting, or a peer may have reported a false loss. Look at the curves and the answers on the page."
     )
     return Finding(text, "atoll status ADDRESS")
 
@@ -339,7 +340,9 @@ def _finished(facts: Facts) -> Judgement:
         return None
     step = view.outer_step
     validation = view.validation_loss
-    is_validated = validation is None or validation.outer_step >= step or state_of(view) == "stopped"
+    drift = view.metrics.get(DRIFT)
+    is_measured = (validation is None or validation.outer_step >= step) and (drift is None or drift[0] >= step)
+    is_validated = is_measured or state_of(view) == "stopped"
     is_uploaded = publication is None or publication.outer_step == step or bool(publication.error)
     if not (is_validated and is_uploaded) and facts.now - (view.last_step_time or 0.0) < LAST_LOSS_WITHIN:
         return UNKNOWN

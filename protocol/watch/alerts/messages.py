@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 
 from ..compute.server_traffic import TrafficTotal
 from ..results.commands import STATE_FOLDER
+from ..results.drift import DRIFT
 from ..updates import PhaseRow
 from ..view.judgements import state_of
 from ..view.model import MonitorView
@@ -111,6 +112,8 @@ def _figures(view: MonitorView) -> list[str]:
     for name, loss in (("Validation", view.validation_loss), ("Training", view.train_loss)):
         if loss is not None:
             lines.append(f"{name} loss: {loss.value:.4g} (lowest: {loss.lowest:.4g})")
+    if DRIFT in view.metrics:
+        lines.append(f"Drift from the base: {view.metrics[DRIFT][1]:.3g}")
     lines.append(f"Volunteers' nodes: {len(view.live):,} present, and {len(view.contributors):,} have contributed")
     published = view.publication
     if published is not None and published.url is not None:

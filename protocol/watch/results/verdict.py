@@ -9,8 +9,9 @@ from typing import Literal
 
 import msgspec
 
-from ..curves import LOSSES, Curves, Point
+from ..curves import LOSSES, METRIC, Curves, Point
 from ..updates import Decay, PhaseRow, RunInfo
+from .drift import DRIFT, describe_drift
 from .trend import expected_gain, loss_at
 
 NOTICEABLE = 0.01
@@ -55,7 +56,7 @@ def verdict_of(
     outer_step: int = 0,
     tokens: int = 0,
 ) -> Verdict:
-    """Return the verdict on the validation loss, or on the training loss if there is no other.
+    """Return the verdict on the validation loss, or on the training loss if there is no other, and on the drift.
 
     Args:
         run: The run, which has finished or was stopped.
@@ -65,6 +66,25 @@ def verdict_of(
         outer_step: The run's last step.
         tokens: The tokens that it has counted.
     """
+    verdict = _judge_loss(run, curves, phases, restorable, outer_step, tokens)
+    drift = curves.last(METRIC + DRIFT)
+    if drift is None or not drift[0]:  # Before training, it says nothing.
+        return verdict
+    return _with_text(verdict, describe_drift(drift, run.drift_remedy))
+
+
+def _with_text(verdict: Verdict, text: str) -> Verdict:
+    return Verdict(verdict.trend, f"{verdict.text} {text}", verdict.command)
+
+
+def _judge_loss(
+    run: RunInfo,
+    curves: Curves,
+    phases: Sequence[PhaseRow],
+    restorable: Sequence[tuple[int, int]],
+    outer_step: int,
+    tokens: int,
+) -> Verdict:
     after = comparable_after(phases)
     training, validation = (_points(curves, series, after) for series in LOSSES)
     is_stopped = bool(phases) and phases[-1].status == "stopped"
@@ -84,8 +104,13 @@ def verdict_of(
     else:
         return Verdict("unknown", "Too few losses were reported to tell whether the model was still improving.")
     if run.unit == "tokens" and points[-1][1] < MEMORISED:
-        caution = "The model knows its data by heart, and may give the same answers to unrelated questions."
-        verdict = Verdict(verdict.trend, f"{verdict.text} {caution}", verdict.command)
+        is_drift_known = curves.last(METRIC + DRIFT) is not None
+        guess = "" if is_drift_known else ", and may give the same answers to unrelated questions"
+        verdict = _with_text(verdict, f"The model knows its data by heart{guess}.")
+    repeats_examples = run.has_examples and _has_many_epochs(run, phases, tokens)
+    if verdict.trend == "risen" and len(validation) > 1 and repeats_examples:
+        caution = "A model can still be learning the facts in its rows while this loss rises, so check its answers too."
+        verdict = _with_text(verdict, caution)
     if verdict.trend != "falling":
         return verdict
     advice, command = _advice(run, phases, outer_step, tokens, is_stopped)
@@ -174,6 +199,8 @@ def _advice(
     if run.epoch_tokens and tokens and outer_step:
         trained = tokens - _tokens_before_data(phases)
         passes = f"The run has made {trained / run.epoch_tokens:,.1f} passes over its data"
+        if _has_many_epochs(run, phases, tokens):
+            return f"{passes}. If its answers are not good enough, add more varied data rather than passes.", None
         steps_in_round = run.outer_steps / run.rounds
         round_tokens = run.round_tokens or steps_in_round * _tokens_per_step(phases, outer_step, tokens)
         rounds_left = math.floor((MAX_EPOCHS * run.epoch_tokens - trained) / round_tokens)
@@ -189,6 +216,11 @@ def _advice(
     if is_stopped:
         return f"{text} Resume the run.", f"atoll run resume {OWNER}"
     return f"{text} Extend the run, with a learning rate that decays again.", extend
+
+
+def _has_many_epochs(run: RunInfo, phases: Sequence[PhaseRow], tokens: int) -> bool:
+    """Return whether a run is known to be beyond :data:`MAX_EPOCHS`. One that teaches a few facts is planned so."""
+    return 0 < MAX_EPOCHS * run.epoch_tokens < tokens - _tokens_before_data(phases)
 
 
 def _tokens_before_data(phases: Sequence[PhaseRow]) -> int:

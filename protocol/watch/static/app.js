@@ -50,6 +50,9 @@ function drawSummary(run) {
   const ending = run.state === "stopped" ? "The organiser has stopped the run." : "The run has finished.";
   setText("next-round", run.next_round ?? ending);
   setText("validation-loss", loss(run.validation_loss));
+  setText("drift", loss(run.drift));
+  setText("drift-meaning", run.drift_meaning ?? "");
+  $("drift").parentElement.hidden = $("drift-meaning").hidden = run.drift == null;
   setText("train-loss", loss(run.train_loss));
   $("validation-loss").parentElement.hidden = run.about.own_loop && run.validation_loss == null;
   document.querySelector(".key.validation").hidden = $("validation-loss").parentElement.hidden;

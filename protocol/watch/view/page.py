@@ -16,6 +16,7 @@ from atoll.protocol.wire.connection import connection_of
 from ..links import link_fields
 from ..recruiting import describe_bandwidth, describe_hardware
 from ..results.answers import shown_answers
+from ..results.drift import DRIFT, MEANING
 from ..results.publication import shown_publication
 from ..updates import PeerRow, PhaseRow
 from . import judgements
@@ -94,9 +95,12 @@ def _progress(view: MonitorView) -> Json:
 
 
 def _results(view: MonitorView) -> Json:
+    drift = view.metrics.get(DRIFT)
     return {
         **_loss("train_loss", view.train_loss),
         **_loss("validation_loss", view.validation_loss),
+        "drift": None if drift is None else _rounded(drift[1]),
+        "drift_meaning": None if drift is None else MEANING,
         "non_finite_peers": sum(peer.is_finite is False for peer in view.peers),
         "diverged_peers": sum(bool(peer.divergence) for peer in view.peers),
         "diverging": judgements.may_be_diverging(view),

@@ -61,6 +61,9 @@ def test_the_page_shows_wrong_answers_the_verdict_and_right_answers_after_the_ex
             page, problems = open_page(browser, served["url"])
             assert answers_at(first_end) != list(FACTS.values())
             assert "still falling" in page.inner_text("#verdict")
+            assert float(page.inner_text("#drift")) > 0
+            assert f"nats per token at outer step {first_end}" in page.inner_text("#verdict")
+            assert page.is_visible("#drift-meaning")
             before = page.locator("#answers .first").all_inner_texts()
 
             extension = shlex.split(page.inner_text("#next-command"))[1:]
@@ -79,7 +82,9 @@ def test_the_page_shows_wrong_answers_the_verdict_and_right_answers_after_the_ex
             page.wait_for_selector("#answers", state="hidden")
             succeed(shlex.split(page.inner_text("#export"))[1:], "-o", str(tmp_path / "exported"))
             assert problems == []
-        assert "alidation loss" in (tmp_path / "exported" / "README.md").read_text()
+        card = (tmp_path / "exported" / "README.md").read_text()
+        assert "alidation loss" in card
+        assert "drift_from_base" in card
         laptop = here.environment() | {"ATOLL_CACHE": str(tmp_path / "laptop")}  # It has no index of the data.
         monkeypatch.setattr(here, "environment", lambda: laptop)
         assert "an epoch has 1,472 tokens" in succeed([*extension[:5], "--epochs", "2", extension[-1], "--dry-run"])

@@ -240,6 +240,37 @@ def test_a_download_fails_at_once_if_the_common_step_is_gone(run):
         download_apart(run, (5, 3), 1)
 
 
+@pytest.mark.parametrize("fails", [False, True])
+def test_the_drift_waits_while_it_is_costly_and_never_stops_the_validation_loss(run, monkeypatch, fails):
+    def drift(params):
+        if fails:
+            raise MemoryError("no room")
+        return 0.25
+
+    monkeypatch.setattr(daemon, "prepare", lambda *_: None)
+    monkeypatch.setattr(daemon, "_evaluator", lambda *_: SimpleNamespace(ngrams=dict, loss=lambda _: 1.0, drift=drift))
+    monkeypatch.setattr("atoll.node.runtime.model_jobs.side_work.SHARE_OF_TIME", 1e-15)
+
+    async def work(session):
+        async with open_chains(session, [], 30.0):
+            await daemon._observe(session, SimpleNamespace(device="cpu", every=2, name=""))
+
+    async def main():
+        run.train(slowest=0.12)
+        await run.follow("observer", work)
+
+    def logged(kind, field):
+        return [event[field] for event in run.events if event["event"] == kind]
+
+    run.network.run(main(), limit=600)
+    assert logged("evaluation", "outer_step") == [0, 2, 4]
+    if fails:
+        assert logged("warning", "message") == ["the drift from the base was not measured: no room"]
+    else:
+        assert logged("metrics", "outer_step") == [0, 4]
+        assert logged("metrics", "values")[-1] == {"drift_from_base": 0.25}
+
+
 def test_an_observer_scores_the_whole_model_and_reports_the_slowest_chain(run, monkeypatch):
     scored = []
 
@@ -248,7 +279,7 @@ def test_an_observer_scores_the_whole_model_and_reports_the_slowest_chain(run, m
         return 1.0
 
     monkeypatch.setattr(daemon, "prepare", lambda *_: None)
-    monkeypatch.setattr(daemon, "_evaluator", lambda *_: SimpleNamespace(ngrams=dict, loss=loss))
+    monkeypatch.setattr(daemon, "_evaluator", lambda *_: SimpleNamespace(ngrams=dict, loss=loss, drift=lambda _: None))
 
     async def work(session):
         async with open_chains(session, [], 30.0):

@@ -83,7 +83,7 @@ def test_an_observer_that_is_told_to_leave_after_the_run_scores_no_more(monkeypa
         await leaving
 
     monkeypatch.setattr(ModelFollower, "observe", live)
-    monkeypatch.setattr(daemon, "_evaluator", lambda *_: SimpleNamespace(ngrams=dict, loss=loss))
+    monkeypatch.setattr(daemon, "_evaluator", lambda *_: SimpleNamespace(ngrams=dict, loss=loss, drift=lambda _: None))
     monkeypatch.setattr(daemon, "prepare", lambda *_: None)
     monkeypatch.setattr(daemon, "started", lambda *_: None)
     told: list[str] = []

@@ -202,7 +202,7 @@ def test_an_upload_has_the_loss_of_its_own_step(hub, observer, monkeypatch, step
         "follow": follow,
         "base_model": AsyncMock(return_value=observer.model(step)),
         "open_data": lambda *_: contextlib.nullcontext(),
-        "_start_evaluator": AsyncMock(return_value=SimpleNamespace(loss=lambda params: 1.25)),
+        "_start_evaluator": AsyncMock(return_value=SimpleNamespace(loss=lambda _: 1.25, drift=lambda _: 0.75)),
         "divergence_detector": AsyncMock(return_value=Mock()),
         "fetch_model_files": AsyncMock(),
         "RunAddress": SimpleNamespace(parse=lambda text: SimpleNamespace(peer_ids=[])),
@@ -219,6 +219,7 @@ def test_an_upload_has_the_loss_of_its_own_step(hub, observer, monkeypatch, step
     job = Publisher(observer, PublishOptions(NAME, HOUR, 1), [])
     asyncio.run(daemon._fetch_and_observe(observer, options, job))
     assert f"5 (outer step 0) | 1.25 (outer step {step})" in hub.models[NAME]["README.md"].decode()
+    assert f"0.75 (outer step {step})" in hub.models[NAME]["README.md"].decode()
 
 
 def test_the_upload_has_the_organisers_licence(hub, observer):

@@ -1,0 +1,46 @@
+"""Work that an observer does beside the validation loss, and that must neither hold it up for long nor stop it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+SHARE_OF_TIME = 0.1
+
+T = TypeVar("T")
+
+
+class SideWork:
+    """Does some work, and then rests for nine times as long as that took.
+
+    Args:
+        failure: The beginning of the warning about an error. The same warning is not repeated.
+        warn: Logs a warning.
+        clock: Returns seconds.
+    """
+
+    def __init__(
+        self, failure: str, warn: Callable[[str], object], clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._failure = failure
+        self._warn = warn
+        self._clock = clock
+        self._rests_until = clock()
+        self._warning = ""
+
+    def attempt(self, work: Callable[[], T], *, is_needed: bool) -> T | None:
+        """Return the result of ``work``, or None if it fails or must wait. Needed work never waits."""
+        began = self._clock()
+        if began < self._rests_until and not is_needed:
+            return None
+        try:
+            return work()
+        except Exception as error:  # Not every architecture can do it, and the validation loss matters more.
+            warning = f"{self._failure}: {error}"
+            if warning != self._warning:
+                self._warn(warning)
+            self._warning = warning
+            return None
+        finally:
+            self._rests_until = began + (self._clock() - began) / SHARE_OF_TIME
