@@ -22,6 +22,7 @@ from atoll.options import (
     MaxDownloadOption,
     MaxUploadOption,
     StateOption,
+    UpnpOption,
     monitoring_option,
     network_option,
     option,
@@ -105,6 +106,7 @@ def bootstrap(
             "URL",
         ),
     ] = None,
+    upnp: UpnpOption = False,
 ) -> int:
     """Start a bootstrap peer, which serves a run's manifest and files, and print the run's address.
 
@@ -155,6 +157,7 @@ def bootstrap(
         watch=WatchOptions(http, recruiting=recruiting, notify=tuple(read_urls(notify or ()))),
         relay_rate=read_relay_rate(relay, relay_rate),
         caps=replace(read_caps(max_upload, max_download), is_helper=helper),
+        upnp=upnp,
     )
     return run_to_end(run_bootstrap(options), service=True)
 

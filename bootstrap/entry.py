@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 import atoll
 from atoll.protocol.base.disk import replace_file
@@ -37,7 +38,8 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.sync.files import FileServer, files_beside
-from atoll.protocol.watch.options import WatchOptions
+from atoll.protocol.watch.options import LOOPBACK, WatchOptions, url_of
+from atoll.protocol.watch.options import listen as listen_for_page
 from atoll.protocol.watch.service import Watch
 from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
 from atoll.protocol.wire.identity import Ed25519Signer, open_identity
@@ -48,6 +50,8 @@ from atoll.protocol.wire.transport import PeerId
 from .anchors import EXPIRES_IN as EXPIRES_IN
 from .anchors import PUBLISH_EVERY as PUBLISH_EVERY
 from .archive import ArchiveOptions, archive_events, check_archive, check_folder, keep_manifest, permission_expiry
+from .own_address import OwnAddress
+from .shared_port import DAEMON_LISTEN, SharedPort, is_shared
 from .sharing import PhaseFiles, SharedRange, missing_files, shared_data, unshared_data
 from .traffic import count_traffic, follow_helper_share, with_helper_share
 from .watch import monitor_events
@@ -110,6 +114,13 @@ class BootstrapOptions:
     """The most bytes per second to relay between members, or None to relay nothing."""
     caps: Caps = UNCAPPED
     """The upload and download caps."""
+    upnp: bool = False
+    """Whether to have the router forward the ports."""
+
+    @property
+    def shares_port(self) -> bool:
+        """Whether peers connect through the page's port."""
+        return self.watch.serves_page and is_shared(self.listen, self.announce)
 
 
 def load_run(path: Path, state: Path | None = None) -> Run:
@@ -164,7 +175,9 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
     stop = asyncio.Event()
     async with contextlib.AsyncExitStack() as stack:
         locked = stack.enter_context(StateFolder(run.folder, kept=(*IRREPLACEABLE, *HOST_FILES)))
-        watch = await stack.enter_async_context(Watch(options.watch))
+        shared_port = stack.enter_context(listen_for_page(str(options.watch.http))) if options.shares_port else None
+        page = options.watch if shared_port is None else replace(options.watch, http=f"{LOOPBACK}:0")
+        watch = await stack.enter_async_context(Watch(page))
         is_new_run = not (is_further_server or (run.folder / IDENTITY_FILE).exists())
         signer, warning = open_identity(run.folder / IDENTITY_FILE)
         # `atoll run` recognises a new run by this name.
@@ -179,6 +192,15 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         book = PeerBook(run.folder)
         transport = await _open_transport(options, signer, log, book, phases)
         stack.push_async_callback(transport.close)
+        if shared_port is not None:
+            daemon_port = Multiaddr.parse(transport.bound()[-1]).port
+            sharing = SharedPort(urlsplit(str(watch.url)).port or 0, daemon_port)
+            await stack.enter_async_context(sharing.serving(shared_port))
+            watch.url = url_of(shared_port)
+        own = OwnAddress(transport, partial(run_address, run, signer, options=options))
+        if options.upnp:
+            page_port = urlsplit(str(watch.url)).port if options.watch.is_page_public else None
+            await stack.enter_async_context(own.behind_router(options.announce, page_port, _say, partial(_warn, log)))
         from atoll.protocol.archive.results import serve_results
         from atoll.protocol.archive.stated_license import serve_license
         from atoll.protocol.membership.admission import TicketAdmission, open_admission
@@ -238,8 +260,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             keep_manifest(run.folder, first)
         await serve_manifest(transport, run.toml)
         await files.start()
-        own = RunAddress.parse(run_address(run, signer, transport.addresses(), options))
-        address = str(phases.newest.address(own))
+        address = str(phases.newest.address(own.current()))
         log.write(
             "start",
             run=run.manifest.run_id,
@@ -261,13 +282,14 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             run.manifest,
             run.folder,
             monitor_events(log, _say, is_url_shown=options.as_json and os.isatty(2)),
-            str(own),
+            str(own.current()),
             is_data_shared=options.share_data is not None,
             phases=phases,
             restorable=roles.restorable,
             has_changed_data=lambda: later.has_changed(phases.newest.manifest.data),
             disk_forecast=lambda: disk.forecast,
             permission=partial(permission_expiry, run.folder, options.archive, first, signer),
+            own_address=own.current,
         )
         await stack.enter_async_context(watching)
         if _only_here(transport.addresses()) and not _only_here(list(options.listen)):
@@ -281,7 +303,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         if paths is not None and is_first_data and is_waiting and not options.as_json:
             _warn(log, "--share-data has nothing to serve until `atoll run set --data` gives the run local files")
         added = {peer for phase in phases.phases for peer in phase.bootstrap}
-        own_addresses = {text for text in own.peers if peer_of(text) == signer.peer_id}
+        own_addresses = {text for text in own.current().peers if peer_of(text) == signer.peer_id}
         if was := _another_address(run.folder, address, added - own_addresses):
             _warn(
                 log,
@@ -318,15 +340,15 @@ async def _open_transport(
     gate = RecordGate(run.manifest.run_id, signer)
     gate.admits = lambda peer: phases.admits(peer, gate.passes) or peer == signer.peer_id
 
-    listen = _same_ports(run.folder, options.listen)
-    if again := _were_there(run.folder, listen):
+    places = _same_ports(run.folder, options.listen)
+    if again := _were_there(run.folder, places):
         await wait_for_ports(again, lambda text: _warn(log, text))
     often, known = book.seeds()
     caps = with_helper_share(options.caps, run.folder)
     transport = await HivemindTransport.create(
         identity_path=run.folder / IDENTITY_FILE,
         run_id=run.manifest.run_id,
-        listen=list(listen),
+        listen=[*places, DAEMON_LISTEN] if options.shares_port else list(places),
         announce=list(options.announce) or None,
         seeds=[*options.peers, *often],
         known=known,
@@ -351,30 +373,35 @@ async def _check_peers(transport: HivemindTransport, peers: list[PeerId], log: E
 
 
 async def _follow_address(
-    gossip: PhaseGossip, own: RunAddress, address: str, options: BootstrapOptions, log: EventLog
+    gossip: PhaseGossip, own: OwnAddress, address: str, options: BootstrapOptions, log: EventLog
 ) -> None:
-    """Keep the bootstrap peers that the owner signs in the address files. ``address`` is what they hold now."""
+    """Keep this peer's address, and the peers that the owner signs, in the address files, which hold ``address``."""
+    from .run_archive import running
+
     while True:
         phase = gossip.log.newest
-        newest_address = str(phase.address(own))
+        cause = "the router has another address" if own.moved.is_set() else "the owner has changed the bootstrap peers"
+        own.moved.clear()
+        newest_address = str(phase.address(own.current()))
         if newest_address != address:
             address = newest_address
-            _say(f"the owner has changed the bootstrap peers; publish this address: {address}")
+            _say(f"{cause}; publish this address: {address}")
             for file in filter(None, (options.run.folder / ADDRESS_FILE, options.address_file)):
                 try:
                     replace_file(file, f"{address}\n".encode())
                 except OSError as error:
                     _warn(log, f"the new address could not be written to {file}: {error.strerror}")
-        await gossip.changed(phase)
+        async with running(gossip.changed(phase), own.moved.wait()) as news:
+            await asyncio.wait(news, return_when=asyncio.FIRST_COMPLETED)
 
 
-async def _report_lost(transport: HivemindTransport, phases: PhaseLog, own: RunAddress, log: EventLog) -> None:
+async def _report_lost(transport: HivemindTransport, phases: PhaseLog, own: OwnAddress, log: EventLog) -> None:
     """Warn once when other servers have stopped answering, with the command that removes them."""
     heard_at: dict[PeerId, float] = {}
     reported: set[PeerId] = set()
     while True:
         await asyncio.sleep(PROGRESS_EVERY)
-        address = phases.newest.address(own)
+        address = phases.newest.address(own.current())
         now = transport.now()
         silent = transport.unreached()
         heard_at = {peer: heard_at.get(peer, now) if peer in silent else now for peer in address.peer_ids}

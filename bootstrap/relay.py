@@ -149,7 +149,8 @@ class Relay:
         if len(self._streams) >= MAX_STREAMS:
             self._refusals += 1
             return await self._refuse(pipe, "full")
-        if self._held[peer] >= MAX_PER_PEER or self._held[host] >= MAX_PER_HOST:
+        # Peers that come through a tunnel have no host, and must not share one limit.
+        if self._held[peer] >= MAX_PER_PEER or (host and self._held[host] >= MAX_PER_HOST):
             return await self._refuse(pipe, "full")
         self._streams[pipe] = peer
         self._held.update([peer, host])

@@ -30,7 +30,11 @@ def host(
     ctx: typer.Context,
     public_name: Annotated[
         str | None,
-        network_option("--public-name", "The DNS name or IP address at which volunteers reach you.", "HOST[:PORT]"),
+        network_option(
+            "--public-name",
+            "The DNS name or IP address at which volunteers reach you, or the https:// URL of a tunnel to the page.",
+            "HOST[:PORT]",
+        ),
     ] = None,
     state: Annotated[
         Path | None,
@@ -98,6 +102,8 @@ def host(
       atoll host --model HuggingFaceTB/SmolLM2-135M --lora 8 --data corpus/ --public-name run.example.org
 
       atoll host --days 14 --nodes 12 --gpu rtx3060 --up 20Mbit --admit ticket --data corpus/ --public-name example.org
+
+      atoll host --preset demo --data corpus/ --upnp --max-upload 20Mbit
 
       atoll host --service systemd
 

@@ -67,6 +67,8 @@ class Settings(msgspec.Struct):
     """The ``--expected-hours`` that were given last, with their time zone unless 0.7.0 has stored them."""
     signed_until: int = 0
     """The run's ``tuning.until`` at the last start. Another value is newer than ``until``."""
+    traffic: str = ""
+    """What the plan has said of the server's traffic."""
 
     @property
     def needs_data_copy(self) -> bool:

@@ -17,7 +17,7 @@ from atoll.node.data.pinning import absolute
 from atoll.node.data.sources import split_weights
 from atoll.node.planning.traffic_budget import TrafficBudget
 from atoll.protocol.sync.file_list import SCHEME
-from atoll.protocol.watch.options import EVERYWHERE
+from atoll.protocol.watch.options import EVERYWHERE, WatchOptions, parse_endpoint
 from atoll.protocol.watch.recruiting import Recruiting
 from atoll.protocol.wire.address import listen_addresses, read_address
 
@@ -156,6 +156,7 @@ class BootstrapOptions(OptionGroup):
 
     listen: list[str] | None = None
     announce: list[str] | None = None
+    upnp: bool | None = None
     peer: list[str] | None = None
     address_file: str | None = None
     relay_rate: str | None = None
@@ -187,6 +188,12 @@ class BootstrapOptions(OptionGroup):
     @property
     def http_or_default(self) -> str:
         return f"{EVERYWHERE}:{HTTP_PORT}" if self.http is None else self.http
+
+    @property
+    def public_page_port(self) -> int | None:
+        """The page's port, if other machines can connect to it."""
+        http = self.http_or_default
+        return parse_endpoint(http)[1] if WatchOptions(http).is_page_public else None
 
     @property
     def recruiting(self) -> Recruiting:
@@ -242,6 +249,16 @@ class ServerOptions(BootstrapOptions, ObserverOptions):
     server_traffic: str | None = None
     data: list[str] | None = None
     """This server's copy of the data, if the run is from elsewhere or its data has moved."""
+
+    @property
+    def has_tunnel(self) -> bool:
+        """Whether the public name is the URL of a tunnel or reverse proxy, which carries the page and the peers."""
+        return "://" in (self.public_name or "")
+
+    @property
+    def is_named_by_router(self) -> bool:
+        """Whether the server publishes the router's outside address, which can change while it runs."""
+        return bool(self.upnp) and not (self.public_name or self.announce)
 
     @property
     def traffic_budget(self) -> TrafficBudget:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import getpass
 import os
 import shlex
+import socket
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ from .folder import DELEGATION_DAYS, HostFolder
 from .notifying import stored_values
 from .options import ServerOptions
 from .service_manager import is_wsl, service_manager
+from .tunnel import tunnel_url
 
 URL_PROTOCOL = 8
 """A run of an earlier protocol may have nodes that cannot join by URL."""
@@ -43,15 +45,15 @@ class Summary:
     no_observer: str
     server: ServerPlan | None = None
     tuning: TuningStatus | None = None
+    traffic: str = ""
+    """What the plan has said of the server's traffic."""
 
     def fields(self, served: dict[str, Any]) -> dict[str, Any]:
         """Return the output of ``--json``, given that of the bootstrap peer."""
-        address, url = served["address"], served.get("url")
-        if url and parse_endpoint(self.options.http_or_default)[0] in ("0.0.0.0", "::", EVERYWHERE):
-            url = f"http://{self._host}:{urlsplit(url).port}/"
+        address = served["address"]
         shown = PageTexts(self.folder.path, self.manifest, Recruiting(install=self.options.install)).shown
         return served | {
-            "url": url,
+            "url": self._public_url(served.get("url")),
             "install": install_command(shown.install, is_library=has_own_loop(self.manifest)),
             "install_tested": install_command(shown.install, is_library=has_own_loop(self.manifest), is_tested=True),
             "join": join_command(self.manifest, self._entry(address), is_data_shared=True),
@@ -65,6 +67,17 @@ class Summary:
             "publish": self.options.publish,
             "sign": self._signature(RunAddress.parse(address), served["peer"]),
         }
+
+    def _public_url(self, local: str | None) -> str | None:
+        """Return the page's URL for others, given that for this machine."""
+        if not local:
+            return None
+        if self.options.has_tunnel:
+            return tunnel_url(self.public)
+        is_forwarded = self.options.upnp and self.options.public_page_port is not None
+        if is_forwarded or parse_endpoint(self.options.http_or_default)[0] in ("0.0.0.0", "::", EVERYWHERE):
+            return f"http://{self._host}:{urlsplit(local).port}/"
+        return local
 
     def overview(self, fields: dict[str, Any]) -> list[str]:
         """Return the default text for the result of :meth:`fields`. It ends with what the organiser passes on."""
@@ -127,15 +140,24 @@ class Summary:
         is_public = bool(fields["url"]) and urlsplit(fields["url"]).hostname == self.public.name.lower()
         # A router that gives the peers' port another number may do so with the page's too.
         ports = [Multiaddr.parse(text, listen=True).port for text in self.options.listen_addresses]
+        has_known_port = self.options.has_tunnel or self.options.upnp or self.public.port in ports
         is_enough = self.manifest.access.admit == "open" or bool(self.options.invitation)
-        if not (is_public and self.public.port in ports and is_enough):
+        if not (is_public and has_known_port and is_enough):
             return str(fields["join"])
         return join_command(self.manifest, fields["url"].rstrip("/"), is_data_shared=True)
 
     def _firewall(self, fields: dict[str, Any]) -> str:
-        if not fields["url"]:
-            return f"Keep TCP port {self.public.port} open."
-        return f"Keep TCP ports {self.public.port} and {urlsplit(fields['url']).port} open."
+        """Say what must stay open for the volunteers."""
+        if self.options.has_tunnel:
+            port = parse_endpoint(self.options.http_or_default)[1]
+            return f"Keep the tunnel to port {port} running. It carries {self.traffic or 'all that this server moves'}."
+        ports = f"TCP port {self.public.port}"
+        if fields["url"] and self.options.public_page_port is not None:
+            ports = f"TCP ports {self.public.port} and {urlsplit(fields['url']).port}"
+        if not self.options.upnp:
+            return f"Keep {ports} open."
+        caution = " If its address changes, so does the URL." if self.options.is_named_by_router else ""
+        return f"The router forwards {ports}; any firewall here must allow that.{caution}"
 
     @property
     def _needed(self) -> int:
@@ -243,7 +265,9 @@ class Summary:
 
     @property
     def _login(self) -> str:
-        return shlex.quote(f"{getpass.getuser()}@{self.public.name}")
+        # SSH gets through neither the router nor the tunnel.
+        host = socket.gethostname() if self.options.upnp or self.options.has_tunnel else self.public.name
+        return shlex.quote(f"{getpass.getuser()}@{host}")
 
 
 def _install(fields: dict[str, Any]) -> str:

@@ -42,6 +42,14 @@ class WatchOptions:
         return bool(self.http) and str(self.http).lower() != OFF
 
     @property
+    def is_page_public(self) -> bool:
+        """Whether other machines can connect to the page's port."""
+        if not self.serves_page:
+            return False
+        host = parse_endpoint(str(self.http))[0].lower()
+        return not (host.startswith("127.") or host in ("::1", "localhost"))
+
+    @property
     def is_enabled(self) -> bool:
         return self.serves_page or self.tensorboard is not None or bool(self.wandb or self.notify)
 

@@ -130,6 +130,7 @@ class Watch:
         has_changed_data: Callable[[], bool] = lambda: False,
         disk_forecast: Callable[[], Forecast | None] = lambda: None,
         permission: Callable[[], Expiry | None] = lambda: None,
+        own_address: Callable[[], RunAddress] | None = None,
     ) -> AsyncIterator[None]:
         """Monitor the run for the duration of the block. A failure of the monitoring only causes a warning.
 
@@ -149,6 +150,7 @@ class Watch:
             has_changed_data: Returns whether the peer has stopped serving data files because they have changed.
             disk_forecast: Returns when a server's disk will be full, if that is soon.
             permission: Reads when a server's delegation expires, if it has one.
+            own_address: Returns what has become of ``address``, for a server whose router can get another one.
         """
         options, run = self._options, RunAddress.parse(address)
         options.recruiting.check(manifest)
@@ -176,7 +178,8 @@ class Watch:
         poller = Poller(transport, signer, manifest, feed, phases)
 
         def current_address() -> RunAddress:
-            return run if phases is None else phases.newest.address(run)
+            own = run if own_address is None else own_address()
+            return own if phases is None else phases.newest.address(own)
 
         def describe() -> RunInfo:
             recruiting = texts.shown

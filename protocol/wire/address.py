@@ -75,6 +75,10 @@ class Multiaddr:
         """Whether this is a loopback IP address, which only this machine can reach."""
         return self.name.startswith("127.") or self.name == "::1"
 
+    @property
+    def is_websocket(self) -> bool:
+        return self.transport[-1] in ("ws", "wss")
+
     @classmethod
     def parse(cls, text: str, *, listen: bool = False) -> Multiaddr:
         """Parse a multiaddress.

@@ -60,6 +60,9 @@ AnnounceOption = Annotated[
     list[str] | None,
     network_option("--announce", "Where others reach this machine. Also a multiaddress; repeatable.", "HOST:PORT"),
 ]
+UpnpOption = Annotated[
+    bool, network_option("--upnp/--no-upnp", "Ask the home router to forward ports to this machine while it runs.")
+]
 MaxUploadOption = Annotated[
     str | None, network_option("--max-upload", "The most to send, such as 20Mbit or 2.5MB/s.", "RATE", default="no cap")
 ]

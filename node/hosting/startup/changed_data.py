@@ -112,6 +112,7 @@ def _new_runs(host: Host, planned: RunOptions) -> list[str]:
     folders = (f"{first}-{number}" for number in itertools.count(2))
     server = {name: value for name, value in host.given.server.by_name().items() if not name.startswith(_OF_THE_RUN)}
     server["public_name"] = host.options.public_name
+    server["upnp"] = host.options.upnp
     if host.options.http != ServerOptions().http_or_default:
         server["http"] = host.options.http
     if host.options.listen != ServerOptions().listen_or_default:

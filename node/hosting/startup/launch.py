@@ -84,8 +84,9 @@ def _limits(host: Host) -> ServerLimits:
 
 def _bootstrap_words(host: Host, manifest: Manifest, public: Multiaddr) -> list[str]:
     options = BootstrapOptions.pick(host.options.by_name())
-    announced = [str(public), *announce_addresses(options.announce or ())]
-    options = replace(options, announce=list(dict.fromkeys(announced)))
+    if not host.options.is_named_by_router:
+        announced = [str(public), *announce_addresses(options.announce or ())]
+        options = replace(options, announce=list(dict.fromkeys(announced)))
     source = DataConfig.from_table(manifest.data).source
     roles = _Roles(
         manifest=host.folder.manifest,

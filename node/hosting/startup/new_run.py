@@ -70,7 +70,9 @@ def _join(host: Host, address: RunAddress, public: Multiaddr) -> None:
             host.room.check(manifest)
 
     listen = host.options.listen_addresses
-    is_tested = not host.options.skip_check and Multiaddr.parse(listen[0], listen=True).port == public.port
+    # A router or a tunnel has had its own test, and does not lead to this port now.
+    is_skipped = host.options.skip_check or host.options.upnp or host.options.has_tunnel
+    is_tested = not is_skipped and Multiaddr.parse(listen[0], listen=True).port == public.port
     tested = listen if is_tested else None
     with temporary_folder("atoll-host-") as scratch:
         peers = asyncio.run(copy_run(address, host.folder, scratch, tested, on_manifest, host.command_line.say))

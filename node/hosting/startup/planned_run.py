@@ -45,6 +45,7 @@ def plan_and_sign(host: Host) -> bool:
         _sign(host, options, draft)
     if plan.run_traffic is not None:
         store_planned_traffic(host.folder.path, plan.run_traffic.describe_volunteer())
+        host.settings.traffic = plan.run_traffic.describe()
     return True
 
 

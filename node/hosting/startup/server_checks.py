@@ -11,14 +11,23 @@ from atoll.node.planning.traffic_budget import TrafficBudget
 from atoll.node.runtime.checkpoint_command import split_command
 from atoll.protocol.base import units
 from atoll.protocol.base.errors import NetworkError, UsageError
+from atoll.protocol.libp2p.nat.forwarding import peer_ports
 from atoll.protocol.libp2p.streams.rate_options import read_caps, read_relay_rate
 from atoll.protocol.watch.options import WatchOptions, parse_endpoint
 from atoll.protocol.wire.address import Multiaddr, announce_addresses
 
-from .. import PORT, licensing, publishing
+from .. import HTTP_PORT, PORT, licensing, publishing
 from ..folder import HostFolder, Settings
+from ..home_router import ask_router, check_router
 from ..options import HostOptions, ServerOptions
 from ..reachability import check_public, free_ports, from_here, public_address
+from ..tunnel import check_tunnel, tunnel_address
+
+WAYS = (
+    "--public-name is missing; behind a home router, give --upnp instead. Through a tunnel, give its URL, as in "
+    "--public-name https://run.example.org; on one LAN or VPN, this machine's name there, such as pi.local; on a "
+    "rented server, its DNS name or IP address. docs/host.md compares these ways"
+)
 
 
 def options_in_force(folder: HostFolder, given: HostOptions, resumed: Settings | None) -> ServerOptions:
@@ -44,16 +53,18 @@ def check_server(options: ServerOptions, before: ServerOptions) -> tuple[Multiad
     ports = [Multiaddr.parse(text, listen=True).port for text in options.listen_addresses]
     if not all(ports):
         raise UsageError(f"--listen needs a fixed port, because it is published; give one such as {PORT}")
-    public = public_address(options.public_name, options.announce or (), ports[0])
+    public = _named_address(options, ports[0])
     _check_values(options)
     places = free_ports(options.listen_addresses)
     if not places:
         raise UsageError(f"--listen names no TCP port; give one such as {PORT}")
     _check_page(options, ports)
 
-    if not options.skip_check:
+    if public is None:
+        public = public_address(asyncio.run(ask_router(_router_ports(options, []))), (), ports[0])
+    elif not options.skip_check:
         try:
-            asyncio.run(check_public(public, places))
+            asyncio.run(_check_way(options, public, places))
         except NetworkError as error:
             if _has_moved(options, before):
                 raise
@@ -61,6 +72,40 @@ def check_server(options: ServerOptions, before: ServerOptions) -> tuple[Multiad
     if public.loopback:
         print_warning(f"only this machine can reach {public.name}; volunteers need another --public-name")
     return public, from_here(places[0])
+
+
+def _named_address(options: ServerOptions, port: int) -> Multiaddr | None:
+    """Return the public address that the options name, or None if the router is to be asked for it."""
+    if options.is_named_by_router:
+        return None
+    if not (options.public_name or options.announce):
+        raise UsageError(WAYS)
+    if not options.has_tunnel:
+        return public_address(options.public_name or None, options.announce or (), port)
+    public = tunnel_address(str(options.public_name))
+    if options.upnp:
+        raise UsageError("a tunnel needs no ports from the router; give --no-upnp, or another --public-name")
+    if not WatchOptions(options.http_or_default).serves_page or not parse_endpoint(options.http_or_default)[1]:
+        raise UsageError(f"a tunnel leads to the page's port; give --http a fixed one, such as {HTTP_PORT}")
+    if any(Multiaddr.parse(text, listen=True).is_websocket for text in options.listen_addresses):
+        raise UsageError("a tunnel brings the peers to the page's port; give --listen no WebSocket address")
+    return public
+
+
+async def _check_way(options: ServerOptions, public: Multiaddr, places: list[Multiaddr]) -> None:
+    if options.has_tunnel:
+        await check_tunnel(public, options.http_or_default)
+    elif options.upnp:
+        await check_router(public.name, _router_ports(options, [str(public)]))
+    else:
+        await check_public(public, places)
+
+
+def _router_ports(options: ServerOptions, announce: list[str]) -> dict[int, int]:
+    ports = peer_ports(options.listen_addresses, announce)
+    if options.public_page_port:
+        ports[options.public_page_port] = options.public_page_port
+    return ports
 
 
 def _check_values(options: ServerOptions) -> None:
@@ -73,15 +118,17 @@ def _check_values(options: ServerOptions) -> None:
         units.parse_size(options.archive_size, "--archive-size")
 
 
-def _check_page(options: ServerOptions, peer_ports: list[int]) -> None:
+def _check_page(options: ServerOptions, taken: list[int]) -> None:
     watch = WatchOptions(options.http_or_default, recruiting=options.recruiting)
     watch.check()
     if not watch.serves_page:
         return
     _, port = parse_endpoint(options.http_or_default)
-    if port in peer_ports:
+    if port in taken:
         raise UsageError(f"the page and the peers cannot share port {port}; choose another with --http or --listen")
 
 
 def _has_moved(now: ServerOptions, before: ServerOptions) -> bool:
-    return now.public_name != before.public_name or now.announce != before.announce or now.listen != before.listen
+    if now.has_tunnel and now.http != before.http:
+        return True
+    return any(getattr(now, name) != getattr(before, name) for name in ("public_name", "announce", "listen", "upnp"))

@@ -94,4 +94,4 @@ def _set_up(host: Host, public: Multiaddr) -> Summary:
     observer_setup.set_prompts(host, newest.manifest, no_observer)
     if no_observer:
         observer_setup.record_epoch(host, newest.manifest)
-    return Summary(host.folder, manifest, public, key, host.options, no_observer, server, tuning)
+    return Summary(host.folder, manifest, public, key, host.options, no_observer, server, tuning, host.settings.traffic)

@@ -38,6 +38,7 @@ from atoll.protocol.wire.transport import PeerId
 
 from ..peers.names import has_name, resolved
 from ..streams.pipes import Pipe
+from . import proxied
 from .hivemind_import import P2PD, Multiaddr, p2pd_pb2
 
 log = logging.getLogger(__name__)
@@ -547,7 +548,9 @@ class Daemon:
         except BaseException:
             pipe.close()
             raise
-        await accept(info.proto, PeerId(base58_encode(info.peer)), pipe, info.addr)
+        origin = proxied.true_origin(_text_of(info.addr)) if proxied.is_in_use() else None
+        where = info.addr if origin is None else multiaddr_bytes(origin)
+        await accept(info.proto, PeerId(base58_encode(info.peer)), pipe, where)
 
     async def _ask(self, request: Any, timeout: float, peer: PeerId | None = None) -> Any:
         answer, pipe = await self._exchange(request, timeout, peer)
@@ -618,6 +621,7 @@ def _meaning(message: str) -> str:
             "failed to negotiate security protocol",
             "the handshake failed: both sides dialled at once, or the listener is not a libp2p peer",
         ),
+        ("bad handshake", "its tunnel or proxy answers, but the server behind it is down, or WebSocket is off there"),
         ("dial backoff", f"it could not be dialled a moment ago, and {NOT_YET}"),
         ("deadline exceeded", "no answer in time"),
         ("i/o timeout", "no answer in time"),

@@ -4,7 +4,7 @@ libp2p listens with SO_REUSEPORT, so a second daemon on the same port would star
 connections. This module first binds the port without that option, which fails if anything listens there. It then sets
 SO_REUSEPORT, which admits the daemon but no ordinary bind, and holds the socket until the daemon listens. As a result,
 exactly one of two nodes that start at once on the same port gets it, and a port that the kernel chose for ``/tcp/0``
-stays ours.
+stays ours. The daemon's WebSocket listener lacks SO_REUSEPORT, so its port is only tested, and released at once.
 """
 
 from __future__ import annotations
@@ -69,6 +69,8 @@ def reserve(listen: list[str]) -> Reservation:
                 raise ResourceError(_explain(address, host, port, error)) from None
             reservation._sockets.append(sock)
             port = sock.getsockname()[1]
+            if "ws" in rest:
+                sock.close()
             if is_optional:
                 shared[kind] = port
             version = "ip6" if family == socket.AF_INET6 else "ip4"

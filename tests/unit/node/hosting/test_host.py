@@ -18,6 +18,7 @@ from atoll.bootstrap.archive import read_delegation
 from atoll.bootstrap.run_archive import history_folder
 from atoll.node.hosting import reachability, room
 from atoll.node.hosting.needs import least_run, spare_disk
+from atoll.node.hosting.options import ServerOptions
 from atoll.node.hosting.reachability import public_address
 from atoll.node.hosting.startup import observer_setup
 from atoll.node.hosting.summary import Summary
@@ -106,7 +107,7 @@ def test_a_host_stores_the_initial_weights_of_a_hugging_face_model_or_warns(host
 @pytest.mark.parametrize("login", ["true", "echo Welcome"])
 def test_the_key_leaves_the_server_only_if_its_copy_is_intact(tmp_path, login):
     (key := tmp_path / "the server's.key").write_bytes(secret := bytes(range(68)))
-    summary = Summary(None, None, public_address("127.0.0.1", (), 7), key, {}, "")
+    summary = Summary(None, None, public_address("127.0.0.1", (), 7), key, ServerOptions(), "")
     script = f'ssh() {{ sh -c "{login}; $2"; }}; {summary.key_lines()[1]}'
     subprocess.run(["sh", "-c", script], cwd=tmp_path, capture_output=True)
     assert [file for file in tmp_path.iterdir() if file.read_bytes() == secret] == [
@@ -118,7 +119,7 @@ def test_the_key_leaves_the_server_only_if_its_copy_is_intact(tmp_path, login):
     ("words", "code", "fix"),
     [
         ([], 2, "--public-name is missing"),
-        (["--public-name", "https://run.example.org/"], 2, "is not HOST or HOST:PORT"),
+        (["--public-name", "run.example.org/"], 2, "is not HOST or HOST:PORT"),
         (["--public-name", "unknown.invalid"], 4, "is not known to the DNS"),
         (["--public-name", "127.0.0.1:{other}"], 4, "is closed; open it"),
         (["--public-name", "elsewhere.invalid:{taken}"], 4, "is not this machine"),

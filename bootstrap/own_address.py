@@ -1,0 +1,69 @@
+"""The run address that a bootstrap peer publishes for itself, which follows its router's outside address."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import TYPE_CHECKING
+
+from atoll.protocol.base.errors import NetworkError
+from atoll.protocol.libp2p.nat.forwarding import Forwarding, peer_ports
+from atoll.protocol.wire.address import RunAddress
+
+if TYPE_CHECKING:
+    from atoll.protocol.libp2p.transport import HivemindTransport
+
+
+class OwnAddress:
+    """Holds the address. ``address_of`` returns the run address for this peer's multiaddresses."""
+
+    def __init__(self, transport: HivemindTransport, address_of: Callable[[list[str]], str]) -> None:
+        self._transport = transport
+        self._address_of = address_of
+        self._current: RunAddress | None = None
+        self.moved = asyncio.Event()
+        """It is set when the address has changed. The task that publishes the address clears it."""
+
+    def current(self) -> RunAddress:
+        if self._current is None:
+            self._current = RunAddress.parse(self._address_of(self._transport.addresses()))
+        return self._current
+
+    @contextlib.asynccontextmanager
+    async def behind_router(
+        self, announce: Sequence[str], page_port: int | None, say: Callable[[str], None], warn: Callable[[str], None]
+    ) -> AsyncIterator[None]:
+        """Have the router forward the peer's ports during the block. Without ``announce``, publish its address.
+
+        Raises:
+            UsageError: The peer listens where the router cannot reach it.
+            NetworkError: Nothing is announced, and the router gives no public address or no ports.
+        """
+        ports = peer_ports(self._transport.bound(), announce)
+        [peer_port] = ports
+        if page_port is not None:
+            ports[page_port] = page_port
+        is_running = False
+
+        def on_fault(cause: str) -> None:
+            if not (announce or is_running):
+                raise NetworkError(cause)
+            warn(f"{cause}. Volunteers may be unable to connect until then, and the server keeps asking")
+
+        def on_open(outside: str) -> None:
+            if is_running:
+                say(f"the router forwards the ports again, and its outside address is {outside}")
+            if announce:
+                return
+            address = f"/ip4/{outside}/tcp/{peer_port}"
+            self._transport.reached_at((address,))
+            before, self._current = self._current, RunAddress.parse(self._address_of([address]))
+            if before is not None and before != self._current:
+                self.moved.set()
+                page = "" if page_port is None else f"the page is now at http://{outside}:{page_port}/. "
+                warn(f"{page}Volunteers need the new address; a dynamic DNS name avoids that (docs/host.md)")
+
+        async with Forwarding(ports).kept(on_fault, on_open):
+            is_running = True
+            yield

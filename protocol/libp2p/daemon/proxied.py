@@ -1,0 +1,34 @@
+"""Remembers the clients whose WebSocket connections this process passes on to a daemon, which sees only loopback.
+
+A local port names one connection on the whole machine, so one table serves all daemons of the process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator
+
+_CLIENTS: dict[int, str] = {}
+
+
+@contextlib.contextmanager
+def on_behalf_of(client: str | None, local_port: int) -> Iterator[None]:
+    """During the block, treat the connection from ``local_port`` as one from the IP address ``client``, if given."""
+    if client is not None:
+        _CLIENTS[local_port] = client
+    try:
+        yield
+    finally:
+        _CLIENTS.pop(local_port, None)
+
+
+def true_origin(origin: str) -> str | None:
+    """Return the multiaddress ``origin`` with the client's IP address, or None if no client is known for it."""
+    found = re.fullmatch(r"/ip4/127\.0\.0\.1/tcp/([0-9]+)/ws", origin)
+    client = _CLIENTS.get(int(found[1])) if found else None
+    return None if client is None else origin.replace("ip4/127.0.0.1", f"ip{6 if ':' in client else 4}/{client}")
+
+
+def is_in_use() -> bool:
+    return bool(_CLIENTS)

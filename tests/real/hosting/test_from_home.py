@@ -1,0 +1,172 @@
+"""A run that is hosted from home, through a router's UPnP or through nginx, with friends behind other routers."""
+
+import json
+import signal
+import subprocess
+import sys
+import time
+from functools import partial
+
+import pytest
+from bench.support.network import Unavailable, enter
+
+from tests.support.hosting import corpus, small_run
+
+from ..harness import LEAVE, START, Process, disagreements, place
+from .homes import NAME, Homes
+from .onlooker import FETCH, commit_together, printed
+
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.long,
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs network namespaces"),
+]
+ORGANISER, FRIEND = 1, 2
+IDLE_TIMEOUT = 60
+"""The seconds after which nginx, by default, closes a connection on which nothing has arrived."""
+
+
+class World:
+    def __init__(self, homes, here):
+        self.homes, self.here = homes, here
+        self.data = corpus(here.folder / "corpus")
+        homes.point_name_at(homes.addresses[0])
+        self.python = homes.with_name(sys.executable)
+
+    def start(self, machine, name, *words):
+        words = [*words, "--state", str(self.here.folder / name)]
+        return Process(self.here, name, words, network=self.homes.names[machine], python=self.python)
+
+    def host(self, *words):
+        run = [*small_run(), "--quorum", "2", "--data", self.data, "--no-observer"]
+        return self.start(ORGANISER, "server", "host", *run, *words)
+
+    def refusal(self, *words):
+        server = self.host(*words)
+        assert server.ended(START) == 4, server.story()
+        return server.err.read_text()
+
+    def node(self, machine, name, url, *words):
+        return self.start(machine, name, "node", url, "--device", "cpu", "--threads", "1", *words)
+
+    def inside(self, machine, *words):
+        entering, env = partial(enter, self.homes.names[machine]), self.here.environment()
+        words = [self.python, *words]
+        return subprocess.run(words, capture_output=True, text=True, env=env, preexec_fn=entering, timeout=START)
+
+    def published(self, url):
+        answer = self.inside(FRIEND, "-c", f"import socket; socket.setdefaulttimeout(3); {FETCH}", f"{url}/api/address")
+        return json.loads(answer.stdout or "{}").get("address") or ""
+
+    def steer(self, server, *words):
+        command, *more = words
+        address, key = f"@{server.state}/address", str(server.state / "owner.key")
+        done = self.inside(FRIEND, "-m", "atoll", "run", command, address, "--key", key, "--yes", *more)
+        assert done.returncode == 0, done.stderr
+
+    def finish(self, server, nodes):
+        """Shorten the run, so that the test need not guess how many rounds its steps take."""
+        self.steer(server, "set", f"budget.rounds={max(node.round for node in nodes) + 25}")
+        assert [node.ended(2 * START) for node in nodes] == [0] * len(nodes)
+        assert all(node.last("exit")["finished"] for node in nodes)
+        assert not disagreements(nodes)
+
+
+@pytest.fixture
+def world(tmp_path, monkeypatch):
+    monkeypatch.setenv("no_proxy", "*")  # The pages exist only in these namespaces.
+    try:
+        with Homes(2, tmp_path) as homes, place(tmp_path) as here:
+            yield World(homes, here)
+    except Unavailable as error:
+        pytest.skip(str(error))
+
+
+def test_a_router_that_does_not_help_is_named_with_the_next_way(world):
+    silent = world.refusal("--upnp")
+    assert "no router answers" in silent
+    assert "--public-name https://" in silent
+    world.homes.start_router(ORGANISER, rule="deny")
+    assert "refuses to forward TCP port 31337" in world.refusal("--upnp")
+    world.homes.start_router(ORGANISER)
+    assert f"the router's outside address is {world.homes.addresses[ORGANISER]}" in world.refusal(
+        "--upnp", "--public-name", NAME
+    )
+    world.homes.start_router(ORGANISER, "100.64.0.7")
+    assert "carrier's NAT" in world.refusal("--upnp")
+    assert not world.homes.forwarded(ORGANISER)
+
+
+def test_a_server_without_a_name_publishes_each_address_of_its_router(world):
+    homes = world.homes
+    homes.start_router(ORGANISER)
+    server = world.host("--upnp")
+    assert printed(server, "atoll node")[2] == "http://11.0.0.11:8080"
+    server.wait("the first address", lambda: "@/ip4/11.0.0.11/tcp/31337/" in world.published("http://11.0.0.11:8080"))
+
+    homes.start_router(ORGANISER, "11.0.0.77")
+    server.wait("the new address", lambda: "@/ip4/11.0.0.77/tcp/31337/" in world.published("http://11.0.0.77:8080"))
+    assert "/11.0.0.77/" in (server.state / "address").read_text()
+    assert "http://11.0.0.77:8080/" in server.err.read_text()
+
+    server.signal(signal.SIGTERM)
+    assert server.ended(LEAVE) == 0
+    assert not homes.forwarded(ORGANISER)
+
+
+def test_a_run_behind_a_router_finishes_although_the_router_restarts_with_a_new_address(world):
+    homes = world.homes
+    homes.start_router(ORGANISER)
+    homes.start_router(FRIEND)
+    homes.point_name_at(homes.addresses[ORGANISER])
+    server = world.host("--upnp", "--public-name", NAME)
+    url = printed(server, "atoll node")[2]
+    assert url == f"http://{NAME}:8080"
+    nodes = [world.node(FRIEND, "friend", url), world.node(ORGANISER, "own", "http://127.0.0.1:8080")]
+    commit_together(nodes)
+    assert len(homes.forwarded(ORGANISER)) == 2, "only the server was told to ask"
+    assert not homes.forwarded(FRIEND)
+
+    homes.start_router(ORGANISER, "11.0.0.77")
+    homes.point_name_at("11.0.0.77")
+    server.wait("the ports again", lambda: len(homes.forwarded(ORGANISER)) == 2)
+    commit_together(nodes)
+    world.finish(server, nodes)
+
+
+def test_a_run_finishes_through_one_port_of_nginx(world, monkeypatch):
+    homes, url = world.homes, f"https://{NAME}"
+    homes.start_proxy(ORGANISER, lines="")
+    assert "is not trusted" in world.refusal("--public-name", url)
+    monkeypatch.setenv("SSL_CERT_FILE", str(homes.folder / "certificate.pem"))
+    assert "does not pass on WebSocket" in world.refusal("--public-name", url)
+    homes.start_proxy(ORGANISER)
+    server = world.host("--public-name", url)
+    assert printed(server, "atoll node")[2] == url
+    assert " out and " in server.out.read_text(), "the tunnel's traffic"
+
+    friend = world.node(FRIEND, "friend", url)
+    nodes = [friend, world.node(ORGANISER, "own", "http://127.0.0.1:8080")]
+    commit_together(nodes)
+    server.wait("relayed bytes", lambda: any(event["bytes_relayed"] for event in server.all("relay")))
+    assert friend.wait_for("reachable", reachable=False)["seen"] == [homes.addresses[FRIEND]]
+    world.finish(server, nodes)
+
+
+def test_nginx_keeps_the_connection_of_a_node_that_waits_or_is_paused(world, monkeypatch):
+    def ended_connections():
+        """nginx logs a WebSocket when it ends."""
+        return (world.homes.folder / "access.log").read_text().count('" 101 ')
+
+    world.homes.start_proxy(ORGANISER)
+    monkeypatch.setenv("SSL_CERT_FILE", str(world.homes.folder / "certificate.pem"))
+    server = world.host("--public-name", f"https://{NAME}")
+    friend = world.node(FRIEND, "friend", printed(server, "atoll node")[2])
+    friend.wait_for("start")
+    time.sleep(IDLE_TIMEOUT + 10)
+    assert ended_connections() == 0
+
+    world.steer(server, "pause")
+    friend.wait_for("paused")
+    time.sleep(IDLE_TIMEOUT + 10)
+    assert ended_connections() == 1, "only the owner's command has left"

@@ -1,0 +1,92 @@
+"""One port for the page and the peers."""
+
+import asyncio
+import contextlib
+import socket
+
+import pytest
+
+from atoll.bootstrap import shared_port
+from atoll.bootstrap.shared_port import RequestHead, SharedPort
+from atoll.protocol.libp2p.daemon import proxied
+from atoll.protocol.libp2p.daemon.ports import reserve
+
+PAGE = b"GET /api/run HTTP/1.1\r\nHost: x\r\nconnection: upgrade\r\n\r\n"
+PEER = b"GET / HTTP/1.1\r\nUpgrade: WebSocket\r\nConnection: Upgrade\r\nX-Forwarded-For: 11.0.0.1, 11.0.0.2\r\n\r\n"
+
+
+@contextlib.asynccontextmanager
+async def shared():
+    """Yield a function that sends a request. The page returns its head, and the daemon its origin and then an echo."""
+
+    async def page(reader, writer):
+        with contextlib.closing(writer):
+            writer.write(await reader.readuntil(b"\r\n\r\n"))
+
+    async def daemon(reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
+            assert await reader.readuntil(b"\r\n\r\n") == PEER
+            origin = proxied.true_origin(f"/ip4/127.0.0.1/tcp/{writer.get_extra_info('peername')[1]}/ws")
+            writer.write(f"{origin}\n".encode())
+            while data := await reader.read(1 << 16):
+                writer.write(data)
+
+    async def send(request):
+        reader, writer = await asyncio.open_connection(*listener.getsockname())
+        stack.callback(writer.close)
+        writer.write(request)
+        return reader
+
+    async with asyncio.timeout(30), contextlib.AsyncExitStack() as stack:
+        servers = [await asyncio.start_server(handler, "127.0.0.1") for handler in (page, daemon)]
+        for server in servers:
+            stack.callback(server.close)
+        listener = socket.create_server(("127.0.0.1", 0))
+        ports = [server.sockets[0].getsockname()[1] for server in servers]
+        await stack.enter_async_context(SharedPort(*ports).serving(listener))
+        yield send
+
+
+def test_each_request_reaches_its_service():
+    async def scenario():
+        async with shared() as send:
+            assert await (await send(PAGE)).read() == PAGE.replace(b"connection: upgrade", b"Connection: close")
+            data = bytes(range(256)) * 4096
+            peer = await send(PEER + data)
+            assert (await peer.readline()).startswith(b"/ip4/11.0.0.2/tcp/")
+            assert await peer.readexactly(len(data)) == data
+        assert not proxied.is_in_use()
+
+    asyncio.run(scenario())
+
+
+def test_limits_end_a_connection_and_spare_the_other_kind(monkeypatch):
+    async def scenario():
+        async with shared() as send:
+            assert b" 503 " in await (await send(PAGE)).read()
+            assert await (await send(b"GET / HTTP/1.1\r\n")).read() == b""
+            assert (await (await send(PEER)).readline()).startswith(b"/ip4/")
+
+    monkeypatch.setitem(shared_port.MAX_CONNECTIONS, "page", 0)
+    monkeypatch.setattr(shared_port, "HEAD_WITHIN", 0.3)
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("sender", "header", "client"),
+    [
+        ("127.0.0.1", b"11.0.0.1", "11.0.0.1"),
+        ("::ffff:10.8.0.1", b"2a00::1", "2a00::1"),
+        ("::ffff:11.0.0.9", b"11.0.0.1", "11.0.0.9"),
+        ("127.0.0.1", b"11.0.0.1, 192.168.1.1", None),
+        ("127.0.0.1", b"2a00::1%x", None),
+        ("127.0.0.1", b"\xff", None),
+    ],
+)
+def test_only_a_nearby_proxy_names_a_client_and_only_a_public_one(sender, header, client):
+    assert RequestHead(b"GET / HTTP/1.1\r\nX-Forwarded-For: %s\r\n\r\n" % header).client(sender) == client
+
+
+def test_a_reserved_websocket_port_is_free_for_the_daemon():
+    with reserve([shared_port.DAEMON_LISTEN]) as reserved:
+        socket.create_server(("127.0.0.1", int(reserved.addresses[0].split("/")[4]))).close()

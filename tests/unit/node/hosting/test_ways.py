@@ -1,0 +1,106 @@
+"""The ways in which volunteers reach a server: a router's UPnP, a tunnel, or its own ports."""
+
+import json
+
+import pytest
+
+from atoll.node.hosting.tunnel import tunnel_address, tunnel_url
+from atoll.protocol.base.errors import UsageError
+from tests.support.fake_router import FakeRouter
+from tests.support.hosting import free_port
+
+
+@pytest.fixture(autouse=True)
+def router(monkeypatch):
+    return FakeRouter(monkeypatch)
+
+
+@pytest.fixture
+def home(host, signed):
+    """Return a function that starts a server which other machines could reach. Its ports are only bound."""
+    return lambda *words: host(*signed, "--listen", host.port, "--http", f"*:{free_port()}", *words, is_first=False)
+
+
+def test_without_a_name_the_ways_are_listed_and_no_router_is_asked(home, router):
+    [error] = home().errors
+    assert all(way in error for way in ("--upnp", "https://", "LAN or VPN", "rented server"))
+    assert router.searches == 0
+
+
+def test_the_router_names_the_server_and_is_remembered(home, host, router):
+    for started in (home("--upnp"), host(is_first=False)):
+        assert "--upnp" in started.server.bootstrap
+        assert not [word for word in started.server.bootstrap if word.startswith("--announce")]
+        assert "Watch it at http://11.0.0.1:8080/" in started.out
+        assert "If its address changes" in started.out
+    assert (router.additions, router.table) == (4, {})
+    assert "--public-name is missing" in host("--no-upnp", is_first=False).errors[0]
+
+
+def test_a_name_must_lead_to_the_router(home, host, router):
+    assert "the router's outside address is 11.0.0.1" in home("--upnp", "--public-name", "11.0.0.2").errors[0]
+    assert "--announce=/ip4/11.0.0.1/tcp/40123" in home("--upnp", "--public-name", "11.0.0.1:40123").server.bootstrap
+
+    router.is_down = True
+    restarted = host(is_first=False)
+    assert restarted.code == 0, "the router may start later than this machine"
+    assert "no usable answer" in restarted.err
+
+
+def test_a_refusal_names_the_tunnel(home, router):
+    router.refusal = 606
+    refused = home("--upnp")
+    assert (refused.code, "--public-name https://" in refused.errors[0]) == (4, True)
+
+
+def test_a_tunnel_is_the_servers_address_and_its_traffic_is_stated(host):
+    run = "--preset=demo", "--gpu=cpu", "--tokens=1M", "--data=private", "--http", free_port()
+    first = host(*run, "--public-name", "https://run.example.org/", "--skip-check")
+    assert "--announce=/dns/run.example.org/tcp/443/wss" in first.server.bootstrap
+    for out in (first.out, host(is_first=False).out):
+        assert "atoll node https://run.example.org " in out
+        assert "It carries about " in out
+        assert "TCP port" not in out
+    assert json.loads(host("--json", is_first=False).out)["url"] == "https://run.example.org/"
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "fix"),
+    [
+        (["--upnp"], 2, "give --no-upnp"),
+        (["--http", "off"], 2, "give --http"),
+        (["--http", "0"], 2, "give --http"),
+        ([], 4, "start the tunnel first"),
+    ],
+)
+def test_a_tunnel_that_cannot_work_is_refused(home, words, code, fix):
+    refused = home("--public-name", f"https://127.0.0.1:{free_port()}", *words)
+    assert (refused.code, fix in refused.errors[0]) == (code, True)
+
+
+@pytest.mark.parametrize("url", ["https://run.example.org/", "https://11.0.0.1:8443/", "https://[2a00::1]/"])
+def test_a_url_and_its_multiaddress_agree(url):
+    assert tunnel_url(tunnel_address(url)) == url
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "http://x.org",
+        "https://x.org/run",
+        "https://me:secret@x.org",
+        "https://",
+        "https://x:0",
+        "https://x:y",
+        "https://[",
+    ],
+)
+def test_a_url_that_peers_cannot_dial_is_refused(url):
+    with pytest.raises(UsageError, match="--public-name") as caught:
+        tunnel_address(url)
+    assert "secret" not in str(caught.value)
+
+
+def test_a_page_on_loopback_needs_no_open_port(host, signed):
+    assert f"Keep TCP port {host.port} open." in host(*signed).out
+    assert f"Keep TCP ports {host.port} and 8080 open." in host("--http", "*:0", is_first=False).out
