@@ -46,6 +46,7 @@ SETTINGS = {
     "rounds by tokens": {"round.by": "tokens"},
     "rounds by time": {"round.by": "time", "round.every": 2},
     "stages": {"stages.count": 2},
+    "rehearsal": {"data.rehearsal": 0.25},
     "overlap": {"round.overlap": 1},
     "fragments": {"round.fragments": 2},
     "tickets": {"access.admit": "ticket"},
@@ -62,7 +63,7 @@ def refused_pairs():
     """Return the pairs in the table of the docs. A cell may name several features."""
     page = (Path(__file__).parents[1] / "docs/reference/planner.md").read_text()
     rows = re.findall(r"^\| (.*?) \| (.*?) \|", page.partition("## What combines")[2].partition("\n## ")[0], re.M)[2:]
-    known = {feature.lower(): feature for group in GROUPS for feature in group}
+    known = {feature.lower(): feature for group in (*GROUPS, ["rehearsal"]) for feature in group}
     cells = [[[known[name] for name in cell.lower().split(", ")] for cell in row] for row in rows]
     return [pair for row in cells for pair in product(*row)]
 

@@ -19,6 +19,7 @@ from .options.model_options import (
     LoraOption,
     ModelOption,
     PresetOption,
+    RehearseOption,
     TokenizerOption,
     TokensOption,
 )
@@ -124,6 +125,7 @@ def new(
     chat_template: ChatTemplateOption = None,
     loss_on: LossOnOption = None,
     verbose: VerboseOption = False,
+    rehearse: RehearseOption = None,
 ) -> int:
     """Write a draft manifest with a comment on every field.
 
@@ -160,6 +162,7 @@ def new(
         columns=columns,
         chat_template=chat_template,
         loss_on=loss_on,
+        rehearse=rehearse,
         inner_steps=inner_steps,
         overlap=overlap,
         fragments=fragments,

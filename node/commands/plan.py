@@ -31,6 +31,7 @@ from .options.model_options import (
     LoraOption,
     ModelOption,
     PlannedPresetOption,
+    RehearseOption,
     TokenizerOption,
 )
 from .options.setting_flags import PlanFlags
@@ -165,7 +166,7 @@ def plan(
         int | None,
         option(
             "--tokens",
-            "The token budget, such as 3B. Fine-tuning takes 3 epochs without it.",
+            "The token budget, such as 3B. Fine-tuning takes 3 epochs without it, or up to 10 on few examples.",
             "COUNT",
             default="usually 20 a parameter",
             parser=parse_count,
@@ -255,6 +256,7 @@ def plan(
     text_field: TextFieldOption = None,
     volunteer_traffic: VolunteerTrafficOption = None,
     server_traffic: ServerTrafficOption = None,
+    rehearse: RehearseOption = None,
 ) -> int:
     """Predict whether a run will work and how long it will take, and choose its settings.
 
@@ -321,6 +323,7 @@ def plan(
         columns=columns,
         chat_template=chat_template,
         loss_on=loss_on,
+        rehearse=rehearse,
         inner_steps=inner_steps,
         overlap=overlap,
         fragments=fragments,
@@ -391,6 +394,7 @@ def plan(
             "manifest": None if draft is None else str(output),
             "epochs": epoch_tokens and job.tokens / epoch_tokens,
             "sources": source_uses(job.tokens, planned.epoch),
+            "rehearsal": job.rehearsal.share,
             "optimizer": job.optimizer,
             "learning_rates": rates,
             "server_disk": planned.server.to_json(),

@@ -31,6 +31,7 @@ from .options.model_options import (
     LoraOption,
     ModelOption,
     PresetOption,
+    RehearseOption,
     TokenizerOption,
     TokensOption,
 )
@@ -90,6 +91,7 @@ def swarm(
     chat_template: ChatTemplateOption = None,
     loss_on: LossOnOption = None,
     verbose: DetailsOption = False,
+    rehearse: RehearseOption = None,
 ) -> int:
     """Run a whole swarm on this machine: a bootstrap peer, several nodes and an observer.
 
@@ -138,6 +140,7 @@ def swarm(
         columns=columns,
         chat_template=chat_template,
         loss_on=loss_on,
+        rehearse=rehearse,
         inner_steps=inner_steps,
         batch=batch,
         rounds=rounds,

@@ -41,6 +41,7 @@ class Tally(msgspec.Struct, omit_defaults=True):
         tokens: The tokens in them, without padding.
         trained: Those among them that count towards the loss.
         held_out: The validation tokens.
+        held_out_examples: The examples that they belong to.
         longest: The tokens of the longest example, before it was truncated.
     """
 
@@ -54,6 +55,7 @@ class Tally(msgspec.Struct, omit_defaults=True):
     trained: int = 0
     held_out: int = 0
     longest: int = 0
+    held_out_examples: int = 0
 
     def __add__(self, other: Tally) -> Tally:
         sums = {name: getattr(self, name) + getattr(other, name) for name in self.__struct_fields__}
@@ -201,6 +203,7 @@ def token_file(
         train, held_out = _split(spans, layout)
     rows, scored = _spread(_sequences(train, layout), layout.slots), _sequences(held_out, layout)
     tally.sequences, tally.held_out = len(rows), sum(span.length for span in held_out)
+    tally.held_out_examples = min(len(held_out), tally.examples)
     tally.tokens, tally.trained = sum(span.length for span in train), sum(span.trained for span in train)
     yield np.array(
         [(span.start, span.length | span.mark) for row in rows + scored for span in row], np.uint32

@@ -109,6 +109,7 @@ class RunOptions(DateOptions):
     columns: str | None = None
     chat_template: str | None = None
     loss_on: str | None = None
+    rehearse: str | None = None
     tokens: int | None = None
     epochs: float | None = None
 

@@ -40,6 +40,7 @@ class Budgets:
         may_cut: Whether the model can be cut into stages.
         epoch: The tokens of one pass over the data, or infinity if they are unknown.
         saver: What keeps the traffic low.
+        most_epochs: The passes beyond which the run would mostly memorise its data.
     """
 
     job: Job
@@ -47,6 +48,7 @@ class Budgets:
     may_cut: bool = True
     epoch: float = math.inf
     saver: Saver = field(default_factory=Saver)
+    most_epochs: float = MANY_EPOCHS
 
     @property
     def one_step(self) -> int:
@@ -55,8 +57,8 @@ class Budgets:
 
     @property
     def most(self) -> float:
-        """The largest budget that a plan chooses. It exceeds four epochs only if those are less than one step."""
-        return max(MANY_EPOCHS * self.epoch, self.one_step)
+        """The largest budget that a plan chooses. It exceeds ``most_epochs`` only if those are less than one step."""
+        return max(self.most_epochs * self.epoch, self.one_step)
 
     def plan(self, tokens: float) -> Prediction:
         """Return the plan for a budget. Fine-tuning that uses all its data waits for its rounds where that pays."""
@@ -146,7 +148,7 @@ class Budgets:
         if longer is None:
             return "plan for fewer --nodes"
         tokens = longer.job.tokens
-        if tokens > MANY_EPOCHS * self.epoch:
+        if tokens > self.most_epochs * self.epoch:
             data = f"--data with {count(_round_up(tokens / min(epochs or MANY_EPOCHS, MANY_EPOCHS)))} tokens"
             return f"raise --tokens to {count(tokens)}, which needs {data}" if has_tokens else f"give {data}"
         if deadline is not None:

@@ -11,7 +11,7 @@ from atoll.node.data.mixing.traffic import DataCost
 from atoll.node.data.mixture import Epoch
 from atoll.node.models.config import AnyModelConfig, HFModelConfig, read_model_table
 from atoll.node.models.presets import DEFAULT_PRESET, INNER, PRESETS
-from atoll.node.organiser.drafts import scaling
+from atoll.node.organiser.drafts import rehearsing, scaling
 from atoll.node.organiser.drafts.data_checks import (
     broken_rows,
     measure_cost,
@@ -19,8 +19,9 @@ from atoll.node.organiser.drafts.data_checks import (
     survey_for,
     survey_warnings,
 )
-from atoll.node.organiser.drafts.fine_tuning import Examples
+from atoll.node.organiser.drafts.fine_tuning import Examples, rehearsed_run
 from atoll.node.organiser.drafts.flags import FLAG_OF, FLAGS
+from atoll.node.organiser.drafts.model_pins import pin_model_config
 from atoll.node.organiser.drafts.model_turns import with_markers
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.settings import read_value
@@ -45,6 +46,7 @@ _PREDICTED = {FLAGS[name] for name in (*_SEARCHED, *_MODEL, "from_scratch", "opt
     "round.allowance",
     "round.check",
     "round.robust",
+    rehearsing.KEY,
     _DENSITY,
 }
 _COSTLY = ("model.", "stages.", "codec.", "round.by", "round.every", "round.least_steps", "round.nodes")
@@ -94,6 +96,8 @@ class PlannedData:
     warnings: Sequence[str] = ()
     cost: DataCost | None = None
     """It is None if no data has been read."""
+    run: rehearsing.Run | None = None
+    """What decides whether a run of a Hugging Face model rehearses."""
 
     @property
     def epoch_tokens(self) -> float:
@@ -113,9 +117,13 @@ def with_data(given: RunSettings, model: ModelShape, *, may_estimate: bool = Fal
     model = replace(model, is_packed=has_examples and data.packing == "best-fit")
     epoch = measure_epoch(data, folder, context, survey.index if survey else None)
     cost = measure_cost(data, folder, context, survey.index if survey else None)
-    examples = Examples.of(survey)
+    examples = Examples.of(survey, data.weights)
+    run = None
+    if choice.model:
+        run = rehearsing.Run(_configured_model(given), data, folder, context)
+        run = rehearsed_run(run, examples, epoch.tokens if epoch else None)
     if survey is None or survey.tally is None or examples is None:
-        return PlannedData(model, epoch, warnings=lost, cost=cost)
+        return PlannedData(model, epoch, warnings=lost, cost=cost, run=run)
     lines = []
     if survey.sampled:
         lines.append(f"data: about {examples.count:,} examples, estimated from a sample of {survey.sampled:,}")
@@ -123,9 +131,21 @@ def with_data(given: RunSettings, model: ModelShape, *, may_estimate: bool = Fal
     # Shards of plain text beside the examples are full sequences, of which every token is trained.
     padded = tally.sequences * context
     text = 0 if epoch is None else max(epoch.tokens - padded, 0)
-    fill = min((tally.tokens + text) / (padded + text), 1.0)
+    fill = examples.fill if examples.sources else min((tally.tokens + text) / (padded + text), 1.0)
     model = replace(model, fill=fill, scored=(tally.trained + text) / (tally.tokens + text))
-    return PlannedData(model, epoch, examples, lines, lost, cost)
+    return PlannedData(model, epoch, examples, lines, lost, cost, run)
+
+
+def model_fields(given: RunSettings) -> dict[str, Any]:
+    """Return the fields of ``[model]`` that decide on rehearsal, for :func:`.models.resolved` settings."""
+    keys = ("name", "from_scratch", "lora_rank", "lora_tokens", "added_rows")
+    return {key: given.values[f"model.{key}"] for key in keys if f"model.{key}" in given.values}
+
+
+def _configured_model(given: RunSettings) -> AnyModelConfig:
+    table = {"source": "hf"} | model_fields(given)
+    pin_model_config(table)
+    return HFModelConfig.model_construct(**table)
 
 
 def guards(given: RunSettings) -> dict[str, Any]:

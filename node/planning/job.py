@@ -19,6 +19,15 @@ STARTUP = 30.0
 
 
 @dataclass(frozen=True)
+class Rehearsal:
+    """A run's ``data.rehearsal``, the rows that it adds to each sequence, and their mean tokens."""
+
+    share: float = 0.0
+    rows: float = 0.0
+    tokens: float = 0.0
+
+
+@dataclass(frozen=True)
 class Job:
     """What is to be trained, and on what."""
 
@@ -67,6 +76,7 @@ class Job:
     """What the training data costs a node in downloads and disk space."""
     protocol: int = NEWEST_PROTOCOL
     """The highest protocol version that the run may need."""
+    rehearsal: Rehearsal = Rehearsal()
 
     @property
     def nodes(self) -> int:

@@ -7,6 +7,7 @@ import statistics
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
+from atoll.node.organiser.drafts import rehearsing
 from atoll.node.organiser.drafts.stage_drafts import IN_FLIGHT_PER_STAGE
 from atoll.node.sizing import host
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit
@@ -34,6 +35,8 @@ ACTIVATION_BYTES = 1.03
 """The bytes of an int8 activation with its share of the block's scale."""
 MACHINE_GPUS = 8
 """A node with more GPUs is taken to span several machines."""
+REHEARSED_ANSWERS = 0.3
+"""About this share of a rehearsed row is its answer, which needs logits."""
 FLOAT32_SLOWDOWN = 8
 """How much slower a card without bfloat16 is in float32 than in float16."""
 
@@ -142,7 +145,8 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
         updates = [operations * shape.width * stage.trained / _speed(job, peer, device) for stage in stages]
     in_passes = settings.batch * statistics.fmean(passes)
     launching = _launch_seconds(job, shape, peer, device) if settings.stages == 1 else 0.0
-    compute = max(in_passes, launching) + statistics.fmean(updates)
+    rehearsal = _rehearsal_seconds(job, settings, peer, device)
+    compute = max(in_passes, launching) + rehearsal + statistics.fmean(updates)
     needs = Needs(
         machine,
         device,
@@ -200,6 +204,17 @@ def _sequence_seconds(job: Job, settings: Settings, stage: ModelShape, peer: Mac
     if passes == 1:  # The host's time does not grow with the batch.
         return computing
     return max(computing, passes * launching / settings.batch)
+
+
+def _rehearsal_seconds(job: Job, settings: Settings, peer: Machine, device: Fit) -> float:
+    """Return what rehearsing adds to a step. Its rows have passes of their own. A measured step includes them."""
+    rows = settings.batch * job.rehearsal.rows
+    if not rows or job.step_time or settings.stages > 1:
+        return 0.0
+    row = replace(job.shape, fill=min(job.rehearsal.tokens / job.shape.context, 1.0), scored=REHEARSED_ANSWERS)
+    computing = _passes(row, device) * _forward_operations(row, row) / _pass_speed(job, row, peer, device)
+    launching = min(rows, 1.0) * _launch_seconds(job, row, peer, device)  # With fewer rows, some steps have none.
+    return rehearsing.PASSES * max(rows * computing, launching)
 
 
 def _launch_seconds(job: Job, stage: ModelShape, peer: Machine, device: Fit) -> float:

@@ -14,9 +14,10 @@ from atoll.node.data.mixing.traffic import DataCost
 from atoll.node.data.mixture import Epoch
 from atoll.node.data.row_cache import remembering
 from atoll.node.data.schedule import MANY_EPOCHS
-from atoll.node.organiser.drafts import fine_tuning
+from atoll.node.organiser.drafts import fine_tuning, rehearsing
 from atoll.node.organiser.drafts.data_checks import check_length, describe_epochs, tokens_for
 from atoll.node.organiser.drafts.flags import EXAMPLE_FLAGS
+from atoll.node.organiser.drafts.model_continued import earlier_rehearsal
 from atoll.node.organiser.drafts.new_draft import Draft, DraftOptions, check_output, write_draft
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.scaling import DECAY_BY_DATE, TOKENS_PER_PARAMETER, TUNING_EPOCHS
@@ -36,6 +37,7 @@ from .budget import Budgets, date_lines, is_short_of_data
 from .corpus import assumed_cost, data_for
 from .dates import Deadline, end_of_training, format_date
 from .given_settings import PlannedData
+from .job import Rehearsal
 from .machines import FIELDS, Machine, make_machine, read_machines
 from .models import can_be_cut, planned_shape, resolved
 from .prediction import MFU, Job, Prediction, predict
@@ -160,6 +162,7 @@ class Plan:
     """What even the short report says of the tokenizer, the nodes and the data."""
     budget_cost: float = 0.0
     """The share by which the traffic budgets raise the loss."""
+    most_epochs: float = MANY_EPOCHS
 
     @property
     def is_written(self) -> bool:
@@ -249,7 +252,7 @@ class Plan:
         """Point out a run that is too short to invite anybody."""
         if self.epoch is None or not self.found.fits or self.found.finish >= JOINING_SECONDS:
             return []
-        epochs = min(self.found.job.tokens / self.epoch.tokens, MANY_EPOCHS)
+        epochs = min(self.found.job.tokens / self.epoch.tokens, self.most_epochs)
         return [
             "This run is short. To train it on one machine, give the same model and data to "
             f"`atoll swarm --nodes 2 --epochs {epochs:.2g} --out run` (`--device cuda` for a GPU)."
@@ -285,13 +288,15 @@ def make_plan(options: PlanOptions) -> Plan:
     """Choose the settings of a run, and predict its speed. This writes nothing. Raises :class:`AtollError`."""
     deadline = options.deadline
     has_length = options.tokens is not None or options.epochs is not None or deadline is not None
-    if options.is_tuned and not has_length and "data.path" in options.given.values:
+    has_usual_length = options.is_tuned and not has_length and "data.path" in options.given.values
+    if has_usual_length:
         options = replace(options, epochs=TUNING_EPOCHS)
     check_options(options)
     options = options.with_tokenizer()
     if deadline is not None and options.given.allows("inner.decay"):
         options = replace(options, given=options.given.with_defaults({"inner.decay": DECAY_BY_DATE}))
     given = resolved(options.given)
+    rehearsing.check_wanted(given.values, given_settings.model_fields(given), given.model.stages or 1)
 
     sizes = {"parameters": options.parameters, "layers": options.layers, "width": options.width}
     shape = planned_shape(given, **sizes) if given.model.model else given_settings.shape(given, **sizes)
@@ -305,14 +310,22 @@ def make_plan(options: PlanOptions) -> Plan:
         budgets = replace(budgets, job=replace(budgets.job, data=data.cost))
     expected = budgets.job
     if options.is_tuned and data.examples is not None:
-        options, data, budgets = _sized_by_examples(options, given, data, budgets)
+        options, data, budgets = _sized_by_examples(options, given, data, budgets, has_usual_length)
     epoch = data.epoch
+    rehearsal = _rehearsing(options, given, data, given.model.stages or 1)
+    budgets = _with_rehearsal(budgets, rehearsal)
     prediction, length_lines = _with_length(options, budgets, epoch)
     standby = fine_tuning.standby_notes(budgets.job.nodes, expected.nodes)
     budget_cost, traffic_lines = _cost_of_budgets(options, budgets, epoch, prediction)
     budget_lines = [*data.lines, *standby.lines, *length_lines, *traffic_lines]
     data_advice = length_lines[1:]  # The first line states the budget.
     cautions = [*(options.tokenizer_notes or Notes()).cautions, *standby.cautions, *data_advice, *traffic_lines]
+    if prediction.settings.stages > (given.model.stages or 1):
+        rehearsal = _rehearsing(options, given, data, prediction.settings.stages)
+        prediction = predict(replace(prediction.job, rehearsal=Rehearsal()), prediction.settings)
+    if options.output is None:  # A draft says this itself, and knows the model's weights too.
+        budget_lines += rehearsal.notes.lines
+        cautions += rehearsal.notes.cautions
     data_warnings = list(data.warnings)
     length_warnings: list[str] = []
     if options.is_tuned and data.examples is not None:
@@ -341,11 +354,24 @@ def make_plan(options: PlanOptions) -> Plan:
     plan.warnings.extend((options.tokenizer_notes or Notes()).warnings)
     plan.warnings.extend(given_settings.check(given, prediction, is_written=has_output))
     if epoch is not None and not plan.is_written:
-        _, epoch_warnings = describe_epochs(job.tokens, epoch)
+        _, epoch_warnings = describe_epochs(job.tokens, epoch, most=budgets.most_epochs)
         plan.warnings.extend(epoch_warnings)
     if plan.run_traffic is not None:
         plan.warnings.extend(plan.run_traffic.warnings())
-    return replace(plan, expected=expected.machines, cautions=cautions, budget_cost=budget_cost)
+    return replace(
+        plan, expected=expected.machines, cautions=cautions, budget_cost=budget_cost, most_epochs=budgets.most_epochs
+    )
+
+
+def _rehearsing(options: PlanOptions, given: RunSettings, data: PlannedData, stages: int) -> rehearsing.Rehearsing:
+    if data.run is None:
+        return rehearsing.Rehearsing()
+    return rehearsing.decide(given.values, data.run, stages, earlier_rehearsal(options.given.values))
+
+
+def _with_rehearsal(budgets: Budgets, found: rehearsing.Rehearsing) -> Budgets:
+    rows = found.rows_per_example * (budgets.job.examples_per_sequence or 1.0)
+    return replace(budgets, job=replace(budgets.job, rehearsal=Rehearsal(found.share, rows, found.row_tokens)))
 
 
 def _cost_of_budgets(
@@ -373,12 +399,15 @@ def _cost_of_budgets(
 
 
 def _sized_by_examples(
-    options: PlanOptions, given: RunSettings, data: PlannedData, budgets: Budgets
+    options: PlanOptions, given: RunSettings, data: PlannedData, budgets: Budgets, has_usual_length: bool
 ) -> tuple[PlanOptions, PlannedData, Budgets]:
-    """Return the arguments with the packing and the nodes that leave a fine-tuning run enough steps."""
+    """Return the arguments with the packing, the nodes and the epochs that leave a fine-tuning run enough steps."""
     assert data.examples is not None
     job = budgets.job
-    trained = data.examples.trained(options.tokens, MANY_EPOCHS if options.deadline else options.epochs)
+    epochs = None if has_usual_length else options.epochs
+    if options.deadline:
+        epochs = data.examples.unpacked().most_epochs
+    trained = data.examples.trained(options.tokens, epochs)
     if fits_in(job, 1):  # A model in stages needs its machines.
         job = replace(job, machines=_first_machines(job, fine_tuning.trainers(given, trained, job.nodes)))
     per_sequence = data.examples.per_sequence
@@ -388,8 +417,11 @@ def _sized_by_examples(
         unpacked = given.with_defaults(fine_tuning.UNPACKED)
         data = given_settings.with_data(unpacked, data.shape, may_estimate=options.output is None)
         per_sequence = 1.0
+    assert data.examples is not None
+    if has_usual_length:
+        options = replace(options, epochs=data.examples.usual_epochs)
     job = replace(job, shape=data.shape, examples_per_sequence=per_sequence, data=data.cost or job.data)
-    return options, data, replace(budgets, job=job, epoch=data.epoch_tokens)
+    return options, data, replace(budgets, job=job, epoch=data.epoch_tokens, most_epochs=data.examples.most_epochs)
 
 
 def _first_machines(job: Job, nodes: int) -> tuple[Machine, ...]:
@@ -416,7 +448,7 @@ def _with_length(options: PlanOptions, budgets: Budgets, epoch: Epoch | None) ->
     if tokens:
         return budgets.plan(tokens), []
     if options.is_tuned:
-        raise UsageError("--tokens: missing; give a budget such as 50M, or --data to fine-tune for three epochs")
+        raise UsageError("--tokens: missing; give a budget such as 50M, or --data to fine-tune for some epochs")
     found = budgets.usual()
     usual = TOKENS_PER_PARAMETER * found.job.shape.trained
     if found.job.tokens == usual:

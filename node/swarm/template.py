@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from atoll.node.data.survey import Survey
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig, read_model_table
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
-from atoll.node.organiser.drafts import fine_tuning
+from atoll.node.organiser.drafts import fine_tuning, rehearsing
 from atoll.node.organiser.drafts.data_checks import broken_rows, data_warnings, epoch_of, survey_warnings, tokens_for
 from atoll.node.organiser.drafts.given import Given
 from atoll.node.organiser.drafts.manifest_draft import read_template, with_inner_steps, with_token_budget
@@ -69,6 +70,7 @@ def template(options: SwarmOptions) -> Manifest:
     table = given.model_table()
     if not table.keys() & {"preset", "source"} and stages > PRESETS[DEFAULT_PRESET]["layers"]:
         table.setdefault("layers", stages)  # The demo model has too few layers to cut.
+    rehearsing.check_wanted(given.values, table, stages)
     unsized = fine_tuning.without_old_batch(given, options.run_settings())
     examples = fine_tuning.count_examples(unsized, table)
     if examples is not None:
@@ -86,6 +88,9 @@ def template(options: SwarmOptions) -> Manifest:
         context = model.context if is_chosen else min(model.context, CPU_CONTEXT * max(-(-longest // CPU_CONTEXT), 1))
         with collecting() as surveys:
             manifest = draft.with_defaults({"inner.batch": CPU_BATCH}).manifest({**manifest.model, "context": context})
+    manifest, rehearsal_notes = fine_tuning.with_rehearsal(manifest, given, surveys[-1] if surveys else None)
+    for line in rehearsal_notes.lines:
+        print(line, file=sys.stderr)
     tokens = token_budget(manifest, options)
     if examples is not None and tokens is not None:
         manifest = _with_recipe(manifest, given, tokens, lanes)

@@ -26,6 +26,8 @@ LIMIT = "--set protocol=8"
 """Added to every command that names no protocol."""
 SEARCHED = "--codec int8 --inner-steps 40 --batch 8 --overlap 0 --fragments 1 --max-group 16"
 """Put before the options of every plan, which take precedence."""
+OLD_EPOCHS = "--epochs 3"
+"""Added to every command that fine-tunes without a length, because few examples now get more epochs."""
 OLD_SETTINGS = {}
 """Added to the ``settings`` of every call of ``create_run``."""
 
@@ -157,6 +159,8 @@ def _drafted(case):
     words = case.replace("plan ", f"plan {SEARCHED} ", 1).split()
     if "protocol" not in case:
         words += LIMIT.split()
+    if "--model base" in case and not {"--epochs", "--tokens", "--rounds"} & set(words):
+        words += OLD_EPOCHS.split()
     if code := run([*words, "-o", "run.toml", "--force"]):
         return {"refused": code}
     left_open = sorted(map(".".join, automatic(tomllib.loads(Path("run.toml").read_text()))))

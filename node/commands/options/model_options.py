@@ -58,3 +58,13 @@ TokensOption = Annotated[
 EpochsOption = Annotated[
     float | None, option("--epochs", "Passes over the data, such as 3 or 0.5. Replaces --tokens.", "NUMBER")
 ]
+RehearseOption = Annotated[
+    str | None,
+    option(
+        "--rehearse",
+        "The share of ordinary conversations on which a chat model with --lora stays as it was, or 0.",
+        "SHARE",
+        group=MODEL,
+        default="25% for a chat model on up to 1,000 examples, and less on more",
+    ),
+]

@@ -32,6 +32,7 @@ class SettingFlags:
     columns: str | None = None
     chat_template: str | None = None
     loss_on: str | None = None
+    rehearse: str | None = None
     inner_steps: int | None = None
     overlap: int | None = None
     fragments: int | None = None

@@ -154,6 +154,7 @@ def _hold_out(tally: Tally, val_tokens: int) -> None:
     """Take the validation set out of the training counts."""
     tally.held_out = min(val_tokens, tally.tokens // HELD_OUT_SHARE)
     share = 1 - tally.held_out / tally.tokens
+    tally.held_out_examples = round(tally.examples * (1 - share))
     tally.tokens -= tally.held_out
     tally.trained = round(tally.trained * share)
     tally.sequences = math.ceil(tally.sequences * share)

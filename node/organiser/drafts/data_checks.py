@@ -26,7 +26,7 @@ from atoll.node.data.tokens.tokenizer import load_tokenizer
 from atoll.node.data.units import Units
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig, read_model_table
-from atoll.node.models.data_config import MIX_MB
+from atoll.node.models.data_config import MIX_MB, parse_weights
 from atoll.node.models.faults import model_faults
 from atoll.node.models.module_config import ModuleConfig, is_module
 from atoll.protocol.base.errors import DataError, UsageError
@@ -35,6 +35,7 @@ from atoll.protocol.base.units import several
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import split_paths
 
+from . import scaling
 from .given import Given
 from .manifest_defaults import Tables, budget_units, with_packing
 from .model_pins import DEFAULT_CONTEXT, pin_model, pin_model_config
@@ -123,6 +124,19 @@ def epoch_for(model: AnyModelConfig, data: DataConfig, folder: Path | None = Non
     return measure_epoch(data, spec_of(model).tokenizer_folder(), model.context, _index(data, folder))
 
 
+def epoch_limit(manifest: Manifest, epoch: float | None) -> float:
+    """Return the epochs beyond which a run mostly memorises its data, given the tokens of one if they are known.
+
+    Only fine-tuning on few examples gets more than :data:`MANY_EPOCHS`. They are counted by their sequences, which
+    every holder of the manifest can do. In a mixture, those of the source with the largest weight count.
+    """
+    has_examples = "packing" in manifest.data and not is_module(manifest.model)
+    if not epoch or math.isinf(epoch) or not has_examples or scaling.is_pretraining(manifest.model):
+        return MANY_EPOCHS
+    weights = parse_weights(str(manifest.data.get("weights", 1)))
+    return scaling.most_epochs(epoch / read_model_table(manifest.model).context * max(weights) / sum(weights))
+
+
 def step_tokens(manifest: Manifest) -> int:
     """Return the tokens in one step of one node that has the batch of ``[inner]``."""
     return InnerConfig.from_table(manifest.inner).batch * read_model_table(manifest.model).context
@@ -134,6 +148,7 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
     if epoch is None:
         return [], []
     peers = peers or rules.quorum
+    most = epoch_limit(manifest, epoch.tokens)
     tokens = None
     warnings: list[str] = []
     if rules.by == "time":
@@ -141,12 +156,12 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
         lines = [line, *source_lines(epoch.tokens, epoch)]
     elif manifest.round_tokens:
         tokens = manifest.round_tokens * manifest.budget.rounds
-        lines, warnings = describe_epochs(tokens, epoch)
+        lines, warnings = describe_epochs(tokens, epoch, most=most)
     else:
         step = step_tokens(manifest) * peers
         tokens = step * rules.inner_steps * manifest.budget.rounds
         trainers = several(peers, "lane" if manifest.stages.count > 1 else "node")
-        lines, warnings = describe_epochs(tokens, epoch, f" with {trainers}")
+        lines, warnings = describe_epochs(tokens, epoch, f" with {trainers}", most)
     data = DataConfig.from_table(manifest.data)
     index = _index(data, folder)
     if index is not None:
@@ -201,17 +216,25 @@ def source_lines(tokens: float, epoch: Epoch | None) -> list[str]:
     return lines
 
 
-def describe_epochs(tokens: float, epoch: Epoch, condition: str = "") -> tuple[list[str], list[str]]:
-    """Return the line that states how often a budget of ``tokens`` passes over the data, and a warning if too often."""
+def describe_epochs(
+    tokens: float, epoch: Epoch, condition: str = "", most: float = MANY_EPOCHS
+) -> tuple[list[str], list[str]]:
+    """Return the line that states how often a budget passes over the data, and a warning beyond ``most`` epochs."""
     epochs = tokens / epoch.tokens
     count = f"{epochs:,.0f}" if epochs >= 100 else f"{epochs:.2g}" if epochs < 1 else f"{epochs:.3g}"
-    what = "a source" if epoch.sources else "its data"
+    what = "its data"
+    remedy = f"give more data, or make a shorter run, as --epochs {most:g} does"
+    uses = source_uses(tokens, epoch)
+    if uses:
+        what = printable(max(uses, key=lambda use: use["epochs"])["name"])
+        if round(max(uses, key=lambda use: use["share"])["epochs"], 1) <= most:
+            remedy = "lower its weight"  # A shorter run would starve the main source.
     warning = (
-        f"the run passes over {what} {count} times{condition}, and beyond {MANY_EPOCHS} epochs a model mostly "
-        f"memorises; give more data, or make a shorter run, as --epochs {MANY_EPOCHS} does"
+        f"the run passes over {what} {count} times{condition}, and beyond {most:g} epochs a model mostly memorises; "
+        f"{remedy}"
     )
     lines = [f"epochs: about {count}{condition}, of {epoch.tokens:,} tokens each", *source_lines(tokens, epoch)]
-    return lines, [warning] if round(epochs, 1) > MANY_EPOCHS else []
+    return lines, [warning] if round(epochs, 1) > most else []
 
 
 def broken_rows(survey: Survey) -> list[str]:

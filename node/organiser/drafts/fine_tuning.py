@@ -6,17 +6,20 @@ These rules need the counted data, and may change how it is packed, so they come
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
-from atoll.node.data.mixture import Epoch
 from atoll.node.data.pinning import collecting
 from atoll.node.data.survey import Survey
+from atoll.node.models.catalog import spec_of
 from atoll.protocol.base.units import several
 from atoll.protocol.rules.manifest import Manifest
 
-from . import scaling
-from .data_checks import tokens_for
+from . import rehearsing, scaling
+from .data_checks import epoch_of
+from .examples import Examples as Examples
+from .given import Tables
+from .model_continued import earlier_rehearsal
 from .model_turns import new_run
 from .run_settings import RunSettings
 from .summaries import Notes
@@ -25,42 +28,6 @@ UNPACKED = {"data.packing": "single"}
 _READING = ("model.", "data.", "stages.", "protocol")
 _OWN_STEP = {"inner.batch", "round.every"}
 _OWN_ROUNDS = {f"round.{name}" for name in ("overlap", "fragments", "merge", "mix", "eager", "by", "every")}
-
-
-@dataclass(frozen=True)
-class Examples:
-    """The training examples of one epoch, the sequences that they fill, and the tokens of the longest."""
-
-    count: int
-    sequences: int
-    longest: int
-    context: int
-
-    @classmethod
-    def of(cls, survey: Survey | None) -> Examples | None:
-        """Return those of a data set, or None if it is plain text or has not been counted."""
-        if survey is None or survey.index.context is None:
-            return None
-        tally = survey.tally
-        if tally is None or not tally.examples or not tally.sequences:
-            return None
-        count = round(tally.examples * tally.tokens / (tally.tokens + tally.held_out))
-        context = survey.index.context
-        # Each sequence of any plain text beside them counts as one example.
-        text = sum(shard.tokens for shard in survey.index.shards if not (shard.sequences or shard.is_validation))
-        windows = text // context
-        return cls(max(count, tally.sequences) + windows, tally.sequences + windows, tally.longest, context)
-
-    @property
-    def per_sequence(self) -> float:
-        return self.count / self.sequences
-
-    def trained(self, tokens: float | None, epochs: float | None) -> float:
-        """Return the examples that a run of this length trains. Without a length, it has the usual epochs."""
-        if tokens is None:
-            epoch = Epoch(self.sequences * self.context)
-            tokens = tokens_for(scaling.TUNING_EPOCHS if epochs is None else epochs, epoch)
-        return tokens * self.count / (self.sequences * self.context)
 
 
 def without_old_batch(continued: RunSettings, own: RunSettings) -> RunSettings:
@@ -77,7 +44,7 @@ def count_examples(given: RunSettings, model: Mapping[str, Any]) -> Examples | N
     values = {key: value for key, value in given.values.items() if key.startswith(_READING)}
     with collecting() as surveys:
         new_run(replace(given, values=values), model, digest=False)
-    return Examples.of(surveys[-1] if surveys else None)
+    return Examples.of(surveys[-1] if surveys else None, given.values.get("data.weights"))
 
 
 def trainers(given: RunSettings, trained: float, nodes: int) -> int:
@@ -90,8 +57,11 @@ def trainers(given: RunSettings, trained: float, nodes: int) -> int:
 
 
 def should_unpack(given: RunSettings, examples: Examples, trained: float, peers: int) -> bool:
-    """Return whether each example gets its own sequence. That would change what a given batch or weights mean."""
-    if given.values.keys() & {"data.packing", "data.weights", *_OWN_STEP}:
+    """Return whether each example gets its own sequence. That would change what a given batch means.
+
+    Beside weighted plain text, whose sequences stay full, it would leave the examples a fraction of their share.
+    """
+    if given.values.keys() & {"data.packing", *_OWN_STEP} or examples.has_weighted_text:
         return False
     return scaling.is_packing_too_coarse(trained, examples.per_sequence, peers)
 
@@ -109,12 +79,40 @@ def with_small_steps(
     if tokens is None and should_unpack(given, examples, trained, peers):
         given = given.with_defaults(UNPACKED)
         per_sequence = 1.0
+        trained = examples.unpacked().trained(tokens, epochs)
     batch = scaling.example_batch(trained, per_sequence, peers)
     stages = given.values.get("stages.count", 1)
     if stages > 1:
         room = int(trained / per_sequence / (scaling.MIN_STEPS * peers))
         batch = max(batch, min(scaling.SEQUENCES_PER_STAGE * stages, room))
     return given.with_defaults({"inner.batch": batch})
+
+
+def usual_epochs(given: RunSettings, examples: Examples) -> float:
+    """Return the epochs of a run that has no given length, once ``given`` has its packing."""
+    is_unpacked = given.values.get("data.packing") == "single"
+    return (examples.unpacked() if is_unpacked else examples).usual_epochs
+
+
+def rehearsed_run(run: rehearsing.Run, examples: Examples | None, epoch_tokens: int | None) -> rehearsing.Run:
+    """Return ``run`` with the size of its data."""
+    if examples is not None:
+        return replace(run, examples=examples.count, example_tokens=examples.tokens / examples.count)
+    return replace(run, examples=epoch_tokens and epoch_tokens / run.context)
+
+
+def with_rehearsal(manifest: Manifest, given: RunSettings, survey: Survey | None) -> tuple[Manifest, Notes]:
+    """Return a new run with its ``data.rehearsal``, and what to say about that. Raises :class:`UsageError`."""
+    tables = Tables.of(manifest.model_dump())
+    if manifest.model.get("source") != "hf":
+        return manifest, Notes()
+    run = rehearsing.Run(tables.model, tables.data, spec_of(tables.model).tokenizer_folder(), tables.model.context)
+    epoch = epoch_of(manifest)
+    run = rehearsed_run(run, Examples.of(survey, tables.data.weights), epoch.tokens if epoch else None)
+    found = rehearsing.decide(given.values, run, manifest.stages.count, earlier_rehearsal(given.values))
+    if found.share:
+        manifest = manifest.replace(data={"rehearsal": found.share})
+    return manifest, found.notes
 
 
 def waiting_for_rounds(given: RunSettings) -> RunSettings:
@@ -132,7 +130,7 @@ def standby_notes(training: int, nodes: int) -> Notes:
 
 def most_nodes(manifest: Manifest, survey: Survey | None) -> int | None:
     """Return the most nodes that ``--nodes`` can plan for in such a run, if its examples set a limit."""
-    examples = Examples.of(survey)
+    examples = Examples.of(survey, manifest.data.get("weights"))
     if examples is None or scaling.is_pretraining(manifest.model) or not (manifest.has_seats and manifest.round_tokens):
         return None
     return scaling.most_trainers(examples.trained(manifest.round_tokens * manifest.budget.rounds, None))
@@ -163,13 +161,17 @@ def step_notes(examples: Examples, step: int, steps: float) -> Notes:
     context = examples.context
     size = f"{several(round(steps), 'step')} of {several(round(step * examples.per_sequence), 'example')}"
     line = f"fine-tuning: about {size}; the numbers of tokens include the padding to a context of {context}"
+    if examples.sources and examples.per_sequence == 1 and not examples.has_weighted_text:
+        line = f"fine-tuning: about {size}, of which each source has the share of its weight"
     is_packed = examples.per_sequence >= 2
     is_step_large = is_packed or step > scaling.USUAL_EXAMPLES
     if steps >= scaling.FEW_STEPS / 2 or not is_step_large:
         return Notes([line])
     fix = "give --epochs with --set data.packing=single"
     shortest_context = 1 << max(examples.longest - 1, 7).bit_length()
-    if not is_packed:
+    if examples.has_weighted_text:
+        fix = "train for longer" if shortest_context >= context else f"lower --context to {shortest_context}"
+    elif not is_packed:
         fix = "plan for fewer nodes or a smaller --batch"
     elif shortest_context < context:
         fix = f"lower --context to {shortest_context}, or {fix}"
@@ -178,7 +180,7 @@ def step_notes(examples: Examples, step: int, steps: float) -> Notes:
 
 def manifest_notes(manifest: Manifest, survey: Survey) -> Notes:
     """Return :func:`step_notes` for a manifest, if it fine-tunes on examples with a divided batch."""
-    examples = Examples.of(survey)
+    examples = Examples.of(survey, manifest.data.get("weights"))
     if examples is None or scaling.is_pretraining(manifest.model) or not (manifest.batch and manifest.round_tokens):
         return Notes()
     steps = manifest.round_tokens * manifest.budget.rounds / (manifest.batch * examples.context)

@@ -21,7 +21,12 @@ MODEL_FLAGS = {
 """The fields of :class:`.model_choice.ModelChoice`."""
 EXAMPLE_FLAGS = {name: f"data.{name}" for name in ("columns", "chat_template", "loss_on")}
 """The flags that need ``data.examples``."""
-DATA_FLAGS = {"data": "data.path", "val_data": "data.val_path", "text_field": "data.text_field"} | EXAMPLE_FLAGS
+DATA_FLAGS = EXAMPLE_FLAGS | {
+    "data": "data.path",
+    "val_data": "data.val_path",
+    "text_field": "data.text_field",
+    "rehearse": "data.rehearsal",
+}
 _ROUND = ("inner_steps", "overlap", "fragments", "by", "every", "quorum", "max_group", "average", "weights", "robust")
 PLAIN_FLAGS = {name: f"round.{name}" for name in _ROUND} | {
     "name": "name",

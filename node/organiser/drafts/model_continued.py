@@ -9,6 +9,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from atoll.node.models.data_config import MAX_REHEARSAL
 from atoll.node.models.export import newest_provenance
 from atoll.node.models.files import read_settings
 from atoll.node.runtime.session import MANIFEST_FILE
@@ -57,6 +58,19 @@ def continued_settings(values: Mapping[str, Any], lr: float | None) -> dict[str,
         if lr is not None:
             keys.remove(spec.rate)
     return kept | {f"inner.{key}": inner[key] for key in keys if key in inner}
+
+
+def earlier_rehearsal(values: Mapping[str, Any]) -> float | None:
+    """Return the ``data.rehearsal`` of the run whose adapters ``--init-from`` continues, or None if there is none."""
+    if "model.init_from" not in values:
+        return None
+    path = Path(os.path.expanduser(values["model.init_from"])).absolute()
+    old = _old_tables(path)
+    model, data = (old[name] if isinstance(old.get(name), dict) else {} for name in ("model", "data"))
+    if "lora_rank" not in model or os.path.isfile(path / "config.json"):  # A merged export is a new base.
+        return None
+    share = data.get("rehearsal")
+    return share if isinstance(share, float) and 0 < share <= MAX_REHEARSAL else 0.0
 
 
 def _old_tables(path: Path) -> dict[str, Any]:

@@ -17,14 +17,14 @@ from atoll.protocol.base.printable import repair_text
 from atoll.protocol.base.units import format_count, several
 from atoll.protocol.rules.manifest import Manifest
 
-from . import fine_tuning
+from . import fine_tuning, rehearsing
 from .data_checks import check_length
 from .manifest_defaults import Tables, protocol_needed
 from .manifest_draft import draft
 from .manifest_edit import write_manifest
 from .model_turns import new_run
 from .run_settings import NAMED_DATA, RunSettings
-from .scaling import TUNING_EPOCHS, crowding, is_scaled
+from .scaling import crowding, is_scaled
 from .stage_drafts import untying_notice
 from .summaries import Notes, data_use, model_notes, survey_notes
 from .unused_settings import unused_settings
@@ -87,6 +87,7 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
     with remembering(), collecting() as surveys:
         model = given.model_table()
         stages = max(values.get("stages.count", len(parse_cuts(model.get("cuts"))) + 1), 1)
+        rehearsing.check_wanted(values, model, stages)
         lanes = options.peers and max(options.peers // stages, 1)
         expected = lanes or values.get("round.quorum", Manifest.SUGGESTED["round"]["quorum"])
         training = expected
@@ -94,13 +95,14 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
         unsized = fine_tuning.without_old_batch(given, options.given)
         examples = None if has_rounds else fine_tuning.count_examples(unsized, model)
         if examples is not None:
-            if tokens is None and epochs is None:
-                epochs = TUNING_EPOCHS
             training = fine_tuning.trainers(unsized, examples.trained(tokens, epochs), expected)
             given = fine_tuning.with_small_steps(unsized, examples, training, tokens=tokens, epochs=epochs)
             lanes = lanes and training
+            if tokens is None and epochs is None:
+                epochs = fine_tuning.usual_epochs(given, examples)
         given = given.with_new_features(lanes)
         manifest = new_run(given, model, tokens=tokens, epochs=epochs, peers=lanes, scaled=True, digest=False)
+    manifest, rehearsal_notes = fine_tuning.with_rehearsal(manifest, given, surveys[-1] if surveys else None)
     given.check(manifest)
     tables = Tables.of(manifest.model_dump())
     if tables.data.source == "text" and "|" not in given.data[0]:
@@ -126,6 +128,7 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
     if surveys:
         notes.add(survey_notes(surveys[-1]))
         notes.add(fine_tuning.manifest_notes(manifest, surveys[-1]))
+    notes.add(rehearsal_notes)
     if protocol_needed(tables) > 1:
         most_nodes = fine_tuning.most_nodes(manifest, surveys[-1] if surveys else None)
         notes.add(model_notes(manifest, tables, most_nodes))

@@ -1,40 +1,186 @@
-"""Which runs can rehearse ordinary conversations (:mod:`atoll.node.data.rehearsal`)."""
+"""Decides whether a run rehearses ordinary conversations (:mod:`atoll.node.data.rehearsal`), and says what it costs.
+
+:func:`decide` is the one rule for ``atoll plan``, ``host``, ``manifest new`` and ``swarm``.
+"""
 
 from __future__ import annotations
 
+import statistics
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
 from atoll.node.data.rehearsal import rehearsed_rows
-from atoll.node.data.tokens.templates import template_of
-from atoll.node.data.tokens.tokenizer import load_tokenizer
+from atoll.node.data.tokens.templates import stop_tokens, template_of
+from atoll.node.data.tokens.tokenizer import Tokenizer, load_tokenizer
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import AnyModelConfig, HFModelConfig
-from atoll.protocol.base.errors import DataError
+from atoll.node.models.config import AnyModelConfig, DataConfig, HFModelConfig
+from atoll.node.training.generate import base_generation_settings
+from atoll.protocol.base.errors import DataError, UsageError
+from atoll.protocol.rules.versions import NEWEST_PROTOCOL, lowest_version
 
+from . import scaling
 from .given import Tables
+from .summaries import Notes
+
+KEY = "data.rehearsal"
+PROTOCOL = lowest_version({"data": {"rehearsal": scaling.REHEARSAL}})
+PASSES = 1.5
+"""The cost of a rehearsed row relative to a trained one, which lacks the forward pass through the base."""
 
 
-def obstacle(model: AnyModelConfig) -> str | None:
-    """Return why a run of this model cannot rehearse, or None if its ``[model]`` table allows it."""
-    if not isinstance(model, HFModelConfig) or not model.lora_rank:
-        return "it needs --lora, because nodes that train all weights keep no copy of the base to compare with"
-    if model.cuts:
+@dataclass(frozen=True)
+class Run:
+    """What the decision depends on.
+
+    Args:
+        model: The ``[model]`` table, of which only the configuration has to be pinned.
+        data: The ``[data]`` table.
+        tokenizer: The folder of the tokenizer, or None for bytes.
+        context: The context.
+        examples: The examples and windows of plain text in an epoch, or None if that is unknown.
+        example_tokens: Their mean length without padding, or None if they fill the context.
+    """
+
+    model: AnyModelConfig
+    data: DataConfig
+    tokenizer: Path | None
+    context: int
+    examples: float | None = None
+    example_tokens: float | None = None
+
+
+@dataclass(frozen=True)
+class Rehearsing:
+    """The share of a run's rows that are rehearsed, their mean tokens, and what the organiser is told."""
+
+    share: float = 0.0
+    row_tokens: float = 0.0
+    notes: Notes = field(default_factory=Notes)
+
+    @property
+    def rows_per_example(self) -> float:
+        return self.share / (1 - self.share)
+
+
+def obstacle(model: Mapping[str, object], stages: int = 1) -> str | None:
+    """Return why a run with this ``[model]`` table cannot rehearse, or None if the table allows it."""
+    if model.get("cuts") or stages > 1:
         return "a run with stages cannot make the further pass through its base"
-    if model.lora_tokens or model.added_rows:
+    if not model.get("lora_rank"):
+        return "it needs --lora, because nodes that train all weights keep no copy of the base to compare with"
+    if _learns_template(model):
         return "the base has yet to learn this chat template, so it has no answers to keep"
     return None
+
+
+def check_wanted(values: Mapping[str, object], model: Mapping[str, object], stages: int) -> None:
+    """Raise :class:`UsageError` if a given share cannot work, as far as that shows without reading any file."""
+    if not values.get(KEY):
+        return
+    reason = obstacle(model, stages) or _settings_obstacle(values)
+    if reason is not None:
+        raise UsageError(_refusal(reason))
+
+
+def decide(values: Mapping[str, object], run: Run, stages: int = 1, earlier: float | None = None) -> Rehearsing:
+    """Return how a new run rehearses. Raises :class:`UsageError` only if a given share cannot work.
+
+    Args:
+        values: The settings that the organiser has given, by key.
+        run: The run.
+        stages: The number of its stages.
+        earlier: The share of the run whose adapters it continues, if it does that.
+    """
+    given = values.get(KEY)
+    model = run.model.to_table()
+    if isinstance(given, int | float):
+        check_wanted(values, model, stages)
+        try:
+            return _rehearsing(given, run, load_tokenizer(run.tokenizer)) if given else Rehearsing()
+        except DataError as error:
+            raise UsageError(_refusal(str(error))) from None
+
+    share = scaling.rehearsal_share(run.examples) if earlier is None else earlier
+    is_tuned = isinstance(run.model, HFModelConfig) and not run.model.from_scratch
+    if not (share and is_tuned) or _learns_template(model) or _settings_obstacle(values):
+        return Rehearsing()
+    tokenizer = load_tokenizer(run.tokenizer)
+    if earlier is None and not _is_chat_model(run, tokenizer):
+        return Rehearsing()
+    if obstacle(model, stages):
+        remedy = "--lora without stages" if model.get("cuts") or stages > 1 else "--lora"
+        line = f"rehearsal: none, so the model may forget other topics; {remedy} avoids that"
+        return Rehearsing(notes=Notes.caution(line))
+    try:
+        return _rehearsing(share, run, tokenizer)
+    except DataError:
+        return Rehearsing()
 
 
 def rehearsal_problem(tables: Tables) -> str | None:
     """Return why a pinned draft cannot have its ``data.rehearsal``, or None if it can."""
     if tables.data.rehearsal is None:
         return None
-    reason = obstacle(tables.model)
-    if reason is None:
-        tokenizer = load_tokenizer(spec_of(tables.model).tokenizer_folder())
-        if template_of(tokenizer, tables.data) is None:
-            reason = "the model has no chat template"
-        else:
-            try:
-                rehearsed_rows(tables.data, tokenizer, tables.model.context)
-            except DataError as error:
-                return f"data.rehearsal: {error}"
-    return reason and f"--rehearse (data.rehearsal) does not suit this run: {reason}; leave it out"
+    reason = obstacle(tables.model.to_table())
+    if reason is not None:
+        return _refusal(reason)
+    try:
+        _row_tokens(tables.data, load_tokenizer(spec_of(tables.model).tokenizer_folder()), tables.model.context)
+    except DataError as error:
+        return _refusal(str(error))
+    return None
+
+
+def _refusal(reason: str) -> str:
+    return f"--rehearse (data.rehearsal) does not suit this run: {reason}; leave it out"
+
+
+def _learns_template(model: Mapping[str, object]) -> bool:
+    return bool(model.get("lora_tokens") or model.get("added_rows"))
+
+
+def _settings_obstacle(values: Mapping[str, object]) -> str | None:
+    limit = values.get("protocol", NEWEST_PROTOCOL)
+    if isinstance(limit, int) and limit < PROTOCOL:
+        return f"it needs protocol {PROTOCOL}, and the limit is {limit}"
+    if values.get("data.examples") is False:
+        return "it needs data.examples"
+    if not values.keys() & {"data.path", "data.source"} or values.get("data.path") == ["stdlib"]:
+        return "it needs --data"
+    return None
+
+
+def _is_chat_model(run: Run, tokenizer: Tokenizer) -> bool:
+    """Return whether the run uses the model's own chat template, and the model stops where that ends a turn.
+
+    A base such as Qwen2.5-0.5B has a template too, but its configuration names only the end of a text.
+    """
+    own = template_of(tokenizer)
+    if own is None or run.data.chat_template not in (None, own):
+        return False
+    try:
+        end_of_turn = stop_tokens(tokenizer)[0]
+    except DataError:
+        return False
+    return end_of_turn in base_generation_settings(run.model)["eos_token_id"]
+
+
+def _row_tokens(data: DataConfig, tokenizer: Tokenizer, context: int) -> float:
+    """Return the mean tokens of a rehearsed row. Raises :class:`DataError` if the run can use none."""
+    if template_of(tokenizer, data) is None:
+        raise DataError("the model has no chat template")
+    try:
+        return statistics.fmean(map(len, rehearsed_rows(data, tokenizer, context)))
+    except DataError:
+        raise DataError(f"no ordinary conversation fits its chat template and its --context of {context}") from None
+
+
+def _rehearsing(share: float, run: Run, tokenizer: Tokenizer) -> Rehearsing:
+    found = Rehearsing(share, _row_tokens(run.data, tokenizer, run.context))
+    cost = PASSES * found.rows_per_example * found.row_tokens / (run.example_tokens or run.context)
+    line = (
+        f"rehearsal: {100 * share:.2g}% ordinary chats against forgetting, at {max(cost, 0.01):.0%} more computing; "
+        "--rehearse 0 turns it off"
+    )
+    return Rehearsing(share, found.row_tokens, Notes.caution(line))

@@ -30,7 +30,7 @@ from .model_choice import ModelChoice
 from .model_continued import continued_settings
 from .model_pins import new_model_settings
 from .scaling import swarm_settings
-from .settings import EVERY, NEW_RUN, as_tables, choices_of, read_settings, read_value
+from .settings import EVERY, NEW_RUN, REHEARSAL, as_tables, choices_of, read_settings, read_value
 from .spellings import as_choice
 from .stage_drafts import LAYERS_PROTOCOL, check_cuttable
 from .unused_settings import warn
@@ -85,7 +85,7 @@ class RunSettings:
         for key, value in values.items():
             if key in _PATHS:
                 values[key] = as_list(value)
-            elif key != "model.preset" and choices_of(key):
+            elif key == REHEARSAL or (key != "model.preset" and choices_of(key)):
                 values[key] = read_value(key, str(value), {}, FLAG_OF[key])
         if "data.path" in values:
             values["data.path"], weights = split_weights(values["data.path"])
@@ -281,8 +281,11 @@ class RunSettings:
         return table | further
 
     def data_fields(self) -> dict[str, Any]:
-        """Return the fields of ``[data]`` that do not depend on the files. Examples are whole unless ruled out."""
-        fields = as_tables(self.without(*_PATHS, "data.text_field").values).get("data", {})
+        """Return the fields of ``[data]`` that do not depend on the files. Examples are whole unless ruled out.
+
+        ``data.rehearsal`` is left to :mod:`.rehearsing`, which needs the size of the data.
+        """
+        fields = as_tables(self.without(*_PATHS, "data.text_field", REHEARSAL).values).get("data", {})
         limit = self.values.get("protocol", NEWEST_PROTOCOL)
         if limit < EXAMPLES_PROTOCOL and (keys := [key for key in _EXAMPLE_KEYS if self.values.get(key)]):
             cause = self._spelled(keys[0])

@@ -1,6 +1,7 @@
 """The training recipe of a new run, as pure functions of its model, its data and its number of peers.
 
 - The step: :func:`batch_size` by tokens, and :func:`example_batch` for fine-tuning on examples.
+- Fine-tuning: :func:`tuning_epochs` and :func:`rehearsal_share`.
 - The round: :func:`inner_steps` and :func:`longest_round`.
 - The rates, the schedule and the weight decay: :func:`inner_settings`.
 - The outer step: :func:`outer_settings`.
@@ -15,6 +16,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
+from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.models.config import AnyModelConfig, HFModelConfig, ModelConfig, read_model_table
 from atoll.node.models.module_config import ModuleConfig
 from atoll.node.models.presets import INNER
@@ -76,6 +78,12 @@ MAX_WEIGHT_DECAY = 0.1
 
 TUNING_EPOCHS = 3.0
 """The length of a fine-tuning run that is given none, as in transformers' Trainer."""
+TUNING_STEPS, MAX_TUNING_EPOCHS = 140, 10
+"""Few examples get further epochs to make so many steps of the usual size, up to this limit."""
+REHEARSAL = 0.25
+"""The share of rehearsed rows for a chat model on narrow data."""
+NARROW_EXAMPLES, VARIED_EXAMPLES = 1000, 10_000
+"""Data counts as narrow up to the first size. From the second on, it is taken to be varied enough by itself."""
 USUAL_EXAMPLES, MAX_EXAMPLES = 8, 128
 """The examples in a step of TRL and Unsloth, and in the sweep of :func:`lora_rate`."""
 FEW_STEPS = 64
@@ -91,6 +99,27 @@ SWEPT_LORA_RATES = (1.5e9, 1e-3), (8e9, 3e-4)
 SWEPT_ALPHA = 32
 SHORT_LORA_STEPS = 2000
 """LoRA with fewer steps takes the plain mean of the peers, because outer momentum made it overfit small data."""
+
+
+# --- Fine-tuning
+
+
+def tuning_epochs(examples: float) -> float:
+    """Return the epochs of a fine-tuning run that is given no length: 10 for 120 examples, 6 for 200 and 3 for 400."""
+    needed = math.ceil(TUNING_STEPS * USUAL_EXAMPLES / max(examples, 1))
+    return float(min(max(needed, TUNING_EPOCHS), MAX_TUNING_EPOCHS))
+
+
+def most_epochs(examples: float) -> float:
+    """Return the epochs beyond which fine-tuning on so many examples mostly memorises them."""
+    return max(tuning_epochs(examples), MANY_EPOCHS)
+
+
+def rehearsal_share(examples: float | None) -> float:
+    """Return the default ``data.rehearsal`` of a chat model, or 0 for none. 4,000 examples get 0.062."""
+    if not examples or examples >= VARIED_EXAMPLES:
+        return 0.0
+    return round(REHEARSAL * min(NARROW_EXAMPLES / examples, 1), 3)
 
 
 # --- The step and the round

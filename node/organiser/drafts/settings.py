@@ -15,6 +15,7 @@ from pydantic import TypeAdapter
 from pydantic.fields import FieldInfo
 
 from atoll.node.models.config import manifest_fields
+from atoll.node.models.data_config import MAX_REHEARSAL
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.toml_writer import toml_value
@@ -38,6 +39,8 @@ NEW_RUN = {key: new.value for key, new in marked(Manifest, NewRuns)}
 """The features that a new manifest turns on, although a file that omits them has them off."""
 EVERY = "round.every"
 """The one key whose unit depends on another: ``round.by`` decides whether ``5m`` is tokens or minutes."""
+REHEARSAL = "data.rehearsal"
+"""The one key whose value 0 stands for leaving the field out, because a new run may have it by default."""
 _BOOLEANS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
 _LIMITS = {"minimum": "at least", "exclusiveMinimum": "above", "maximum": "at most", "exclusiveMaximum": "below"}
 _KINDS = {"integer": "a whole number", "number": "a number", "boolean": "true or false", "array": "a list"}
@@ -68,6 +71,8 @@ def read_settings(words: Iterable[str], current: Mapping[str, Any] | None = None
 
 def read_value(key: str, text: str, current: Mapping[str, Any], name: str | None = None) -> Any:
     """Return the value that ``text`` spells for a field. Raises :class:`UsageError` with ``name`` or the key."""
+    if key == REHEARSAL:
+        return _read_share(text, name or key)
     field, schema = manifest_fields()[key], _schema(key)
     unit = SECONDS if SECONDS in field.metadata else None
     if key == EVERY:
@@ -83,6 +88,17 @@ def read_value(key: str, text: str, current: Mapping[str, Any], name: str | None
     elif near := nearest(text.lower(), choices_of(key)):
         hint += f"; did you mean {near}?"
     raise UsageError(f"{name or key}: expected {_expected(schema, unit)}, found {text[:80]!r}{hint}")
+
+
+def _read_share(text: str, name: str) -> float:
+    number = text.strip()
+    with contextlib.suppress(ValueError):
+        share = float(number[:-1]) / 100 if number.endswith("%") else float(number)
+        if 0 <= share <= MAX_REHEARSAL:
+            return share
+    raise UsageError(
+        f"{name}: expected a share from 0 to {MAX_REHEARSAL}, such as 0.25 or 25%, or 0 for none, found {text[:80]!r}"
+    )
 
 
 def as_tables(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -247,6 +247,11 @@ def _describe_data(data: Mapping[str, Any], *, is_own_loop: bool) -> list[str]:
     if "packing" in data:  # Only a run with examples has one.
         trained = "all tokens" if data.get("loss_on") == "all" else "only the answers"
         sentences.append(f"Of its conversations or prompts, {trained} were trained.")
+    if isinstance(data.get("rehearsal"), float):
+        sentences.append(
+            f"Against forgetting, {data['rehearsal']:.0%} of the rows were ordinary, model-written conversations, on "
+            "which it was kept close to its base."
+        )
     if "val_path" in data and not _has_sources(data):
         sentences.append(f"It was validated on {_code(data['val_path'])}.")
     if "files" in data:

@@ -14,7 +14,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.models.config import DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.console import several
@@ -39,7 +38,7 @@ from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transition import MAX_MESSAGE, Announcement, Base, Kind, grant_of, seal
 from atoll.protocol.wire.transport import PeerId
 
-from ..drafts.data_checks import step_tokens
+from ..drafts.data_checks import epoch_limit, step_tokens
 from ..drafts.protection import weak_quorum
 from ..drafts.scaling import crowding
 from ..drafts.unused_settings import unused_settings
@@ -352,7 +351,7 @@ class Steering:
         epoch = 0
         with contextlib.suppress(UsageError):
             epoch = await epoch_tokens(self, settings)
-        return settings.replace(tuning={"max_tokens": base.tokens + int(MANY_EPOCHS * epoch)})
+        return settings.replace(tuning={"max_tokens": base.tokens + int(epoch_limit(settings, epoch) * epoch)})
 
     async def _replace_servers(self, proposal: Proposal, settings: Manifest, texts: Sequence[str]) -> None:
         """Say what a new list of bootstrap peers removes. A lost one that no list has named can only be banned."""

@@ -29,9 +29,10 @@ from ..drafts.given import Given
 from ..drafts.manifest_defaults import CHOSEN, PINNED, ROUNDS, Tables, complete, with_rules, with_usual_values, without
 from ..drafts.manifest_draft import reads_bytes
 from ..drafts.manifest_verify import data_here, setting_problems
+from ..drafts.rehearsing import rehearsal_problem
 from ..drafts.run_settings import EXAMPLES_PROTOCOL, RECLAIM_PROTOCOL, RunSettings
 from ..drafts.scaling import default_quorum, seats
-from ..drafts.settings import as_tables, read_settings
+from ..drafts.settings import REHEARSAL, as_tables, read_settings
 from ..drafts.stage_drafts import stage_problems
 
 _BELONGS = marked(Manifest, BelongsTo)
@@ -122,7 +123,14 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     raw = _with(without(before, reset), {key: value for key, value in values.items() if key not in _DATA_KEYS})
     raw = _with(raw, {key: value for key, value in _round_sizes(current, values).items() if key not in values})
     raw = _with(raw, _following(before, raw, values.keys()))
-    has_new_data = any(key.startswith("data.") for key in changed)
+    has_new_data = any(key.startswith("data.") for key in changed - {REHEARSAL})
+    share = raw["data"].get("rehearsal", 0.0)
+    if share != current.data.get("rehearsal", 0.0) and "data.path" not in changed:
+        # Nodes take any other [data] table for new data, whose samples begin again.
+        raise UsageError(
+            "data.rehearsal can change only together with --data; or start a new run with --init-from and --rehearse"
+        )
+    raw = without(raw, [("data", "rehearsal")])
     released = _released_sources(current, values) if has_new_data else []
     if has_new_data:
         with as_released(released):
@@ -138,10 +146,14 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
         raw["state"]["columns"] = ()
     with as_released(released):
         raw = complete(raw, digest=False) if has_new_data or is_reshaped else _with_defaults(raw)
+    if share:
+        raw["data"] = {**raw["data"], "rehearsal": share}
     manifest = Manifest.from_dict(raw)
     check_change(current.first, manifest.model_copy(update={"owner": current.owner}))
     typed = Tables.of(manifest.model_dump())
     problems = setting_problems(manifest, typed)
+    if REHEARSAL in changed and (problem := rehearsal_problem(typed)):
+        problems.append(problem)
     if manifest.stage_manifests and changed & {"inner.batch", "stages.micro_batch"}:
         problems += stage_problems(manifest, typed.model, typed.inner, None)
     if problems:
@@ -164,7 +176,8 @@ def _with_protocol(current: Manifest, values: Mapping[str, Any]) -> dict[str, An
             "has used; start a new run from its weights with --init-from"
         )
     for key, value in values.items():
-        needed = lowest_version(as_tables({key: value}))
+        is_removed = key == REHEARSAL and not value
+        needed = protocol if is_removed else lowest_version(as_tables({key: value}))
         if needed > protocol:
             raise ManifestError(
                 f"this {key} needs protocol {needed}, and the run would have {protocol}; ask the volunteers to update "

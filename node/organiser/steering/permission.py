@@ -8,7 +8,6 @@ import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.models.config import DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.protocol.base.errors import ManifestError, NetworkError, TransportError, UsageError
@@ -25,6 +24,7 @@ from atoll.protocol.wire.ticket import format_time
 from atoll.protocol.wire.transition import MAX_MESSAGE, Base, seal_proposal
 from atoll.protocol.wire.transport import PeerId
 
+from ..drafts.data_checks import epoch_limit
 from ..expiry import DAY
 from .changes import Change, revise, with_same_budget
 from .extension import epoch_tokens
@@ -61,7 +61,7 @@ def permission_for(
         until: The Unix time at which the run should end, if it has a date.
         epoch: The tokens in one pass over the data, if they are known.
     """
-    max_tokens = MANY_EPOCHS * (epoch or 0)
+    max_tokens = int(epoch_limit(manifest, epoch) * (epoch or 0))
     if is_module(manifest.model) or DataConfig.from_table(manifest.data).source == "private":
         max_tokens = min(OWN_DATA_GROWTH * manifest.budget.rounds * int(manifest.round_tokens), MAX_SAFE_INTEGER)
     seconds = WITHOUT_DATE

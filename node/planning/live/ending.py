@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.models.config import InnerConfig
+from atoll.node.organiser.drafts.data_checks import epoch_limit
 from atoll.node.organiser.drafts.scaling import SMALL, is_pretraining
 from atoll.node.training.schedule import WSD_DECAY, schedule_progress
 from atoll.protocol.watch.attendance.outlook import LEAST_DECAY
@@ -47,9 +47,13 @@ class Ending:
     decay: DecayStart | None = None
 
     @property
+    def most_epochs(self) -> float:
+        return epoch_limit(self.forecaster.manifest, self.epoch)
+
+    @property
     def max_tokens(self) -> float:
         """The most tokens that the rest may have. A larger budget that the run already has is not cut for its data."""
-        allowed = MANY_EPOCHS * (self.epoch or 0.0) - self.forecaster.tokens_done
+        allowed = self.most_epochs * (self.epoch or 0.0) - self.forecaster.tokens_done
         return max(allowed, self.forecaster.current.tokens_left)
 
     def with_any_data(self) -> Ending:

@@ -494,6 +494,6 @@ def _data_shortage(tuning: Tuning) -> list[str]:
         ]
     return [
         f"More data would help: the nodes could train {count(wanted)} {unit} by the date, but the run stops at "
-        f"{count(allowed)}, so as not to add to {MANY_EPOCHS:g} epochs. Give it {count(wanted / MANY_EPOCHS)} "
+        f"{count(allowed)}, so as not to add to {ending.most_epochs:g} epochs. Give it {count(wanted / MANY_EPOCHS)} "
         f"{unit} in all with `atoll run set --data`."
     ]

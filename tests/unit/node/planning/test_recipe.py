@@ -57,7 +57,7 @@ def test_a_grid_of_plans_has_enough_steps_and_averages_and_no_warning(plan_chats
         found = plan.found
         case = nodes, length, found.settings
         assert found.fits, case
-        assert found.job.tokens == 3 * plan.epoch.tokens, case
+        assert found.job.tokens == {50: 10, 200: 6}.get(count, 3) * plan.epoch.tokens, case
         assert found.job.tokens / found.step_tokens >= least_steps, case
         assert found.actual_rounds >= max(0.9 * found.rounds, 10), case
         lowest, highest = RATES[parameters]
@@ -92,7 +92,7 @@ def test_the_json_of_a_small_run_keeps_every_kind_of_machine(capsys, plan_chats,
 def test_a_small_run_for_all_nodes_warns_of_its_few_steps(capsys, plan_chats):
     assert "--set round.nodes=32 plans for all" in plan_chats(200, 44, nodes=32).lines()[1]
     options = ["--parameters", "135M", "--lora", "8", "--context", "1024", "--data", "chats.jsonl"]
-    assert run(["plan", *options, "--nodes", "32", "--set", "round.nodes=32"]) == 0
+    assert run(["plan", *options, "--nodes", "32", "--set", "round.nodes=32", "--epochs", "3"]) == 0
     assert "only 19 steps of 32 examples" in capsys.readouterr().err
 
 
@@ -145,7 +145,7 @@ def test_a_plan_a_draft_and_a_swarm_make_the_same_small_run(capsys, tmp_path, mo
     model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=VOCAB, **sizes))
     model.save_pretrained(write_tokenizer(tmp_path / "model"))
     put(tmp_path, {"rows/a.jsonl": jsonl([{"prompt": f"Pier {n}?", "completion": " Open."} for n in range(200)])})
-    swarm = SwarmOptions(model=ModelChoice(model="model", lora=8), data=("rows",), epochs=3)
+    swarm = SwarmOptions(model=ModelChoice(model="model", lora=8), data=("rows",), epochs=6)
     runs = [template(swarm).model_dump()]
     for command in (["plan"], ["manifest", "new"]):
         options = ["--model", "model", "--lora", "8", "--data", "rows", "--nodes", "32", "-o", "run.toml", "--force"]
@@ -153,13 +153,13 @@ def test_a_plan_a_draft_and_a_swarm_make_the_same_small_run(capsys, tmp_path, mo
         assert "planned for 4 of the 32" in capsys.readouterr().out
         runs.append(tomllib.loads((tmp_path / "run.toml").read_text()))
     assert run(["manifest", "new", *options, "--overlap", "5"]) == 0
-    assert "only 2 rounds" in capsys.readouterr().err
+    assert "only 3 rounds" in capsys.readouterr().err
     for tables in runs:
         rules = tables["round"]
         assert (tables["data"]["packing"], tables["model"]["context"], tables["inner"]["batch"]) == ("single", 1024, 2)
-        assert (rules["nodes"], rules["quorum"], rules["inner_steps"], rules.get("overlap", 0)) == (4, 2, 7, 0)
+        assert (rules["nodes"], rules["quorum"], rules["inner_steps"], rules.get("overlap", 0)) == (4, 2, 10, 0)
         assert (tables["outer"]["lr"], tables["outer"]["momentum"]) == (1, 0)
-        assert tables["inner"]["adamw_lr"] == pytest.approx(1e-3, rel=0.1)
+        assert tables["inner"]["adamw_lr"] == pytest.approx(6.7e-4, rel=0.1)
 
 
 @pytest.mark.slow

@@ -1,0 +1,124 @@
+"""The size of a data set of examples, such as conversations, by which a fine-tuning run is sized."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from atoll.node.data.index import Shard
+from atoll.node.data.mixture import Epoch
+from atoll.node.data.sequences import Tally
+from atoll.node.data.survey import Survey
+from atoll.node.models.data_config import parse_weights
+
+from . import scaling
+from .data_checks import tokens_for
+
+
+@dataclass(frozen=True)
+class Examples:
+    """The training examples of one epoch. Each sequence of any plain text beside them counts as one.
+
+    Args:
+        count: Their number.
+        sequences: The sequences that they fill.
+        longest: The tokens of the longest.
+        context: The tokens of a sequence.
+        tokens: Their tokens without padding.
+        is_text: Whether this is a source of a mixture that has only plain text.
+        sources: Each source of a mixture, with its share of the sequences. An epoch ends with the first of them.
+    """
+
+    count: int
+    sequences: int
+    longest: int
+    context: int
+    tokens: int = 0
+    is_text: bool = False
+    sources: Sequence[tuple[float, Examples]] = ()
+
+    @classmethod
+    def of(cls, survey: Survey | None, weights: object = None) -> Examples | None:
+        """Return those of a data set with this ``data.weights``, or None if it is plain text or was not counted."""
+        if survey is None or survey.index.context is None:
+            return None
+        tally = survey.tally
+        if tally is None or not tally.examples or not tally.sequences:
+            return None
+        index = survey.index
+        context = survey.index.context
+        if not weights:
+            return cls._counted(tally, index.shards, context)
+        numbers = parse_weights(str(weights))
+        sources = []
+        for source, (weight, part) in enumerate(zip(numbers, survey.parts, strict=False)):
+            shards = [shard for shard in index.shards if shard.source == source]
+            counted = cls._counted(part.tally or Tally(), shards, context)
+            if weight:
+                sources.append((weight / sum(numbers), replace(counted, is_text=not part.example_shards)))
+        return cls._mixed(sources)
+
+    @classmethod
+    def _counted(cls, tally: Tally, shards: Sequence[Shard], context: int) -> Examples:
+        text = sum(shard.tokens for shard in shards if not (shard.sequences or shard.is_validation))
+        windows = text // context
+        count = max(tally.examples - tally.held_out_examples, tally.sequences) + windows
+        sequences = tally.sequences + windows
+        return cls(max(count, 1), max(sequences, 1), tally.longest, context, tally.tokens + windows * context)
+
+    @classmethod
+    def _mixed(cls, sources: Sequence[tuple[float, Examples]]) -> Examples:
+        sequences = min(source.sequences / share for share, source in sources)
+        # The part of each source that an epoch of the mixture uses.
+        used = [(sequences * share / source.sequences, source) for share, source in sources]
+        return cls(
+            count=round(sum(part * source.count for part, source in used)),
+            sequences=round(sequences),
+            longest=max(source.longest for _, source in sources),
+            context=sources[0][1].context,
+            tokens=round(sum(part * source.tokens for part, source in used)),
+            sources=sources,
+        )
+
+    def unpacked(self) -> Examples:
+        """Return these examples with a sequence for each. The weights of a mixture are then shares of the examples."""
+        if self.sources:
+            return self._mixed([(share, source.unpacked()) for share, source in self.sources])
+        return replace(self, sequences=self.count)
+
+    @property
+    def per_sequence(self) -> float:
+        return self.count / self.sequences
+
+    @property
+    def fill(self) -> float:
+        """The share of the sequences that is not padding."""
+        return min(self.tokens / (self.sequences * self.context), 1.0)
+
+    @property
+    def has_weighted_text(self) -> bool:
+        return any(source.is_text for _, source in self.sources)
+
+    @property
+    def usual_epochs(self) -> float:
+        """The epochs of a run that is given no length. In a mixture, the source with the largest weight decides."""
+        if not self.sources:
+            return scaling.tuning_epochs(self.count)
+        share, main = max(self.sources, key=lambda source: source[0])
+        passes = share * self.sequences / main.sequences  # Over the main source, in an epoch of the mixture.
+        if main.count <= scaling.NARROW_EXAMPLES and not main.is_text:
+            return scaling.tuning_epochs(main.count) / passes
+        # Whole epochs of a large source would repeat a small one hundreds of times.
+        return scaling.tuning_epochs(passes * main.count)
+
+    @property
+    def most_epochs(self) -> float:
+        """:func:`.data_checks.epoch_limit` for a run that fine-tunes on these examples."""
+        return scaling.most_epochs(self.sequences * max((share for share, _ in self.sources), default=1.0))
+
+    def trained(self, tokens: float | None, epochs: float | None) -> float:
+        """Return the examples that a run of this length trains. Without a length, it has the usual epochs."""
+        if tokens is None:
+            epoch = Epoch(self.sequences * self.context)
+            tokens = tokens_for(self.usual_epochs if epochs is None else epochs, epoch)
+        return tokens * self.count / (self.sequences * self.context)

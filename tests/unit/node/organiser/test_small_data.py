@@ -1,0 +1,171 @@
+"""A chat model on little data rehearses and trains long enough, whichever command makes its run."""
+
+import json
+import shutil
+import tomllib
+
+import pytest
+
+from atoll.__main__ import run
+from atoll.node.organiser.drafts import scaling
+from atoll.node.organiser.drafts.data_checks import epoch_limit, epoch_of
+from atoll.node.organiser.drafts.examples import Examples
+from atoll.node.organiser.drafts.manifest_draft import read_draft
+from atoll.node.organiser.drafts.model_choice import ModelChoice
+from atoll.node.organiser.drafts.model_continued import earlier_rehearsal
+from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.organiser.exports.model_export import RECORD_FILE
+from atoll.node.organiser.steering.changes import revise
+from atoll.node.organiser.steering.permission import permission_for
+from atoll.node.swarm.options import SwarmOptions
+from atoll.node.swarm.template import template
+from atoll.protocol.base.errors import UsageError
+from tests.support.tiny_chat import write_chat_model, write_conversations
+
+LORA = "--model chat --lora 2 --data chats"
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("small")
+    write_chat_model(folder / "chat")
+    write_conversations(folder / "chats")
+    (folder / "other").mkdir()
+    rows = (folder / "chats/train.jsonl").read_text().replace("the ", "a ").splitlines()
+    (folder / "other/train.jsonl").write_text("\n".join(rows[:40]))
+    # Like Qwen2.5-0.5B, this base has a template, but does not stop where that ends a turn.
+    shutil.copytree(folder / "chat", folder / "base")
+    (folder / "base/generation_config.json").write_text('{"eos_token_id": 7}')
+    return folder
+
+
+@pytest.fixture
+def make(files, monkeypatch, capsys):
+    """Runs a command that writes a draft, and returns its tables and what it has printed."""
+    monkeypatch.chdir(files)
+
+    def make(words, code=0):
+        assert run([*words.split(), "-o", "run.toml", "--force"]) == code
+        said = "".join(capsys.readouterr())
+        return None if code else tomllib.loads((files / "run.toml").read_text()), said
+
+    return make
+
+
+@pytest.mark.parametrize(
+    ("examples", "epochs", "share"),
+    [(10, 10, 0.25), (114, 10, 0.25), (200, 6, 0.25), (1000, 3, 0.25), (5000, 3, 0.05), (10_000, 3, 0)],
+)
+def test_the_epochs_and_the_share_follow_the_size(examples, epochs, share):
+    assert (scaling.tuning_epochs(examples), scaling.rehearsal_share(examples)) == (epochs, share)
+    assert scaling.most_epochs(examples) == max(epochs, 4)
+
+
+@pytest.mark.parametrize(("text", "share"), [("0.25", 0.25), ("25%", 0.25), ("0", 0)])
+def test_a_share_is_a_fraction_or_a_percentage(text, share):
+    assert RunSettings.read({"rehearse": text}).values == {"data.rehearsal": share}
+
+
+@pytest.mark.parametrize("text", ["25", "-1", "nan", "%", "much"])
+def test_any_other_share_is_refused(text):
+    with pytest.raises(UsageError, match=r"--rehearse: expected .* 0\.25 or 25%"):
+        RunSettings.read({"rehearse": text})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["manifest new", "plan"])
+def test_a_chat_model_rehearses_for_ten_epochs(make, command):
+    tables, said = make(f"{command} {LORA}")
+    assert (tables["data"]["rehearsal"], tables["protocol"]) == (0.25, 9)
+    assert said.count("rehearsal: 25%") == 1
+    assert "memorises" not in said
+    manifest = read_draft("run.toml", digest=False)
+    epoch = epoch_of(manifest).tokens
+    assert manifest.round_tokens * manifest.budget.rounds == pytest.approx(10 * epoch, rel=0.001)
+    assert epoch_limit(manifest, epoch) == 10
+    assert permission_for(manifest, "server", 0, None, epoch)["max_tokens"] == 10 * epoch
+
+
+@pytest.mark.slow
+def test_a_swarm_rehearses(make):
+    options = SwarmOptions(nodes=2, model=ModelChoice(model="chat", lora=2), data=("chats",))
+    assert template(options).data["rehearsal"] == 0.25
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        (f"{LORA} --rehearse 0", None),
+        (f"{LORA} --protocol 8", None),
+        ("--model base --lora 2 --data chats", None),
+        ("--model chat --data chats", "--lora avoids"),
+        (f"{LORA} --stages 2", "--lora without stages"),
+    ],
+)
+def test_other_runs_have_none(make, options, advice):
+    tables, said = make(f"manifest new {options}")
+    assert "rehearsal" not in tables["data"]
+    assert advice in said if advice else "rehearsal" not in said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["manifest new", "plan"])
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [("--model chat --data missing", "needs --lora"), (f"{LORA} --set protocol=8", "needs protocol 9")],
+)
+def test_a_share_that_cannot_work_is_refused(make, command, options, reason):
+    _, said = make(f"{command} {options} --rehearse 0.1", code=2)
+    assert "--rehearse" in said
+    assert reason in said
+
+
+@pytest.mark.slow
+def test_the_predicted_step_includes_the_rehearsal(make, capsys):
+    plans = []
+    for share in ("0", "0.25"):
+        assert run(["plan", *LORA.split(), "--gpu", "cpu", "--rehearse", share, "--json"]) == 0
+        plans.append(json.loads(capsys.readouterr().out))
+    assert [plan["rehearsal"] for plan in plans] == [0, 0.25]
+    assert plans[1]["machines"][0]["step_seconds"] > 1.2 * plans[0]["machines"][0]["step_seconds"]
+
+
+@pytest.mark.slow
+def test_a_live_run_keeps_its_share_unless_new_data_brings_another(make):
+    make(f"manifest new {LORA}")
+    manifest = read_draft("run.toml")
+    for values in ({"data.path": ["other"]}, {"round.inner_steps": 5}):
+        assert revise(manifest, values).data["rehearsal"] == 0.25
+    assert "rehearsal" not in revise(manifest, {"data.path": ["other"], "data.rehearsal": 0.0}).data
+    with pytest.raises(UsageError, match=r"data\.rehearsal can change only together with --data"):
+        revise(manifest, {"data.rehearsal": 0.1})
+
+
+@pytest.mark.parametrize(
+    ("model", "data", "share"), [({"lora_rank": 2}, {"rehearsal": 0.1}, 0.1), ({"lora_rank": 2}, {}, 0), ({}, {}, None)]
+)
+def test_continued_adapters_keep_their_share(tmp_path, model, data, share):
+    (tmp_path / RECORD_FILE).write_text(json.dumps({"model": model, "data": data, "inner": {"batch": 1}}))
+    assert earlier_rehearsal({"model.init_from": tmp_path}) == share
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["manifest new", "plan"])
+def test_a_small_mixture_gets_small_steps_and_epochs_for_its_main_source(make, command):
+    tables, said = make(f"{command} --model chat --lora 2 --nodes 2 --data chats:75 --data other:25")
+    assert (tables["data"]["packing"], tables["inner"]["batch"]) == ("single", 4)
+    assert "warning" not in said
+    manifest = read_draft("run.toml", digest=False)
+    _, share, main = epoch_of(manifest).sources[0]
+    assert share * manifest.round_tokens * manifest.budget.rounds == pytest.approx(10 * main, rel=0.01)
+
+    _, said = make(f"{command} --model chat --lora 2 --nodes 2 --data chats:55 --data other:45")
+    assert said.count("warning") == 1
+    assert "passes over other" in said
+    assert "lower its weight" in said
+
+
+def test_a_large_main_source_does_not_repeat_a_small_one_without_end():
+    small, large = Examples(100, 100, 40, 64), Examples(10**6, 10**6, 40, 64)
+    assert Examples._mixed([(0.1, small), (0.9, large)]).usual_epochs == 3
