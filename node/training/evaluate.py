@@ -152,14 +152,12 @@ class Evaluator:
         import torch
 
         from atoll.node.data.rehearsal import held_out_batch
-        from atoll.node.data.tokens.templates import template_of
 
         from .drift import BaseReference
+        from .generate import is_chat_model
 
         tokenizer = self.answerer.tokenizer
-        own_template = template_of(tokenizer)
-        uses_own_template = own_template is not None and own_template == template_of(tokenizer, self._data)
-        if not (uses_own_template or self._data.rehearsal):
+        if not (self._data.rehearsal or is_chat_model(model, self._data, tokenizer)):
             return None
         rows = held_out_batch(self._data, tokenizer, model.context)
         if model.lora_rank:

@@ -247,6 +247,21 @@ def base_generation_settings(model: AnyModelConfig) -> dict[str, Any]:
     return settings | {"eos_token_id": [token for token in stops if isinstance(token, int)]}
 
 
+def is_chat_model(model: AnyModelConfig, data: DataConfig, tokenizer: Tokenizer) -> bool:
+    """Return whether a run uses the model's own chat template, and the model stops where that ends a turn.
+
+    A base such as Qwen2.5-0.5B has a template too, but its configuration names only the end of a text.
+    """
+    own = template_of(tokenizer)
+    if own is None or data.chat_template not in (None, own):
+        return False
+    try:
+        end_of_turn = stop_tokens(tokenizer)[0]
+    except DataError:
+        return False
+    return end_of_turn in base_generation_settings(model)["eos_token_id"]
+
+
 def _until(stops: Collection[int], limit: int, tokens: Generator[int, None, None]) -> list[int]:
     with closing(tokens):
         return list(takewhile(lambda token: token not in stops, islice(tokens, limit)))

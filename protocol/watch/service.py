@@ -55,7 +55,7 @@ from .recruiting import (
 )
 from .results.commands import export_command, extend_command
 from .results.drift import drift_remedy
-from .results.epochs import read_epoch
+from .results.epochs import may_teach_facts, read_epoch
 from .results.last_vote import serve_last_vote
 from .results.prompt_requests import serve_prompts
 from .results.trend import decay_of, restart_of
@@ -431,7 +431,7 @@ def describe_run(
         address=address if admits else None,
         admit=manifest.access.admit,
         drift_remedy=drift_remedy(manifest),
-        has_examples=bool(manifest.data.get("examples")),
+        may_teach_facts=may_teach_facts(manifest),
     )
 
 

@@ -94,8 +94,8 @@ class RunInfo(msgspec.Struct, frozen=True):
     admit: str = "open"
     drift_remedy: str = "--lora and --rehearse"
     """The options with which a new run would drift less from its base."""
-    has_examples: bool = False
-    """Whether the data consists of conversations or other examples, and not of plain text."""
+    may_teach_facts: bool = False
+    """Whether it fine-tunes a pretrained model on examples. Few of those need more epochs than a corpus."""
     listener: str | None = None
     """See :class:`atoll.protocol.wire.address.PageAddress`."""
 

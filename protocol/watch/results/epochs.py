@@ -49,3 +49,9 @@ def read_epoch(folder: Path, manifest: Manifest) -> int:
     if manifest.data.get("weights"):  # A mixture's epoch_units are only a window.
         return 0
     return epoch_units(manifest) * manifest.tokens_per_unit
+
+
+def may_teach_facts(manifest: Manifest) -> bool:
+    """Return whether a run fine-tunes a pretrained model on examples."""
+    is_pretrained = manifest.model.get("source") == "hf" and not manifest.model.get("from_scratch")
+    return is_pretrained and bool(manifest.data.get("examples"))

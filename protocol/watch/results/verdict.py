@@ -107,7 +107,7 @@ def _judge_loss(
         is_drift_known = curves.last(METRIC + DRIFT) is not None
         guess = "" if is_drift_known else ", and may give the same answers to unrelated questions"
         verdict = _with_text(verdict, f"The model knows its data by heart{guess}.")
-    repeats_examples = run.has_examples and _has_many_epochs(run, phases, tokens)
+    repeats_examples = run.may_teach_facts and _has_many_epochs(run, phases, tokens)
     if verdict.trend == "risen" and len(validation) > 1 and repeats_examples:
         caution = "A model can still be learning the facts in its rows while this loss rises, so check its answers too."
         verdict = _with_text(verdict, caution)
@@ -199,14 +199,15 @@ def _advice(
     if run.epoch_tokens and tokens and outer_step:
         trained = tokens - _tokens_before_data(phases)
         passes = f"The run has made {trained / run.epoch_tokens:,.1f} passes over its data"
-        if _has_many_epochs(run, phases, tokens):
-            return f"{passes}. If its answers are not good enough, add more varied data rather than passes.", None
         steps_in_round = run.outer_steps / run.rounds
         round_tokens = run.round_tokens or steps_in_round * _tokens_per_step(phases, outer_step, tokens)
         rounds_left = math.floor((MAX_EPOCHS * run.epoch_tokens - trained) / round_tokens)
         rounds_needed = (run.outer_steps - outer_step) / steps_in_round if is_stopped else 1
+        if rounds_left < rounds_needed and run.may_teach_facts:
+            advice = "If its answers are not good enough, add more varied data, or for a few facts more epochs."
+            return f"{passes}. {advice}", None
         if rounds_left < rounds_needed:
-            return f"{passes}. Continuing would exceed {MAX_EPOCHS}, where a model mostly memorises, so add data.", None
+            return f"{passes}. Beyond {MAX_EPOCHS}, a model mostly memorises, so add data.", None
         text = "More training would probably help."
         extend = extend and re.sub(r"(?<= --rounds )\d+", lambda usual: str(min(int(usual[0]), rounds_left)), extend)
         if not run.is_steerable:

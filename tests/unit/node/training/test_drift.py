@@ -25,6 +25,7 @@ def files(tmp_path_factory):
     config = folder / "model" / "config.json"
     config.write_text(config.read_text().replace('embeddings": 64', f'embeddings": {CONTEXT}'))
     write_model(folder / "base")
+    (write_chat_model(folder / "templated base") / "generation_config.json").write_text('{"eos_token_id": 5}')
     write_conversations(folder / "chats")
     write_corpus(folder / "text")
     return folder
@@ -66,6 +67,7 @@ def expected_drift(base_folder, export):
     return float(torch.cat(divergences).mean())
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     "options",
     [{"model": LORA}, {"model": {}}, {"model": LORA, "stages": 2}, {"model": {}, "stages": 2, "path": "text"}],
@@ -82,6 +84,7 @@ def test_the_drift_is_that_of_transformers(files, tmp_path, options):
     assert evaluator.loss(weights) == loss
 
 
+@pytest.mark.long
 def test_unlikely_tokens_count_as_one_and_the_base_is_computed_once(files, monkeypatch):
     evaluator, spec, weights = opened(files, {})
     exact = evaluator.drift(weights)
@@ -92,15 +95,17 @@ def test_unlikely_tokens_count_as_one_and_the_base_is_computed_once(files, monke
     assert compact.drift(weights) > 0
 
 
+@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     "options",
     [
+        {"model": LORA, "name": "templated base", "path": "text", "context": 64},
         {"model": LORA | {"lora_tokens": "0"}},
         {"model": {"from_scratch": True}},
         {"model": LORA, "chat_template": f"Chat. {TEMPLATE}"},
         {"model": LORA, "name": "base", "path": "text", "context": 64},
     ],
-    ids=["new markers", "from scratch", "another template", "no template"],
+    ids=["a base with a template", "new markers", "from scratch", "another template", "no template"],
 )
 def test_only_a_chat_model_has_a_drift(files, options):
     evaluator, _, weights = opened(files, **options)

@@ -86,13 +86,13 @@ def test_the_advice_ends_at_four_epochs_of_the_present_data(round_tokens):
 
 
 def test_a_run_that_was_planned_with_many_epochs_gets_advice_that_suits_it():
-    run = replace(run_with(5), epoch_tokens=400, has_examples=True)
+    run = replace(run_with(5), epoch_tokens=400, may_teach_facts=True)
     falling = judge(run, FALLING, tokens=3200)
-    assert ("8.0 passes" in falling.text, "exceed" in falling.text, falling.command) == (True, False, None)
+    assert ("8.0 passes" in falling.text, "memorises" in falling.text, falling.command) == (True, False, None)
     risen = [3.0, 1.5, 1.0, 1.1, 1.2, 1.3]
     assert "check its answers" in judge(run, risen, tokens=3200).text
     assert "check its answers" not in judge(run, risen, tokens=1200).text
-    assert "check its answers" not in judge(replace(run, has_examples=False), risen, tokens=3200).text
+    assert "check its answers" not in judge(replace(run, may_teach_facts=False), risen, tokens=3200).text
 
 
 def test_a_server_knows_the_epoch_until_the_data_changes(tmp_path):
