@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from atoll.node.data.rehearsal import rehearsed_rows
-from atoll.node.data.tokens.templates import stop_tokens, template_of
+from atoll.node.data.tokens.templates import template_of
 from atoll.node.data.tokens.tokenizer import Tokenizer, load_tokenizer
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, DataConfig, HFModelConfig
-from atoll.node.training.generate import base_generation_settings
+from atoll.node.training.generate import is_chat_model
 from atoll.protocol.base.errors import DataError, UsageError
 from atoll.protocol.rules.versions import NEWEST_PROTOCOL, lowest_version
 
@@ -106,7 +106,7 @@ def decide(values: Mapping[str, object], run: Run, stages: int = 1, earlier: flo
     if not (share and is_tuned) or _learns_template(model) or _settings_obstacle(values):
         return Rehearsing()
     tokenizer = load_tokenizer(run.tokenizer)
-    if earlier is None and not _is_chat_model(run, tokenizer):
+    if earlier is None and not is_chat_model(run.model, run.data, tokenizer):
         return Rehearsing()
     if obstacle(model, stages):
         remedy = "--lora without stages" if model.get("cuts") or stages > 1 else "--lora"
@@ -149,21 +149,6 @@ def _settings_obstacle(values: Mapping[str, object]) -> str | None:
     if not values.keys() & {"data.path", "data.source"} or values.get("data.path") == ["stdlib"]:
         return "it needs --data"
     return None
-
-
-def _is_chat_model(run: Run, tokenizer: Tokenizer) -> bool:
-    """Return whether the run uses the model's own chat template, and the model stops where that ends a turn.
-
-    A base such as Qwen2.5-0.5B has a template too, but its configuration names only the end of a text.
-    """
-    own = template_of(tokenizer)
-    if own is None or run.data.chat_template not in (None, own):
-        return False
-    try:
-        end_of_turn = stop_tokens(tokenizer)[0]
-    except DataError:
-        return False
-    return end_of_turn in base_generation_settings(run.model)["eos_token_id"]
 
 
 def _row_tokens(data: DataConfig, tokenizer: Tokenizer, context: int) -> float:
