@@ -22,7 +22,7 @@ pytestmark = [
 ]
 
 
-def test_the_home_trains_with_a_friend_and_all_follow_the_server(tmp_path, monkeypatch):
+def test_the_home_trains_with_a_friend_who_follows_the_server(tmp_path, monkeypatch):
     monkeypatch.setenv("no_proxy", "*")  # The page exists only in these namespaces.
     try:
         with Internet(["cone", "symmetric"]) as internet, place(tmp_path) as here:
@@ -89,8 +89,9 @@ def scenario(tmp_path, internet, here, laptop):
 
     server.signal(signal.SIGINT)
     server.ended(LEAVE)
+    friend = nodes[2]  # The returning server may dial the others before they miss it.
+    friend.wait_for("offline", follows_page=True)
     host(40001, 31338)
-    for node in nodes:
-        node.wait("the move", lambda node=node: any("/40001/" in one["message"] for one in node.all("warning")))
+    friend.wait("the move", lambda: any("/40001/" in warning["message"] for warning in friend.all("warning")))
     commit_together(nodes)
     assert not disagreements(nodes)

@@ -9,7 +9,9 @@ import subprocess
 
 import pytest
 
+from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.libp2p.transport import HivemindTransport
+from atoll.protocol.wire.address import peer_of
 from atoll.protocol.wire.identity import Ed25519Signer
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
@@ -52,11 +54,12 @@ def test_a_name_is_looked_up_again_for_each_connection(tmp_path, hosts):
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
-@pytest.mark.parametrize("transport", ["wss", "tls/ws"])
-def test_tls_keeps_the_name_and_trusts_a_private_authority(tmp_path, hosts, monkeypatch, transport):
+@pytest.mark.parametrize(("transport", "is_trusted"), [("wss", True), ("tls/ws", True), ("wss", False)])
+def test_tls_keeps_the_name_and_checks_the_authority(tmp_path, hosts, monkeypatch, transport, is_trusted):
     words = "openssl req -x509 -newkey ed25519 -nodes -keyout key -out cert -subj /CN=test -addext"
     subprocess.run([*words.split(), f"subjectAltName=DNS:{NAME}"], check=True, capture_output=True, cwd=tmp_path)
-    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "cert"))
+    if is_trusted:
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "cert"))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "cert", tmp_path / "key")
     names = []
@@ -72,8 +75,13 @@ def test_tls_keeps_the_name_and_trusts_a_private_authority(tmp_path, hosts, monk
         async with await asyncio.start_server(answer, "127.0.0.1", 0, ssl=context) as proxy:
             port = proxy.sockets[0].getsockname()[1]
             address = f"/dns/{NAME}/tcp/{port}/{transport}/p2p/{Ed25519Signer.generate().peer_id}"
-            async with peer(tmp_path / "node", [address]):
-                return await asyncio.wait_for(requests.get(), 20)
+            async with peer(tmp_path / "node", [address]) as node:
+                if is_trusted:
+                    assert f"Host: {NAME}".encode() in await asyncio.wait_for(requests.get(), 20)
+                    return
+                await node.first_answers([peer_of(address)], 20)
+                with pytest.raises(NetworkError, match="certificate is not trusted"):
+                    await node.wait_joined(0)
 
-    assert f"Host: {NAME}".encode() in asyncio.run(scenario())
+    asyncio.run(scenario())
     assert set(names) == {NAME}
