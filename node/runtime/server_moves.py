@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from atoll.node.lookup import directions
-from atoll.protocol.base.errors import AtollError, NetworkError
+from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.libp2p.peers import shortcuts
 from atoll.protocol.wire.address import RunAddress, peer_of
@@ -51,7 +51,7 @@ class ServerMoves:
             is_switched_on = transport.daemon_pid is not None
             if is_switched_on and transport.unreached().keys() & self.run.peer_ids:
                 pause = min(2 * pause, MAX_PAUSE)
-                with contextlib.suppress(NetworkError):  # The page is usually down with its server.
+                with contextlib.suppress(AtollError):  # The page is usually down with its server.
                     await self._ask(transport, warn)
             else:
                 pause = FIRST_PAUSE
@@ -74,9 +74,10 @@ class ServerMoves:
                 warn(f"a server has moved to {', '.join(addresses)} according to {self.page}; dialling it there")
 
     def _shown(self) -> RunAddress:
-        from atoll.node.lookup.resolver import ask_and_note  # The HTTP client is slow to import.
+        from atoll.node.lookup.page import page_url  # The HTTP client is slow to import.
+        from atoll.node.lookup.resolver import ask_and_note
 
-        return ask_and_note(self.page).address
+        return ask_and_note(page_url(self.page)).address
 
     def _remember(self, shown: RunAddress) -> None:
         from atoll.node.lookup.memory import PageMemory
