@@ -193,14 +193,14 @@ def _check_base(model: Any, inventory: Inventory) -> None:
 
 
 def _describe(record: dict[str, Any], output: Path | None, url: str | None) -> None:
-    from atoll.node.organiser.exports.model_card import loader_of, unit_of, usage_of
+    from atoll.node.organiser.exports.model_card import loader_of, real_count, unit_of, usage_of
     from atoll.node.organiser.exports.modelfile import GGUF_FILE, MODELFILE
 
     places = " and ".join(str(place) for place in (output, url) if place is not None)
     steps = f"outer step {record['outer_step']}"
     if record["averaged"]:
         steps = f"the mean of the outer steps {', '.join(map(str, record['averaged']))}"
-    typer.echo(f"wrote {places}: {steps}, {record['tokens']:,} {unit_of(record)}")
+    typer.echo(f"wrote {places}: {steps}, {real_count(record, record['tokens'])} {unit_of(record)}")
     if output is None:
         return
     if record["format"] == "safetensors":

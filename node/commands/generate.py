@@ -181,6 +181,8 @@ def _held_out_answers(
     tokenizer = load_tokenizer(spec.tokenizer_folder())
     with reporting():
         questions = held_out_questions(data, spec, tokenizer, count)
+    if data.hold_out is False and data.val_path is None:
+        print_warning("this run has data.hold_out = false, so it was trained on these questions too")
     if len(questions) < count:
         print_warning(
             f"the validation data has only {several(len(questions), 'question')}; a run with --val-data can have more"

@@ -394,6 +394,7 @@ def plan(
             "manifest": None if draft is None else str(output),
             "epochs": epoch_tokens and job.tokens / epoch_tokens,
             "sources": source_uses(job.tokens, planned.epoch),
+            "real_tokens": job.real_tokens,
             "rehearsal": job.rehearsal.share,
             "optimizer": job.optimizer,
             "learning_rates": rates,

@@ -198,7 +198,9 @@ def pin_sharded(config: DataConfig, tokenizer: Tokenizer, context: int | None = 
     for file, indexed in zip(survey.selection.files, survey.index.files, strict=True):
         if file.original is not None and file.path is not None:
             keep(indexed, file.path)
-    pins = {"files": digest, "count": len(survey.index.files), "revision": survey.revision}
+    pins: dict[str, object] = {"files": digest, "count": len(survey.index.files), "revision": survey.revision}
+    if config.fill is not None:
+        pins["fill"] = survey.fill(config.weights)
     if survey.tally is not None and not survey.tally.has_examples:
         pins["packing"] = None  # The trainer need not prepare for several examples in a sequence.
     return config.model_copy(update=pins)
@@ -299,7 +301,7 @@ def _survey_as_before(config: DataConfig, tokenizer: Tokenizer, context: int | N
 
 def recipe_of(config: DataConfig, tokenizer: Path | None, context: int) -> bytes:
     """Return what the token files of a run depend on besides its index. ``tokenizer`` is the pinned folder."""
-    unrelated = {"path", "val_path", "epoch_units", "weights", "positions", "rehearsal"}
+    unrelated = {"path", "val_path", "epoch_units", "weights", "positions", "rehearsal", "fill"}
     table = config.model_dump(exclude_none=True, exclude=unrelated)
     return json.dumps([table, tokenizer and tokenizer.name, context], sort_keys=True).encode()
 

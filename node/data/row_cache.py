@@ -36,7 +36,7 @@ MAX_BYTES = 1 << 27
 """The most memory for compressed rows and tokens. Those that do not fit are computed again if they are needed."""
 BLOCK_ROWS = 64
 """Rows that are compressed together."""
-_RESULTS = ("files", "count", "epoch_units", "mix_mb")
+_RESULTS = ("files", "count", "epoch_units", "mix_mb", "fill", "rehearsal")
 """The fields of ``[data]`` that follow from a survey."""
 _UNREAD = (*_RESULTS, "path", "val_path", "revision", "packing", "overlong")
 """The fields that change neither the rows of a file nor their tokens."""

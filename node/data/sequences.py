@@ -41,7 +41,7 @@ class Tally(msgspec.Struct, omit_defaults=True):
         tokens: The tokens in them, without padding.
         trained: Those among them that count towards the loss.
         held_out: The validation tokens.
-        held_out_examples: The examples that they belong to.
+        held_out_examples: The examples that are only used for validation.
         longest: The tokens of the longest example, before it was truncated.
     """
 
@@ -90,6 +90,7 @@ class Layout(NamedTuple):
         slots: Examples are spread over at least so many sequences, so that no sample unit is empty.
         quota: The most tokens that are kept of the rows that the index holds out.
         has_bos: Whether windows of plain text start with BOS.
+        trains_all: Whether the examples that are chosen for validation are trained too.
     """
 
     context: int
@@ -100,6 +101,7 @@ class Layout(NamedTuple):
     slots: int = 0
     quota: int = 0
     has_bos: bool = False
+    trains_all: bool = False
 
     def fit(self, tokens: Packed) -> Packed | None:
         """Return the tokens of an example that go into a sequence, or None if it is dropped."""
@@ -204,6 +206,10 @@ def token_file(
     rows, scored = _spread(_sequences(train, layout), layout.slots), _sequences(held_out, layout)
     tally.sequences, tally.held_out = len(rows), sum(span.length for span in held_out)
     tally.held_out_examples = min(len(held_out), tally.examples)
+    if layout.trains_all and not layout.is_validation:
+        if end > held_start:  # They have been read twice.
+            tally.examples -= tally.held_out_examples
+        tally.held_out_examples = 0
     tally.tokens, tally.trained = sum(span.length for span in train), sum(span.trained for span in train)
     yield np.array(
         [(span.start, span.length | span.mark) for row in rows + scored for span in row], np.uint32
@@ -219,7 +225,8 @@ def _split(spans: list[_Span], layout: Layout) -> tuple[list[_Span], list[_Span]
     order = [spans[at] for at in permute(np.arange(len(spans)), len(spans), 0, 0)]
     sums = np.cumsum([span.length for span in order])
     count = max(int(sums.searchsorted(layout.held_out(int(sums[-1])), "right")), 1)
-    return [] if layout.is_validation else sorted(order[count:]), sorted(order[:count])
+    train = spans if layout.trains_all else sorted(order[count:])
+    return [] if layout.is_validation else train, sorted(order[:count])
 
 
 def _sequences(spans: list[_Span], layout: Layout) -> list[list[_Span]]:

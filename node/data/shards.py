@@ -221,6 +221,7 @@ class ShardTokenizer(ShardReader):
             slots=slots,
             quota=next((source.quota for source in schedule.sources if part in source.validation), 0),
             has_bos=self._index.bos is not None,
+            trains_all=config.hold_out is False,
         )
 
     def _chunks(self, part: Part, reader: Reader, tally: Tally) -> Iterator[Chunk]:
@@ -240,6 +241,8 @@ class ShardTokenizer(ShardReader):
             digest = row_digest(chunk) if is_searched else None
             if digest is not None and (digest in named or digest < below):
                 held[digest] = chunk
+                if self._config.hold_out is False:
+                    yield chunk
             else:
                 yield chunk
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from atoll.node.models.data_config import DataConfig
+from atoll.node.models.data_config import DataConfig, parse_weights
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import OnProgress, Piece, hash_range, split_paths
@@ -78,6 +78,21 @@ class Survey:
         if self.documents is None:
             return None
         return sum(self.documents[file.name] for file in self.selection.files if file.split == split)
+
+    def fill(self, weights: str | None = None) -> float:
+        """Return the share of the training sequences that is not padding, in a run with this ``data.weights``."""
+        context = self.index.context
+        if context is None:
+            return 1.0
+        numbers = parse_weights(weights or "1")
+        fill = 0.0
+        for source, (weight, part) in enumerate(zip(numbers, self.parts if weights else [self], strict=False)):
+            tally = part.tally or Tally()
+            shards = (shard for shard in self.index.shards if shard.source == source)
+            text = sum(shard.tokens for shard in shards if not (shard.sequences or shard.is_validation))
+            padded = tally.sequences * context + text
+            fill += weight / sum(numbers) * (min((tally.tokens + text) / padded, 1.0) if padded else 1.0)
+        return float(f"{fill:.4g}")
 
 
 def select_local(

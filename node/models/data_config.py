@@ -29,6 +29,7 @@ MAX_TEMPLATE = 1 << 15
 """Characters in the longest chat template that a manifest can hold."""
 MAX_SOURCES = 64
 MAX_REHEARSAL = 0.75
+_OF_SHARDS = ("val_path", "val_tokens", "text_field", "columns", "epoch_units", "reader", "rehearsal", "hold_out")
 _POSITION = r"[0-9a-f]{12}:[0-9]{1,18}( [0-9]{1,18}\+[1-9][0-9]{0,17})*"
 _WEIGHT = r"([0-9]{1,15}\.?|[0-9]{0,15}\.[0-9]{1,20})(e-?[0-9])?"
 
@@ -121,6 +122,11 @@ class DataConfig(Table):
     rehearsal: float | None = Field(default=None, gt=0, le=MAX_REHEARSAL)
     """The share of the trained rows that are ordinary conversations, on which a chat model with LoRA is kept close to
     its base. They come with atoll, and do not count towards the budget."""
+    hold_out: bool | None = None
+    """Whether the examples that are chosen for validation are kept out of training, which is the default. With false,
+    all are trained, and the validation loss shows only how well the model knows them."""
+    fill: float | None = Field(default=None, gt=0, le=1)
+    """The share of the budget's tokens that is not padding. Signing renews it. It is only used to show real tokens."""
 
     @field_validator("columns")
     @classmethod
@@ -134,7 +140,7 @@ class DataConfig(Table):
     def _consistent(self) -> Self:
         if self.source == "stdlib" and self.path is not None:
             raise ValueError('path is only for source = "text", "files" or "hub"; remove it, or change the source')
-        for name in ("val_path", "val_tokens", "text_field", "columns", "epoch_units", "reader", "rehearsal"):
+        for name in _OF_SHARDS:
             if getattr(self, name) is not None and not self.is_sharded:
                 raise ValueError(f'{name} does not apply to source = "{self.source}"; write source = "files"')
         if self.source != "hub":
@@ -143,7 +149,7 @@ class DataConfig(Table):
             for name in hub_fields:
                 if getattr(self, name) is not None:
                     raise ValueError(f'{name} is only for source = "hub"; remove it')
-        for name in ("columns", "loss_on", "chat_template", "packing", "overlong", "reader", "rehearsal"):
+        for name in ("columns", "loss_on", "chat_template", "packing", "overlong", "reader", "rehearsal", "hold_out"):
             if getattr(self, name) is not None and not self.examples:
                 raise ValueError(f"{name} needs examples = true and protocol = 4; set them, or remove it")
         paths = f"{self.path or ''}|{self.val_path or ''}"

@@ -12,7 +12,7 @@ from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.phase_rows import changes_of, describe_action, describe_change
-from atoll.protocol.watch.recruiting import unit_of
+from atoll.protocol.watch.recruiting import fill_of, unit_of
 from atoll.protocol.wire.address import RunAddress
 
 from .event_lines import describe_announcement
@@ -66,6 +66,7 @@ def history_of(log: PhaseLog) -> dict[str, Any]:
         "run_id": log.first.run_id.hex(),
         "name": log.first.name,
         "unit": unit_of(log.first),
+        "fill": fill_of(log.newest.manifest.data),
         "steerable": log.first.access.steerable,
         "status": log.newest.state,
         "phases": [_phase(phase) for phase in log.phases],
@@ -101,7 +102,7 @@ def describe_history(fields: dict[str, Any]) -> list[str]:
     lines = [f"run {fields['run_id'][:12]} ({fields['name']})"]
     for phase in fields["phases"][1:]:
         why = f": {printable(phase['reason'])}" if phase["reason"] else ""
-        progress = format_progress(phase["done"], phase["tokens"], unit=fields["unit"])
+        progress = format_progress(phase["done"], phase["tokens"] * fields["fill"], unit=fields["unit"])
         did = describe_action(phase["action"], phase["outer_step"], is_delegated=phase["delegated"])
         lines.append(f"{_moment(phase['time'])}  change {phase['number']} ({progress}): {did}{why}")
         if phase["changes"] is None:

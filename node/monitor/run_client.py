@@ -22,7 +22,7 @@ from atoll.protocol.membership.server_disks import full_disks
 from atoll.protocol.watch.lies import LieRow, ask_lies
 from atoll.protocol.watch.links import Link
 from atoll.protocol.watch.messages import known_reachability
-from atoll.protocol.watch.recruiting import unit_of
+from atoll.protocol.watch.recruiting import fill_of, unit_of
 from atoll.protocol.watch.view.model import LIVE
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.messages import GENESIS
@@ -430,7 +430,13 @@ class RunClient:
             return snapshot
         transport: Transport = self._transport
         boxes = {record.peer: manifest.box_of(record.peer, transport.passes) for record in snapshot.records}
-        snapshot = replace(snapshot, unit=unit_of(manifest), is_steerable=manifest.access.steerable, boxes=boxes)
+        snapshot = replace(
+            snapshot,
+            unit=unit_of(manifest),
+            fill=fill_of(manifest.data),
+            is_steerable=manifest.access.steerable,
+            boxes=boxes,
+        )
         if self._log is not None and (phase := self._log.newest).number:
             manifest = phase.manifest
             if phase.state != "running":

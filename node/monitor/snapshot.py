@@ -107,6 +107,8 @@ class Snapshot:
     """The Unix time at which the peers were asked."""
     outlook: Outlook | None = None
     """What the run's server expects of the newest phase."""
+    fill: float = 1.0
+    """The share of the counted tokens that is not padding."""
     tokens: int | None = None
     """The tokens of the whole run up to the best head, if a peer has sent that commit."""
 
@@ -247,6 +249,7 @@ class Snapshot:
             "diverged": self.diverged,
             "pace_setter": self.pace_setter,
             "unit": self.unit,
+            "fill": self.fill,
             "anchor": self.anchor and {"number": self.anchor.number, "head": _head(self.anchor.head)},
             "peers": [
                 {

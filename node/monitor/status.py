@@ -146,9 +146,8 @@ def _progress(snapshot: Snapshot, now: float) -> list[Text]:
     step = snapshot.best.outer_step
     progress = f"outer step {step}"  # Without the manifest, the run's length is unknown.
     if snapshot.phase is not None:
-        progress = format_progress(
-            snapshot.phase.done_at(step), snapshot.tokens, remaining_seconds(view), snapshot.unit
-        )
+        tokens = snapshot.tokens and snapshot.tokens * snapshot.fill
+        progress = format_progress(snapshot.phase.done_at(step), tokens, remaining_seconds(view), snapshot.unit)
     if snapshot.state != "running":
         progress += f": the run is {snapshot.state}"
     lines = [Text(progress, "bold")]
@@ -236,7 +235,7 @@ def _render_chain(snapshot: Snapshot, now: float, label: str) -> RenderableType:
     elif not best.height:
         head = f"nothing committed since outer step {best.outer_step}" if best.outer_step else "nothing committed yet"
     elif best.weight:  # Single-peer commits add no weight.
-        head += f", {best.weight:,} {snapshot.unit} averaged together" + (
+        head += f", {round(best.weight * snapshot.fill):,} {snapshot.unit} averaged together" + (
             " in this phase" if snapshot.start.outer_step else ""
         )
     anchor = snapshot.anchor
@@ -287,7 +286,7 @@ def _cells(snapshot: Snapshot, record: Record, now: float) -> dict[str, Renderab
         else "-",
         Text(head, "yellow" if behind else ""),
         f"{record.step_time * 1000:.0f} ms" if record.step_time else "-",
-        f"{record.tokens:,}",
+        f"{round(record.tokens * snapshot.fill):,}",
         *(Text(rate, rate_style) for rate in rates),
         snapshot.connection_of(record),
         Text(record.version),

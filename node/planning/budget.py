@@ -165,7 +165,7 @@ class Budgets:
 def date_lines(found: Prediction, deadline: Deadline, decay: str | None, budgets: Budgets) -> list[str]:
     """Say what a date has made of the budget, and whether more data would help."""
     date = format_date(deadline.at)
-    tokens = count(found.job.tokens)
+    tokens = count(found.job.real_tokens)
     if not is_short_of_data(found, deadline):
         schedule = ", at a constant learning rate that decays in the last fifth" if decay == "wsd" else ""
         return [f"budget: {tokens} tokens by {date}{schedule}"]

@@ -131,8 +131,7 @@ def with_data(given: RunSettings, model: ModelShape, *, may_estimate: bool = Fal
     # Shards of plain text beside the examples are full sequences, of which every token is trained.
     padded = tally.sequences * context
     text = 0 if epoch is None else max(epoch.tokens - padded, 0)
-    fill = examples.fill if examples.sources else min((tally.tokens + text) / (padded + text), 1.0)
-    model = replace(model, fill=fill, scored=(tally.trained + text) / (tally.tokens + text))
+    model = replace(model, fill=examples.fill, scored=(tally.trained + text) / (tally.tokens + text))
     return PlannedData(model, epoch, examples, lines, lost, cost, run)
 
 

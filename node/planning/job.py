@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass, field, replace
 
 from atoll.node.data.mixing.traffic import DataCost
+from atoll.node.organiser.drafts.scaling import FULL
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs.sparse import KEPT, with_density
 from atoll.protocol.rules.versions import NEWEST_PROTOCOL
@@ -77,6 +78,16 @@ class Job:
     protocol: int = NEWEST_PROTOCOL
     """The highest protocol version that the run may need."""
     rehearsal: Rehearsal = Rehearsal()
+
+    @property
+    def fill(self) -> float:
+        """The run's ``data.fill``, or 1 if it has none."""
+        return self.shape.fill if self.shape.fill < FULL else 1.0
+
+    @property
+    def real_tokens(self) -> int:
+        """The tokens of the budget that are not padding."""
+        return round(self.tokens * self.fill)
 
     @property
     def nodes(self) -> int:

@@ -78,7 +78,7 @@ def _budget(plan: Plan) -> str:
     epochs = tokens / plan.epoch.tokens
     amount = f"{epochs:,.0f}" if epochs >= 10 else f"{epochs:.2g}"
     unit = "epoch" if amount == "1" else "epochs"
-    return f"{count(tokens)} tokens ({amount} {unit})"
+    return f"{count(plan.found.job.real_tokens)} tokens ({amount} {unit})"
 
 
 def _cards(found: Prediction) -> str:

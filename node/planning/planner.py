@@ -209,7 +209,7 @@ class Plan:
         """Return the full report, by default for :attr:`server`. A draft states the epochs itself."""
         epochs: list[str] = []
         if self.epoch is not None and not self.is_written:
-            epochs, _ = describe_epochs(self.found.job.tokens, self.epoch)
+            epochs, _ = describe_epochs(self.found.job.tokens, self.epoch, fill=self.found.job.fill)
         tokenizer = self.options.tokenizer_notes or Notes()
         text = report.to_text(
             self.found,
@@ -262,7 +262,7 @@ class Plan:
         """Return the settings of the planned run, for ``make_draft``."""
         is_counted = "count" in self.options.machine or self.options.machines is not None
         given, tokens = given_settings.planned(self.options.given, self.found, is_counted=is_counted)
-        return DraftOptions(given, tokens, peers=self.found.replicas * self.found.settings.stages)
+        return DraftOptions(given, tokens, peers=self.found.replicas * self.found.settings.stages, is_planned=True)
 
 
 def plan_for_host(options: PlanOptions) -> Plan:
@@ -324,8 +324,11 @@ def make_plan(options: PlanOptions) -> Plan:
         rehearsal = _rehearsing(options, given, data, prediction.settings.stages)
         prediction = predict(replace(prediction.job, rehearsal=Rehearsal()), prediction.settings)
     if options.output is None:  # A draft says this itself, and knows the model's weights too.
-        budget_lines += rehearsal.notes.lines
-        cautions += rehearsal.notes.cautions
+        data_lines = list(rehearsal.notes.lines)
+        if options.is_tuned and data.examples is not None:
+            data_lines += fine_tuning.held_out_lines(data.examples, given)
+        budget_lines += data_lines
+        cautions += data_lines
     data_warnings = list(data.warnings)
     length_warnings: list[str] = []
     if options.is_tuned and data.examples is not None:
@@ -351,6 +354,7 @@ def make_plan(options: PlanOptions) -> Plan:
     # A draft warns about its data itself.
     plan = Plan(options, prediction, epoch, [] if has_output else data_warnings, budget_lines, remedy)
     plan.warnings.extend(length_warnings)
+    plan.warnings.extend(fine_tuning.padding_warnings(options.tokens, data.examples))
     plan.warnings.extend((options.tokenizer_notes or Notes()).warnings)
     plan.warnings.extend(given_settings.check(given, prediction, is_written=has_output))
     if epoch is not None and not plan.is_written:

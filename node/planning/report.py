@@ -252,7 +252,7 @@ def to_text(
     settings = found.settings
     frozen = f" and {count(job.shape.frozen)} frozen" if job.shape.frozen else ""
     lines = [
-        f"{count(job.shape.trained)} trained{frozen} parameters, context {job.shape.context}, {count(job.tokens)} "
+        f"{count(job.shape.trained)} trained{frozen} parameters, context {job.shape.context}, {count(job.real_tokens)} "
         f"tokens, {several(job.nodes, 'node')}, round trip {duration(job.rtt)}",
         "",
     ]

@@ -18,6 +18,7 @@ from atoll.protocol.watch.attendance.outlook import Outlook
 from atoll.protocol.watch.attendance.serving import ask_outlook
 from atoll.protocol.watch.board import PACE_STEPS
 from atoll.protocol.watch.credits import read_tallies
+from atoll.protocol.watch.recruiting import fill_of
 from atoll.protocol.wire.connection import is_circuit
 
 from .session import Session
@@ -150,6 +151,8 @@ class ProgressReporter:
         session, peer = self._session, min(peers, key=lambda peer: peer.head.outer_step)
         progress, head = peer.progress, peer.head
         ratio = {name: value for name, value in progress.fields.items() if name == "tokens_per_sample"}
+        if "fill" in peer.manifest.data:
+            ratio["fill"] = fill_of(peer.manifest.data)
         replica = getattr(peer, "replica", None)  # A peer has none until it has loaded or downloaded a state.
         position = peer.manifest.start if replica is None else replica.position
         session.event(

@@ -520,9 +520,11 @@ def keep_manifest(folder: Path, manifest: Manifest, log: EventLog) -> None:
 
 def started(session: Session, name: str, device: str) -> None:
     """Log the ``start`` event."""
+    padding = {key: value for key, value in session.manifest.data.items() if key == "fill"}
     session.event(
         "start", run=session.run_id.hex(), name=name, run_name=session.manifest.name, version=atoll.__version__,
         pid=os.getpid(), addresses=session.transport.addresses(), device=device, rounds=session.manifest.outer_steps,
+        **padding,
     )  # fmt: skip
     if name and (published := published_name(name)) != name:
         session.event(

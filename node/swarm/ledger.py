@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from atoll.protocol.base.event_log import is_missing
+from atoll.protocol.watch.recruiting import fill_of
 from atoll.protocol.watch.view.vote import Vote
 
 Event = dict[str, Any]
@@ -136,6 +137,8 @@ class Ledger:
         """In a run with stages, the rounds of each stage but the first, whose rounds are in this ledger."""
         self.planned: int | None = None
         """The outer step at which the run ends, if its organiser has changed the run."""
+        self.fill = 1.0
+        """The share of the counted tokens that is not padding."""
         self._phase = 0
         self._offsets: dict[int, int] = {0: 0}
         """For each phase, what is added to its round numbers. Each phase counts anew, and the ledger counts on."""
@@ -225,9 +228,11 @@ class Ledger:
         for name in ("round", "outer_step", "steps"):
             if (value := _whole(event.get(name))) is not None:
                 setattr(row, name, value)
-        for name in ("loss", "tokens_per_s"):
-            if (number := _number(event.get(name))) is not None:
-                setattr(row, name, number)
+        self.fill = fill_of(event)
+        if (loss := _number(event.get("loss"))) is not None:
+            row.loss = loss
+        if (speed := _number(event.get("tokens_per_s"))) is not None:
+            row.tokens_per_s = speed * self.fill
         # Prefer "contributed", which only grows. "tokens" restarts with every commit.
         tokens = "contributed" if "contributed" in event else "tokens"
         for key, counter in ((tokens, row.tokens), ("bytes_sent", row.sent), ("bytes_received", row.received)):

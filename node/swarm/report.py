@@ -13,6 +13,7 @@ from atoll.node.monitor.console import human_bytes, several
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.units import format_progress, share_done
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.watch.recruiting import fill_of
 
 from .ledger import Ledger
 from .table import exit_text, human_count, human_time
@@ -68,6 +69,7 @@ def build_report(
         "interrupted": interrupted,
         "diverged": ledger.divergence() is not None,
         "tokens": ledger.tokens,
+        "fill": ledger.fill,
         "seconds": round(seconds, 2),
         "val_loss": [[point.outer_step, point.val_loss] for point in curve],
         "final_val_loss": curve[-1].val_loss if curve else None,
@@ -128,7 +130,8 @@ def summary(report: Mapping[str, Any]) -> list[str]:
     others = f" and {len(report['outside_peers'])} more that joined" if report["outside_peers"] else ""
     senders = "the nodes started here" if report["outside_peers"] else "all nodes"
     pace, traffic = report["seconds_per_round"]["p50"], [count for _, count in report["bytes_per_round"] if count]
-    progress = format_progress(share_done(report["outer_steps"], report["planned_outer_steps"]), report["tokens"])
+    tokens = report["tokens"] * fill_of(report)
+    progress = format_progress(share_done(report["outer_steps"], report["planned_outer_steps"]), tokens)
     lines = [
         f"{progress}, by {several(report['nodes'], 'node')}{others} in {human_time(report['seconds'])}"
         + (" (interrupted)" if report["interrupted"] else ""),

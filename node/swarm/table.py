@@ -100,7 +100,9 @@ def render(ledger: Ledger, header: Header, now: float, *, height: int | None = N
 
 
 def _progress(ledger: Ledger, header: Header, now: float) -> str:
-    return format_progress(share_done(ledger.outer_step, header.rounds), ledger.tokens, remaining(ledger, header, now))
+    return format_progress(
+        share_done(ledger.outer_step, header.rounds), ledger.tokens * ledger.fill, remaining(ledger, header, now)
+    )
 
 
 def _title(ledger: Ledger, header: Header, now: float) -> Text:

@@ -114,6 +114,8 @@ FEATURES: tuple[Feature, ...] = (
     Feature(8, "data", "sampling", is_any_value=True),
     Feature(8, "data", "mix_mb", is_any_value=True),
     Feature(9, "data", "rehearsal", is_any_value=True),
+    Feature(9, "data", "fill", is_any_value=True),
+    Feature(9, "data", "hold_out", is_any_value=True),
 )
 
 

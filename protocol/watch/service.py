@@ -48,6 +48,7 @@ from .recruiting import (
     Recruiting,
     describe_data,
     describe_model,
+    fill_of,
     has_own_loop,
     install_command,
     join_command,
@@ -431,6 +432,8 @@ def describe_run(
         address=address if admits else None,
         admit=manifest.access.admit,
         drift_remedy=drift_remedy(manifest),
+        fill=fill_of(manifest.data),
+        is_validation_trained=manifest.data.get("hold_out") is False and "val_path" not in manifest.data,
         may_teach_facts=may_teach_facts(manifest),
     )
 

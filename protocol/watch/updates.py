@@ -98,6 +98,9 @@ class RunInfo(msgspec.Struct, frozen=True):
     """Whether it fine-tunes a pretrained model on examples. Few of those need more epochs than a corpus."""
     listener: str | None = None
     """See :class:`atoll.protocol.wire.address.PageAddress`."""
+    fill: float = 1.0
+    """See :func:`.recruiting.fill_of`."""
+    is_validation_trained: bool = False
 
 
 class Settings(msgspec.Struct, frozen=True):

@@ -106,7 +106,7 @@ def _estimate(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context:
             tally = sum((_count(sample, counter.encoder, layout, survey) for sample in samples), Tally())
             if not tally.sequences:
                 return False
-            if not _has_validation_files(survey, source):
+            if config.hold_out is not False and not _has_validation_files(survey, source):
                 _hold_out(tally, val_tokens)
             _record(survey, source, tally)
             total += tally

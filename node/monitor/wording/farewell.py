@@ -8,6 +8,7 @@ from pathlib import Path
 from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.credits import Credits, Tally, read_tallies
+from atoll.protocol.watch.recruiting import fill_of
 from atoll.protocol.watch.results.commands import export_command
 from atoll.protocol.wire.address import RunAddress
 
@@ -29,7 +30,8 @@ def farewell(folder: Path, phase: Phase, contributor: str, address: RunAddress, 
     held_step = _held_step(folder, phase)
     is_over = not is_interrupted or phase.state == "stopped" or held_step >= last_step
     credits = _credits(folder)
-    lines = [_describe_total(credits, contributor, phase.manifest.whole.stages.count, last_step)]
+    fill = fill_of(phase.manifest.data)
+    lines = [_describe_total(credits, contributor, phase.manifest.whole.stages.count, last_step, fill=fill)]
     if not is_over:
         lines.append("The same command joins the run again, and adds to that total.")
     has_trained = held_step or phase.outer_step or any(tally.outer_step for tally in credits.tallies.values())
@@ -77,13 +79,16 @@ def _credits(folder: Path) -> Credits:
     return Credits(newest)
 
 
-def _describe_total(credits: Credits, contributor: str, stages: int, last_step: int, unit: str = "tokens") -> str:
+def _describe_total(
+    credits: Credits, contributor: str, stages: int, last_step: int, unit: str = "tokens", fill: float = 1.0
+) -> str:
     own = credits.contributors().get(contributor)
     if own is None:
         return "This node has no record of work of yours in the model."
+    tokens = round(own.tokens * fill)
     if credits.missing:
-        return f"You have contributed at least {describe_credit(own.tokens, None, unit)}. Thank you!"
+        return f"You have contributed at least {describe_credit(tokens, None, unit)}. Thank you!"
     newest = max(credits.tallies.values(), key=lambda tally: tally.outer_step)
     # A node that has rested or left does not know how much the others have trained since.
     share = min(own.tokens / (newest.tokens * stages), 1.0) if newest.outer_step >= last_step else None
-    return f"You have contributed {describe_credit(own.tokens, share, unit)}. Thank you!"
+    return f"You have contributed {describe_credit(tokens, share, unit)}. Thank you!"

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from atoll.protocol.base.units import format_count, format_progress, several, share_done
+from atoll.protocol.watch.recruiting import fill_of
 
 from ..event_lines import ALONE, describe, describe_progress, outer_step, short
 
@@ -17,6 +18,8 @@ OF_A_STEP = ("evaluation", "metrics", "published")
 """The results by which an organiser picks an outer step to export or to rewind to. Their lines name it."""
 NUMBERED = ("helped", "void", "lie", "phase", "resync", "recovered")
 """The events whose detailed line begins with a counter and a colon."""
+TOKEN_FIELDS = ("tokens", "run_tokens", "credited", "tokens_per_s", "lost_tokens", "lost_averaged")
+"""The fields of events that count tokens with their padding."""
 
 
 class Wording:
@@ -34,10 +37,13 @@ class Wording:
         self._phase: Event = {}
         self._seconds_left: float | None = None
         self._lone_in_a_row = 0
+        self._fill = 1.0
 
     def note(self, event: Event) -> None:
         """Remember what later lines need to know of an event."""
         kind = event["event"]
+        if kind in ("start", "progress"):
+            self._fill = fill_of(event)
         if kind in ("start", "phase"):
             self._outer_steps = event.get("rounds")
             self._seconds_left = None
@@ -53,6 +59,7 @@ class Wording:
         kind = event["event"]
         if kind == "progress":
             return self.progress_line(event)
+        event = _without_padding(event, self._fill)
         detailed = describe(event, self._outer_steps)
         if self._is_verbose or detailed is None:
             return detailed
@@ -81,6 +88,7 @@ class Wording:
 
     def progress_line(self, event: Event) -> str:
         """Describe a ``progress`` event."""
+        event = _without_padding(event, fill_of(event))
         if self._is_verbose:
             return describe_progress(event, self._outer_steps, self._unit)
         parts = [str(event.get("state", "?"))]
@@ -120,6 +128,12 @@ class Wording:
             if limit:
                 line += f" ({limit})"
         return line
+
+
+def _without_padding(event: Event, fill: float) -> Event:
+    if fill == 1:
+        return event
+    return event | {key: round(event[key] * fill) for key in TOKEN_FIELDS if isinstance(event.get(key), int | float)}
 
 
 def describe_credit(tokens: int, share: float | None, unit: str = "tokens") -> str:

@@ -34,6 +34,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import several
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import split_paths
+from atoll.protocol.watch.recruiting import fill_of
 
 from . import scaling
 from .given import Given
@@ -149,19 +150,20 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
         return [], []
     peers = peers or rules.quorum
     most = epoch_limit(manifest, epoch.tokens)
+    fill = fill_of(manifest.data)
     tokens = None
     warnings: list[str] = []
     if rules.by == "time":
-        line = f"epochs: one for every {epoch.tokens:,} tokens that the nodes train in the run's time"
+        line = f"epochs: one for every {round(epoch.tokens * fill):,} tokens that the nodes train in the run's time"
         lines = [line, *source_lines(epoch.tokens, epoch)]
     elif manifest.round_tokens:
         tokens = manifest.round_tokens * manifest.budget.rounds
-        lines, warnings = describe_epochs(tokens, epoch, most=most)
+        lines, warnings = describe_epochs(tokens, epoch, most=most, fill=fill)
     else:
         step = step_tokens(manifest) * peers
         tokens = step * rules.inner_steps * manifest.budget.rounds
         trainers = several(peers, "lane" if manifest.stages.count > 1 else "node")
-        lines, warnings = describe_epochs(tokens, epoch, f" with {trainers}", most)
+        lines, warnings = describe_epochs(tokens, epoch, f" with {trainers}", most, fill)
     data = DataConfig.from_table(manifest.data)
     index = _index(data, folder)
     if index is not None:
@@ -217,7 +219,7 @@ def source_lines(tokens: float, epoch: Epoch | None) -> list[str]:
 
 
 def describe_epochs(
-    tokens: float, epoch: Epoch, condition: str = "", most: float = MANY_EPOCHS
+    tokens: float, epoch: Epoch, condition: str = "", most: float = MANY_EPOCHS, fill: float = 1.0
 ) -> tuple[list[str], list[str]]:
     """Return the line that states how often a budget passes over the data, and a warning beyond ``most`` epochs."""
     epochs = tokens / epoch.tokens
@@ -233,7 +235,10 @@ def describe_epochs(
         f"the run passes over {what} {count} times{condition}, and beyond {most:g} epochs a model mostly memorises; "
         f"{remedy}"
     )
-    lines = [f"epochs: about {count}{condition}, of {epoch.tokens:,} tokens each", *source_lines(tokens, epoch)]
+    lines = [
+        f"epochs: about {count}{condition}, of {round(epoch.tokens * fill):,} tokens each",
+        *source_lines(tokens, epoch),
+    ]
     return lines, [warning] if round(epochs, 1) > most else []
 
 

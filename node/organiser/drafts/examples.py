@@ -24,7 +24,8 @@ class Examples:
         sequences: The sequences that they fill.
         longest: The tokens of the longest.
         context: The tokens of a sequence.
-        tokens: Their tokens without padding.
+        fill: The share of the sequences that is not padding.
+        held_out: The further examples that are taken from the training data for validation.
         is_text: Whether this is a source of a mixture that has only plain text.
         sources: Each source of a mixture, with its share of the sequences. An epoch ends with the first of them.
     """
@@ -33,7 +34,8 @@ class Examples:
     sequences: int
     longest: int
     context: int
-    tokens: int = 0
+    fill: float = 1.0
+    held_out: int = 0
     is_text: bool = False
     sources: Sequence[tuple[float, Examples]] = ()
 
@@ -48,7 +50,7 @@ class Examples:
         index = survey.index
         context = survey.index.context
         if not weights:
-            return cls._counted(tally, index.shards, context)
+            return replace(cls._counted(tally, index.shards, context), fill=survey.fill())
         numbers = parse_weights(str(weights))
         sources = []
         for source, (weight, part) in enumerate(zip(numbers, survey.parts, strict=False)):
@@ -56,7 +58,7 @@ class Examples:
             counted = cls._counted(part.tally or Tally(), shards, context)
             if weight:
                 sources.append((weight / sum(numbers), replace(counted, is_text=not part.example_shards)))
-        return cls._mixed(sources)
+        return replace(cls._mixed(sources), fill=survey.fill(str(weights)))
 
     @classmethod
     def _counted(cls, tally: Tally, shards: Sequence[Shard], context: int) -> Examples:
@@ -64,7 +66,8 @@ class Examples:
         windows = text // context
         count = max(tally.examples - tally.held_out_examples, tally.sequences) + windows
         sequences = tally.sequences + windows
-        return cls(max(count, 1), max(sequences, 1), tally.longest, context, tally.tokens + windows * context)
+        held_out = 0 if any(shard.is_validation for shard in shards) else tally.held_out_examples
+        return cls(max(count, 1), max(sequences, 1), tally.longest, context, held_out=held_out)
 
     @classmethod
     def _mixed(cls, sources: Sequence[tuple[float, Examples]]) -> Examples:
@@ -76,12 +79,15 @@ class Examples:
             sequences=round(sequences),
             longest=max(source.longest for _, source in sources),
             context=sources[0][1].context,
-            tokens=round(sum(part * source.tokens for part, source in used)),
+            held_out=sum(source.held_out for _, source in sources if source.count <= scaling.NARROW_EXAMPLES),
             sources=sources,
         )
 
     def unpacked(self) -> Examples:
-        """Return these examples with a sequence for each. The weights of a mixture are then shares of the examples."""
+        """Return these examples with a sequence for each. The weights of a mixture are then shares of the examples.
+
+        Only the counts and the epochs of the result are valid.
+        """
         if self.sources:
             return self._mixed([(share, source.unpacked()) for share, source in self.sources])
         return replace(self, sequences=self.count)
@@ -91,9 +97,8 @@ class Examples:
         return self.count / self.sequences
 
     @property
-    def fill(self) -> float:
-        """The share of the sequences that is not padding."""
-        return min(self.tokens / (self.sequences * self.context), 1.0)
+    def mean_tokens(self) -> float:
+        return self.fill * self.context / self.per_sequence
 
     @property
     def has_weighted_text(self) -> bool:
@@ -105,7 +110,8 @@ class Examples:
         if not self.sources:
             return scaling.tuning_epochs(self.count)
         share, main = max(self.sources, key=lambda source: source[0])
-        passes = share * self.sequences / main.sequences  # Over the main source, in an epoch of the mixture.
+        sequences = min(source.sequences / own_share for own_share, source in self.sources)
+        passes = share * sequences / main.sequences  # Over the main source, in an epoch of the mixture.
         if main.count <= scaling.NARROW_EXAMPLES and not main.is_text:
             return scaling.tuning_epochs(main.count) / passes
         # Whole epochs of a large source would repeat a small one hundreds of times.

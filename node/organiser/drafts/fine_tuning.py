@@ -12,7 +12,7 @@ from typing import Any
 from atoll.node.data.pinning import collecting
 from atoll.node.data.survey import Survey
 from atoll.node.models.catalog import spec_of
-from atoll.protocol.base.units import several
+from atoll.protocol.base.units import format_count, several
 from atoll.protocol.rules.manifest import Manifest
 
 from . import rehearsing, scaling
@@ -97,18 +97,47 @@ def usual_epochs(given: RunSettings, examples: Examples) -> float:
 def rehearsed_run(run: rehearsing.Run, examples: Examples | None, epoch_tokens: int | None) -> rehearsing.Run:
     """Return ``run`` with the size of its data."""
     if examples is not None:
-        return replace(run, examples=examples.count, example_tokens=examples.tokens / examples.count)
+        return replace(run, examples=examples.count, example_tokens=examples.mean_tokens)
     return replace(run, examples=epoch_tokens and epoch_tokens / run.context)
 
 
-def with_rehearsal(manifest: Manifest, given: RunSettings, survey: Survey | None) -> tuple[Manifest, Notes]:
-    """Return a new run with its ``data.rehearsal``, and what to say about that. Raises :class:`UsageError`."""
+def with_data_fields(manifest: Manifest, given: RunSettings, survey: Survey | None) -> tuple[Manifest, Notes]:
+    """Return a new run with the fields that need its counted data, and what to say of them."""
+    examples = Examples.of(survey, manifest.data.get("weights"))
+    if examples is not None and examples.fill < scaling.FULL and given.allows("data.fill"):
+        manifest = manifest.replace(data={"fill": examples.fill})
+    manifest, notes = _with_rehearsal(manifest, given, examples)
+    if examples is not None and not scaling.is_pretraining(manifest.model):
+        notes = Notes.caution(*notes.lines, *held_out_lines(examples, given))
+    return manifest, notes
+
+
+def held_out_lines(examples: Examples, given: RunSettings) -> list[str]:
+    """Say what small data loses to validation. It may have only one row for each fact."""
+    is_small = examples.count <= scaling.NARROW_EXAMPLES or bool(examples.sources)
+    if not (examples.held_out and is_small):
+        return []
+    line = f"held out and never trained: {several(examples.held_out, 'row')}"
+    return [f"{line}; --set data.hold_out=false trains on all" if given.allows("data.hold_out") else line]
+
+
+def padding_warnings(tokens: int | None, examples: Examples | None) -> list[str]:
+    """Warn if much of a given ``--tokens`` is padding."""
+    if tokens is None or examples is None or examples.fill >= scaling.FULL:
+        return []
+    return [
+        f"--tokens counts padding, so {format_count(tokens)} are only {format_count(round(tokens * examples.fill))} "
+        f"tokens of this data; give --epochs instead, or --tokens {format_count(round(tokens / examples.fill))}"
+    ]
+
+
+def _with_rehearsal(manifest: Manifest, given: RunSettings, examples: Examples | None) -> tuple[Manifest, Notes]:
     tables = Tables.of(manifest.model_dump())
     if manifest.model.get("source") != "hf":
         return manifest, Notes()
     run = rehearsing.Run(tables.model, tables.data, spec_of(tables.model).tokenizer_folder(), tables.model.context)
     epoch = epoch_of(manifest)
-    run = rehearsed_run(run, Examples.of(survey, tables.data.weights), epoch.tokens if epoch else None)
+    run = rehearsed_run(run, examples, epoch.tokens if epoch else None)
     found = rehearsing.decide(given.values, run, manifest.stages.count, earlier_rehearsal(given.values))
     if found.share:
         manifest = manifest.replace(data={"rehearsal": found.share})
@@ -160,9 +189,9 @@ def step_notes(examples: Examples, step: int, steps: float) -> Notes:
     """Describe a run of so many steps of ``step`` sequences, and warn if their size leaves it too few."""
     context = examples.context
     size = f"{several(round(steps), 'step')} of {several(round(step * examples.per_sequence), 'example')}"
-    line = f"fine-tuning: about {size}; the numbers of tokens include the padding to a context of {context}"
+    line = f"fine-tuning: about {size}"
     if examples.sources and examples.per_sequence == 1 and not examples.has_weighted_text:
-        line = f"fine-tuning: about {size}, of which each source has the share of its weight"
+        line += "; the weights are shares of these examples, not of their tokens"
     is_packed = examples.per_sequence >= 2
     is_step_large = is_packed or step > scaling.USUAL_EXAMPLES
     if steps >= scaling.FEW_STEPS / 2 or not is_step_large:
@@ -184,4 +213,7 @@ def manifest_notes(manifest: Manifest, survey: Survey) -> Notes:
     if examples is None or scaling.is_pretraining(manifest.model) or not (manifest.batch and manifest.round_tokens):
         return Notes()
     steps = manifest.round_tokens * manifest.budget.rounds / (manifest.batch * examples.context)
-    return step_notes(examples, manifest.batch, steps)
+    notes = step_notes(examples, manifest.batch, steps)
+    if examples.fill < scaling.FULL and "fill" not in manifest.data:
+        notes.lines.append(f"the numbers of tokens include the padding to a context of {examples.context}")
+    return notes

@@ -143,6 +143,8 @@ def pinned(given: Given) -> Given:
         data = pin_sharded(data, load_tokenizer(spec_of(model).tokenizer_folder()), model.context)
 
     table = {**data.to_table(), **given.fields.get("data", {})}
+    if data.fill is not None:
+        table["fill"] = data.fill
     if units := with_epoch_units(data, model, budget_units(given)).epoch_units:
         table["epoch_units"] = units  # It must match the index, whatever the draft says.
     return given.with_tables(data=table)

@@ -16,9 +16,11 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import repair_text
 from atoll.protocol.base.units import format_count, several
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.watch.recruiting import fill_of
 
 from . import fine_tuning, rehearsing
 from .data_checks import check_length
+from .examples import Examples
 from .manifest_defaults import Tables, protocol_needed
 from .manifest_draft import draft
 from .manifest_edit import write_manifest
@@ -38,6 +40,8 @@ class DraftOptions:
     tokens: int | None = None
     peers: int | None = None
     epochs: float | None = None
+    is_planned: bool = False
+    """Whether ``tokens`` is the budget of a plan, and not what the user has typed."""
 
     @property
     def folders(self) -> list[str]:
@@ -69,7 +73,7 @@ def write_draft(output: Path, options: DraftOptions) -> Draft:
     made = make_draft(options, repair_text(output.stem or "run"))
     write_manifest(output, made.text)
     rounds = made.manifest.budget.rounds
-    tokens = made.manifest.round_tokens * rounds
+    tokens = round(made.manifest.round_tokens * rounds * fill_of(made.manifest.data))
     length = f"{format_count(tokens)} tokens" if tokens else several(rounds, "round")
     made.notes.lines.insert(0, f"wrote {output}: {made.manifest.state.parameters:,} parameters, {length}")
     return made
@@ -102,7 +106,7 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
                 epochs = fine_tuning.usual_epochs(given, examples)
         given = given.with_new_features(lanes)
         manifest = new_run(given, model, tokens=tokens, epochs=epochs, peers=lanes, scaled=True, digest=False)
-    manifest, rehearsal_notes = fine_tuning.with_rehearsal(manifest, given, surveys[-1] if surveys else None)
+    manifest, data_notes = fine_tuning.with_data_fields(manifest, given, surveys[-1] if surveys else None)
     given.check(manifest)
     tables = Tables.of(manifest.model_dump())
     if tables.data.source == "text" and "|" not in given.data[0]:
@@ -126,9 +130,13 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
             "--nodes sets how many you expect"
         )
     if surveys:
+        if not options.is_planned:
+            notes.warnings += fine_tuning.padding_warnings(
+                options.tokens, Examples.of(surveys[-1], tables.data.weights)
+            )
         notes.add(survey_notes(surveys[-1]))
         notes.add(fine_tuning.manifest_notes(manifest, surveys[-1]))
-    notes.add(rehearsal_notes)
+    notes.add(data_notes)
     if protocol_needed(tables) > 1:
         most_nodes = fine_tuning.most_nodes(manifest, surveys[-1] if surveys else None)
         notes.add(model_notes(manifest, tables, most_nodes))

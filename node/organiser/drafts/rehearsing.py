@@ -165,7 +165,7 @@ def _rehearsing(share: float, run: Run, tokenizer: Tokenizer) -> Rehearsing:
     found = Rehearsing(share, _row_tokens(run.data, tokenizer, run.context))
     cost = PASSES * found.rows_per_example * found.row_tokens / (run.example_tokens or run.context)
     line = (
-        f"rehearsal: {100 * share:.2g}% ordinary chats against forgetting, at {max(cost, 0.01):.0%} more computing; "
-        "--rehearse 0 turns it off"
+        f"rehearsal: {100 * share:.2g}% against forgetting, at {max(cost, 0.01):.0%} more computing; "
+        "off with --rehearse 0"
     )
     return Rehearsing(share, found.row_tokens, Notes.caution(line))

@@ -80,6 +80,8 @@ TUNING_EPOCHS = 3.0
 """The length of a fine-tuning run that is given none, as in transformers' Trainer."""
 TUNING_STEPS, MAX_TUNING_EPOCHS = 140, 10
 """Few examples get further epochs to make so many steps of the usual size, up to this limit."""
+FULL = 0.9
+"""From this share of real tokens on, padding is ignored. Recording it as ``data.fill`` would keep older nodes out."""
 REHEARSAL = 0.25
 """The share of rehearsed rows for a chat model on narrow data."""
 NARROW_EXAMPLES, VARIED_EXAMPLES = 1000, 10_000

@@ -33,7 +33,8 @@ from .stage_drafts import STAGE_FIELDS
 _FOLLOWING = {".".join(field) for field in (*DERIVED, *PINNED, *MODEL_PINS, *STAGE_FIELDS)}
 _OVERRIDABLE = ("round.", "state.chunk", "data.revision", "data.epoch_units", "model.cuts", "stages.in_flight")
 _OF_OWN_MODULES = {"state.buffers", "state.exact"}
-COMPUTED = {key for key in _FOLLOWING if not key.startswith(_OVERRIDABLE)} | {"owner", "signature", *_OF_OWN_MODULES}
+_OF_SIGNING = {"owner", "signature", "data.fill", *_OF_OWN_MODULES}
+COMPUTED = {key for key in _FOLLOWING if not key.startswith(_OVERRIDABLE)} | _OF_SIGNING
 """The keys whose only right value is the one that signing computes."""
 NEW_RUN = {key: new.value for key, new in marked(Manifest, NewRuns)}
 """The features that a new manifest turns on, although a file that omits them has them off."""

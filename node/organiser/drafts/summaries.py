@@ -75,7 +75,7 @@ def model_notes(manifest: Manifest, tables: Tables, most_nodes: int | None = Non
     else:
         rate = inner.peak_rate
         budget = manifest.round.every * manifest.budget.rounds if manifest.round.by == "tokens" else 0
-        length = f", about {budget:,.0f} tokens" if budget else ""
+        length = f", about {budget * (tables.data.fill or 1):,.0f} tokens" if budget else ""
         lines.append(f"training: {inner.optimizer} with a peak learning rate of {rate:g}, batch {inner.batch}{length}")
     notes = Notes(lines, details=stages[:-1])  # The last line sums up the stages.
     notes.add(Notes(_pause_lines(manifest)))

@@ -16,6 +16,7 @@ from atoll.protocol.archive.results import VALIDATION
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import SCHEME, split_paths
 from atoll.protocol.watch.curves import METRIC
+from atoll.protocol.watch.recruiting import fill_of
 
 from .licenses import HUB_NAMES
 
@@ -37,6 +38,11 @@ def unit_of(record: Mapping[str, Any]) -> str:
     return "samples" if is_module(record["model"]) else "tokens"
 
 
+def real_count(record: Mapping[str, Any], tokens: int) -> str:
+    """Format tokens of an export's run without their padding."""
+    return f"{round(tokens * fill_of(record['data'])):,}"
+
+
 def model_card(config: AnyModelConfig, record: Mapping[str, Any], location: str) -> str:
     """Return the card as Markdown. ``location`` is the folder or the repository from which its example loads."""
     header = [f"library_name: {record['format']}", "tags: [atoll, diloco]"]
@@ -54,7 +60,7 @@ def model_card(config: AnyModelConfig, record: Mapping[str, Any], location: str)
         "Run id": _code(record["run"]),
         "Commit": _commits(record),
         "Outer step": _code(record["outer_step"]),
-        unit_of(record).title(): _code(f"{record['tokens']:,}"),
+        unit_of(record).title(): _code(real_count(record, record["tokens"])),
         "State digest": _code(record["digest"]),
     }
     if averaged := record.get("averaged"):
@@ -166,7 +172,8 @@ def _results(record: Mapping[str, Any]) -> list[list[str]]:
     notes = []
     if VALIDATION in results and not is_module(record["model"]):
         unit = "token" if "tokenizer" in record["model"] else "byte"
-        notes.append(f"The validation loss is the cross-entropy on held-out data, in nats per {unit}.")
+        rows_used = "rows that were trained too" if record["data"].get("hold_out") is False else "held-out data"
+        notes.append(f"The validation loss is the cross-entropy on {rows_used}, in nats per {unit}.")
     if record.get("averaged"):
         notes.append("The values were measured on single outer steps, and not on their mean.")
     return [rows, notes]
@@ -204,7 +211,8 @@ def _contributors(record: Mapping[str, Any]) -> list[list[str]]:
     names, credits, unit = record["contributors"], record["credits"], unit_of(record)
     total = max(sum(credits.values()), 1)
     rows = [
-        f"| {_code(names[peer]) if names.get(peer) else ''} | {_code(peer)} | {tokens:,} | {tokens / total:.1%} |"
+        f"| {_code(names[peer]) if names.get(peer) else ''} | {_code(peer)} | {real_count(record, tokens)} | "
+        f"{tokens / total:.1%} |"
         for peer, tokens in sorted(credits.items(), key=lambda item: (-item[1], item[0]))
     ]
     others = [
@@ -212,7 +220,8 @@ def _contributors(record: Mapping[str, Any]) -> list[list[str]]:
     ]
     notes = []
     if record["uncredited"]:
-        notes.append(f"The source of this export does not know who contributed {record['uncredited']:,} of the {unit}.")
+        uncredited = real_count(record, record["uncredited"])
+        notes.append(f"The source of this export does not know who contributed {uncredited} of the {unit}.")
     if others:
         notes.append(f"These peers contributed an unknown number of {unit}:")
     if not (rows or notes) and record["tokens"]:

@@ -115,6 +115,14 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     before = current.model_dump(exclude={"owner", "signature"})
     known = settings_of(current)
     values = _with_protocol(current, values)
+    share = values.pop(REHEARSAL, known.get(REHEARSAL, 0.0))
+    is_share_new = share != known.get(REHEARSAL, 0.0)
+    if is_share_new and "data.path" not in values:
+        # Nodes take any other [data] table for new data, whose samples begin again.
+        raise UsageError(
+            "data.rehearsal can change only together with --data; or start a new run with --init-from and --rehearse"
+        )
+    before = without(before, [_field(REHEARSAL)])
     changed = {key for key, value in values.items() if known.get(key) != value}
     for key in changed:  # Otherwise a derived field would be blamed, or the model downloaded.
         if key.startswith("model.") or key in FIXED:
@@ -123,14 +131,7 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     raw = _with(without(before, reset), {key: value for key, value in values.items() if key not in _DATA_KEYS})
     raw = _with(raw, {key: value for key, value in _round_sizes(current, values).items() if key not in values})
     raw = _with(raw, _following(before, raw, values.keys()))
-    has_new_data = any(key.startswith("data.") for key in changed - {REHEARSAL})
-    share = raw["data"].get("rehearsal", 0.0)
-    if share != current.data.get("rehearsal", 0.0) and "data.path" not in changed:
-        # Nodes take any other [data] table for new data, whose samples begin again.
-        raise UsageError(
-            "data.rehearsal can change only together with --data; or start a new run with --init-from and --rehearse"
-        )
-    raw = without(raw, [("data", "rehearsal")])
+    has_new_data = any(key.startswith("data.") for key in changed)
     released = _released_sources(current, values) if has_new_data else []
     if has_new_data:
         with as_released(released):
@@ -152,7 +153,7 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     check_change(current.first, manifest.model_copy(update={"owner": current.owner}))
     typed = Tables.of(manifest.model_dump())
     problems = setting_problems(manifest, typed)
-    if REHEARSAL in changed and (problem := rehearsal_problem(typed)):
+    if is_share_new and (problem := rehearsal_problem(typed)):
         problems.append(problem)
     if manifest.stage_manifests and changed & {"inner.batch", "stages.micro_batch"}:
         problems += stage_problems(manifest, typed.model, typed.inner, None)

@@ -22,6 +22,7 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import MAX_LIST
 from atoll.protocol.sync.files import fetch_file
+from atoll.protocol.watch.recruiting import fill_of
 from atoll.protocol.wire.ticket import LATEST, format_time
 
 from ..drafts.data_checks import epoch_of
@@ -53,6 +54,9 @@ async def propose_extension(
         notes.append(f"an epoch has {epoch:,} tokens")
     proposal = await steering.extend(change, rounds=rounds, tokens=tokens)
     proposal.notes[:0] = notes
+    fill = fill_of((proposal.settings or proposal.phase.manifest).data)
+    if tokens is not None and fill < 1:
+        proposal.notes.append(f"these numbers count padding; the data has {round(tokens * fill):,} of those tokens")
     end = await predict_end(steering, proposal)
     return await with_end(steering, proposal, end)
 

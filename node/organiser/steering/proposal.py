@@ -20,7 +20,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, PhaseState
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.watch.phase_rows import Changes, describe_change, describe_consequence, differences, settings_of
-from atoll.protocol.watch.recruiting import unit_of
+from atoll.protocol.watch.recruiting import fill_of, unit_of
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.transition import Base, Kind, Transition
 
@@ -212,7 +212,8 @@ class Proposal:
     def describe(self) -> list[str]:
         """Return the lines of the preview."""
         first, step = self.phase.first, self.outer_step
-        progress = format_progress(self.phase.done_at(step), self.bases[0].tokens, unit=unit_of(first))
+        tokens = self.bases[0].tokens * fill_of(self.phase.manifest.data)
+        progress = format_progress(self.phase.done_at(step), tokens, unit=unit_of(first))
         where = f"at {progress}, which is outer step {step}"
         if self.kind == "rewind":
             lost = "later ones" if self.reached is None else f"{self.reached - step} after it"

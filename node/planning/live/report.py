@@ -18,7 +18,7 @@ from atoll.protocol.base.units import format_progress, format_rate, human_bytes
 from atoll.protocol.rules.pace import acceptable
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.compute.witnesses import WITNESSES
-from atoll.protocol.watch.recruiting import unit_of
+from atoll.protocol.watch.recruiting import fill_of, unit_of
 
 from ..relay_streams import RELAY_STREAMS
 from ..units import count, duration
@@ -47,10 +47,20 @@ def overview(tuning: Tuning, phase: Phase) -> list[str]:
     known_seconds = seconds_left if math.isfinite(seconds_left) else None
     nodes = f"{several(forecaster.swarm.seated, 'node')} training and {forecaster.swarm.standing_by} standing by"
     return [
-        format_progress(done, forecaster.tokens_done, known_seconds, unit_of(forecaster.manifest)),
+        format_progress(
+            done,
+            forecaster.tokens_done * fill_of(forecaster.manifest.data),
+            known_seconds,
+            unit_of(forecaster.manifest),
+        ),
         f"{nodes}; {current.merged_share:.0%} of their compute reaches the model (see --verbose)",
         *describe_advice(tuning, is_brief=True),
     ]
+
+
+def _real(tuning: Tuning, tokens: float) -> str:
+    """Format tokens of the run's budget without their padding."""
+    return count(tokens * fill_of(tuning.forecaster.manifest.data))
 
 
 def describe_measurement(tuning: Tuning) -> list[str]:
@@ -65,7 +75,7 @@ def describe_measurement(tuning: Tuning) -> list[str]:
     speeds = [node.speed for node in seated]
     rows = {
         "nodes": f"{swarm.seated} with a seat, of which {behind_nat} behind NAT, and {swarm.standing_by} standing by",
-        "speed of a node": f"{count(min(speeds))} to {count(max(speeds))} {unit}/s",
+        "speed of a node": f"{_real(tuning, min(speeds))} to {_real(tuning, max(speeds))} {unit}/s",
         "upload": _spread([node.up for node in seated]),
         "download": _spread([node.down for node in seated]),
         "round": duration(forecaster.round_seconds),
@@ -77,7 +87,7 @@ def describe_measurement(tuning: Tuning) -> list[str]:
         rows["server"] = f"about {load:.0%} of its {format_rate(forecaster.server.relay)} are in use"
     rows["traffic"] = _describe_month(tuning, current)
     finish = duration(tuning.on_calendar(current.seconds_left))
-    rows["time to finish"] = f"{finish} ({count(current.speed)} {unit}/s reach the model)"
+    rows["time to finish"] = f"{finish} ({_real(tuning, current.speed)} {unit}/s reach the model)"
     return [*compute_bar(survey.use).plain.splitlines(), "", *(f"{name:<16}{text}" for name, text in rows.items())]
 
 
@@ -140,7 +150,7 @@ def reason(tuning: Tuning) -> str:
     if changes:
         return f"With {present}, the run learns about {tuning.gain:.0%} faster after changing {changes}."
     assert tuning.ending is not None
-    tokens = count(tuning.forecaster.tokens_done + tuning.best.tokens_left)
+    tokens = _real(tuning, tuning.forecaster.tokens_done + tuning.best.tokens_left)
     budget = f"{tokens} {unit_of(tuning.forecaster.manifest)}"
     lateness = tuning.ending.time.lateness(tuning.current.seconds_left)
     if tuning.best.budget_factor > 1:
@@ -290,9 +300,9 @@ def _gains(tuning: Tuning) -> list[str]:
     done = tuning.forecaster.tokens_done
     before = done + current.tokens_left
     after = done + best.tokens_left + tuning.added_tokens
-    tokens = f"with {count(after)} {unit} in all"
-    if count(after) != count(before):
-        tokens += f" instead of {count(before)}"
+    tokens = f"with {_real(tuning, after)} {unit} in all"
+    if _real(tuning, after) != _real(tuning, before):
+        tokens += f" instead of {_real(tuning, before)}"
     new_time = duration(tuning.on_calendar(tuning.seconds_left))
     old_time = duration(tuning.on_calendar(current.seconds_left))
     finish = f"in {new_time} as before" if new_time == old_time else f"in {new_time} instead of {old_time}"
@@ -489,11 +499,12 @@ def _data_shortage(tuning: Tuning) -> list[str]:
     allowed = done + ending.max_tokens
     if ending.epoch is None:
         return [
-            f"The nodes could train {count(wanted)} {unit} by the date, but the budget stays at {count(allowed)}, "
+            f"The nodes could train {_real(tuning, wanted)} {unit} by the date, but the budget stays at "
+            f"{_real(tuning, allowed)}, "
             "because the size of the data is not known on this machine. `atoll run extend` raises it."
         ]
     return [
-        f"More data would help: the nodes could train {count(wanted)} {unit} by the date, but the run stops at "
-        f"{count(allowed)}, so as not to add to {ending.most_epochs:g} epochs. Give it {count(wanted / MANY_EPOCHS)} "
-        f"{unit} in all with `atoll run set --data`."
+        f"More data would help: the nodes could train {_real(tuning, wanted)} {unit} by the date, but the run stops "
+        f"at {_real(tuning, allowed)}, so as not to add to {ending.most_epochs:g} epochs. Give it "
+        f"{_real(tuning, wanted / MANY_EPOCHS)} {unit} in all with `atoll run set --data`."
     ]

@@ -103,6 +103,8 @@ def _judge_loss(
         verdict = _judge_training(training, decay)
     else:
         return Verdict("unknown", "Too few losses were reported to tell whether the model was still improving.")
+    if run.is_validation_trained and len(validation) > 1:
+        verdict = _with_text(verdict, "The validation rows were trained too, so check the model on new questions.")
     if run.unit == "tokens" and points[-1][1] < MEMORISED:
         is_drift_known = curves.last(METRIC + DRIFT) is not None
         guess = "" if is_drift_known else ", and may give the same answers to unrelated questions"

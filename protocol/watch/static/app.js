@@ -32,10 +32,13 @@ const nameOf = (peer) => clipped(labelOf(peer), `${peer.name}\n${peer.peer}`);
 const empty = (text) => html("li", { class: "empty muted" }, text);
 const isOver = (run) => ["finished", "stopped"].includes(run.state);
 
+// Budgets and credits count padding too.
+const realCount = (value, run) => count(value == null ? null : Math.round(value * (run.fill ?? 1)));
+
 // A user's own loop counts samples. If it also counts tokens, they are shown underneath.
 function setAmount(id, value, run) {
   const tokens = value && run.tokens_per_sample ? `about ${count(value * run.tokens_per_sample)} tokens` : "";
-  setRows(id, [html("span", {}, count(value)), html("small", { class: "muted" }, tokens)]);
+  setRows(id, [html("span", {}, realCount(value, run)), html("small", { class: "muted" }, tokens)]);
 }
 
 function drawSummary(run) {
@@ -229,7 +232,7 @@ function drawLeaderboard(run) {
     html("li", {},
       html("span", { class: "muted" }, index + 1),
       nameOf(peer),
-      html("span", { class: "muted" }, `${count(peer.tokens)} · ${percent(peer.share, 1)}`),
+      html("span", { class: "muted" }, `${realCount(peer.tokens, run)} · ${percent(peer.share, 1)}`),
       ...(peer.marks.length ? [html("small", { class: "offender" }, peer.marks.join(", "))] : []),
       html("progress", { max: run.leaderboard[0].tokens, value: peer.tokens, "aria-hidden": true })));
   setRows("leaderboard", rows.length ? rows : [empty(`No ${run.unit} have been averaged yet.`)]);
@@ -280,8 +283,8 @@ function drawPeers(run) {
     html("tr", {},
       html("td", {}, nameOf(peer)),
       html("td", { "data-state": peer.state, title: peer.reason ?? "" }, ...stateOf(peer, run)),
-      html("td", { class: "number" }, count(peer.role === "node" ? peer.tokens : null)),
-      html("td", { class: "number" }, count(peer.role === "node" ? peer.tokens_per_second : null)),
+      html("td", { class: "number" }, realCount(peer.role === "node" ? peer.tokens : null, run)),
+      html("td", { class: "number" }, realCount(peer.role === "node" ? peer.tokens_per_second : null, run)),
       html("td", {}, clipped(peer.device ?? "–")),
       html("td", {}, peer.connection),
       html("td", { class: peer.offender ? "number offender" : "number" }, clipping(peer)),
@@ -297,10 +300,10 @@ function drawPeers(run) {
   $("next").ariaDisabled = end >= run.peer_count;
 }
 
-function describeRound(round, unit) {
+function describeRound(round, run) {
   if (round.outcome === "aborted") return round.reason;
   const work = round.tokens === 0 ? "data leases only" : `outer step ${whole(round.outer_step)}`;
-  const tokens = round.tokens ? `${count(round.tokens)} ${unit}` : null;
+  const tokens = round.tokens ? `${realCount(round.tokens, run)} ${run.unit}` : null;
   const seconds = round.seconds == null ? null : `${round.seconds.toFixed(1)} s`;
   return [work, plural(round.members, "node"), tokens, seconds].filter(Boolean).join(" · ");
 }
@@ -311,7 +314,7 @@ function drawRounds(run) {
     html("li", { class: round.outcome },
       html("time", { class: "muted" }, `${duration(run.time - round.time)} ago`),
       `Round ${round.outcome}`,
-      html("bdi", { class: "muted" }, describeRound(round, run.unit))));
+      html("bdi", { class: "muted" }, describeRound(round, run))));
   setRows("rounds", rows.length ? rows : [empty("No round has been recorded yet.")]);
 }
 

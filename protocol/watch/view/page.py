@@ -66,6 +66,7 @@ def _run(view: MonitorView) -> Json:
         "quorum": run.quorum,
         "join": run.join,
         "unit": run.unit,
+        "fill": run.fill,
         "about": _about(view),
         "phase": len(view.phases),
         "phases": [_phase(phase, view.names_by_short_id) for phase in view.phases[-PHASES:]],

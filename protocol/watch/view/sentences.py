@@ -26,7 +26,7 @@ ABORTS = 3
 
 
 def describe_run_progress(view: MonitorView) -> str:
-    return format_progress(done_share(view), view.tokens, remaining_seconds(view), view.run.unit)
+    return format_progress(done_share(view), view.tokens * view.run.fill, remaining_seconds(view), view.run.unit)
 
 
 def describe_next_round(view: MonitorView) -> str:

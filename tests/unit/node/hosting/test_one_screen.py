@@ -89,16 +89,18 @@ def test_a_new_run_fits_a_screen_with_all_its_warnings(say, kind):
 
 @pytest.mark.slow
 def test_a_small_fine_tune_fits_a_screen_and_gets_no_useless_advice(say):
-    from tests.support.tiny_models import write_model
+    from tests.support.tiny_chat import write_chat_model
 
-    write_model(Path("model"))
-    rows = (json.dumps({"prompt": f"house {number}", "completion": f"{number * 7}"}) for number in range(40))
+    write_chat_model(Path("model"))
+    rows = (json.dumps({"instruction": f"house {number}", "output": f"{number * 7}"}) for number in range(40))
     Path("facts.jsonl").write_text("\n".join(rows))
     options = "--model model --lora 2 --data facts.jsonl --nodes 8"
     hosted = check_commands(say, options)
     rows = [line for line in hosted.replace(str(Path.cwd()), "").splitlines() if "reading the data" not in line]
     assert sum(math.ceil(len(row) / 80) for row in rows) <= 24, hosted
     assert "too small for enough nodes" in hosted
+    assert "rehearsal: 25%" in hosted
+    assert "held out and never trained" in hosted
     assert "--nodes 4" not in hosted
     printed = say(f"plan {options} --json")
     assert "loading transformers" in printed

@@ -4,12 +4,17 @@ import json
 import shutil
 import tomllib
 
+import numpy as np
 import pytest
 
 from atoll.__main__ import run
+from atoll.node.data.loader import open_samples
+from atoll.node.models.catalog import spec_of
+from atoll.node.monitor.wording.lines import Wording
 from atoll.node.organiser.drafts import scaling
 from atoll.node.organiser.drafts.data_checks import epoch_limit, epoch_of
 from atoll.node.organiser.drafts.examples import Examples
+from atoll.node.organiser.drafts.given import Tables
 from atoll.node.organiser.drafts.manifest_draft import read_draft
 from atoll.node.organiser.drafts.model_choice import ModelChoice
 from atoll.node.organiser.drafts.model_continued import earlier_rehearsal
@@ -23,6 +28,7 @@ from atoll.protocol.base.errors import UsageError
 from tests.support.tiny_chat import write_chat_model, write_conversations
 
 LORA = "--model chat --lora 2 --data chats"
+SINGLE = "manifest new --model base --lora 2 --data chats --set data.packing=single"
 
 
 @pytest.fixture(scope="module")
@@ -153,17 +159,60 @@ def test_continued_adapters_keep_their_share(tmp_path, model, data, share):
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["manifest new", "plan"])
 def test_a_small_mixture_gets_small_steps_and_epochs_for_its_main_source(make, command):
-    tables, said = make(f"{command} --model chat --lora 2 --nodes 2 --data chats:75 --data other:25")
-    assert (tables["data"]["packing"], tables["inner"]["batch"]) == ("single", 4)
+    tables, said = make(f"{command} --model chat --lora 2 --nodes 4 --data chats:75 --data other:25")
+    assert (tables["data"]["packing"], tables["inner"]["batch"]) == ("single", 2)
     assert "warning" not in said
     manifest = read_draft("run.toml", digest=False)
     _, share, main = epoch_of(manifest).sources[0]
     assert share * manifest.round_tokens * manifest.budget.rounds == pytest.approx(10 * main, rel=0.01)
 
-    _, said = make(f"{command} --model chat --lora 2 --nodes 2 --data chats:55 --data other:45")
+    _, said = make(f"{command} --model chat --lora 2 --nodes 4 --data chats:55 --data other:45")
     assert said.count("warning") == 1
     assert "passes over other" in said
     assert "lower its weight" in said
+
+
+def epoch_rows(manifest):
+    """Return the examples that an epoch trains, and those of the validation set."""
+    tables = Tables.of(manifest.model_dump())
+    samples = open_samples(tables.data, spec_of(tables.model))
+    batches = [[samples.batch(np.arange(samples.schedule.units))], samples.validation()]
+    return [
+        [tuple(row[at >= 0]) for batch in split for row, at in zip(batch.tokens, batch.positions, strict=True)]
+        for split in batches
+    ]
+
+
+@pytest.mark.slow
+def test_the_held_out_rows_are_counted_and_can_be_trained(make):
+    _, said = make(SINGLE)
+    trained, held_out = epoch_rows(read_draft("run.toml", digest=False))
+    assert len(trained) + len(held_out) == 72
+    assert f"held out and never trained: {len(held_out)} rows; --set data.hold_out=false" in said
+
+    _, said = make(f"{SINGLE} --set data.hold_out=false")
+    manifest = read_draft("run.toml", digest=False)
+    everything, scored = epoch_rows(manifest)
+    assert (sorted(everything), scored) == (sorted(trained + held_out), held_out)
+    assert "never trained" not in said
+    real_tokens = sum(map(len, everything))
+    assert manifest.data["fill"] * epoch_of(manifest).tokens == pytest.approx(real_tokens, rel=0.001)
+    assert f"epochs: about 10, of {real_tokens:,} tokens each" in said
+
+
+@pytest.mark.slow
+def test_a_budget_that_is_mostly_padding_gets_a_warning(make):
+    _, said = make(f"{SINGLE} --tokens 1M")
+    assert "--tokens counts padding, so 1M are only" in said
+
+
+def test_a_node_shows_real_tokens():
+    wording = Wording()
+    wording.note({"event": "start", "rounds": 10, "fill": 0.1})
+    progress = {"event": "progress", "state": "training", "outer_step": 5, "fill": 0.1}
+    line = wording.line(progress | {"run_tokens": 9000, "tokens_per_s": 500.0, "credited": 3000})
+    assert line == "50.0 % done, 900 tokens: training, 50 tokens/s; contributed 300 tokens"
+    assert "900 tokens" in wording.line({"event": "commit", "outer_step": 5, "tokens": 9000})
 
 
 def test_a_large_main_source_does_not_repeat_a_small_one_without_end():

@@ -82,7 +82,7 @@ def test_the_json_of_a_small_run_keeps_every_kind_of_machine(capsys, plan_chats,
     gpus = ["rtx3090", "rtx4090", "rtx3060"]
     (tmp_path / "machines.toml").write_text("".join(f'[[machine]]\ngpu = "{gpu}"\n' for gpu in gpus))
     options = ["--parameters", "135M", "--lora", "8", "--context", "1024", "--data", "chats.jsonl", "--json"]
-    assert run(["plan", *options, "--machines", str(tmp_path / "machines.toml")]) == 0
+    assert run(["plan", *options, "--epochs", "3", "--machines", str(tmp_path / "machines.toml")]) == 0
     result = json.loads(capsys.readouterr().out)
     assert (result["nodes"], result["expected_nodes"]) == (2, 3)
     assert [kind["gpu"] for kind in result["machines"]] == gpus
