@@ -28,7 +28,7 @@ FINISH_TIMEOUT = 120.0
 """Seconds for which it may stay at the end of the run to pass on the last commit and write its checkpoint."""
 SILENCE = 0.5
 """Seconds without a message after which a blocked caller gets a turn."""
-_FLAG = re.compile(r"(?<![\w-])--(state|listen|announce|timeout|name|client)\b")
+_FLAG = re.compile(r"(?<![\w-])--(state|listen|announce|timeout|name|client|upnp)\b")
 
 
 def in_keywords(message: str) -> str:

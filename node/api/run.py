@@ -96,6 +96,7 @@ def join(
     listen: int | str | Sequence[str] = (),
     announce: str | Sequence[str] = (),
     client: bool = False,
+    upnp: bool = False,
     timeout: float | str = 60.0,
     keep_every: float | str | None = None,
     seed: int | None = None,
@@ -124,6 +125,7 @@ def join(
         listen: Where to accept peers: a port, ``"IP:PORT"`` or a multiaddress. The default is any free port.
         announce: ``"HOST:PORT"`` or the multiaddress at which others reach this machine, if it differs from ``listen``.
         client: Accept no connections, and only dial out.
+        upnp: Ask the home router to forward the peer's port while it runs.
         timeout: The time within which the run has to answer, in seconds or as text such as ``"5m"``.
         keep_every: The time between two saves of uncommitted progress; 0 disables them. The default depends on the
             size of the model.
@@ -139,8 +141,8 @@ def join(
         AtollError: An argument is invalid, the run does not answer, or the model differs from the run's.
     """
     seconds = check_arguments(address, timeout, log)
-    if client and (listen or announce):
-        raise UsageError("client=True accepts no connections, so leave out listen= and announce=")
+    if client and (listen or announce or upnp):
+        raise UsageError("client=True accepts no connections, so leave out listen=, announce= and upnp=")
     keep_every = parse_duration(keep_every, "keep_every", bare=1) if isinstance(keep_every, str) else keep_every
     if not (keep_every is None or keep_every >= 0):
         raise UsageError("keep_every must not be negative")
@@ -155,7 +157,7 @@ def join(
             name=check_name(name) if name is not None else None,
             listen=where_to_listen(resolved, _as_list(listen), client), announce=announce_addresses(_as_list(announce)),
             client=bool(client), seed=seed, timeout=seconds, keep_every=keep_every,
-            device=tensors.device_name,
+            device=tensors.device_name, upnp=bool(upnp),
         )  # fmt: skip
 
     run = Run(tensors, World(distributed), request, LogStyle(log))

@@ -10,7 +10,15 @@ import typer
 from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.joining import address_to_join, run_state, where_to_listen
 from atoll.node.runtime.options import ObserverOptions
-from atoll.options import AnnounceOption, ListenOption, MaxDownloadOption, MaxUploadOption, StateOption, option
+from atoll.options import (
+    AnnounceOption,
+    ListenOption,
+    MaxDownloadOption,
+    MaxUploadOption,
+    StateOption,
+    UpnpOption,
+    option,
+)
 from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.libp2p.streams.rate_options import read_caps
 
@@ -30,6 +38,7 @@ def helper(
     timeout: TimeoutOption = 60.0,
     log: LogOption = LogStyle.auto,
     verbose: DetailsOption = False,
+    upnp: UpnpOption = False,
 ) -> int:
     """Average the updates of a run's nodes on this server, which makes their rounds faster.
 
@@ -58,5 +67,6 @@ def helper(
         caps=replace(read_caps(max_upload, max_download), is_helper=True),
         announce=announce_addresses(announce or ()),
         name=check_name(name),
+        upnp=upnp,
     )
     return run_to_end(run_observer(options), service=True)

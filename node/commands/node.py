@@ -19,6 +19,7 @@ from atoll.options import (
     MaxDownloadOption,
     MaxUploadOption,
     StateOption,
+    UpnpOption,
     network_option,
     option,
 )
@@ -124,6 +125,7 @@ def node(
     ] = None,
     precision: PrecisionOption = "auto",
     verbose: DetailsOption = False,
+    upnp: UpnpOption = False,
 ) -> int:
     """Join a run and train on this machine.
 
@@ -157,6 +159,7 @@ def node(
         listen=listen,
         announce=announce,
         client=client,
+        upnp=upnp,
         seed=seed,
         timeout=timeout,
         finish=finish,

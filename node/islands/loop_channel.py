@@ -40,6 +40,7 @@ class Open(Request):
     keep_every: float | None
     device: str = "own loop"
     """What the page shows as this peer's device."""
+    upnp: bool = False
 
 
 class Attach(Request):

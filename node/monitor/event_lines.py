@@ -263,7 +263,8 @@ def describe_reachable(event: dict[str, Any]) -> str:
     return (
         f"peers cannot open connections to this node: {answers} tried and failed at {seen}, TCP port {ports}. It "
         f"still takes part through {through}. To make it reachable, "
-        "allow incoming TCP connections to that port: forward it in the router and open it in the firewall. "
+        "allow incoming TCP connections to that port: forward it in the router, as --upnp does, and open it in the "
+        "firewall. "
         "--listen 31337 keeps the port the same at every start"
     )
 

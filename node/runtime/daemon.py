@@ -164,7 +164,7 @@ async def take_part(
         address=options.address, state=options.state, prefix="", listen=options.listen, announce=options.announce,
         client_mode=options.client_mode, seed=options.seed, timeout=options.timeout, data=options.data,
         val_data=options.val_data, echo=watch.on_event, caps=options.caps, check=check, name=options.name,
-        box_pass=box_pass,
+        box_pass=box_pass, upnp=options.upnp,
     ) as session:  # fmt: skip
         name = options.name if options.name is not None else public_name(session.signer.peer_id)
         work = watch.during(
@@ -205,6 +205,7 @@ async def run_observer(
                 needs_data=options.every > 0,
                 defers_model=True,
                 is_observer=True,
+                upnp=options.upnp,
             ) as session,
         ):
             bootstrap = RunAddress.parse(options.address).peer_ids

@@ -106,7 +106,7 @@ class LoopPeer:
             async with watch, open_session(
                 address=request.address, state=Path(request.state), prefix="", listen=request.listen,
                 announce=request.announce, client_mode=request.client, seed=request.seed, timeout=request.timeout,
-                data=None, echo=watch.on_event, needs_data=False, name=request.name,
+                data=None, echo=watch.on_event, needs_data=False, name=request.name, upnp=request.upnp,
             ) as session:  # fmt: skip
                 with telling_failure(session.log):
                     work = self._take_part(session, request, tasks)

@@ -115,6 +115,8 @@ class NodeOptions:
     """The precision to train in. None means the fastest one that is safe on the device."""
     is_verbose: bool = False
     """Whether the console shows round numbers, outer steps and the traffic."""
+    upnp: bool = False
+    """Whether to have the router forward the node's port."""
 
 
 @dataclass(frozen=True)
@@ -150,3 +152,5 @@ class ObserverOptions:
     """Reads new prompts with the run's columns. They replace ``prompts``."""
     is_verbose: bool = False
     """Whether the console shows round numbers, outer steps and the traffic."""
+    upnp: bool = False
+    """Whether to have the router forward the peer's port."""

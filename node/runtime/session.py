@@ -40,6 +40,7 @@ from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.base.state_folder import StateFolder, default_state
+from atoll.protocol.libp2p.nat.forwarding import Forwarding, peer_ports
 from atoll.protocol.libp2p.peers.peer_cache import PeerBook
 from atoll.protocol.libp2p.peers.tcp_probe import naming_dropped_packets
 from atoll.protocol.membership.admission import Role, open_admission
@@ -190,7 +191,7 @@ async def open_session(
     client_mode: bool, seed: int | None, timeout: float, data: Paths | None,
     echo: Callable[[dict[str, Any]], None] | None, needs_data: bool = True, val_data: Paths | None = None,
     check: HostCheck | None = None, role: Role = "member", caps: Caps = UNCAPPED, name: str | None = "",
-    box_pass: bytes = b"", defers_model: bool = False, is_observer: bool = False,
+    box_pass: bytes = b"", defers_model: bool = False, is_observer: bool = False, upnp: bool = False,
 ) -> AsyncIterator[Session]:  # fmt: skip
     """Lock the folder, join the network, fetch the manifest and the model, and open the store.
 
@@ -198,7 +199,7 @@ async def open_session(
     machine with the run's needs before the model's weights are downloaded. In a run with tickets, ``role``
     says whether this peer takes one of its ticket's badges. ``name`` is shown while the run is paused, and None derives
     it from the peer id. With a ``box_pass``, the peer joins on the strength of its box. ``is_observer`` keeps the peer
-    from counting as a node while the run is paused.
+    from counting as a node while the run is paused. With ``upnp``, the router is asked to forward the peer's port.
 
     In a steerable run, the session has the newest manifest that its peers know. With a ``check`` or
     ``defers_model``, its model is fetched only by :func:`open_chain`.
@@ -243,6 +244,9 @@ async def open_session(
                 reserves_relays=not announce,
             )  # fmt: skip
             stack.push_async_callback(transport.close)
+            if upnp:  # The reachability check then finds the open port and the outside address.
+                forwarding = Forwarding(peer_ports(transport.bound(), announce))
+                await stack.enter_async_context(forwarding.kept(partial(_warn_of_router, log)))
             # With a saved manifest the node starts without the network, so this task may outlive the setup.
             looking = asyncio.create_task(
                 tell_reasons(transport, lambda reasons: log.write("unreached", reasons=dict(reasons)))
@@ -313,6 +317,10 @@ async def open_session(
             elif session.steering is None or (check is None and not defers_model):
                 await fetch_model_files(session, run.peer_ids, timeout, check)
         yield session
+
+
+def _warn_of_router(log: EventLog, cause: str) -> None:
+    log.write("warning", message=f"--upnp: {cause}. Until then, other peers connect through the run's relay, if any")
 
 
 def check_helping(manifest: Manifest, caps: Caps, free: float = math.inf) -> None:

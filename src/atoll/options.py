@@ -61,7 +61,7 @@ AnnounceOption = Annotated[
     network_option("--announce", "Where others reach this machine. Also a multiaddress; repeatable.", "HOST:PORT"),
 ]
 UpnpOption = Annotated[
-    bool, network_option("--upnp/--no-upnp", "Ask the home router to forward ports to this machine while it runs.")
+    bool, network_option("--upnp/--no-upnp", "Ask the home router to forward ports while this runs.")
 ]
 MaxUploadOption = Annotated[
     str | None, network_option("--max-upload", "The most to send, such as 20Mbit or 2.5MB/s.", "RATE", default="no cap")

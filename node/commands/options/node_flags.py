@@ -35,6 +35,7 @@ class NodeFlags:
     listen: list[str] | None
     announce: list[str] | None
     client: bool
+    upnp: bool
     seed: int | None
     timeout: float
     finish: Finish
@@ -99,6 +100,8 @@ def checked_options(given: NodeFlags, *, is_joining: bool = True) -> NodeOptions
                 f"--client accepts no connections, and {flag} {places[0]} says where to reach this node; leave one of "
                 "them out"
             )
+    if given.client and given.upnp:
+        raise UsageError("--client accepts no connections, and --upnp opens a port for them; leave one of them out")
     if given.address is None:
         address = ""
         folder = given.state
@@ -123,6 +126,7 @@ def checked_options(given: NodeFlags, *, is_joining: bool = True) -> NodeOptions
         listen=listen,
         announce=announce_addresses(given.announce or ()),
         client_mode=given.client,
+        upnp=given.upnp,
         watch=WatchOptions(given.http, given.tensorboard, given.wandb),
         world=world,
         caps=read_caps(given.max_upload, given.max_download),

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.drafts.new_draft import Draft
 from atoll.node.organiser.drafts.signing import sign_draft
 from atoll.node.organiser.drafts.summaries import Notes
@@ -31,6 +32,7 @@ from .context import Host
 
 def plan_and_sign(host: Host) -> bool:
     """Print the plan and sign its manifest. Return False, without a manifest, if the model does not fit the nodes."""
+    _warn_of_home_line(host.options)
     with host.command_line.showing_progress():
         options = _complete_options(host)
         _check_least_room(host, options)  # Planning reads the data, which can take long.
@@ -47,6 +49,11 @@ def plan_and_sign(host: Host) -> bool:
         store_planned_traffic(host.folder.path, plan.run_traffic.describe_volunteer())
         host.settings.traffic = plan.run_traffic.describe()
     return True
+
+
+def _warn_of_home_line(options: ServerOptions) -> None:
+    if (options.upnp or options.has_tunnel) and options.max_upload is None and options.relay_rate is None:
+        print_warning("the plan assumes a rented server's link; at home, give yours, as in --max-upload 20Mbit")
 
 
 def _plan_options(host: Host, run: RunOptions) -> PlanOptions:

@@ -47,6 +47,7 @@ from atoll.protocol.base.installation import how_to_update
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.state_folder import LOCK_FILE
 from atoll.protocol.libp2p.daemon.ports import reserve
+from atoll.protocol.libp2p.nat.forwarding import Forwarding, peer_ports
 from atoll.protocol.libp2p.nat.reachability import Answer, ReachabilityWatch, judge
 from atoll.protocol.libp2p.peers.shortcuts import is_public
 from atoll.protocol.libp2p.transport import HivemindTransport
@@ -484,7 +485,15 @@ async def _check_reachability(transport: HivemindTransport, options: NodeOptions
         pass
 
     watch = ReachabilityWatch(transport, list, ignore)
-    answers = await watch.check()
+    async with contextlib.AsyncExitStack() as stack:
+        if options.upnp:
+            forwarding = Forwarding(peer_ports(transport.bound(), options.announce))
+            stack.push_async_callback(forwarding.close)
+            try:
+                await forwarding.renew()
+            except NetworkError as error:
+                return Finding("reachability", "warning", f"--upnp: {error}", "the node takes part anyway")
+        answers = await watch.check()
     if await transport.is_in_servers_home():
         answers = [answer for answer in answers if is_public(answer.seen)]
     return reachability_finding(answers, watch.ports)
@@ -499,7 +508,7 @@ def reachability_finding(answers: list[Answer], ports: tuple[int, ...]) -> Findi
         return Finding("reachability", "ok", f"other peers can connect to {where}")
     return Finding(
         "reachability", "warning", f"other peers cannot connect to {where} at {answers[0].seen}",
-        "the node takes part anyway. To share the averaging, choose a port with --listen 31337, "
+        "the node takes part anyway. To share the averaging, add --upnp, or choose a port with --listen 31337, "
         "forward it in the router and open it in the firewall",
     )  # fmt: skip
 

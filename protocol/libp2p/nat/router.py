@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import logging
 import socket
 from collections.abc import Collection
 from contextlib import suppress
@@ -23,6 +24,9 @@ from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.base.printable import printable
 
 from .interfaces import default_gateways
+
+# The library logs an error for each packet that it cannot send, and the user is told the cause only once.
+logging.getLogger("async_upnp_client").setLevel(logging.CRITICAL)
 
 SEARCHES = 3
 """The number of searches, one a second, because UDP may lose some."""

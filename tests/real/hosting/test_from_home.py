@@ -66,7 +66,9 @@ class World:
 
     def finish(self, server, nodes):
         """Shorten the run, so that the test need not guess how many rounds its steps take."""
-        self.steer(server, "set", f"budget.rounds={max(node.round for node in nodes) + 25}")
+        self.steer(server, "pause")
+        reached = nodes[0].wait_for("phase", state="paused")["outer_step"]
+        self.steer(server, "resume", f"budget.rounds={reached + 3}")
         assert [node.ended(2 * START) for node in nodes] == [0] * len(nodes)
         assert all(node.last("exit")["finished"] for node in nodes)
         assert not disagreements(nodes)
@@ -167,6 +169,44 @@ def test_nginx_keeps_the_connection_of_a_node_that_waits_or_is_paused(world, mon
     assert ended_connections() == 0
 
     world.steer(server, "pause")
-    friend.wait_for("paused")
+    friend.wait_for("state", state="paused")
     time.sleep(IDLE_TIMEOUT + 10)
     assert ended_connections() == 1, "only the owner's command has left"
+
+
+def test_a_volunteer_opens_its_own_port_and_a_server_behind_nginx_finds_it(world, monkeypatch):
+    homes, url = world.homes, f"https://{NAME}"
+    homes.start_proxy(ORGANISER)
+    homes.start_router(FRIEND)
+    monkeypatch.setenv("SSL_CERT_FILE", str(homes.folder / "certificate.pem"))
+    printed(world.host("--public-name", url), "atoll node")
+    friend = world.node(FRIEND, "friend", url, "--upnp")
+    found = friend.wait_for("reachable")
+    assert (found["reachable"], found["seen"]) == (True, [homes.addresses[FRIEND]])
+    friend.signal(signal.SIGTERM)
+    assert friend.ended(LEAVE) == 0
+    assert not homes.forwarded(FRIEND)
+
+    doctor = world.inside(FRIEND, "-m", "atoll", "doctor", url, "--upnp", "--device", "cpu")
+    assert "other peers can connect" in doctor.stdout
+    assert not homes.forwarded(FRIEND)
+
+
+def test_the_server_averages_for_nodes_that_come_through_nginx(world, monkeypatch):
+    world.homes.start_proxy(ORGANISER)
+    monkeypatch.setenv("SSL_CERT_FILE", str(world.homes.folder / "certificate.pem"))
+    server = world.host("--public-name", f"https://{NAME}", "--helper")
+    url = printed(server, "atoll node")[2]
+    nodes = [world.node(FRIEND, name, url, "--max-upload", "1Mbit") for name in "abc"]
+    assert server.wait_for("helped", 300)["share"] > 0
+    assert not disagreements(nodes)
+
+
+def test_a_second_server_joins_from_behind_a_router(world):
+    homes = world.homes
+    homes.start_router(ORGANISER)
+    homes.start_router(FRIEND)
+    url = printed(world.host("--upnp"), "atoll node")[2]
+    second = world.start(FRIEND, "second", "host", "--join", url, "--upnp", "--no-observer")
+    assert printed(second, "atoll run set")[-1].startswith(f"/ip4/{homes.addresses[FRIEND]}/tcp/31337/")
+    assert len(homes.forwarded(FRIEND)) == 2

@@ -290,6 +290,19 @@ def test_short_addresses_reach_every_command(words, target, monkeypatch):
     assert "--announce" not in words or found[0].announce == ("/dns/a.example/tcp/9",)
 
 
+@pytest.mark.parametrize(("command", "target"), [("node", "run_node"), ("helper", "run_observer")])
+def test_a_router_is_asked_only_with_the_option(command, target, monkeypatch):
+    def stop(options):
+        found.append(options.upnp)
+        raise UsageError("stopped")
+
+    found = []
+    monkeypatch.setattr(f"atoll.node.runtime.daemon.{target}", stop)
+    for words in ([], ["--upnp"]):
+        assert run([command, ADDRESS, "--state", "state", *words]) == 2
+    assert found == [False, True]
+
+
 @pytest.mark.parametrize(
     "name", ["manifest_new.new", "plan.plan", "swarm.swarm", "data.show", "node.node", "doctor.doctor"]
 )

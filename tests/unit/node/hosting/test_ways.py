@@ -47,6 +47,11 @@ def test_a_name_must_lead_to_the_router(home, host, router):
     assert "no usable answer" in restarted.err
 
 
+def test_a_service_starts_with_the_option(home, host):
+    assert home("--upnp", "--service", "compose").code == 0
+    assert "--upnp" in host(is_first=False).server.bootstrap
+
+
 def test_a_refusal_names_the_tunnel(home, router):
     router.refusal = 606
     refused = home("--upnp")
@@ -57,6 +62,7 @@ def test_a_tunnel_is_the_servers_address_and_its_traffic_is_stated(host):
     run = "--preset=demo", "--gpu=cpu", "--tokens=1M", "--data=private", "--http", free_port()
     first = host(*run, "--public-name", "https://run.example.org/", "--skip-check")
     assert "--announce=/dns/run.example.org/tcp/443/wss" in first.server.bootstrap
+    assert "--max-upload" in first.err
     for out in (first.out, host(is_first=False).out):
         assert "atoll node https://run.example.org " in out
         assert "It carries about " in out
