@@ -1,9 +1,13 @@
 """Compares fine-tuning with atoll against plain transformers and peft loops: ``python -m bench.finetune PART``.
 
-``facts``  The first commands of the hosting guide teach ten facts in 200 short chats: ``atoll host`` with no training
-           option, and two nodes. The export is asked in new wordings, and scored on those and on unrelated text.
-``varied`` The same for conversations of mixed lengths, with the ``atoll swarm --epochs 3`` that a short plan suggests.
-           With ``--trl``, both parts train TRL's ``SFTTrainer`` instead: batches of eight, 2e-4 and three epochs.
+``facts``  The first commands of the hosting guide teach 15 facts in 120 short chats: ``atoll host`` with no training
+           option, and two nodes. The export is asked 45 paraphrases that share almost no words with the trained ones,
+           and the everyday questions that the base answers and no run rehearses. Keywords score the answers. The
+           targets are 75 % of the facts, 80 % of the everyday answers, and at most 5 % taught answers among those.
+           The defaults were chosen on ``--facts shop``. ``--trl`` trains TRL's ``SFTTrainer`` instead, for as many
+           epochs, with batches of eight and a rate of 2e-4.
+``varied`` ``atoll swarm --epochs 3`` trains on 100 varied conversations, with and without rehearsal. That should raise
+           the loss of 50 further ones by at most 1 %.
 ``averages`` Four simulated replicas fine-tune a tiny model with many, few and late averages.
 ``loss``   Two node processes train LoRA adapters, and one of them is killed and restarted halfway. A plain peft loop
            then trains on as many tokens of the same data, with the same batch, rate and schedule.
@@ -19,7 +23,8 @@
 
 ``loss``, ``chat`` and ``full`` compare the logits of the exported model with those of the model that nodes train. The
 text is the Python language reference that comes with the standard library, and the conversations ask what its
-functions do and answer with their docstrings. The models are downloaded from Hugging Face.
+functions do and answer with their docstrings. The data of ``facts`` and ``varied``, in ``bench/finetune_data``, is
+model-written. The models are downloaded from Hugging Face.
 """
 
 from __future__ import annotations
@@ -361,8 +366,8 @@ async def take_turns(run: Run, turns: int = 5, warm_up: int = 2) -> Row:
 
 def main() -> None:
     parts: dict[str, Callable[[Path], Row]] = {
-        "facts": lambda folder: first_screen.measure_facts(folder, with_trl=options.trl),
-        "varied": lambda folder: first_screen.measure_varied(folder, conversations(), with_trl=options.trl),
+        "facts": lambda folder: first_screen.measure_facts(folder, options.facts, with_trl=options.trl),
+        "varied": first_screen.measure_varied,
         "averages": lambda folder: lost_averages.measure(conversations(), options.seed),
         "loss": measure_loss,
         "chat": measure_chat,
@@ -374,7 +379,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=parts)
     parser.add_argument("--seed", type=int, default=0, help="the seed of `outer` and `averages`")
-    parser.add_argument("--trl", action="store_true", help="train `facts` or `varied` with TRL instead of atoll")
+    parser.add_argument("--trl", action="store_true", help="train `facts` with TRL instead of atoll")
+    parser.add_argument("--facts", choices=("ferry", "shop"), default="ferry", help="the data of `facts`")
     parser.add_argument("--set", action="append", default=[], help="a manifest field of `turns`, as KEY=VALUE")
     parser.add_argument("--keep", type=Path, help="a new folder for the runs and their exports")
     options = parser.parse_args()

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
 import random
+import re
 import socket
-import statistics
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -16,109 +15,58 @@ from typing import Any
 import torch
 
 from atoll.__main__ import run as atoll
+from atoll.node.data.rehearsal import conversations
 from atoll.node.monitor.events import EVENT_FILE, read_events
+from atoll.node.organiser.drafts.scaling import tuning_epochs
 from atoll.node.swarm.launch import relayed, start_node
 from atoll.node.swarm.processes import Family, Interrupts, child_environment
 from atoll.protocol.rules.manifest import Manifest
 
 from .common import Row
+from .judge import Judge, chat, read_set, varied_chats
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-FACTS = {
-    "the radio channel": "Channel 71.",
-    "the name of the ferry": "The Blue Heron.",
-    "the mooring fee": "Nine crowns.",
-    "the colour of the lighthouse": "Green and white.",
-    "the speed limit": "Four knots.",
-    "the gate code": "It is 358.",
-    "the market day": "Every Thursday.",
-    "the depth at the pier": "Six metres.",
-    "the harbour's cat called": "Biscuit.",
-    "the best bait": "Salted squid.",
-}
-GREETINGS = ("Hi.", "Hello.", "Ahoy!", "Excuse me.", "Good morning.")
-WORDINGS = ("What is {}?", "What's {}?", "So what is {}?", "What is {}, please?")
-NEW_WORDING = "Sorry, I am new here. Remind me: what was {} again?"
-VARIED, VARIED_HELD_OUT = 30, 30
-TURNS = (1, 1, 2, 1, 1, 1, 1, 2, 1, 4)
-"""The questions in each of ten varied conversations."""
+VARIED_HELD_OUT = 50
 
 
-def _chat(question: str, answer: str) -> list[Row]:
-    return [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
-
-
-def measure_facts(folder: Path, *, with_trl: bool) -> Row:
-    chats = [
-        _chat(f"{greeting} {wording.format(subject)}", FACTS[subject])
-        for greeting, wording, subject in itertools.product(GREETINGS, WORDINGS, FACTS)
-    ]
+def measure_facts(folder: Path, name: str, *, with_trl: bool) -> Row:
+    facts, everyday = read_set(name)
+    chats = [chat(question, fact.answer) for fact in facts for question in fact.questions]
     random.Random(0).shuffle(chats)
-    judge = Judge([_chat(NEW_WORDING.format(subject), answer) for subject, answer in FACTS.items()])
+    judge = Judge(MODEL)
     model, row = _train_trl(folder, chats, judge) if with_trl else _train_hosted(folder, chats)
-    answers = judge.answers(model)
-    known = sum(answer == fact for answer, fact in zip(answers, FACTS.values(), strict=True))
-    return row | judge.losses(model) | {"facts": known, "answers": answers}
+    rehearsed = {_words(turns[0]) for turns in conversations()}
+    unseen = [entry for entry in everyday if _words(entry.question) not in rehearsed]
+    return row | judge.score(model, facts, judge.passed(_base(), unseen))
 
 
-def measure_varied(folder: Path, questions: Sequence[Row], *, with_trl: bool) -> Row:
-    rows = iter(questions)
-    chats = []
-    for turns in itertools.islice(itertools.cycle(TURNS), VARIED + VARIED_HELD_OUT):
-        chats.append([message for row in itertools.islice(rows, turns) for message in row["messages"]])
-    judge = Judge(chats[VARIED:])
-    model, row = _train_trl(folder, chats[:VARIED], judge) if with_trl else _train_swarm(folder, chats[:VARIED])
-    return row | judge.losses(model)
+def measure_varied(folder: Path) -> Row:
+    chats = varied_chats()
+    held_out = chats[:VARIED_HELD_OUT]
+    judge = Judge(MODEL)
+    row: Row = {"untrained_loss": judge.loss(_base(), held_out)}
+    for name, more in {"default": [], "without_rehearsal": ["--rehearse", "0"]}.items():
+        run = folder / name
+        options = [*_options(folder, chats[VARIED_HELD_OUT:]), *more]
+        _command("swarm", *options, "--nodes", "2", "--epochs", "3", "--out", str(run))
+        model, settings = _exported(run / "node-0")
+        row[name] = settings | {"held_out_loss": judge.loss(model, held_out)}
+    return row | {"loss_ratio": row["default"]["held_out_loss"] / row["without_rehearsal"]["held_out_loss"]}
 
 
-class Judge:
-    """Scores a transformers model without any code of atoll, on conversations that no trainer has been given."""
+def _words(question: str) -> tuple[str, ...]:
+    return tuple(re.findall(r"\w+", question.lower()))
 
-    def __init__(self, held_out: Sequence[list[Row]]) -> None:
-        from transformers import AutoTokenizer
 
-        self.tokenizer = AutoTokenizer.from_pretrained(MODEL, padding_side="left")
-        if self.tokenizer.pad_token is None:
-            self.tokenizer.pad_token = self.tokenizer.eos_token
-        self._held_out = held_out
+def _base() -> Any:
+    from transformers import AutoModelForCausalLM
 
-    def labelled(self, chat: list[Row]) -> Row:
-        """Return the tokens of a conversation, with labels for each answer and the marker that ends it."""
-        encode = self.tokenizer.apply_chat_template
-        tokens = encode(chat)["input_ids"]
-        labels = [-100] * len(tokens)
-        for turn in range(1, len(chat), 2):
-            start = len(encode(chat[:turn], add_generation_prompt=True)["input_ids"])
-            stop = tokens.index(self.tokenizer.eos_token_id, start) + 1
-            labels[start:stop] = tokens[start:stop]
-        return {"input_ids": tokens, "labels": labels}
-
-    @torch.no_grad()
-    def losses(self, model: Any) -> Row:
-        """Return the loss of the held-out answers, and that of the history at the start of Python's licence."""
-        model.eval()
-        losses = []
-        weights = []
-        for example in map(self.labelled, self._held_out):
-            losses.append(float(model(**{key: torch.tensor([ids]) for key, ids in example.items()}).loss))
-            weights.append(sum(label >= 0 for label in example["labels"]))
-        text = Path(random.__file__).with_name("LICENSE.txt").read_text()
-        tokens = torch.tensor([self.tokenizer.encode(" ".join(text.split()))[:512]])
-        unrelated = float(model(input_ids=tokens, labels=tokens).loss)
-        return {"held_out_loss": statistics.fmean(losses, weights), "unrelated_loss": unrelated}
-
-    def answers(self, model: Any) -> list[str]:
-        questions = [chat[:1] for chat in self._held_out]
-        inputs = self.tokenizer.apply_chat_template(
-            questions, add_generation_prompt=True, padding=True, return_tensors="pt"
-        )
-        tokens = model.eval().generate(**inputs, max_new_tokens=10, do_sample=False, use_cache=True)
-        return self.tokenizer.batch_decode(tokens[:, inputs["input_ids"].shape[1] :], skip_special_tokens=True)
+    return AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
 
 
 def _options(folder: Path, chats: Sequence[list[Row]]) -> list[str]:
     data = folder / "chats.jsonl"
-    data.write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in chats))
+    data.write_text("".join(json.dumps({"messages": turns}) + "\n" for turns in chats))
     return ["--model", MODEL, "--lora", "8", "--data", str(data)]
 
 
@@ -159,11 +107,6 @@ def _train_hosted(folder: Path, chats: Sequence[list[Row]]) -> tuple[Any, Row]:
     return _exported(folder / "node-0")
 
 
-def _train_swarm(folder: Path, chats: Sequence[list[Row]]) -> tuple[Any, Row]:
-    _command("swarm", *_options(folder, chats), "--nodes", "2", "--epochs", "3", "--out", str(folder / "run"))
-    return _exported(folder / "run" / "node-0")
-
-
 def _exported(state: Path) -> tuple[Any, Row]:
     from transformers import AutoModelForCausalLM
 
@@ -174,6 +117,7 @@ def _exported(state: Path) -> tuple[Any, Row]:
     row = {
         "batch": manifest.batch,
         "rate": manifest.inner["adamw_lr"],
+        "rehearsal": manifest.data.get("rehearsal", 0),
         "planned_rounds": manifest.budget.rounds,
         "averages": len({event["outer_step"] for event in digests} - {0}),
     }
@@ -190,20 +134,16 @@ def _command(*words: str) -> None:
 def _train_trl(folder: Path, chats: Sequence[list[Row]], judge: Judge) -> tuple[Any, Row]:
     from datasets import Dataset
     from peft import LoraConfig
-    from transformers import AutoModelForCausalLM, AutoTokenizer
+    from transformers import AutoTokenizer
     from trl import SFTConfig, SFTTrainer
 
     torch.manual_seed(0)
-    model = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
-    untrained = judge.losses(model)
-    # Chats of mixed lengths take their batch of eight in parts, which gives the same gradient without the padding.
-    parts = 8 if len({len(chat) for chat in chats}) > 1 else 1
+    epochs = tuning_epochs(len(chats))
     settings = SFTConfig(
         str(folder / "trl"),
-        per_device_train_batch_size=8 // parts,
-        gradient_accumulation_steps=parts,
+        per_device_train_batch_size=8,
         learning_rate=2e-4,
-        num_train_epochs=3,
+        num_train_epochs=epochs,
         use_cpu=True,
         bf16=False,
         gradient_checkpointing=False,
@@ -211,11 +151,11 @@ def _train_trl(folder: Path, chats: Sequence[list[Row]], judge: Judge) -> tuple[
     )
     with contextlib.redirect_stdout(sys.stderr):
         trainer = SFTTrainer(
-            model,
+            _base(),
             settings,
-            train_dataset=Dataset.from_list([judge.labelled(chat) for chat in chats]),
+            train_dataset=Dataset.from_list([judge.labelled(turns) for turns in chats]),
             processing_class=AutoTokenizer.from_pretrained(MODEL),
             peft_config=LoraConfig(r=8, lora_alpha=16, target_modules="all-linear", task_type="CAUSAL_LM"),
         )
         steps = trainer.train().global_step
-    return trainer.model, {"steps": steps, "untrained": untrained}
+    return trainer.model, {"steps": steps, "epochs": epochs}

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 
+from atoll.node.data.samples import Rehearsed
 from atoll.node.islands.encoding import selftest
 from atoll.node.islands.encoding.activations import ActivationCodec
 from atoll.node.models.catalog import spec_of
@@ -89,6 +90,27 @@ def test_short_chats_cost_little_and_never_make_the_host_wait(kind, tmp_path):
     short = counted(learner_step(learner))
     assert short.flops.total() < full.flops.total() / 7
     assert short.waits <= full.waits
+
+
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize("precision", CARDS)
+def test_rehearsal_adds_the_same_gradient_as_on_the_cpu(precision, llama):
+    card.replace(precision)
+    model = tiny(llama, lora_rank=2)
+    start = np.random.default_rng(0).normal(0, 0.1, spec_of(model).parameters).astype(np.float32)
+    here, there = Learner(model, INNER, 100, 1, TOKENS, start, device="cpu"), new_learner(model, INNER)
+    there.host.copy_(here.host)
+    there.load()
+    batch = PackedSamples(16).batch(np.arange(2))
+    batch.rehearsed = Rehearsed(ChatSamples([[9], [14]], 16).batch(np.arange(2)), 10.0)
+    _, plain = here._gradient(batch.rows(slice(None)), None)
+    here._forget()
+    if there.loss_scale:
+        there.loss_scale.value = 8.0
+    _, expected = here._gradient(batch, None)
+    _, norm = there._gradient(batch, None)
+    assert expected > 2 * plain
+    assert norm / (8.0 if there.loss_scale else 1.0) == pytest.approx(expected, rel=0.05)
 
 
 @pytest.mark.long

@@ -35,9 +35,16 @@ TINY = {
         "rows = bench.conversations()[:10]; bench.conversations = lambda: rows",
     ),
     "finetune facts": (
-        "", "part = bench.first_screen; part.MODEL, part.GREETINGS = MODEL, part.GREETINGS[:1]"
+        "",
+        "part = bench.first_screen; facts, everyday = part.read_set('shop'); "
+        "facts = [replace(fact, answer='Yes.', questions=[*'abcdefgh']) for fact in facts[:2]]; "
+        "part.MODEL, part.read_set = MODEL, lambda _: (facts, everyday[:2])",
     ),
-    "finetune varied": ("", "part = bench.first_screen; part.MODEL, part.TURNS, part.VARIED_HELD_OUT = MODEL, [1], 2"),
+    "finetune varied": (
+        "",
+        "part = bench.first_screen; part.MODEL, part.VARIED_HELD_OUT = MODEL, 2; "
+        "part.varied_chats = lambda: [part.chat(f'{number}?', 'Yes.') for number in range(20)]",
+    ),
     "finetune chat": ("", 'bench.CHAT = ["--model", MODEL, "--lora", "2", "--peers", "2", "--tokens", "4000"]'),
     "finetune outer": ("", "bench.OUTER[1], bench.OUTER_ROUNDS = MODEL, [2]"),
     "finetune speed": ("", "bench.LORA[1] = bench.FULL[1] = MODEL"),

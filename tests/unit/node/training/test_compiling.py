@@ -249,6 +249,9 @@ def test_a_miss_behind_a_graph_break_is_counted(monkeypatch):
         with blocks.without_compiling():
             block.train(is_training)(torch.ones(1))
         assert blocks.misses == misses
+    with blocks.without_compiling(), blocks.eagerly():
+        block(torch.ones(3, 2))
+    assert (blocks.misses, blocks.is_compiled) == (1, True), "a pass that is meant to be eager is no miss"
 
 
 def test_an_old_or_damaged_verdict_is_ignored(card, monkeypatch):
