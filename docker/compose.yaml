@@ -47,6 +47,8 @@ x-node: &node
     ATOLL_THREADS: ${ATOLL_THREADS:-1}
     ATOLL_HEALTHY_WITHIN: ${ATOLL_HEALTHY_WITHIN:-300}
     ATOLL_DATA: ${ATOLL_TEXT:+/text}${ATOLL_TEXT:-}
+    # With this and ATOLL_COMPOSE_SERVICE, a node's last line says how to get the model out of its volume.
+    ATOLL_COMPOSE_PROJECT: ${COMPOSE_PROJECT_NAME:-atoll}
 
 # /state is the state folder of a named node, so it mounts the shared cache elsewhere.
 x-named-environment: &named-environment
@@ -115,6 +117,7 @@ services:
     environment:
       <<: *named-environment
       ATOLL_NAME: node-1
+      ATOLL_COMPOSE_SERVICE: node-1
     volumes: [node-1:/state, cache:/cache, address:/run/atoll:ro, *text]
 
   node-2:
@@ -122,6 +125,7 @@ services:
     environment:
       <<: *named-environment
       ATOLL_NAME: node-2
+      ATOLL_COMPOSE_SERVICE: node-2
     volumes: [node-2:/state, cache:/cache, address:/run/atoll:ro, *text]
 
   node-3:
@@ -129,6 +133,7 @@ services:
     environment:
       <<: *named-environment
       ATOLL_NAME: node-3
+      ATOLL_COMPOSE_SERVICE: node-3
     volumes: [node-3:/state, cache:/cache, address:/run/atoll:ro, *text]
 
   # Further nodes: `--scale node=2` adds node-4 and node-5.
@@ -146,6 +151,7 @@ services:
       # Each replica takes the first free state folder in here, and is named after it.
       ATOLL_NODES_FOLDER: /nodes
       ATOLL_FIRST_NODE: "4"
+      ATOLL_COMPOSE_SERVICE: node
     volumes: [cache:/state, nodes:/nodes, address:/run/atoll:ro, *text]
 
   # The observer computes the validation loss that the page shows.

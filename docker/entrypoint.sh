@@ -61,6 +61,16 @@ claim_state_folder() {
     if [ -n "$device" ]; then export ATOLL_DEVICE="$device"; fi
 }
 
+# `command -v` would also find the shell's own `export` and `eval`, which are atoll commands too.
+is_program() (
+    case $1 in */*) exit 0 ;; esac
+    IFS=:
+    for folder in $PATH; do
+        if [ -f "$folder/$1" ] && [ -x "$folder/$1" ]; then exit 0; fi
+    done
+    exit 1
+)
+
 make_manifest() {
     echo "atoll: no manifest was given; creating and signing a demo manifest with ${ATOLL_ROUNDS:-60} rounds" >&2
     # The file gets its final name only after it is signed.
@@ -106,7 +116,7 @@ probe)
     ;;
 *)
     # Run the program of that name if there is one, and an atoll command otherwise.
-    if command -v "$1" >/dev/null 2>&1; then exec "$@"; fi
+    if is_program "$1"; then exec "$@"; fi
     exec atoll "$@"
     ;;
 esac

@@ -115,6 +115,12 @@ def test_replicas_take_the_first_free_state_folder(tmp_path: Path) -> None:
 def test_other_commands_are_those_of_atoll(tmp_path: Path) -> None:
     assert entrypoint(tmp_path, "status", "--json").stdout.startswith("atoll status --json")
     assert entrypoint(tmp_path, "echo", "hello").stdout == "hello\n"
+    assert entrypoint(tmp_path, "/bin/sh", "-c", "echo hello").stdout == "hello\n"
+
+
+@pytest.mark.parametrize("command", ["export", "eval"])
+def test_a_builtin_of_the_shell_hides_no_command(tmp_path: Path, command: str) -> None:
+    assert entrypoint(tmp_path, command, "/state").stdout.startswith(f"atoll {command} /state ")
 
 
 @contextmanager
@@ -192,6 +198,15 @@ def test_no_two_nodes_share_a_state_folder() -> None:
         assert name in found["node"]["depends_on"]
     scaled = found["node"]["environment"]
     assert (scaled["ATOLL_NODES_FOLDER"], scaled["ATOLL_FIRST_NODE"]) == (mounts(found["node"])["nodes"], "4")
+
+
+def test_each_node_knows_the_service_from_whose_volume_its_model_is_copied() -> None:
+    for name in ("node", "node-1", "node-2", "node-3"):
+        service = services()[name]
+        assert service["environment"]["ATOLL_COMPOSE_SERVICE"] == name
+        assert "COMPOSE_PROJECT_NAME" in service["environment"]["ATOLL_COMPOSE_PROJECT"]
+        assert "/state" in mounts(service).values()
+    assert re.findall(r"^WORKDIR (.+)", (DOCKER / "Dockerfile").read_text(encoding="utf-8"), re.M)[-1] == "/state"
 
 
 def test_all_nodes_use_the_same_folders_of_the_cache_volume() -> None:

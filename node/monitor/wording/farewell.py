@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from pathlib import Path
 
@@ -9,7 +10,7 @@ from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.credits import Credits, Tally, read_tallies
 from atoll.protocol.watch.recruiting import fill_of
-from atoll.protocol.watch.results.commands import export_command
+from atoll.protocol.watch.results.commands import EXPORT_FOLDER, export_command
 from atoll.protocol.wire.address import RunAddress
 
 from ..events import last_event
@@ -50,12 +51,30 @@ def farewell(folder: Path, phase: Phase, contributor: str, address: RunAddress, 
         source = [str(phase.address(address))]
         if admit == "list":
             source += ["--state", str(folder)]
-    return [*lines, f"{heading}:", f"  {export_command(phase.manifest, shlex.join(source))}"]
+    command = export_command(phase.manifest, shlex.join(source))
+    service = os.environ.get("ATOLL_COMPOSE_SERVICE")
+    if service:
+        heading += ", from the folder that holds docker/"
+        command = _through_compose(command, service, os.environ.get("ATOLL_COMPOSE_PROJECT", "atoll"))
+    return [*lines, f"{heading}:", f"  {command}"]
 
 
 def loop_farewell(folder: Path, contributor: str, last_step: int) -> list[str]:
     """Return the lines for a user's own training loop, which counts samples and has the model already."""
     return [_describe_total(_credits(folder), contributor, 1, last_step, "samples")]
+
+
+def _through_compose(export: str, service: str, project: str) -> str:
+    """Return an export for the host of docker/compose.yaml, which has neither atoll nor the container's folders.
+
+    The container's user can write only to its volumes, so the model goes to /state first and is then copied out.
+    """
+    compose = shlex.join(["docker", "compose", "-p", project, "-f", "docker/compose.yaml"])
+    service = shlex.quote(service)
+    # Without --no-deps, a shell with other variables would recreate the bootstrap peer, perhaps for another run.
+    # The container's /tmp is too small for a download of the weights.
+    run = f"{compose} run --rm --no-deps -e TMPDIR=/state {service} {export} --force"
+    return f"{run} && {compose} cp {service}:/state/{EXPORT_FOLDER} ."
 
 
 def _held_step(folder: Path, phase: Phase) -> int:

@@ -9,6 +9,7 @@ from .verdict import OWNER
 
 STATE_FOLDER = "STATE_FOLDER"
 """Stands for a state folder, whose path the page does not show."""
+EXPORT_FOLDER = "my-model"
 LEAST_EXTENSION = 3
 
 
@@ -27,7 +28,8 @@ def export_command(manifest: Manifest, public_address: str | None) -> str:
         command = f"atoll export {STATE_FOLDER}"
     # For a transformers model in a user's own loop, only its pinned files tell whether it has adapters.
     may_have_adapters = manifest.model.get("lora_rank") or manifest.model.get("pretrained_hash")
-    return f"{command} -o my-model --merge" if may_have_adapters else f"{command} -o my-model"
+    command += f" -o {EXPORT_FOLDER}"
+    return f"{command} --merge" if may_have_adapters else command
 
 
 def extend_command(manifest: Manifest, shown_address: str) -> str | None:

@@ -108,6 +108,18 @@ def test_the_model_is_exported_from_the_folder_only_if_that_has_the_last_weights
     ]
 
 
+def test_under_compose_the_model_is_exported_in_a_container_and_copied_to_the_host(tmp_path, monkeypatch):
+    monkeypatch.setenv("ATOLL_COMPOSE_SERVICE", "node-2")
+    monkeypatch.setenv("ATOLL_COMPOSE_PROJECT", "trial")
+    store(tmp_path, 10)
+    *_, command = farewell(tmp_path, phase_of(), PEER, ADDRESS, is_interrupted=False)
+    compose = "docker compose -p trial -f docker/compose.yaml"
+    assert command.strip().split(" && ") == [
+        f"{compose} run --rm --no-deps -e TMPDIR=/state node-2 atoll export {tmp_path} -o my-model --force",
+        f"{compose} cp node-2:/state/my-model .",
+    ]
+
+
 def test_the_total_includes_the_nodes_of_a_box_and_admits_gaps(tmp_path):
     assert "export" not in str(farewell(tmp_path, phase_of(), PEER, ADDRESS, is_interrupted=True))
     store(tmp_path, 4)
