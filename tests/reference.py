@@ -6,10 +6,12 @@ command, option, table or field appears without a change to this file.
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import json
 import re
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +28,22 @@ DOCS = Path(__file__).parents[1] / "docs" / "reference"
 COMMAND = "python -m tests.reference"
 GENERATED = f"This page is generated from the code by `{COMMAND}`. Edit the code, not the page."
 FIELD_COLUMNS = ["Field", "Values", "Default", "Meaning"]
+PARAMETER_COLUMNS = ["Argument", "Default", "Environment", "Meaning"]
+
+Row = tuple[str, ...]
+
+
+@dataclasses.dataclass
+class SharedOption:
+    """An option with the commands that take it, and the first heading under which a ``--help`` shows it."""
+
+    flag: str
+    commands: list[str] = dataclasses.field(default_factory=list)
+    panel: str | None = None
+
+    @property
+    def group(self) -> str:
+        return self.panel or "General"
 
 
 def prose(text: str | None) -> str:
@@ -43,19 +61,19 @@ def paragraph(text: str) -> str:
     return prose(text)
 
 
-def table(heading: list[str], rows: list[list[str]]) -> str:
+def table(heading: list[str], rows: Sequence[Sequence[str]]) -> str:
     """Return a Markdown table without the columns that are empty in every row."""
     used = [column for column in range(len(heading)) if any(row[column] for row in rows)]
     lines = [heading, ["---"] * len(heading), *rows]
     return "\n".join("| " + " | ".join(line[i].replace("|", "\\|") for i in used) + " |" for line in lines)
 
 
-def parameter_row(command: Any, parameter: Any) -> list[str]:
+def parameter_row(command: Any, parameter: Any) -> Row:
     """Return the usage, default, environment variable and help text of an argument or option."""
     text, default = explain(parameter)
     usage = usage_of(command, parameter) + (" ..." if parameter.multiple else "")
     shown = "required" if parameter.required else f"`{default}`" if re.fullmatch(r"\S+", default) else prose(default)
-    return [f"`{usage}`", shown, f"`{parameter.envvar}`" if parameter.envvar else "", prose(text)]
+    return f"`{usage}`", shown, f"`{parameter.envvar}`" if parameter.envvar else "", prose(text)
 
 
 def commands(command: Any, name: str) -> Iterator[tuple[str, Any]]:
@@ -66,18 +84,70 @@ def commands(command: Any, name: str) -> Iterator[tuple[str, Any]]:
             yield from commands(child, f"{name} {word}")
 
 
+def visible(command: Any) -> list[Any]:
+    return [parameter for parameter in command.params if not parameter.hidden]
+
+
+def shared_options(found: list[tuple[str, Any]]) -> dict[Row, SharedOption]:
+    """Return the rows that several commands have word for word. Whatever a command requires stays in its own table."""
+    options: dict[Row, SharedOption] = {}
+    for name, command in found:
+        for parameter in visible(command):
+            if parameter.param_type_name == "option" and not parameter.required:
+                flag = max(parameter.opts, key=len)
+                option = options.setdefault(parameter_row(command, parameter), SharedOption(flag))
+                option.commands.append(name.removeprefix("atoll "))
+                option.panel = option.panel or parameter.rich_help_panel
+    return {row: option for row, option in options.items() if len(option.commands) > 1}
+
+
+def anchor(heading: str) -> str:
+    return "#" + re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+
+
+def command_blocks(name: str, command: Any, shared: dict[Row, SharedOption]) -> Iterator[str]:
+    """Yield a command's help, the table of its own options, and links that name its shared ones."""
+    yield f"## {name}"
+    paragraphs = inspect.cleandoc(command.help or "").split("\f")[0].split("\n\n")
+    yield from (paragraph(text) for text in paragraphs if text)
+    rows = [parameter_row(command, parameter) for parameter in visible(command)]
+    own = [row for row in rows if row not in shared]
+    if own:
+        yield table(PARAMETER_COLUMNS, own)
+    flags: dict[str, list[str]] = {}
+    for option in (shared[row] for row in rows if row in shared):
+        flags.setdefault(option.group, []).append(f"`{option.flag}`")
+    if flags:
+        yield "Shared options:"
+        yield "\n".join(f"- [{group}]({anchor(group)}): {', '.join(names)}" for group, names in flags.items())
+
+
+def shared_blocks(shared: dict[Row, SharedOption]) -> Iterator[str]:
+    """Yield a table for each group. A flag that has several rows gets the names of the commands for each."""
+    yield "## Shared options"
+    yield "If an option has several rows, the column *Commands* says which one applies."
+    uses = Counter(option.flag for option in shared.values())
+    groups: dict[str, list[tuple[str, Row]]] = {}
+    for row, option in shared.items():
+        users = ", ".join(option.commands) if uses[option.flag] > 1 else ""
+        groups.setdefault(option.group, []).append((option.flag, (*row, users)))
+    for group, rows in groups.items():
+        yield f"### {group}"
+        yield table([*PARAMETER_COLUMNS, "Commands"], [row for _, row in sorted(rows)])
+
+
 def commands_page() -> str:
     found = list(commands(typer.main.get_command(app), "atoll"))
-    index = " · ".join(f"[{name.removeprefix('atoll ')}](#{name.replace(' ', '-')})" for name, _ in found[1:])
-    links = "[Units and values](units.md) lists the units, and [Troubleshooting](../troubleshooting.md) the exit codes."
+    shared = shared_options(found)
+    index = " · ".join(f"[{name.removeprefix('atoll ')}]({anchor(name)})" for name, _ in found[1:])
+    links = (
+        "Options that several commands take are described once, under [Shared options](#shared-options). "
+        "[Units and values](units.md) lists the units, and [Troubleshooting](../troubleshooting.md) the exit codes."
+    )
     blocks = ["# Command reference", GENERATED, links, index]
     for name, command in found:
-        blocks.append(f"## {name}")
-        paragraphs = inspect.cleandoc(command.help or "").split("\f")[0].split("\n\n")
-        blocks += [paragraph(text) for text in paragraphs if text]
-        rows = [parameter_row(command, parameter) for parameter in command.params if not parameter.hidden]
-        if rows:
-            blocks.append(table(["Argument", "Default", "Environment", "Meaning"], rows))
+        blocks += command_blocks(name, command, shared)
+    blocks += shared_blocks(shared)
     return "\n\n".join(blocks) + "\n"
 
 
