@@ -15,7 +15,7 @@ from .planner import Plan
 from .prediction import Prediction
 from .search import TARGET
 from .traffic import LARGE
-from .units import count, duration
+from .units import LARGEST_BYTE_VOCABULARY, count, duration
 
 WIDTH = 100
 TITLE_WIDTH = 16
@@ -67,6 +67,9 @@ def _model(plan: Plan) -> str:
         text = f"{count(shape.trained)} trained and {count(shape.frozen)} frozen parameters"
     if plan.found.settings.stages > 1:
         text += f" in {plan.found.settings.stages} stages"
+    is_preset = choice.preset and not (choice.init_from or choice.model)
+    if is_preset and shape.vocab > LARGEST_BYTE_VOCABULARY:  # A preset's name counts its parameters with bytes.
+        text += f": a vocabulary of {shape.vocab:,} tokens adds {count(shape.embeddings)} in embeddings"
     name = choice.init_from or choice.model or choice.preset
     return f"{printable(str(name))}, with {text}" if name else text
 

@@ -130,7 +130,7 @@ class PlanOptions:
 
     @property
     def is_data_known(self) -> bool:
-        """Whether the plan reads data. A run by date that is drafted without any is limited by Python's sources."""
+        """Whether the plan reads data. A draft with a deadline and no data is limited by Python's sources."""
         return self.has_data or (self.deadline is not None and self.output is not None)
 
     @property
@@ -170,7 +170,7 @@ class Plan:
 
     @property
     def needs_more_data(self) -> bool:
-        """Whether a run by date ends early, because it has used up its data."""
+        """Whether a run with a deadline ends early, because it has used up its data."""
         deadline = self.options.deadline
         return deadline is not None and self.found.fits and is_short_of_data(self.found, deadline)
 

@@ -51,7 +51,7 @@ OVERDUE_SECONDS = 60.0
 RECENT = DAY
 """The seconds for which a change counts as recent."""
 RECENT_SHARE = 0.125
-"""The same as a share of a run by date, if that is less. A run of two days has to follow its crowd within hours."""
+"""The same as a share of a run with a deadline, if that is less. A run of two days must adapt within hours."""
 MAX_MEAN_OVER_PRESENT = 16
 """The most by which the server's unsigned mean speed is believed to exceed the measured one."""
 
@@ -271,7 +271,7 @@ async def _epoch_reader(client: RunClient, survey: Survey, folder: Path, goal: G
 
     def epoch_tokens() -> float | None:
         if has_own_loop(manifest) or source == "private":
-            return math.inf  # Nobody can know it, and the plan of a new run by date sets no limit either.
+            return math.inf  # Nobody can know it, and a new plan for a deadline sets no limit either.
         with contextlib.suppress(AtollError):
             epoch = epoch_of(manifest, folder)
             if epoch is not None:

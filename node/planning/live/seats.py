@@ -38,7 +38,7 @@ def seat_choices(manifest: Manifest, swarm: Swarm, *, has_date: bool) -> list[Se
     if has_date and present in counts:
         # A crowd that is still growing should not have to wait for the next change.
         counts[counts.index(present)] = _with_spare_seats(swarm)
-    # A run by tokens sends no node away. One by date does, if its loss is then lower.
+    # A run with a fixed budget sends no node away. One with a deadline does, if its loss is then lower.
     if has_date:
         fewer = _ladder(swarm.seated, _first_seats(manifest))
         counts += [seats for seats in fewer if (1 + MANY) * seats <= swarm.seated]

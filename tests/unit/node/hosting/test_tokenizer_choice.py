@@ -84,6 +84,12 @@ def test_a_plan_without_data_counts_the_subwords_without_a_download(atoll, mock)
     assert not mock.requested
 
 
+def test_a_plan_says_why_a_preset_is_larger_than_its_name(atoll, mock):
+    subwords, plain = (atoll(f"plan --preset 60m {more}").out for more in ("", "--tokenizer bytes"))
+    assert "parameters: a vocabulary of 49,152 tokens adds 62.9M in embeddings" in subwords
+    assert "in embeddings" not in plain
+
+
 @pytest.mark.slow
 def test_a_run_without_data_gets_the_tokenizer_that_its_plan_has_assumed(atoll, llama):
     atoll(host("--tokens 1M").replace("--data corpus", ""))
