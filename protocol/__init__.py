@@ -1,1 +1,1 @@
-"""The protocol that all peers of a run follow. It is independent of models, data sets and devices."""
+"""The protocol that all peers of a run follow. It loads no model or data set, and never imports torch."""

@@ -14,7 +14,7 @@ def check_arguments(address: object, timeout: float | str, log: str) -> float:
     if log not in ("plain", "json", "quiet"):
         raise UsageError(f'log must be "plain", "json" or "quiet", not {log!r}')
     if not isinstance(address, str):
-        raise UsageError('address must be a string: a URL, what `atoll bootstrap` printed, or "@FILE"')
+        raise UsageError('address must be a string: a URL, what `atoll host` printed, or "@FILE"')
     seconds = parse_duration(timeout, "timeout", bare=1) if isinstance(timeout, str) else timeout
     if not seconds > 0:
         raise UsageError("timeout must be positive")

@@ -77,7 +77,7 @@ def create_run(
     """Write and sign the manifest of a new run that starts from the model's current weights, and return it.
 
     The weights go into a folder beside the manifest, ``run.files`` for ``run.toml``. Start the run with
-    ``atoll bootstrap --manifest run.toml``, which serves them and prints the address for :func:`atoll.join`.
+    ``atoll host --manifest run.toml``, which serves them and prints the address for :func:`atoll.join`.
 
     Args:
         model: The module to train. It is not changed.
