@@ -79,7 +79,7 @@ def bootstrap(
         Path | None,
         _archive(
             "--delegation",
-            "Anchor heads with the output of `atoll anchor delegate`.",
+            "Anchor commits with the output of `atoll anchor delegate`.",
             "FILE",
             default="the file `delegation` in the state folder, if it exists",
         ),

@@ -479,7 +479,7 @@ class Run:
         if not isinstance(dataset, Sized) or len(dataset) == 0:
             raise UsageError("sampler() needs a map-style data set that has a length and is not empty")
         if self._sampler is not None:
-            raise UsageError("this run already has a sampler; reuse it, since a lease covers one data set")
+            raise UsageError("this run already has a sampler; reuse it, since a run divides only one data set")
         seed = int.from_bytes(self._run_id[:8], "little")
         self._sampler = LeaseSampler(len(dataset), seed, self._world, self._draw, lambda: self.finished, epochs)
         return self._sampler

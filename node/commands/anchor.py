@@ -34,7 +34,7 @@ def anchor(
             "--commit -c",
             "The commit id, or at least its first 32 digits.",
             "ID",
-            default="the head that most peers have",
+            default="the newest commit that most peers have",
             callback=_commit,
         ),
     ] = None,

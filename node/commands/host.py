@@ -81,7 +81,7 @@ def host(
         bool | None,
         option(
             "--auto-tune/--no-auto-tune",
-            "Let the server change seats, batch, rounds, codec, overlap and budget as the crowd changes.",
+            "Let the server adapt group size, batch, rounds, codec, overlap and budget to the nodes present.",
             default="with --days or --until",
         ),
     ] = None,

@@ -204,7 +204,7 @@ def tune(
     address: AddressArgument,
     key: KeyOption = DEFAULT_KEY,
     keep_budget: Annotated[
-        bool, option("--keep-budget", "With more seats, finish sooner instead of training more tokens.")
+        bool, option("--keep-budget", "With more nodes, finish sooner instead of training more tokens.")
     ] = False,
     yes: YesOption = False,
     dry_run: DryRunOption = False,

@@ -33,7 +33,7 @@ def verify(
     """Check a run's signatures from the first commit, replay its averages, and print the tokens of each contributor.
 
     The report says which commits were checked and which could be replayed. An archive has the whole chain, and a node
-    only its latest commits. The chain must contain the newest anchor, and is incomplete if a peer has a later head.
+    only its latest commits. The chain must contain the newest anchor, and is incomplete if a peer has a later commit.
     Stored proofs of lies are checked and listed. A folder is not changed, and may be in use. The exit code is 0 if all
     that is stored is valid, 9 if something is not, 4 if no peer answers, and 6 if SOURCE is no state folder.
 

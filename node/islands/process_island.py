@@ -337,7 +337,7 @@ class TrainerProcess(Island):
         order = Move(number, [(run.start, run.stop, run.keep) for run in runs], spent, spending.of, outer_step, until)
         try:
             if self.is_paused:
-                raise ResourceError("the node rests")
+                raise ResourceError("the node has paused training")
             answer = await self._supervisor.ask(order)
         except ResourceError as error:
             # The child may have started the move and then been killed for being too slow.

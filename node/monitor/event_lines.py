@@ -22,7 +22,7 @@ RESTS = {
     "asked": "now {}: {}",
     "freed": "the device is free",
     "left": "this node is {}, and takes no part in rounds: {}",
-    "over": "this node no longer rests, and rejoins the run",
+    "over": "this node rejoins the run",
 }
 """The line for each step of a ``rest`` event."""
 WORKING = ("training", "averaging")
@@ -170,7 +170,7 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
     if kind == "refused":
         return f"refused {short(event.get('from'))} ({event.get('fault', 'hostile')}): {event.get('reason')}"
     if kind == "lie":
-        return f"round {event.get('round')}: {short(event.get('from'))} has lied as a reducer: {event.get('reason')}"
+        return f"round {event.get('round')}: {short(event.get('from'))} has sent a false average: {event.get('reason')}"
     if kind == "ticket":
         days = (float(event.get("expires") or 0) - float(event.get("t") or 0)) / 86400
         left = f"{days:.0f} days" if days >= 2 else f"{24 * days:.1f} hours"

@@ -45,7 +45,7 @@ def standby_reason(
     if is_reachable:
         return f"{sentence}; you need not do anything"
     if is_server_busy or manifest.round.max_group >= LARGE_GROUP:
-        return f"{sentence}; opening a port gives it no seat sooner, but relieves the server once it trains"
+        return f"{sentence}; opening a port does not shorten the wait, but relieves the server once it trains"
     return f"{sentence}; opening a port would not help"
 
 
@@ -55,7 +55,7 @@ def _limit_of_settings(manifest: Manifest) -> str:
     if rules.max_group >= LARGE_GROUP:
         return "larger groups are untested, and can exceed the relay's streams"
     if rules.max_group >= rules.nodes * batch:
-        return "the run's batch has no sequence for more"
+        return "the run's batch is too small to divide among more"
     return "with its present batch and links, more would make the model worse or the run no faster"
 
 

@@ -65,8 +65,8 @@ CROWDED = "it takes too many outer steps, and may diverge; it needs fewer nodes,
 """Explains why a run should not have more nodes than it is sized for."""
 
 COLUMNS: Mapping[str, Literal["left", "right"]] = {
-    "name": "left", "peer": "left", "state": "left", "outer step": "right", "head": "left", "step time": "right",
-    "tokens since start": "right", "up": "right", "down": "right", "connection": "left",
+    "name": "left", "peer": "left", "state": "left", "outer step": "right", "commit": "left",
+    "step time": "right", "tokens since start": "right", "up": "right", "down": "right", "connection": "left",
     "version": "left", "seen": "right",
 }  # fmt: skip
 NARROW = ("version", "tokens since start", "step time", "down", "up", "seen", "connection")
@@ -229,7 +229,7 @@ def _render_run(snapshot: Snapshot, now: float) -> RenderableType:
 
 def _render_chain(snapshot: Snapshot, now: float, label: str) -> RenderableType:
     best, table = snapshot.best, _table(snapshot, now)
-    head = f"best head {best.id.hex()[:12]}, outer step {best.outer_step} (round {best.round})"
+    head = f"newest commit {best.id.hex()[:12]}, outer step {best.outer_step} (round {best.round})"
     if snapshot.state != "running":
         head = f"{snapshot.state} at outer step {best.outer_step}"
     elif not best.height:

@@ -187,7 +187,7 @@ async def find(
                 raise UsageError(f"the stages are not all at outer step {outer_step}; try again after the next round")
         wanted = commit if commit is not None else _first(heads).id.hex()
         fits = [head for head in heads if head.id.hex().startswith(wanted)]
-        chosen = _only(fits, heads, wanted, "is the head of none of the run's peers")
+        chosen = _only(fits, heads, wanted, "is the newest commit of none of the run's peers")
         if commit is None:
             _check_vouched(chosen, records, manifest, snapshot)
         return chosen
@@ -207,7 +207,7 @@ async def find(
     found = [answer for answer in await asyncio.gather(*map(head_of, asked)) if answer is not None]
     if not found:
         why = "; ".join(reasons) or "no participating peer is reachable"
-        raise NetworkError(f"no peer reported its head: {why}")
+        raise NetworkError(f"no peer reported its newest commit: {why}")
     heads = Counter(head for _, head in found if head.height)
     if not heads:
         raise UsageError(NOTHING)
@@ -294,12 +294,12 @@ def _tell(anchored: _Anchored, best: Head, as_json: bool) -> None:
         print(json.dumps(with_warnings(anchored.to_json())), flush=True)
         return
     print(
-        f"anchored commit {head.id.hex()[:12]} (outer step {head.outer_step}), the head of {found.reported} of "
+        f"anchored commit {head.id.hex()[:12]} (outer step {head.outer_step}), the newest at {found.reported} of "
         f"{found.asked} peers asked; {anchored.given} of {anchored.peers} have the anchor, and pass it on",
         flush=True,
     )
     if better(best, head) and best.height > head.height + 5:
-        print(f"note: a peer reports a head of outer step {best.outer_step}; this commit is older", flush=True)
+        print(f"note: a peer has reached outer step {best.outer_step}; this commit is older", flush=True)
 
 
 def delegate_anchoring(text: str, key: Path, days: float, to: str | None, *, pausing: bool = False) -> dict[str, Any]:

@@ -396,7 +396,7 @@ def render(verified: Verified | VerifiedStages, *, replay: bool) -> str:
     lines = [f"{part}run {manifest.first.run_id.hex()[:12]} ({manifest.name}), read from {printable(verified.source)}"]
     if (head := report.head) is not None:
         rows = {
-            "head": f"commit {head.height} ({head.id.hex()[:16]}), outer step {head.outer_step}",
+            "newest": f"commit {head.height} ({head.id.hex()[:16]}), outer step {head.outer_step}",
             "signed": _commits(report.signed),
             "by hash": report.unsigned and f"{_commits(report.unsigned)}, whose votes are not stored",
             "unchecked": report.missing and f"{_commits(report.missing)}, missing or invalid",
@@ -405,7 +405,7 @@ def render(verified: Verified | VerifiedStages, *, replay: bool) -> str:
             "tokens": f"{report.tokens:,}, of which the checked commits have {report.contributors.total():,}",
         }
         if isinstance(report, RunReport):
-            rows = {"head": rows["head"], **dict(map(_phase_row, report.phases)), "tokens": rows["tokens"]}
+            rows = {"newest": rows["newest"], **dict(map(_phase_row, report.phases)), "tokens": rows["tokens"]}
         lines += [f"{name:<12} {text}" for name, text in (rows | _newest_rows(report)).items() if text]
         lines += ["", *_credit_table(verified.credits)]
         if sum(credit.tokens for credit in verified.credits.contributors().values()) != report.contributors.total():
@@ -429,7 +429,7 @@ def _newest_rows(report: Report) -> dict[str, str]:
         rows["anchor"] = f"commit {head.height} ({head.id.hex()[:16]}) {verdict[is_held]}"
     if (later := report.later) is not None:
         has = "has" if later.is_confirmed else "claims, but has not shown,"
-        rows["later head"] = f"{later.peer} {has} commit {later.head.height} (outer step {later.head.outer_step})"
+        rows["later"] = f"{later.peer} {has} commit {later.head.height} (outer step {later.head.outer_step})"
     return rows
 
 

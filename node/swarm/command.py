@@ -571,7 +571,7 @@ def _verdict(run: _Run, report: dict[str, Any], interrupted: bool) -> int:
         return 1
     if report["outer_steps"] < report["planned_outer_steps"]:
         print(
-            f"atoll: error: the swarm ended after {report['outer_steps']} of {report['planned_outer_steps']} rounds",
+            f"atoll: error: the swarm ended at outer step {report['outer_steps']} of {report['planned_outer_steps']}",
             file=sys.stderr,
         )
         return 1

@@ -182,7 +182,7 @@ class RemoteHistory:
     async def index(self) -> tuple[Key, list[Key]]:
         heads = await self._ask(GetHeads(), Heads)
         if heads is None:
-            raise PeerMisbehaved("no answer to the request for its head", self.peer)
+            raise PeerMisbehaved("no answer to the request for its newest commit", self.peer)
         return self.note(heads.best.height, heads.best.id), [self.note(h.height, h.id) for h in heads.checkpoints]
 
     async def commits(self, key: Key, count: int) -> list[Stored]:

@@ -203,7 +203,7 @@ class Round:
     def _give_up_if_obsolete(self) -> None:
         """Abort a round that this member would no longer sign, instead of waiting for its deadline."""
         if self.voter.signed is None and not self.outcome.done() and self.around.obsolete():
-            self.state.abort("a better head than its base is known")
+            self.state.abort("other nodes are already further ahead")
 
     async def _ping(self) -> None:
         state = self.state

@@ -201,7 +201,7 @@ class CatchUp:
         if not self._context.is_at_download:  # A switch replaces a false checkpoint, and never ends halfway.
             steps = await self._transport.offload(self._steps_from_our_head, plan) or self._own_round(plan)
         if steps is None:
-            await self._runner.ground("a better head than its base is known")
+            await self._runner.ground("other nodes are already further ahead")
         self._context.set_state("joining")
         await self._checkpoint_saver.done()
         try:
@@ -329,7 +329,7 @@ class CatchUp:
         if flight is None:
             rival = self._inbox.rival(commit)
             if rival is not None:
-                await self._runner.ground("another roster committed on the same base", [rival])
+                await self._runner.ground("another group of nodes finished this round first", [rival])
             await self._applier.apply_late(step.position.head.id, commit, chunks, 0.0)
         else:
             if flight.task is not None:
@@ -364,7 +364,7 @@ class CatchUp:
             try:
                 await self._island_control.freeze()
             except ResourceError as error:
-                self._events("warning", message=f"the island did not freeze: {error}")
+                self._island_control.warn_of_failed_freeze(error)
         old_head = self._context.head
         old_params = self._context.replica.params
         skipped = await self._survivable_commits(base) if self._island is not None else None
@@ -408,7 +408,7 @@ class CatchUp:
             if head.id in await self._transport.offload(self._store.restorable):
                 await self._transport.offload(self._store.see, head)
         except REFUSED as error:
-            self._events("warning", message=f"the head was not saved: {error}")
+            self._events("warning", message=f"the record of the newest commit was not saved: {error}")
 
     async def _log_switch(self, plan: Plan, old_head: Head, progress: Progress, *, keeps_progress: bool) -> None:
         """Log the ``resync`` event, with the commits and the uncommitted ``progress`` that the switch has lost."""

@@ -127,7 +127,7 @@ class MainLoop:
         """Cancel the rounds whose outer step another commit took, or handle an ended round. Return False if neither."""
         lost = self._flights.lost(self._context.head, self._agenda.reached)
         if lost:
-            await self._runner.ground("another roster committed in its place", lost)
+            await self._runner.ground("another group of nodes took this outer step", lost)
             return True
         flight = self._flights.landing(self._context.head)
         if flight is not None:

@@ -63,7 +63,7 @@ class LogReader:
             async with asyncio.timeout(longest):
                 return await self._pages(stream, head, first, limit, patience)
         except TimeoutError:
-            raise PeerSlow(f"{peer} did not send the log up to its head within {longest:.0f} s") from None
+            raise PeerSlow(f"{peer} did not send its commits within {longest:.0f} s") from None
         finally:
             await stream.close()
 
@@ -74,7 +74,7 @@ class LogReader:
         while not steps or steps[-1].position.head.id != head.id:
             after = first if not steps else steps[-1].position.head.height + 1
             if len(steps) > MAX_LOG or after > head.height:
-                raise PeerMisbehaved(f"a log of {len(steps)} commits that does not end in the head it claims", peer)
+                raise PeerMisbehaved(f"a log of {len(steps)} commits that does not end where it claims", peer)
             await send_request(stream, GetChain(head.id, after), patience)
             page = expect(await receive_response(self._transport, stream, limit, patience), Chain, peer)
             if not page.commits:
@@ -84,13 +84,13 @@ class LogReader:
             steps += await self._transport.offload(self._verify, page.commits, steps[-1:], peer)
             reached = steps[-1].position.head
             if reached.height > head.height:
-                raise PeerMisbehaved("a log that goes past the head it claims", peer)
+                raise PeerMisbehaved("a log that goes past the commit it claims", peer)
             # A short page means that the peer's next commit is damaged. Accepting short pages would let it stall us for
             # days.
             if reached.id != head.id and len(page.commits) < PAGE_COMMITS and sum(map(len, page.commits)) <= PAGE_BYTES:
                 raise PeerSlow(f"{peer} has its log up to round {reached.round} only, and claims round {head.round}")
         if steps[-1].position.head != head:
-            raise PeerMisbehaved("a head that does not match its commit", peer)
+            raise PeerMisbehaved("a summary that does not match its commit", peer)
         return steps
 
     def _verify(self, commits: Sequence[bytes], before: Sequence[Step], peer: PeerId) -> list[Step]:
@@ -131,7 +131,7 @@ class LogReader:
         except Declined:
             return None
         except TimeoutError:
-            raise PeerSlow(f"{peer} takes too long to prove that its head descends from the anchor", peer) from None
+            raise PeerSlow(f"{peer} takes too long to prove that its chain contains the anchor", peer) from None
         finally:
             await stream.close()
 

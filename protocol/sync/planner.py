@@ -154,7 +154,7 @@ class Planner:
         if not offers:
             if asked.down is not None:
                 raise asked.down
-            raise PeerUnreachable(f"none of {len(asked.donors)} peers reported its head")
+            raise PeerUnreachable(f"none of {len(asked.donors)} peers reported its newest commit")
         anchor, claims = self._anchored(offers)
         is_ours_anchored = anchor is not None and self._guide is not None and self._guide.holds(current.id)
         unshown: Plan | None = None
@@ -205,7 +205,7 @@ class Planner:
             if peer not in claims:
                 return unshown
         if unshown is None and failed:
-            raise TransportError("peers offer a better head, but its chain could not be verified")
+            raise TransportError("peers offer a better chain, but it could not be verified")
         return unshown
 
     def _anchored(self, offers: Mapping[PeerId, Heads]) -> tuple[Anchor | None, set[PeerId]]:
@@ -302,7 +302,7 @@ class Planner:
         own = max((start.height for start in starts.values() if start.height < head.height), default=0)
         if head.id in starts:
             if head != starts[head.id]:
-                raise PeerMisbehaved("a head that does not match its commit", peer)
+                raise PeerMisbehaved("a summary that does not match its commit", peer)
             below = await self._lineage(peer, [head], starts, anchor, ask, patience)
             return Plan(head, head, None, [], list(offers), *_shown(anchor, below, [], head))
         steps = await self._reader.commits(peer, head, own + 1, patience)
@@ -335,7 +335,7 @@ class Planner:
                 return Plan(head, base, start, steps[at:], donors, *shown, path, leapt=steps[:at])
         if mine is None:
             self.needs_start |= ids[0] == NO_DIGEST
-            raise Declined(f"nobody offers a state from which {peer}'s head can be reached")
+            raise Declined(f"nobody offers a state from which {peer}'s newest commit can be reached")
         base = self._parent_of(steps[mine].commit.body)
         return Plan(head, base, None, steps[mine:], donors, *_shown(anchor, below, steps, base), path)
 

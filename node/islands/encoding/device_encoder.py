@@ -138,7 +138,7 @@ class TrainerEncoder(protocol.Encoder):
         trainer = self._trainer
         freeze, life = trainer._orders.last_freeze
         if life != trainer.life:
-            raise ResourceError("the trainer has died since it was frozen")
+            raise ResourceError("the trainer has died during the round")
         limit = ENCODE_TIMEOUT + self._layout.fragment(fragment).parameters / SLOWEST
         answer = await self._serve(Encode(trainer._orders.next_number(), freeze, fragment, share), limit)
         assert isinstance(answer, Encoded)
@@ -227,7 +227,7 @@ class TrainerEncoder(protocol.Encoder):
         await self._read("theta", None, take)
         if self._trainer._orders.last_freeze[1] != self._trainer.life:
             # A restarted child loads its weights only when it is resumed, so the values are invalid.
-            raise ResourceError("the trainer has died since it was frozen")
+            raise ResourceError("the trainer has died during the round")
         return values
 
     def end(self) -> None:

@@ -90,7 +90,7 @@ class WorldOptions:
         if self.machines == 1:
             if self.machine or self.endpoint is not None:
                 given = f"--node-rank {self.machine}" if self.machine else "--rdzv-endpoint"
-                raise UsageError(f"{given} is for an island of several machines; give their number with --nnodes")
+                raise UsageError(f"{given} is for a node that spans several machines; give their number with --nnodes")
             return
         if self.endpoint is None or self.machine is None:
             raise UsageError(

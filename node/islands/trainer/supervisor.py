@@ -133,7 +133,7 @@ class Supervisor(BaseSupervisor):
         """Kill the child, and start no other until ``wanted`` is set again."""
         self.wanted.clear()
         if self.failure is None or (self._child is not None and self._ended_here is None):
-            why = "the node rests" if self.is_parked else "the run is over"
+            why = "the node has paused training" if self.is_parked else "the run is over"
             self._end_at_once(ResourceError(f"{why}, and the trainer has ended"), 0.0, 0.0)
 
     async def close(self) -> None:
@@ -172,7 +172,7 @@ class Supervisor(BaseSupervisor):
             limit = late.args[0]  # The watchdog may have doubled it.
             pace = f"a step takes {step:.2f} s" if step else "it has not finished a step yet"
             error = ResourceError(
-                f"the trainer did not answer a {kind} within {limit:.0f} s ({pace}); it is restarted with more time"
+                f"the trainer did not answer within {limit:.0f} s ({pace}); it is restarted with more time"
             )
             self._answer = None  # Nothing awaits this future any more.
             await self.stop_child(error, limit, limit)

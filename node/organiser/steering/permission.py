@@ -79,7 +79,7 @@ def describe_permission(manifest: Manifest) -> str:
     """Return what the server may do, as the rest of a sentence that starts with its name."""
     permission = manifest.tuning
     text = (
-        f"may change the seats, the batch, the length of rounds, the codec, the overlap and the budget up to "
+        f"may change the group size, the batch, the length of rounds, the codec, the overlap and the budget up to "
         f"{permission.changes} times until {format_time(permission.expires)}"
     )
     return f"{text}, but not {', '.join(permission.keep)}" if permission.keep else text

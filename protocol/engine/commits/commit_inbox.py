@@ -91,7 +91,7 @@ class CommitInbox:
         if calling is not None and self.takes(commit, calling.base, calling.fragment):
             calling.changed.set()
         if rival is not None:
-            rival.end("another roster committed on the same base")
+            rival.end("another group of nodes finished this round first")
         awaited = self._call_state.awaited
         if awaited is not None and self.takes(commit, awaited.base, awaited.fragment):
             self._call_state.resolve(None)
@@ -241,7 +241,7 @@ class CommitInbox:
                 self._forget(commit_id)
                 return commit_id, commit
             if not self._must_wait_for(commit, rival):
-                rival.end("another roster committed on the same base")
+                rival.end("another group of nodes finished this round first")
         return None
 
     def merge(self, ballot: Ballot) -> bool:

@@ -241,7 +241,7 @@ class RoundMember:
                     self._election.held(coordinator, self._seconds_since(entered_at))
                     self._send_refusal(coordinator, call)
                 self._election.void(coordinator)
-                self._log_failed_call("no seal came")
+                self._log_failed_call("its coordinator sent no list of members")
                 return None
             await self._wait_for_news(future_seal)
         sealed = future_seal.result()
@@ -286,7 +286,7 @@ class RoundMember:
         """Return whether this peer stays in a valid roster. A coordinator that sealed it unfairly is penalised."""
         listed_entry = next((member for member in seal.members if member.peer == self._me), None)
         if listed_entry != own_entry or seal.base != call.base:
-            self._context.refuse(coordinator, "it sealed a roster that misstates this peer's entry")
+            self._context.refuse(coordinator, "it signed a roster that misstates this peer's entry")
             return False
         objection = self._objection(seal)
         if objection:

@@ -145,11 +145,11 @@ class Helping:
             return
         roster_id = hash_of(seal)
         if not context.signer.verify(coordinator, seal_bytes(roster_id), sealed.signature):
-            raise PeerMisbehaved("a seal whose signature does not verify")
+            raise PeerMisbehaved("a roster whose signature does not verify")
         del self._answered[coordinator]
         check_seal(seal, self._manifest, context.layout)
         if len({part.reducer for part in seal.parts}) < len(seal.parts):
-            raise PeerMisbehaved("a seal that gives one reducer several parts")
+            raise PeerMisbehaved("a roster that gives one reducer several parts")
         if self._can_take_another_round():
             current = HelperRound(self._surround(seal, roster_id), seal, sealed.signature, roster_id, self._rate)
             self._rounds[roster_id] = current

@@ -79,7 +79,9 @@ class StateRestorer:
             # The disk has lost a state that this peer once had. Fetch it from others, because continuing from an older
             # one would fork the run.
             self._head_tracker.owe(owed)
-            what = f"the state of round {owed.round}" if owed != LOST else "the state and the record of its head"
+            what = (
+                f"the state of round {owed.round}" if owed != LOST else "the state and the record of its newest commit"
+            )
             self._events("warning", message=f"the disk has lost {what}; fetching it from other peers")
         if head != self._context.genesis:
             self._events("resumed", round=head.round, outer_step=head.outer_step, height=head.height)

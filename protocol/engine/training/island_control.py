@@ -73,6 +73,8 @@ class IslandControl:
         """Whether there is an error-feedback residual, here or on the island."""
         self._life = core.island.life if core.island is not None else 0
         """The incarnation of the island that ``accounts`` refers to."""
+        self._has_warned_of_freeze = False
+        """Whether a failed freeze has been reported since the last one that succeeded."""
 
     # --- starting
 
@@ -110,7 +112,7 @@ class IslandControl:
                 self._context.replica.params, commit_id=self._context.head.id, residual=residual, theta=theta
             )
         except ResourceError as error:
-            self._events("warning", message=f"the island could not load the saved state: {error}")
+            self._events("warning", message=f"the trainer could not load the saved state: {error}")
             return False
         return True
 
@@ -132,6 +134,16 @@ class IslandControl:
         """Warn of an island failure, unless the peer's state already shows that the island waits for a resource."""
         if not self._context.lacks:
             self._events("warning", message=message)
+
+    def warn_of_failed_freeze(self, error: ResourceError) -> None:
+        """Warn once of a trainer that does not answer, however many rounds and commits meet it while it restarts."""
+        if self._has_warned_of_freeze:
+            return
+        self._has_warned_of_freeze = True
+        self.complain(
+            f"the trainer could not hand over its weights ({error}). At most the steps that were not averaged yet "
+            "can be lost. The node recovers by itself, so you need not do anything unless this keeps happening"
+        )
 
     # --- this peer's entry in a roster
 
@@ -318,6 +330,7 @@ class IslandControl:
         self.frozen = True
         began = self._transport.now()
         snapshot = await self._island.freeze()
+        self._has_warned_of_freeze = False
         self.took = self._transport.now() - began
         return snapshot
 
@@ -337,6 +350,7 @@ class IslandControl:
         began = self._transport.now()
         stretches = self._layout.fragment(call.fragment).stretches()
         snapshot = await self._island.snapshot(self._steps_ahead(), stretches, self._flights.until())
+        self._has_warned_of_freeze = False
         self.took = self._transport.now() - began
         self.go_on(ahead=True)
         return snapshot
@@ -426,7 +440,7 @@ class IslandControl:
             try:
                 await self.freeze()
             except ResourceError as error:
-                self.complain(f"the island did not freeze: {error}")
+                self.warn_of_failed_freeze(error)
         copy_into(self._island.local, self._context.replica.params)
         if self._context.replica.residual is not None and not residual:
             self._context.replica.residual.fill(0)

@@ -111,7 +111,7 @@ class IslandUpdate:
             try:
                 await control.freeze()
             except ResourceError as error:
-                control.complain(f"the island did not freeze: {error}")
+                control.warn_of_failed_freeze(error)
         local: Floats | None = None
         shift: Floats | None = None
         if island is not None and encoder is None:

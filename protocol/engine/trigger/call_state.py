@@ -113,13 +113,13 @@ class CallState:
             return
         if not self._context.signer.verify(coordinator, seal_bytes(hash_of(seal)), sealed.signature):
             # Keep waiting, because the coordinator's genuine seal may still arrive.
-            self._context.refuse(sender, "a seal whose signature does not verify")
+            self._context.refuse(sender, "a roster whose signature does not verify")
             return
         try:
             self._check_seal(seal, call)
         except PeerMisbehaved as error:
             self._context.refuse(coordinator, str(error))
-            self._context.penalties.impose(coordinator, Role.COORDINATOR, "it has sealed an invalid roster")
+            self._context.penalties.impose(coordinator, Role.COORDINATOR, "it has signed an invalid roster")
             self._election.void(coordinator)
             self._fail()
             return
@@ -129,12 +129,12 @@ class CallState:
         """Raise :class:`PeerMisbehaved` unless a seal is sound, and is the one that the invitation announced."""
         check_seal(seal, self._context.manifest, self._context.layout)
         if (seal.round, seal.leases, seal.fragment) != (call.round, call.leases, call.fragment):
-            raise PeerMisbehaved("a seal that does not match the invitation")
+            raise PeerMisbehaved("a roster that does not match the invitation")
         if len({part.reducer for part in seal.parts}) < len(seal.parts):
             # Each partition needs a stream from every member, so several could exceed the reducer's quota of streams.
-            raise PeerMisbehaved("a seal that gives one reducer several parts")
+            raise PeerMisbehaved("a roster that gives one reducer several parts")
         if seal.rank != self._context.replica.rank:
-            raise PeerMisbehaved(f"a seal with rank {seal.rank}, expected {self._context.replica.rank}")
+            raise PeerMisbehaved(f"a roster with rank {seal.rank}, expected {self._context.replica.rank}")
 
     def _fail(self) -> None:
         """End the wait and blame the coordinator, unless the wait has already ended."""

@@ -29,7 +29,7 @@ from atoll.protocol.wire.transport import PeerId
 
 from .roster_links import RosterLinks
 
-HASTY = "it has sealed a round before it was due"
+HASTY = "it has started a round before it was due"
 BUSY = "it has claimed to be busy with a round that never came"
 LED_RECENTLY = 64
 """For this many commits after a peer has coordinated one, members refuse the invitations that it sends out of turn.
@@ -408,7 +408,7 @@ class LeaderElection:
         self._waited_in_vain[coordinator] = total
         if total > waits.SEAL(self._silence):
             del self._waited_in_vain[coordinator]
-            self._penalties.impose(coordinator, Role.COORDINATOR, "it has kept members waiting for a seal")
+            self._penalties.impose(coordinator, Role.COORDINATOR, "it has kept members waiting for the roster")
 
     def sealed(self, coordinator: PeerId, *, due: bool) -> None:
         """Penalise a coordinator that has sealed a roster with this peer, unless the round was ``due``."""

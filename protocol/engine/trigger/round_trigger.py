@@ -366,7 +366,7 @@ class RoundTrigger:
 
     async def stand_back(self, error: ResourceError) -> None:
         """Let other peers coordinate while our dead or hung island restarts."""
-        self._context.events("warning", message=f"the island did not freeze: {error}")
+        self._island_control.warn_of_failed_freeze(error)
         self.rests_until = self._transport.now() + self._silence
         if self._me not in self._election.voids:
             self._election.pass_turn()

@@ -108,7 +108,7 @@ def _judge_loss(
     if run.unit == "tokens" and points[-1][1] < MEMORISED:
         is_drift_known = curves.last(METRIC + DRIFT) is not None
         guess = "" if is_drift_known else ", and may give the same answers to unrelated questions"
-        verdict = _with_text(verdict, f"The model knows its data by heart{guess}.")
+        verdict = _with_text(verdict, f"The model has memorised its data{guess}.")
     repeats_examples = run.may_teach_facts and _has_many_epochs(run, phases, tokens)
     if verdict.trend == "risen" and len(validation) > 1 and repeats_examples:
         caution = "A model can still be learning the facts in its rows while this loss rises, so check its answers too."

@@ -201,7 +201,7 @@ function drawOperations(run) {
     html("span", { class: "clip" }, html("bdi", {}, version), ` on ${plural(peers, "peer")}`));
   setRows("operations", facts([
     ["Relay", load ? html("div", {}, ...load.filter(Boolean).map((line) => html("div", {}, line))) : "None on this peer"],
-    ["Confirmed", run.anchored_step == null ? "None yet" : `Outer step ${whole(run.anchored_step)} (${whole(behind)} behind)`],
+    ["Anchored", run.anchored_step == null ? "None yet" : `Outer step ${whole(run.anchored_step)} (${whole(behind)} behind)`],
     ["Rewind", run.restorable.length && describeRewind(run)],
     ["Versions", versions.length && html("div", {}, ...versions)],
   ]));
@@ -302,7 +302,7 @@ function drawPeers(run) {
 
 function describeRound(round, run) {
   if (round.outcome === "aborted") return round.reason;
-  const work = round.tokens === 0 ? "data leases only" : `outer step ${whole(round.outer_step)}`;
+  const work = round.tokens === 0 ? "handed out samples, no outer step" : `outer step ${whole(round.outer_step)}`;
   const tokens = round.tokens ? `${realCount(round.tokens, run)} ${run.unit}` : null;
   const seconds = round.seconds == null ? null : `${round.seconds.toFixed(1)} s`;
   return [work, plural(round.members, "node"), tokens, seconds].filter(Boolean).join(" · ");

@@ -238,7 +238,7 @@ def test_a_child_that_dies_begins_anew_and_what_it_encoded_stays(device: str) ->
         assert island.encoder is encoder
         assert island.progress().steps == 0, "what it had learnt died with it"
         for late in (encoder.encode(0), encoder.theta()):
-            with pytest.raises(ResourceError, match="died since"):
+            with pytest.raises(ResourceError, match="died during the round"):
                 await late
         # The commit finds a child that knows nothing of the round.
         outcome = bench.outer(None, [], theta)
@@ -500,7 +500,7 @@ def test_what_a_child_had_that_was_ended_for_hanging_is_gone_before_that_is_told
         await bench.begin()
         await bench.trained()
         stop(bench.island.pid or 0)
-        with pytest.raises(ResourceError, match="did not answer a freeze within"):
+        with pytest.raises(ResourceError, match="did not answer within"):
             await bench.island.freeze()
         assert bench.island.progress().tokens == 0
         monkeypatch.undo()

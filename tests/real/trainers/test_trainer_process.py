@@ -516,7 +516,7 @@ def test_a_stopped_child_fails_its_freeze_in_time(monkeypatch: pytest.MonkeyPatc
         await until(lambda: island.progress().steps > 5)
         stop(island.pid or 0)
         begun = time.monotonic()
-        with pytest.raises(ResourceError, match="did not answer a freeze within"):
+        with pytest.raises(ResourceError, match="did not answer within"):
             await island.freeze()
         assert is_within(time.monotonic() - begun, 3)
         await until(lambda: island.failed is None)

@@ -40,7 +40,7 @@ def test_a_trainer_crash_at_the_coordinator_does_not_delay_the_round(leads: bool
 
     swarm.hooks.append(strike)
     run(swarm)
-    assert any("did not freeze" in fields["message"] for _, name, fields in swarm.named("warning") if name in struck)
+    assert any("not hand over" in fields["message"] for _, name, fields in swarm.named("warning") if name in struck)
     times = {fields["outer_step"]: at for at, _, fields in reversed(swarm.named("commit"))}
     rounds = [times[step + 1] - times[step] for step in range(2, 6)]
     assert rounds[1] < rounds[0] + SILENCE / 2, rounds

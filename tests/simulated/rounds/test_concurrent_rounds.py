@@ -208,7 +208,7 @@ def test_a_trainer_that_dies_applying_a_commit_recovers_with_rounds_in_flight(me
         swarm.add(f"p{index}")
     run(swarm)
     assert aloft
-    assert any("are lost" in f["message"] or "did not freeze" in f["message"] for _, _, f in swarm.named("warning"))
+    assert any("are lost" in f["message"] or "not hand over" in f["message"] for _, _, f in swarm.named("warning"))
     assert np.isfinite(island_of(swarm, "p1").local).all()
     late = [f for _, name, f in swarm.named("commit") if name == "p1" and f["outer_step"] > 12]
     assert any(fields["contributors"].get("sim-p1") == 1 for fields in late)

@@ -109,9 +109,9 @@ def test_another_peer_is_asked_when_one_does_not_answer() -> None:
 def test_nothing_is_committed_yet() -> None:
     with pytest.raises(UsageError, match="nothing has been committed yet"):
         search(None, {"a": GENESIS})
-    with pytest.raises(NetworkError, match="no peer reported its head"):
+    with pytest.raises(NetworkError, match="no peer reported its newest commit"):
         search(None, {})
-    with pytest.raises(NetworkError, match="no peer reported its head"):
+    with pytest.raises(NetworkError, match="no peer reported its newest commit"):
         search(None, {"a": TIP}, serving=False)
 
 
@@ -125,7 +125,7 @@ def test_where_only_listed_peers_are_admitted_their_records_must_do() -> None:
     # No commit can be read here, so one peer's record must not choose what the owner signs.
     with pytest.raises(UsageError, match="its quorum is 2"):
         search(None, {"a": TIP, "b": BEFORE}, serving=False, manifest=listed)
-    with pytest.raises(UsageError, match="head of none of the run's peers"):
+    with pytest.raises(UsageError, match="newest commit of none of the run's peers"):
         search(BEFORE.id.hex()[:12], {"a": TIP, **strangers}, serving=False, manifest=listed)
 
 

@@ -92,7 +92,7 @@ def test_help_shows_what_stands_in_brackets(capsys: pytest.CaptureFixture[str], 
         ("swarm", "[default: ./runs/NAME-TIME]"),
         ("bootstrap", "[default: any free port]"),
         ("compare", "[default: one per core]"),
-        ("anchor", "[default: the head that most peers have]"),
+        ("anchor", "[default: the newest commit that most peers have]"),
     ):
         assert command_line.run([command, "--help"]) == 0
         text = capsys.readouterr().out

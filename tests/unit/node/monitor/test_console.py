@@ -282,7 +282,7 @@ def test_status_shows_the_best_head_and_who_has_it() -> None:
 def test_status_in_a_narrow_terminal_cuts_nothing_short() -> None:
     shown = snapshot()
     longest = msgspec.structs.replace(shown.records[0], name="n" * 32, state="averaging", version="0.1.0")
-    for name, width, there in (("reef", 80, "seen"), ("n" * 32, 80, "head"), ("n" * 32, 160, "version")):
+    for name, width, there in (("reef", 80, "seen"), ("n" * 32, 80, "commit"), ("n" * 32, 160, "version")):
         out = io.StringIO()
         records = (msgspec.structs.replace(longest, name=name), shown.records[1])
         Console(file=out, width=width).print(render(replace(shown, records=records), 103.0, is_verbose=True))
@@ -413,8 +413,8 @@ def test_a_round_gets_one_line() -> None:
 
 
 def test_every_abort_gives_its_reason() -> None:
-    lines = lines_of(*[{"event": "void", "round": 2, "reason": "no seal came"}] * 3)
-    assert ["aborted (no seal came)" in line for line in lines] == [True, True, True]
+    lines = lines_of(*[{"event": "void", "round": 2, "reason": "it timed out"}] * 3)
+    assert ["aborted (it timed out)" in line for line in lines] == [True, True, True]
     assert ["in a row" in line for line in lines] == [False, False, True]
 
 

@@ -30,7 +30,7 @@ def reason_for(nodes=8, seats=12, batch=4, server=1e9, rate_of="server", is_reac
         ({"server": 1000.0}, "the server's link is too busy", "relieves the server"),
         ({"server": 1000.0, "is_reachable": True}, "the server's link is too busy", "need not do anything"),
         ({"server": 1000.0, "rate_of": "stranger"}, "would make the model worse", "a port would not help"),
-        ({"seats": 8, "batch": 1}, "no sequence for more", "a port would not help"),
+        ({"seats": 8, "batch": 1}, "too small to divide", "a port would not help"),
         ({"nodes": 48, "seats": 64, "has_yielded": True}, "relay's streams", "relieves the server"),
     ],
 )

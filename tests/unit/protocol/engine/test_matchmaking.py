@@ -51,7 +51,7 @@ class Candidate:
         self.context = context = self._make_context(me, rules)
         heads = Mock(claimed=self.claimed, plan=None, ahead={}, is_here=lambda peer: self.claimed[peer] == context.head)
         progress = Mock(live=lambda: dict(self.live))
-        self.island = AsyncMock(accounts=Mock(inner_steps=50))
+        self.island = AsyncMock(accounts=Mock(inner_steps=50), warn_of_failed_freeze=Mock())
         self.island.enter.side_effect = lambda call: (entry_of(me, call), None)
         inbox = Mock(overtakes=lambda base, fragment: False)
 

@@ -183,7 +183,7 @@ def test_a_lineage_in_many_pages_keeps_nobody_for_long(monkeypatch: pytest.Monke
 
     monkeypatch.setattr("tests.unit.protocol.sync.test_anchor_fetch.Twisting", Dawdling)
     _, reports = join()
-    assert any("takes too long to prove that its head" in reason for reason in reports), reports
+    assert any("takes too long to prove that its chain" in reason for reason in reports), reports
 
 
 @pytest.mark.parametrize("field", ["weight", "round", "outer_step"])

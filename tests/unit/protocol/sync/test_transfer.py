@@ -695,7 +695,7 @@ def test_a_liar_that_is_first_to_answer_does_not_keep_the_late_from_being_heard(
     arrived(store)
     assert "late" not in world.reports
     alone = World(liar=lambda transport: Liar(transport, filled(), inventing), late=lambda t: Late(t, empty(), SILENCE))
-    with pytest.raises(TransportError, match="its chain could not be verified"):
+    with pytest.raises(TransportError, match="better chain, but it could not be verified"):
         alone.fetch(empty())
 
 

@@ -27,7 +27,7 @@ def test_the_verdict_waits_for_the_last_drift_and_warns_of_a_high_one(drift):
     text = view["verdict"]["text"]
     assert text in run.messages[0].body
     assert f"{drift:.3g} nats per token at outer step 3" in text
-    assert "by heart" in text
+    assert "has memorised" in text
     assert ("unrelated questions" in text) == ("a new run with --lora." in text) == (drift > HIGH_DRIFT)
     assert view["drift"] == drift
     assert f"Drift from the base: {drift:.3g}" in describe_day(run.board.current()).body

@@ -78,9 +78,9 @@ def test_noise_other_data_and_missing_losses_give_no_false_advice():
 def test_a_loss_near_zero_has_not_risen_but_gets_a_caution(is_validation):
     losses = [3.77, 0.004, 0.001, 0.0009, 0.0008, 0.0011]
     verdict = judge(losses, is_validation=is_validation)
-    assert (verdict.trend, verdict.command, "by heart" in verdict.text) == ("level", None, True)
-    assert "by heart" not in judge([1 + loss for loss in losses], is_validation=is_validation).text
-    assert "by heart" not in judge(losses, run=replace(INFO, unit="samples")).text
+    assert (verdict.trend, verdict.command, "has memorised" in verdict.text) == ("level", None, True)
+    assert "has memorised" not in judge([1 + loss for loss in losses], is_validation=is_validation).text
+    assert "has memorised" not in judge(losses, run=replace(INFO, unit="samples")).text
 
 
 def test_the_ends_of_a_long_run_are_exact():
