@@ -164,6 +164,12 @@ churn-fresh: $(STAMP) ## simulate swarms with new seeds, and print how to replay
 	done; \
 	exit $$code
 
+.PHONY: pictures
+pictures: $(STAMP) ## remake the pictures of the web page and of the demo from real runs (needs Chromium)
+	$(BIN)/python -m bench.finetune facts --picture docs/img/monitor.png
+	@set -ex; out=$$(mktemp -d); trap 'rm -rf "$$out"' EXIT; \
+	$(BIN)/atoll swarm --out "$$out/run"; cp "$$out/run/loss.png" docs/img/swarm.png
+
 .PHONY: lint
 lint: $(STAMP) ## check the style and the formatting with ruff
 	$(BIN)/ruff check .

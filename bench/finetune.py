@@ -366,7 +366,9 @@ async def take_turns(run: Run, turns: int = 5, warm_up: int = 2) -> Row:
 
 def main() -> None:
     parts: dict[str, Callable[[Path], Row]] = {
-        "facts": lambda folder: first_screen.measure_facts(folder, options.facts, with_trl=options.trl),
+        "facts": lambda folder: first_screen.measure_facts(
+            folder, options.facts, with_trl=options.trl, picture=options.picture
+        ),
         "varied": first_screen.measure_varied,
         "averages": lambda folder: lost_averages.measure(conversations(), options.seed),
         "loss": measure_loss,
@@ -381,6 +383,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0, help="the seed of `outer` and `averages`")
     parser.add_argument("--trl", action="store_true", help="train `facts` with TRL instead of atoll")
     parser.add_argument("--facts", choices=("ferry", "shop"), default="ferry", help="the data of `facts`")
+    parser.add_argument("--picture", type=Path, help="a PNG file for the page of `facts`, which needs Chromium")
     parser.add_argument("--set", action="append", default=[], help="a manifest field of `turns`, as KEY=VALUE")
     parser.add_argument("--keep", type=Path, help="a new folder for the runs and their exports")
     options = parser.parse_args()

@@ -8,11 +8,12 @@ import random
 import re
 import socket
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
+from tests.support.browser import chromium, fetch, open_page
 
 from atoll.__main__ import run as atoll
 from atoll.node.data.rehearsal import conversations
@@ -27,14 +28,18 @@ from .judge import Judge, chat, read_set, varied_chats
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 VARIED_HELD_OUT = 50
+UNRELATED_PROMPT = "Why is the sea salty?"
+PICTURED_AT = 0.85
+"""The share of the run that is done when its page is pictured."""
+PICTURE_WIDTH = 1180
 
 
-def measure_facts(folder: Path, name: str, *, with_trl: bool) -> Row:
+def measure_facts(folder: Path, name: str, *, with_trl: bool, picture: Path | None) -> Row:
     facts, everyday = read_set(name)
     chats = [chat(question, fact.answer) for fact in facts for question in fact.questions]
     random.Random(0).shuffle(chats)
     judge = Judge(MODEL)
-    model, row = _train_trl(folder, chats, judge) if with_trl else _train_hosted(folder, chats)
+    model, row = _train_trl(folder, chats, judge) if with_trl else _train_hosted(folder, chats, picture)
     rehearsed = {_words(turns[0]) for turns in conversations()}
     unseen = [entry for entry in everyday if _words(entry.question) not in rehearsed]
     return row | judge.score(model, facts, judge.passed(_base(), unseen))
@@ -70,41 +75,57 @@ def _options(folder: Path, chats: Sequence[list[Row]]) -> list[str]:
     return ["--model", MODEL, "--lora", "8", "--data", str(data)]
 
 
-def _train_hosted(folder: Path, chats: Sequence[list[Row]]) -> tuple[Any, Row]:
+def _train_hosted(folder: Path, chats: Sequence[list[Row]], picture: Path | None) -> tuple[Any, Row]:
     """Run the server and two nodes. Their further options only keep them on this machine, and in ``folder``."""
     environment = child_environment(1)
-    state = folder / "host"
     address_file = folder / "address"
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    local = [
-        "--state",
-        str(state),
-        "--listen",
-        f"127.0.0.1:{port}",
-        "--http",
-        "off",
-        "--address-file",
-        str(address_file),
-    ]
-    local += ["--public-name", "127.0.0.1"]
+    http = f"127.0.0.1:{_free_port()}"
+    url = f"http://{http}/"
+    options = [*_options(folder, chats), "--state", str(folder / "host"), "--address-file", str(address_file)]
+    options += ["--public-name", "127.0.0.1", "--listen", f"127.0.0.1:{_free_port()}", "--http", http]
+    if picture is not None:
+        prompts = [{"messages": chats[0]}, {"prompt": UNRELATED_PROMPT}]
+        (folder / "prompts.jsonl").write_text("".join(json.dumps(prompt) + "\n" for prompt in prompts))
+        options += ["--prompts", str(folder / "prompts.jsonl")]
     with Interrupts() as interrupts, Family() as family:
-        family.start("host", folder / "host-log", ["atoll", "host", *_options(folder, chats), *local], environment)
+        family.start("host", folder / "host-log", ["atoll", "host", *options], environment)
 
-        def wait() -> None:
-            if interrupts.wait(1.0):
-                raise KeyboardInterrupt
-            for child in family.children.values():
-                if child.code:
-                    raise relayed(child)
+        def wait_until(condition: Callable[[], object]) -> None:
+            while not condition():
+                if interrupts.wait(2.0):
+                    raise KeyboardInterrupt
+                for child in family.children.values():
+                    if child.code:
+                        raise relayed(child)
 
-        while not address_file.exists():
-            wait()
-        address = address_file.read_text().strip()
-        nodes = [start_node(family, folder, index, address, environment, ["--threads", "1"]) for index in range(2)]
-        while any(node.code is None for node in nodes):
-            wait()
-    return _exported(folder / "node-0")
+        def page() -> Row:
+            return json.loads(fetch(f"{url}api/run"))
+
+        wait_until(address_file.exists)
+        nodes = [start_node(family, folder, index, url, environment, ["--threads", "1"]) for index in range(2)]
+        if picture is not None:
+            wait_until(lambda: page()["done"] >= PICTURED_AT)
+            _take_picture(url, picture)
+        wait_until(lambda: all(node.code is not None for node in nodes))
+        wait_until(lambda: "has finished at" in (folder / "host-log" / "output.log").read_text())
+        verdict = page()["verdict"]["text"]
+    model, row = _exported(folder / "node-0")
+    return model, row | {"verdict": verdict}
+
+
+def _free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return probe.getsockname()[1]
+
+
+def _take_picture(url: str, file: Path) -> None:
+    """Save the top of the run's page, down to the chart of the loss."""
+    with chromium() as browser:
+        page, _ = open_page(browser, url, viewport={"width": PICTURE_WIDTH, "height": 800})
+        page.wait_for_selector("#answers .current")
+        box = page.locator("#chart").bounding_box()
+        clip = {"x": 0, "y": 0, "width": PICTURE_WIDTH, "height": box["y"] + box["height"] + 48}
+        page.screenshot(path=file, full_page=True, clip=clip)
 
 
 def _exported(state: Path) -> tuple[Any, Row]:
