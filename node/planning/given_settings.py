@@ -205,6 +205,7 @@ def learning_rates(given: RunSettings, prediction: Prediction) -> dict[str, floa
         steps=max(job.tokens / prediction.step_tokens, 1),
         peers=prediction.replicas,
         momentum=own.get("inner.momentum"),
+        is_rehearsing=job.rehearsal.share > 0,
     )
     chosen = INNER | scaling.inner_defaults(model) | scaled | rates
     return {key: chosen[key] for key in keys}

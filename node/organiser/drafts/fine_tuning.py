@@ -12,13 +12,14 @@ from typing import Any
 from atoll.node.data.pinning import collecting
 from atoll.node.data.survey import Survey
 from atoll.node.models.catalog import spec_of
+from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.units import format_count, several
 from atoll.protocol.rules.manifest import Manifest
 
 from . import rehearsing, scaling
 from .data_checks import epoch_of
 from .examples import Examples as Examples
-from .given import Tables
+from .given import Given, Tables
 from .model_continued import earlier_rehearsal
 from .model_turns import new_run
 from .run_settings import RunSettings
@@ -110,6 +111,18 @@ def with_data_fields(manifest: Manifest, given: RunSettings, survey: Survey | No
     if examples is not None and not scaling.is_pretraining(manifest.model):
         notes = Notes.caution(*notes.lines, *held_out_lines(examples, given))
     return manifest, notes
+
+
+def with_rehearsal_rate(manifest: Manifest, given: RunSettings, peers: int | None) -> Manifest:
+    """Return a new run with the rate of its recipe. That was chosen before the counted data decided on rehearsal."""
+    has_own_rate = given.lr is not None or "inner.adamw_lr" in given.values
+    if has_own_rate or "rehearsal" not in manifest.data or not manifest.round_tokens:
+        return manifest
+    draft = Given.from_fields(manifest.model_dump(), ["inner.batch"])
+    tokens = manifest.round_tokens * manifest.budget.rounds
+    peers = manifest.round.nodes or peers or manifest.round.quorum
+    inner = scaling.recipe(ModelShape.from_manifest(manifest), draft, tokens, peers)["inner"]
+    return manifest.replace(inner={"adamw_lr": inner["adamw_lr"]})
 
 
 def held_out_lines(examples: Examples, given: RunSettings) -> list[str]:

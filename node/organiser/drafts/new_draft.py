@@ -107,6 +107,7 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
         given = given.with_new_features(lanes)
         manifest = new_run(given, model, tokens=tokens, epochs=epochs, peers=lanes, scaled=True, digest=False)
     manifest, data_notes = fine_tuning.with_data_fields(manifest, given, surveys[-1] if surveys else None)
+    manifest = fine_tuning.with_rehearsal_rate(manifest, given, lanes)
     given.check(manifest)
     tables = Tables.of(manifest.model_dump())
     if tables.data.source == "text" and "|" not in given.data[0]:

@@ -70,7 +70,7 @@ LARGE_BATCH = 4
 SPARSE_OUTER = {"lr": 1.0, "momentum": 0.0}
 """The outer optimizer of SparseLoCo (arXiv 2508.15706), in which error feedback replaces outer momentum."""
 DECAY_BY_DATE = "wsd"
-"""The budget of a run by date changes with its crowd, which a constant rate survives until its final decay."""
+"""The budget of a run with a deadline changes with its nodes, which a constant rate survives until its final decay."""
 LONG_STEPS = 10_000
 """Pre-training gets weight decay from this many steps on. A toy lost 1 % by it in 3,600, and nothing in 12,000."""
 MAX_WEIGHT_DECAY = 0.1
@@ -194,6 +194,7 @@ def inner_settings(
     peers: int,
     rate: float | None = None,
     momentum: float | None = None,
+    is_rehearsing: bool = False,
 ) -> dict[str, Scalar]:
     """Return the rates, the schedule and the weight decay of ``[inner]``, where they replace :func:`inner_defaults`.
 
@@ -206,10 +207,12 @@ def inner_settings(
         peers: The number of peers.
         rate: The optimizer's peak rate, if the author has set it.
         momentum: Muon's momentum, if the author has set it.
+        is_rehearsing: Whether the run has ``data.rehearsal``.
     """
     inner = {"warmup": _warmup(WARMUP_STEPS, steps)}
     if isinstance(model, HFModelConfig) and model.lora_rank:
-        inner["adamw_lr"] = lora_rate(shape.frozen, model.lora_alpha or 2 * model.lora_rank, steps)
+        alpha = model.lora_alpha or 2 * model.lora_rank
+        inner["adamw_lr"] = lora_rate(shape.frozen, alpha, steps, is_rehearsing=is_rehearsing)
     elif is_pretraining(model):
         inner |= learning_rates(shape, tokens, steps, optimizer)
         if optimizer == MUON.name:
@@ -242,7 +245,7 @@ def muon_rate(adamw_rate: float) -> float:
     return round(7 * adamw_rate, 6)
 
 
-def lora_rate(parameters: int, alpha: float, steps: float) -> float:
+def lora_rate(parameters: int, alpha: float, steps: float, *, is_rehearsing: bool = False) -> float:
     """Return AdamW's peak rate for adapters on a model of this size."""
     (small, highest), (large, lowest) = SWEPT_LORA_RATES
     position = math.log(min(max(parameters, small), large) / small) / math.log(large / small)
@@ -254,7 +257,9 @@ def lora_rate(parameters: int, alpha: float, steps: float) -> float:
         momentum = Manifest.SUGGESTED["outer"]["momentum"]
         return _rounded(max(swept * (1 - momentum), USUAL_LORA_RATE))
     # The sweep had large steps. The noise of small ones adds up with the square root of their number.
-    return _rounded(max(swept * math.sqrt(min(FEW_STEPS / steps, 1)), lowest))
+    # Rehearsal undoes its harm, so such a run keeps the full rate for longer.
+    undiminished_steps = TUNING_STEPS if is_rehearsing else FEW_STEPS
+    return _rounded(max(swept * math.sqrt(min(undiminished_steps / steps, 1)), lowest))
 
 
 def weight_decay(rate: float, steps: float) -> float:
@@ -461,6 +466,7 @@ def recipe(shape: ModelShape, given: Given, tokens: int | None, peers: int) -> d
         peers=peers,
         rate=inner.peak_rate if given.has(f"inner.{inner.optimizer_spec.rate}") else None,
         momentum=inner.momentum if given.has("inner.momentum") else None,
+        is_rehearsing=given.data.rehearsal is not None,
     )
     return {
         "inner": {"batch": batch, **schedule},

@@ -9,7 +9,8 @@ from ..curves import Point
 DRIFT = "drift_from_base"
 """The name of the metric: the mean KL(base ‖ model) on held-out ordinary conversations, in nats per token."""
 HIGH_DRIFT = 0.5
-"""Above this drift, a model has probably changed its answers to unrelated questions."""
+"""Above this drift, a model has probably changed its answers to unrelated questions. In trials with SmolLM2-135M,
+runs that kept 85 % of everyday answers or more had under 0.07, and one that kept 28 % had 2.1."""
 MEANING = (
     "The drift tells how far the model has moved from its base on ordinary conversations that it never trains on: "
     f"0 means unchanged, and above {HIGH_DRIFT:g} it has probably changed its answers to unrelated questions."
@@ -34,7 +35,7 @@ def describe_drift(drift: Point, remedy: str) -> str:
     step, value = drift
     text = f"On ordinary conversations, the drift from the base was {value:.3g} nats per token at outer step {step:,}"
     if value <= HIGH_DRIFT:
-        return f"{text}, within the limit of {HIGH_DRIFT:g}."
+        return f"{text}, which is below the warning level of {HIGH_DRIFT:g}."
     return (
         f"{text}. Above {HIGH_DRIFT:g}, the model has probably changed its answers to unrelated questions. "
         f"If it should keep them, start a new run with {remedy}."
