@@ -218,7 +218,7 @@ def warnings(found: Prediction, remedy: str = REMEDY) -> list[str]:
     """Return what an organiser should know before relying on the plan. ``remedy`` mends its :mod:`.flaws`."""
     notes = _four_bits(found)
     if flaw := flaws.describe(found):
-        notes.append(f"{flaw}, so each token teaches less; {remedy}")
+        notes.append(f"{flaw}, which lowers sample efficiency; {remedy}")
     if found.settings.codec == "sparse":
         notes.append(
             "the sparse codec raised the loss by about 6 % in small trials with density 64, and by 1 % with 256; "
@@ -292,7 +292,7 @@ def bottleneck_lines(found: Prediction) -> list[str]:
 
 
 def describe_stretch(found: Prediction) -> str:
-    return f"Rounds hold {found.stretch:.1f} times their planned tokens, so each token teaches less."
+    return f"Rounds hold {found.stretch:.1f} times their planned tokens, which lowers sample efficiency."
 
 
 def _chart(prediction: Prediction) -> list[str]:
@@ -325,6 +325,8 @@ def _rows(
         f"{duration(prediction.cycle)}, with {duration(settings.fragments * averaging.seconds)} of averaging; a node "
         f"sends up to {human_bytes(max(_sent(prediction)))}"
     )
+    if settings.fragments > 1:
+        rows["round"] += f" (for all {settings.fragments} fragments together)"
     rows["ports"] = _describe_ports(job)
     if averaging.is_relayed:
         rows["relay"] = f"the nodes behind NAT share its cap of {format_rate(job.relay)}"
@@ -366,8 +368,10 @@ def _rows(
         rows["time to finish"] = "never"
     else:
         rounds = several(prediction.rounds, "round")
+        if settings.fragments > 1:
+            rounds += f" per fragment, or about {prediction.rounds * settings.fragments} outer steps"
         if prediction.actual_rounds < prediction.rounds:
-            rounds += f", which the links merge into about {prediction.actual_rounds}"
+            rounds += f"; the links have time for about {prediction.actual_rounds} longer rounds"
         speed = f"{prediction.tokens_per_second * job.shape.fill:,.0f} tokens/s"
         if job.shape.fill < 1:
             speed += " without padding"

@@ -74,7 +74,7 @@ def describe_measurement(tuning: Tuning) -> list[str]:
     behind_nat = sum(node.is_behind_nat for node in seated)
     speeds = [node.speed for node in seated]
     rows = {
-        "nodes": f"{swarm.seated} with a seat, of which {behind_nat} behind NAT, and {swarm.standing_by} standing by",
+        "nodes": f"{swarm.seated} training, of which {behind_nat} behind NAT, and {swarm.standing_by} standing by",
         "speed of a node": f"{_real(tuning, min(speeds))} to {_real(tuning, max(speeds))} {unit}/s",
         "upload": _spread([node.up for node in seated]),
         "download": _spread([node.down for node in seated]),
@@ -119,8 +119,8 @@ def warnings(tuning: Tuning) -> list[str]:
         found.append("with fewer than three nodes, a single one can falsify this measurement")
     if tuning.best.choice.max_group > tuning.current.choice.max_group and survey.manifest.access.admit == "open":
         found.append(
-            "the nodes on standby have shown no work, and in an open run one person can pose as many; if the new "
-            "seats stay empty, undo the change with `atoll run set`"
+            "the nodes on standby have shown no work, and in an open run one person can pose as many; if they do "
+            "not start training, undo the change with `atoll run set`"
         )
     return found
 
@@ -144,7 +144,7 @@ def reason(tuning: Tuning) -> str:
     present = several(len(swarm.nodes), "node")
     changes = _changes(tuning.best, tuning.current)
     if tuning.is_deserted:
-        return f"With only {present} left, the batch shrinks and the seats change to {tuning.best.choice.max_group}."
+        return f"With only {present} left, the batch shrinks, and the group size is {tuning.best.choice.max_group}."
     if tuning.saves_traffic:
         return f"With {present}, the run would exceed its traffic budget without changing {changes}."
     if changes:
@@ -287,7 +287,7 @@ def _changes(forecast: Forecast, current: Forecast) -> str:
     if "overlap" in changed or (not changed and choice.overlap != now.overlap):
         parts.append(f"the overlap to {several(choice.overlap, 'step')}")
     if choice.seats != now.seats:
-        parts.append(f"the seats to {choice.max_group}")
+        parts.append(f"the group size to {choice.max_group}")
     if len(parts) < 2:
         return "".join(parts)
     return f"{', '.join(parts[:-1])} and {parts[-1]}"
@@ -330,7 +330,7 @@ def _limits(tuning: Tuning) -> list[str]:
     if best.prediction.stretch >= STRETCHED:
         lines.append(
             f"The links make the rounds {best.prediction.stretch:.1f} times as long as planned. The nodes train "
-            "through them, but each token teaches less."
+            "through them, but that lowers sample efficiency."
         )
     if best.merged_share >= ENOUGH:
         return lines
@@ -368,7 +368,7 @@ def _causes(tuning: Tuning) -> list[str]:
     waiting = present - job.nodes
     if waiting >= NOTABLE * present:
         untested = f", and groups of more than {TESTED_GROUP} are untested" if job.nodes >= TESTED_GROUP else ""
-        causes.append(f"there is no seat for {several(waiting, 'node')}{untested}")
+        causes.append(f"the group has no room for {several(waiting, 'node')}{untested}")
 
     slow = sum(machine.count for kind, machine in enumerate(job.machines) if prediction.share(kind) < 1)
     # The stated rates are lower bounds, so the model can find links too slow that have lost nothing.
@@ -411,7 +411,7 @@ def _suspects(tuning: Tuning) -> list[str]:
     rows = tuning.forecaster.survey.suspects
     lines = [f"The peer {row['name'] or row['peer']} {row['finding']}." for row in rows]
     if commands := list(dict.fromkeys(row["command"] for row in rows if row["command"])):
-        lines += ["No setting mends that. To remove such a peer, run", *(f"  {command}" for command in commands)]
+        lines += ["No setting fixes that. To remove such a peer, run", *(f"  {command}" for command in commands)]
     return lines
 
 

@@ -29,7 +29,7 @@ def plan(text):
 
 
 def flaws(found):
-    return [warning for warning in found["warnings"] if "each token teaches less" in warning]
+    return [warning for warning in found["warnings"] if "lowers sample efficiency" in warning]
 
 
 @pytest.mark.slow
@@ -103,3 +103,9 @@ def test_the_seats_of_a_relay_are_the_most_that_its_streams_carry(relayed):
     seats = relay_seats(1.0, relayed)
     needed = [count + relayed * count * (count - 1) for count in (seats, seats + 1)]
     assert needed[0] <= RELAY_STREAMS == MAX_STREAMS < needed[1]
+
+
+def test_a_plan_with_fragments_states_its_outer_steps_beside_its_rounds(text):
+    report = " ".join(text("--preset 10m --tokens 200M --fragments 4 --codec int8 --inner-steps 40").split())
+    rounds, steps = re.search(r"(\d+) rounds per fragment, or about (\d+) outer steps", report).groups()
+    assert int(steps) == 4 * int(rounds)

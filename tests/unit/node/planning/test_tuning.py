@@ -113,7 +113,7 @@ def test_links_that_have_lost_no_work_are_not_blamed():
     modest = [msgspec.structs.replace(one, upload=one.upload / 20) for one in survey.volunteers[:3]]
     tuning = tune(replace(survey, volunteers=[*modest, *survey.volunteers[3:]]))
     assert tuning.current.prediction.round.portions
-    assert "there is no seat" in advice(tuning)
+    assert "has no room for" in advice(tuning)
     assert "too slow" not in advice(tuning)
 
 
