@@ -6,6 +6,7 @@ They are kept in a file, so that they reach the processes that a node starts, an
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -14,7 +15,7 @@ from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.state_folder import later_host_folders, state_home
 from atoll.protocol.libp2p.peers import shortcuts
-from atoll.protocol.wire.address import Multiaddr, RunAddress
+from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
 from atoll.protocol.wire.local_address import read_local_address
 
 _MAX_BYTES = 1 << 15
@@ -51,15 +52,22 @@ def read(run: RunAddress, state: Path | None) -> Directions:
     return directions
 
 
-def add_hosted_shortcuts(run: RunAddress, folders: list[Path]) -> bool:
-    """Add shortcuts to the run's servers whose state is in ``folders`` or a default one. Return whether any is."""
+def add_saved_shortcuts(run: RunAddress, folders: Sequence[Path]) -> None:
+    """Add the shortcuts that are saved in ``folders`` or the default one, unless this process has newer ones."""
+    for state in (*folders, None):
+        for address in read(run, state).shortcuts:
+            if not shortcuts.to(peer_of(address)):
+                shortcuts.add(address)
+
+
+def add_hosted_shortcuts(run: RunAddress, folders: list[Path]) -> None:
+    """Add shortcuts to the run's servers whose state is in ``folders`` or a default one."""
     with contextlib.suppress(OSError, AtollError):
         folders = [state_home() / "host", *later_host_folders(), *folders]
     local = [address for address in map(read_local_address, folders) if address and address.peer in run.peer_ids]
-    needed = [str(address) for address in local if str(address) not in run.peers]
-    for address in needed:
-        shortcuts.add(address)
-    return bool(needed)
+    for text in map(str, local):
+        if text not in run.peers:
+            shortcuts.add(text)
 
 
 def _file(run: RunAddress, state: Path | None) -> Path:

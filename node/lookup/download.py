@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import socket
 import ssl
 import threading
 import time
@@ -138,11 +139,29 @@ def _explained(page: str, error: Exception, connection: Connection) -> NetworkEr
         return AddressError(f"{page} does not speak https ({cause}); check whether the URL begins with http://")
     if connection.is_proxied:
         return PageDown(f"{connection.proxy} does not connect to {page} ({cause}); {connection.proxy_advice}")
+    if _is_unknown_name(error):
+        return PageDown(_unknown_name(httpx2.URL(page).host, cause))
     from_inside = _FROM_INSIDE if connection.ip is None and _may_be_public(httpx2.URL(page)) else ""
     if is_timeout:
         return PageDown(f"{page} does not answer in time; check the URL, and that its port is open{from_inside}")
     advice = f"check the URL and its port, and that the server is running{from_inside}"
     return PageDown(f"{page} does not answer ({cause}); {advice}")
+
+
+def _is_unknown_name(error: BaseException | None) -> bool:
+    while error is not None and not isinstance(error, socket.gaierror):
+        error = error.__cause__ or error.__context__
+    return error is not None
+
+
+def _unknown_name(host: str, cause: str) -> str:
+    advice = "check the URL, and this machine's network"
+    if host.endswith(".local"):
+        advice = (
+            "such a name works only in the server's own network, on a machine with mDNS. In that network, give the "
+            "server's IP address; outside it, ask the organiser to host with --upnp or through a tunnel"
+        )
+    return f"the name {_shown(host)} is not found ({cause}); {advice}"
 
 
 def _may_be_public(url: httpx2.URL) -> bool:

@@ -37,6 +37,8 @@ def join(url: str, state: Path | None, timeout: float) -> RunAddress:
             f"{_other_run(page, known, shown)}. If the organiser has started a new run and you want to join it, "
             f"{to_switch}. To stay in the old one, give @{file} in place of the URL"
         )
+    # An invitation has only the public address, so a machine in the server's home needs these directions with it.
+    directions.remember(shown.address, state, page)
     if shown.has_tickets and shown.address.invitation is None and not _may_have_badge(shown.address, state):
         raise TicketRefused(
             f"the run at {page} admits only peers with a ticket, and its page publishes no valid one; ask the "
@@ -44,7 +46,6 @@ def join(url: str, state: Path | None, timeout: float) -> RunAddress:
         )
     if known is None or known.with_secret() != shown.address.with_secret():
         memory.write(shown.address)
-    directions.remember(shown.address, state, page)
     return shown.address
 
 

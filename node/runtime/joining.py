@@ -46,7 +46,7 @@ def read_address(text: str, state: Path | None = None, *, is_signing: bool = Fal
 
     given = address.read_address(text)
     if not address.is_page_url(given):
-        _find_hosted(given, text)
+        _find_nearby(given, text, state)
         return given
     from atoll.node.lookup import resolver
 
@@ -59,7 +59,7 @@ def address_to_join(text: str, state: Path | None, timeout: float = 0.0, data: P
 
     given = address.read_address(text)
     if not address.is_page_url(given):
-        run = _find_hosted(given, text)
+        run = _find_nearby(given, text, state)
         if run is not None:
             from atoll.node.lookup import directions
 
@@ -74,9 +74,13 @@ def address_to_join(text: str, state: Path | None, timeout: float = 0.0, data: P
     return resolver.join(given, state, timeout).with_secret()
 
 
-def _find_hosted(given: str, text: str) -> RunAddress | None:
-    """Return the run if this machine hosts it, in a default folder or that of ``@FILE``, and add the shortcut to it."""
+def _find_nearby(given: str, text: str, state: Path | None) -> RunAddress | None:
+    """Add the shortcuts to a run's servers, and return the run if it has any.
+
+    This machine may host the run, in a default folder or that of ``@FILE``, or have asked its page at a local address.
+    """
     from atoll.node.lookup import directions
+    from atoll.protocol.libp2p.peers import shortcuts
     from atoll.protocol.wire.address import RunAddress, trim_address
 
     try:
@@ -85,7 +89,9 @@ def _find_hosted(given: str, text: str) -> RunAddress | None:
         return None
     trimmed = trim_address(text)
     folders = [Path(trimmed[1:]).parent] if trimmed.startswith("@") else []
-    return run if directions.add_hosted_shortcuts(run, folders) else None
+    directions.add_hosted_shortcuts(run, folders)
+    directions.add_saved_shortcuts(run, [] if state is None else [state])
+    return run if any(map(shortcuts.to, run.peer_ids)) else None
 
 
 def joined_state(text: str) -> Path:

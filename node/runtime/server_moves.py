@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 from atoll.node.lookup import directions
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.shutdown import aside
-from atoll.protocol.libp2p.peers import shortcuts
 from atoll.protocol.wire.address import RunAddress, peer_of
 
 if TYPE_CHECKING:
@@ -92,12 +91,9 @@ class ServerMoves:
 
 def recall(run: RunAddress, folders: Sequence[Path]) -> ServerMoves | None:
     """Use the shortcuts that are saved for a run in ``folders`` or the default one, and return who follows its page."""
-    moves = None
+    directions.add_saved_shortcuts(run, folders)
     for state in (*folders, None):
-        known = directions.read(run, state)
-        for address in known.shortcuts:
-            if not shortcuts.to(peer_of(address)):
-                shortcuts.add(address)
-        if moves is None and known.page is not None:
-            moves = ServerMoves(run, known.page, state)
-    return moves
+        page = directions.read(run, state).page
+        if page is not None:
+            return ServerMoves(run, page, state)
+    return None

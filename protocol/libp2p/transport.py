@@ -491,6 +491,8 @@ class HivemindTransport(Transport):
             known = all(" answers: " in reason or "MTU" in reason for reason in reasons)
             check = "that the address is current, that the bootstrap peer is running, and that no firewall blocks it"
             advice = "" if known else f". Check {check}"
+            if not known and await self._discovery.may_lack_shortcut():
+                advice += ". In the server's own home, first give `atoll node` the page's local URL (docs/host.md)"
             if any("x509" in reason for reason in reasons):
                 advice = ". Its certificate is not trusted; docs/reference/node.md says how to add a private authority"
             raise NetworkError(

@@ -182,6 +182,11 @@ class Discovery:
                     return True
         return False
 
+    async def may_lack_shortcut(self) -> bool:
+        """Return whether only public addresses lead to a bootstrap peer. They often fail inside that peer's home."""
+        addresses = [address for item in self.seeds if not shortcuts.to(item.peer) for address in item.addresses]
+        return await shortcuts.is_on_internet(addresses[:1], PROBE_TIMEOUT)
+
     async def explore(self) -> None:
         for wait in _EXPLORE_AT:
             await asyncio.sleep(wait * self._jitter.uniform(0.8, 1.2))

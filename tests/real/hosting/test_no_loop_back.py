@@ -86,6 +86,8 @@ def scenario(tmp_path, internet, here, laptop):
         status = command(network, "status", address)
         assert status.returncode == 0, status.stderr
     assert "loop connections back" in command(laptop, "status", urls[abroad]).stderr
+    full_address = (server.state / "address").read_text().strip()
+    assert "the page's local URL" in command(laptop, "status", full_address, "--timeout", "2").stderr
 
     server.signal(signal.SIGINT)
     server.ended(LEAVE)

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shutil
+import socket
 import ssl
 import subprocess
 import threading
@@ -25,7 +26,7 @@ from atoll.node.monitor.command_warnings import begin_command
 from atoll.node.monitor.event_lines import describe
 from atoll.node.runtime import server_moves
 from atoll.node.runtime.joining import address_to_join, joined_state, read_address
-from atoll.protocol.base.errors import AddressError, NetworkError, StateError, TicketRefused, UsageError
+from atoll.protocol.base.errors import AddressError, NetworkError, PageDown, StateError, TicketRefused, UsageError
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.libp2p.peers import shortcuts
 from atoll.protocol.rules.manifest import Manifest
@@ -387,9 +388,20 @@ def test_a_failing_proxy_is_named(page, monkeypatch, scheme, status, words):
     assert "secret" not in str(raised.value)
 
 
-def serve(page, port, run=b"\xaa" * 32, server=OWNER.peer_id, listener=None):
+@pytest.mark.parametrize(("host", "advice"), [("pi.local", "server's own network"), ("run.invalid", "check the URL")])
+def test_an_unknown_name_is_not_blamed_on_the_server(page, monkeypatch, host, advice):
+    def unknown(*_, **__):
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setenv("no_proxy", "*")
+    monkeypatch.setattr(socket, "getaddrinfo", unknown)
+    with pytest.raises(PageDown, match=f"^the name {host} is not found.*{advice}"):
+        read_address(f"http://{host}:8080")
+
+
+def serve(page, port, run=b"\xaa" * 32, server=OWNER.peer_id, listener=None, admit="open"):
     address = str(RunAddress(run, [f"/dns/home.invalid/tcp/{port}/p2p/{server}"]))
-    body = {"address": address, "admit": "open", "listener": listener}
+    body = {"address": address, "admit": admit, "listener": listener}
     page.routes["/api/address"] = 200, {}, json.dumps(body).encode()
     return address
 
@@ -400,6 +412,18 @@ def test_a_local_page_gives_a_shortcut_that_stays_out_of_the_address(page):
     shortcuts._KNOWN.clear()  # As in a process that the node starts.
     assert server_moves.recall(RunAddress.parse(address), [Path("state")]).page == page.url
     assert shortcuts.to(OWNER.peer_id) == ["/ip4/127.0.0.1/tcp/2"]
+
+
+@pytest.mark.parametrize("state", [None, Path("state")])
+def test_an_invitation_works_in_the_servers_home_once_the_local_url_has_been_given(page, state):
+    address = RunAddress.parse(serve(page, 1, listener=f"/tcp/2/p2p/{OWNER.peer_id}", admit="ticket"))
+    with pytest.raises(TicketRefused):
+        address_to_join(page.url, state)
+    invitation = RunAddress(address.run_id, address.peers, TICKET).with_secret()
+    for command in (address_to_join, read_address):
+        shortcuts._KNOWN.clear()
+        assert command(invitation, state) == invitation
+        assert shortcuts.to(OWNER.peer_id) == ["/ip4/127.0.0.1/tcp/2"]
 
 
 @pytest.mark.parametrize(
