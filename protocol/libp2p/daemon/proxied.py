@@ -1,6 +1,6 @@
 """Remembers the clients whose WebSocket connections this process passes on to a daemon, which sees only loopback.
 
-A local port names one connection on the whole machine, so one table serves all daemons of the process.
+A local port names one connection to a daemon's WebSocket port, and a process passes connections on to one daemon.
 """
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ _CLIENTS: dict[int, str] = {}
 @contextlib.contextmanager
 def on_behalf_of(client: str | None, local_port: int) -> Iterator[None]:
     """During the block, treat the connection from ``local_port`` as one from the IP address ``client``, if given."""
-    if client is not None:
-        _CLIENTS[local_port] = client
+    if client is None:  # A connection to the page can have the same local port as a peer's.
+        yield
+        return
+    _CLIENTS[local_port] = client
     try:
         yield
     finally:

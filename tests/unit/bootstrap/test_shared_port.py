@@ -87,6 +87,13 @@ def test_only_a_nearby_proxy_names_a_client_and_only_a_public_one(sender, header
     assert RequestHead(b"GET / HTTP/1.1\r\nX-Forwarded-For: %s\r\n\r\n" % header).client(sender) == client
 
 
+def test_a_viewer_with_the_same_local_port_leaves_a_peers_address():
+    with proxied.on_behalf_of("11.0.0.2", 40000):
+        with proxied.on_behalf_of(None, 40000):
+            pass
+        assert proxied.true_origin("/ip4/127.0.0.1/tcp/40000/ws") == "/ip4/11.0.0.2/tcp/40000/ws"
+
+
 def test_a_reserved_websocket_port_is_free_for_the_daemon():
     with reserve([shared_port.DAEMON_LISTEN]) as reserved:
         socket.create_server(("127.0.0.1", int(reserved.addresses[0].split("/")[4]))).close()
