@@ -36,7 +36,8 @@ def in_empty_folder(tmp_path, monkeypatch):
 
 def parsed(name, *words):
     command = dict(commands(typer.main.get_command(app), "atoll"))[f"atoll {name}"]
-    return command.make_context(name, list(words)).params
+    # All tests share the command, and it keeps the help option of its first context.
+    return command.make_context(name, list(words), **app.info.context_settings).params
 
 
 def test_every_integer_and_choice_option_is_lenient():
