@@ -40,10 +40,8 @@ class OwnAddress:
             UsageError: The peer listens where the router cannot reach it.
             NetworkError: Nothing is announced, and the router gives no public address or no ports.
         """
-        ports = peer_ports(self._transport.bound(), announce)
-        [peer_port] = ports
-        if page_port is not None:
-            ports[page_port] = page_port
+        ports = peer_ports(self._transport.bound(), announce, page_port)
+        peer_port, *_ = ports
         is_running = False
 
         def on_fault(cause: str) -> None:

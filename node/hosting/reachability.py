@@ -48,7 +48,7 @@ def free_ports(listen: Sequence[str]) -> list[Multiaddr]:
     return [address for address in found if address.transport[0] == "tcp"]
 
 
-async def check_public(public: Multiaddr, listen: Sequence[Multiaddr]) -> None:
+async def check_public(public: Multiaddr, listen: Sequence[Multiaddr], page_port: int | None = None) -> None:
     """Listen at ``listen`` for a moment, and connect to ``public`` as a volunteer would.
 
     A connection to one of the machine's own addresses never leaves it, so it misses a firewall further out.
@@ -83,6 +83,10 @@ async def check_public(public: Multiaddr, listen: Sequence[Multiaddr]) -> None:
             await stack.enter_async_context(await asyncio.start_server(answer, address.name, address.port))
         if any(await asyncio.gather(*map(arrives, hosts))):
             return
+    if public.port == page_port:
+        raise NetworkError(
+            f"port {page_port} is the page's, but a port in --public-name is the peers'; give only {public.name}"
+        )
     if any(map(is_own, hosts)):
         raise NetworkError(
             f"TCP port {public.port} of {public.name} is closed; open it in this machine's firewall, for example with "
@@ -91,6 +95,6 @@ async def check_public(public: Multiaddr, listen: Sequence[Multiaddr]) -> None:
     at = "" if hosts == [public.name] else f" ({', '.join(hosts[:3])})"
     raise NetworkError(
         f"--public-name {public.name}{at} is not this machine, and its TCP port {public.port} does not lead here; "
-        "correct the name, or open and forward the port. If both are right, the router does not loop connections "
-        "back, as is common at home: add --skip-check, and test from outside with `atoll doctor`"
+        "correct the name, or open and forward the port, as --upnp does. If both are right, the router does not loop "
+        "connections back, as is common at home: add --skip-check, and test from outside with `atoll doctor`"
     )

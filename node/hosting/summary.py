@@ -31,6 +31,7 @@ from .tunnel import tunnel_url
 
 URL_PROTOCOL = 8
 """A run of an earlier protocol may have nodes that cannot join by URL."""
+_ALL_INTERFACES = ("0.0.0.0", "::", EVERYWHERE)
 
 
 @dataclass(frozen=True)
@@ -75,7 +76,7 @@ class Summary:
         if self.options.has_tunnel:
             return tunnel_url(self.public)
         is_forwarded = self.options.upnp and self.options.public_page_port is not None
-        if is_forwarded or parse_endpoint(self.options.http_or_default)[0] in ("0.0.0.0", "::", EVERYWHERE):
+        if is_forwarded or parse_endpoint(self.options.http_or_default)[0] in _ALL_INTERFACES:
             return f"http://{self._host}:{urlsplit(local).port}/"
         return local
 
@@ -88,6 +89,7 @@ class Summary:
         blocks += self._tasks(fields, is_brief=True)
         if self.key is not None:
             blocks.append([f"Move the owner's key, {self.key}, off this server (docs/host.md)."])
+        blocks.append(self._from_home(fields["url"]))
         closing = "Closing this terminal stops the server." if os.isatty(0) else "--verbose says more."
         blocks.append([f"{self._firewall(fields)} {closing}"])
         join = self._short_join(fields)
@@ -104,6 +106,7 @@ class Summary:
             [f"{run} is online. It trains with {self._needed} or more nodes."],
             [self._subject()],
             ["Its web page:", fields["url"]] if fields["url"] else [],
+            self._from_home(fields["url"]),
             ["Volunteers run:", _install(fields), fields["join"]],
             *self._tasks(fields, is_brief=False),
             [self._precautions()],
@@ -145,6 +148,16 @@ class Summary:
         if not (is_public and has_known_port and is_enough):
             return str(fields["join"])
         return join_command(self.manifest, fields["url"].rstrip("/"), is_data_shared=True)
+
+    def _from_home(self, url: str | None) -> list[str]:
+        """Name the page's local URL, because many routers do not loop connections to their public address back."""
+        if not (url and self.options.upnp and self.options.public_page_port is not None):
+            return []
+        host, _ = parse_endpoint(self.options.http_or_default)
+        port = urlsplit(url).port
+        if host not in _ALL_INTERFACES:
+            return [f"If the URL fails at home, use http://{host}:{port}."]
+        return [f"If the URL fails at home, use http://127.0.0.1:{port} here, or this machine's local IP address."]
 
     def _firewall(self, fields: dict[str, Any]) -> str:
         """Say what must stay open for the volunteers."""

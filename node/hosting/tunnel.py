@@ -10,6 +10,7 @@ import ssl
 from dataclasses import replace
 from urllib.parse import urlsplit
 
+from atoll.node.hub.certificates import stale_variable, trust_advice
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import AddressError, NetworkError, UsageError
 from atoll.protocol.base.printable import printable
@@ -90,6 +91,9 @@ async def _request_websocket(url: str) -> str:
     """Return what came of the request, in a few words. Like the p2p daemon, it uses no HTTP proxy."""
     import httpx2
 
+    stale = stale_variable()
+    if stale is not None:
+        raise stale
     headers = {
         "Connection": "Upgrade",
         "Upgrade": "websocket",
@@ -110,5 +114,5 @@ async def _request_websocket(url: str) -> str:
             return printable(str(error), 120) or type(error).__name__
         raise NetworkError(
             f"the certificate of {urlsplit(url).hostname} is not trusted ({printable(str(cause), 120)}); get one from "
-            "a public authority, or name yours in SSL_CERT_FILE here and on every node"
+            f"a public authority. Otherwise, here and on every node: {trust_advice()}"
         ) from None

@@ -60,11 +60,15 @@ def check_server(options: ServerOptions, before: ServerOptions) -> tuple[Multiad
         raise UsageError(f"--listen names no TCP port; give one such as {PORT}")
     _check_page(options, ports)
 
+    forwarded = {}
+    if options.upnp:
+        announced = [] if public is None else [str(public)]
+        forwarded = peer_ports(options.listen_addresses, announced, options.public_page_port)
     if public is None:
-        public = public_address(asyncio.run(ask_router(_router_ports(options, []))), (), ports[0])
+        public = public_address(asyncio.run(ask_router(forwarded)), (), ports[0])
     elif not options.skip_check:
         try:
-            asyncio.run(_check_way(options, public, places))
+            asyncio.run(_check_way(options, public, places, forwarded))
         except NetworkError as error:
             if _has_moved(options, before):
                 raise
@@ -92,20 +96,15 @@ def _named_address(options: ServerOptions, port: int) -> Multiaddr | None:
     return public
 
 
-async def _check_way(options: ServerOptions, public: Multiaddr, places: list[Multiaddr]) -> None:
+async def _check_way(
+    options: ServerOptions, public: Multiaddr, places: list[Multiaddr], forwarded: dict[int, int]
+) -> None:
     if options.has_tunnel:
         await check_tunnel(public, options.http_or_default)
     elif options.upnp:
-        await check_router(public.name, _router_ports(options, [str(public)]))
+        await check_router(public.name, forwarded)
     else:
-        await check_public(public, places)
-
-
-def _router_ports(options: ServerOptions, announce: list[str]) -> dict[int, int]:
-    ports = peer_ports(options.listen_addresses, announce)
-    if options.public_page_port:
-        ports[options.public_page_port] = options.public_page_port
-    return ports
+        await check_public(public, places, options.public_page_port)
 
 
 def _check_values(options: ServerOptions) -> None:

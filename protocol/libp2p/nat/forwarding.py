@@ -28,18 +28,28 @@ LOOK_EVERY = 15.0
 CLOSE_WITHIN = 2.0
 
 
-def peer_ports(listen: Iterable[str], announce: Iterable[str]) -> dict[int, int]:
-    """Return the port to forward for a peer, as ``{outside: inside}``. An announced address gives the outside port.
+def peer_ports(listen: Iterable[str], announce: Iterable[str], page_port: int | None = None) -> dict[int, int]:
+    """Return the ports to forward as ``{outside: inside}``: first the peer's, and then that of its page, if given.
+
+    An announced address gives the peer's outside port.
 
     Raises:
-        UsageError: The router cannot reach any of the listen addresses.
+        UsageError: The router cannot reach any of the listen addresses, or both would get the same outside port.
     """
     bound = [Multiaddr.parse(text, listen=True) for text in listen]
     ports = [one.port for one in bound if one.host == "ip4" and one.transport == ("tcp",) and not one.loopback]
     if not ports:
         raise UsageError("--upnp needs a TCP port that the router can reach over IPv4; give --listen a port alone")
     outside = [one.port for one in map(Multiaddr.parse, announce) if one.transport == ("tcp",)]
-    return {(outside or ports)[0]: ports[0]}
+    forwarded = {(outside or ports)[0]: ports[0]}
+    if page_port in forwarded:
+        raise UsageError(
+            f"the router cannot forward port {page_port} to both the page and the peers; a port after the public name "
+            "is the peers', so give the name alone"
+        )
+    if page_port:
+        forwarded[page_port] = page_port
+    return forwarded
 
 
 async def find_router() -> Router:

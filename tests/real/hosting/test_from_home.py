@@ -139,7 +139,9 @@ def test_a_run_behind_a_router_finishes_although_the_router_restarts_with_a_new_
 def test_a_run_finishes_through_one_port_of_nginx(world, monkeypatch):
     homes, url = world.homes, f"https://{NAME}"
     homes.start_proxy(ORGANISER, lines="")
-    assert "is not trusted" in world.refusal("--public-name", url)
+    untrusted = world.refusal("--public-name", url)
+    assert "is not trusted" in untrusted
+    assert "beside the public ones" in untrusted, "a file with only one authority cuts off the Hub"
     monkeypatch.setenv("SSL_CERT_FILE", str(homes.folder / "certificate.pem"))
     assert "does not pass on WebSocket" in world.refusal("--public-name", url)
     homes.start_proxy(ORGANISER)

@@ -33,6 +33,7 @@ def test_the_router_names_the_server_and_is_remembered(home, host, router):
         assert not [word for word in started.server.bootstrap if word.startswith("--announce")]
         assert "Watch it at http://11.0.0.1:8080/" in started.out
         assert "If its address changes" in started.out
+        assert "at home, use http://127.0.0.1:8080 " in started.out
     assert (router.additions, router.table) == (4, {})
     assert "--public-name is missing" in host("--no-upnp", is_first=False).errors[0]
 
@@ -45,6 +46,14 @@ def test_a_name_must_lead_to_the_router(home, host, router):
     restarted = host(is_first=False)
     assert restarted.code == 0, "the router may start later than this machine"
     assert "no usable answer" in restarted.err
+
+
+@pytest.mark.parametrize("words", [[], ["--upnp"], ["--upnp", "--skip-check"]])
+def test_the_pages_port_in_the_public_name_is_refused(home, router, words):
+    port = free_port()
+    refused = home("--public-name", f"127.0.0.1:{port}", "--http", f"*:{port}", *words)
+    assert "is the peers'" in refused.errors[0]
+    assert not router.additions
 
 
 def test_a_service_starts_with_the_option(home, host):
@@ -82,6 +91,11 @@ def test_a_tunnel_is_the_servers_address_and_its_traffic_is_stated(host):
 def test_a_tunnel_that_cannot_work_is_refused(home, words, code, fix):
     refused = home("--public-name", f"https://127.0.0.1:{free_port()}", *words)
     assert (refused.code, fix in refused.errors[0]) == (code, True)
+
+
+def test_the_test_of_a_tunnel_names_a_stale_variable(home, monkeypatch):
+    monkeypatch.setenv("SSL_CERT_FILE", "gone.pem")
+    assert "SSL_CERT_FILE names gone.pem" in home("--public-name", f"https://127.0.0.1:{free_port()}").errors[0]
 
 
 @pytest.mark.parametrize("url", ["https://run.example.org/", "https://11.0.0.1:8443/", "https://[2a00::1]/"])
