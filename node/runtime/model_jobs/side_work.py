@@ -14,6 +14,9 @@ T = TypeVar("T")
 class SideWork:
     """Does some work, and then rests for nine times as long as that took.
 
+    No rest follows the first attempt, which also loads the base and computes its side. A short run would otherwise
+    show the untrained model until its end.
+
     Args:
         failure: The beginning of the warning about an error. The same warning is not repeated.
         warn: Logs a warning.
@@ -27,6 +30,7 @@ class SideWork:
         self._warn = warn
         self._clock = clock
         self._rests_until = clock()
+        self._is_first = True
         self._warning = ""
 
     def attempt(self, work: Callable[[], T], *, is_needed: bool) -> T | None:
@@ -43,4 +47,6 @@ class SideWork:
             self._warning = warning
             return None
         finally:
-            self._rests_until = began + (self._clock() - began) / SHARE_OF_TIME
+            if not self._is_first:
+                self._rests_until = began + (self._clock() - began) / SHARE_OF_TIME
+            self._is_first = False

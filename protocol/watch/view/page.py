@@ -101,7 +101,7 @@ def _results(view: MonitorView) -> Json:
         **_loss("train_loss", view.train_loss),
         **_loss("validation_loss", view.validation_loss),
         "drift": None if drift is None else _rounded(drift[1]),
-        "drift_meaning": None if drift is None else MEANING,
+        "drift_meaning": None if drift is None else f"{MEANING} It was measured at outer step {drift[0]:,}.",
         "non_finite_peers": sum(peer.is_finite is False for peer in view.peers),
         "diverged_peers": sum(bool(peer.divergence) for peer in view.peers),
         "diverging": judgements.may_be_diverging(view),

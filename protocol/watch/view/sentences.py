@@ -6,7 +6,7 @@ import statistics
 from collections import Counter
 
 from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
-from atoll.protocol.base.units import format_duration, format_progress
+from atoll.protocol.base.units import format_duration, format_progress, several
 from atoll.protocol.wire.ticket import format_time
 
 from .judgements import (
@@ -58,7 +58,7 @@ def describe_next_round(view: MonitorView) -> str:
         return "Waiting for the nodes to finish their inner steps."
     done = statistics.median_low(steps)
     if not view.run.counts_steps:
-        return f"The nodes are training: the median node has taken {done} steps since its last round."
+        return f"The nodes are training: the median node has taken {several(done, 'step')} since its last round."
     if done >= view.run.inner_steps:
         return "Most nodes have taken their inner steps, and are waiting for the round to start."
     return f"Waiting for inner steps: the median node has taken {done}, and a round has {view.run.inner_steps}."

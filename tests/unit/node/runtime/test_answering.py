@@ -31,10 +31,12 @@ class Model:
 def test_answers_take_a_tenth_of_the_time_and_the_last_model_is_answered(tmp_path):
     write_prompts(tmp_path, [Prompt("Why?")])
     model = Model(tmp_path)
-    for step in range(9000):
+    model.reach(0)
+    began = model.now
+    for step in range(1, 9000):
         model.reach(step)
         model.now += 1
-    assert 0.09 < (model.now - 9000) / model.now <= 0.101
+    assert 0.09 < (model.now - began - 8999) / (model.now - began) <= 0.101
     model.has_conversations = True
     for step in (9000, 9001):
         model.reach(step, is_last=True)

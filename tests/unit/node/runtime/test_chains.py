@@ -253,7 +253,7 @@ def test_the_drift_waits_while_it_is_costly_and_never_stops_the_validation_loss(
 
     async def work(session):
         async with open_chains(session, [], 30.0):
-            await daemon._observe(session, SimpleNamespace(device="cpu", every=2, name=""))
+            await daemon._observe(session, SimpleNamespace(device="cpu", every=1, name=""))
 
     async def main():
         run.train(slowest=0.12)
@@ -263,11 +263,11 @@ def test_the_drift_waits_while_it_is_costly_and_never_stops_the_validation_loss(
         return [event[field] for event in run.events if event["event"] == kind]
 
     run.network.run(main(), limit=600)
-    assert logged("evaluation", "outer_step") == [0, 2, 4]
+    assert logged("evaluation", "outer_step") == [0, 1, 2, 3, 4]
     if fails:
         assert logged("warning", "message") == ["the drift from the base was not measured: no room"]
     else:
-        assert logged("metrics", "outer_step") == [0, 4]
+        assert logged("metrics", "outer_step") == [0, 1, 4]
         assert logged("metrics", "values")[-1] == {"drift_from_base": 0.25}
 
 

@@ -30,6 +30,7 @@ def test_the_verdict_waits_for_the_last_drift_and_warns_of_a_high_one(drift):
     assert "has memorised" in text
     assert ("unrelated questions" in text) == ("a new run with --lora." in text) == (drift > HIGH_DRIFT)
     assert view["drift"] == drift
+    assert view["drift_meaning"].endswith("at outer step 3."), "it may be older than the validation loss"
     assert f"Drift from the base: {drift:.3g}" in describe_day(run.board.current()).body
     gauges = {family.name: family.samples for family in RunCollector(run.board).collect()}
     assert gauges["atoll_drift"][0].value == drift
