@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -72,12 +73,19 @@ class Survey:
     """What concerns the data set as a whole, and so is in no report on its rows."""
     sampled: int = 0
     """The examples that were read if the counts are scaled up from them (:mod:`.estimation.estimate`), or else 0."""
+    first_roles: Counter[str] = field(default_factory=Counter)
+    """How many conversations of local files begin with each role."""
 
     def count(self, split: str) -> int | None:
         """Return the number of documents in a split."""
         if self.documents is None:
             return None
         return sum(self.documents[file.name] for file in self.selection.files if file.split == split)
+
+    def system_share(self) -> float:
+        """Return the share of the conversations that have their own system prompt, as far as they were read."""
+        roles = sum((part.first_roles for part in self.parts or [self]), Counter[str]())
+        return (roles["system"] + roles["developer"]) / max(roles.total(), 1)
 
     def fill(self, weights: str | None = None) -> float:
         """Return the share of the training sequences that is not padding, in a run with this ``data.weights``."""
@@ -163,6 +171,8 @@ def survey_local(
                 chunks = repeats.watch(chunks, name)
             for chunk in chunks:
                 survey.first = survey.first or chunk.preview()[:PREVIEW]
+                if chunk.example and chunk.example.messages:
+                    survey.first_roles[chunk.example.messages[0]["role"]] += 1
                 yield chunk
             documents[name] += reader.documents
             if reader.broken:

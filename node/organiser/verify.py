@@ -33,6 +33,7 @@ from atoll.protocol.watch.credit_keeper import ask_credits
 from atoll.protocol.watch.credits import Credits, Ledger, Place, Tally, read_tallies
 from atoll.protocol.watch.follower import Follower
 from atoll.protocol.watch.lies import earliest
+from atoll.protocol.watch.recruiting import fill_of
 from atoll.protocol.watch.suspects import Suspect, describe_suspects, removal_of, suspects
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.anchor import Anchor
@@ -382,6 +383,7 @@ def progress_printer() -> OnProgress:
 
 def render(verified: Verified | VerifiedStages, *, replay: bool) -> str:
     """Return the report as text."""
+    fill = fill_of(verified.manifest.data)
     if isinstance(verified, VerifiedStages):
         whole = f"OK: all stages are valid up to outer step {verified.outer_step}"
         whole += f", and make the model {verified.digest[:16]}" if verified.digest else ""
@@ -389,12 +391,14 @@ def render(verified: Verified | VerifiedStages, *, replay: bool) -> str:
             whole = f"FAILED: there are problems in stage {', '.join(failed)}"
         elif empty := [str(n) for n, stage in enumerate(verified.stages) if stage.report.head is None]:
             whole = f"OK: the stored commits are valid, but none is stored of stage {', '.join(empty)}"
-        together = "\n".join(["all stages together", *_credit_table(verified.credits)])
+        together = "\n".join(["all stages together", *_credit_table(verified.credits, fill)])
         return "\n\n".join([*(render(stage, replay=replay) for stage in verified.stages), together, whole])
     report, manifest = verified.report, verified.manifest
     part = f"stage {manifest.index} of " if isinstance(manifest, StageManifest) else ""
     lines = [f"{part}run {manifest.first.run_id.hex()[:12]} ({manifest.name}), read from {printable(verified.source)}"]
     if (head := report.head) is not None:
+        tokens = round(report.tokens * fill)
+        checked = round(report.contributors.total() * fill)
         rows = {
             "newest": f"commit {head.height} ({head.id.hex()[:16]}), outer step {head.outer_step}",
             "signed": _commits(report.signed),
@@ -402,12 +406,12 @@ def render(verified: Verified | VerifiedStages, *, replay: bool) -> str:
             "unchecked": report.missing and f"{_commits(report.missing)}, missing or invalid",
             "replayed": _replayed(report) if replay else "nothing, because of --no-replay",
             "checkpoints": report.checkpoints and f"verified after {_commits([[at, at] for at in report.checkpoints])}",
-            "tokens": f"{report.tokens:,}, of which the checked commits have {report.contributors.total():,}",
+            "tokens": f"{tokens:,}, of which the checked commits have {checked:,}",
         }
         if isinstance(report, RunReport):
             rows = {"newest": rows["newest"], **dict(map(_phase_row, report.phases)), "tokens": rows["tokens"]}
         lines += [f"{name:<12} {text}" for name, text in (rows | _newest_rows(report)).items() if text]
-        lines += ["", *_credit_table(verified.credits)]
+        lines += ["", *_credit_table(verified.credits, fill)]
         if sum(credit.tokens for credit in verified.credits.contributors().values()) != report.contributors.total():
             lines.append("the tokens of the unchecked commits are taken from a peer's own count, which is not signed")
     lines += ["", *map(printable, describe_suspects(verified.liars))]
@@ -433,12 +437,13 @@ def _newest_rows(report: Report) -> dict[str, str]:
     return rows
 
 
-def _credit_table(credits: Credits) -> list[str]:
+def _credit_table(credits: Credits, fill: float) -> list[str]:
     found = credits.contributors()
     total = max(sum(credit.tokens for credit in found.values()), 1)
     lines = [f"{'tokens':>15}  {'share':>6}  contributor"]
     for peer, credit in found.items():
-        lines.append(f"{credit.tokens:>15,}  {credit.tokens / total:>6.1%}  {printable(f'{peer} {credit.name}')}")
+        tokens = round(credit.tokens * fill)
+        lines.append(f"{tokens:>15,}  {credit.tokens / total:>6.1%}  {printable(f'{peer} {credit.name}')}")
     return lines
 
 

@@ -149,7 +149,8 @@ class Budgets:
             return "plan for fewer --nodes"
         tokens = longer.job.tokens
         if tokens > self.most_epochs * self.epoch:
-            data = f"--data with {count(_round_up(tokens / min(epochs or MANY_EPOCHS, MANY_EPOCHS)))} tokens"
+            needed = tokens * longer.job.fill / min(epochs or MANY_EPOCHS, MANY_EPOCHS)
+            data = f"--data with {count(_round_up(needed))} tokens"
             return f"raise --tokens to {count(tokens)}, which needs {data}" if has_tokens else f"give {data}"
         if deadline is not None:
             end = end_of_training(max(longer.finish, deadline.seconds) * SETTLED, deadline.hours, deadline.since)

@@ -34,9 +34,8 @@ def describe(found: Prediction) -> str:
     flaws = []
     if found.step_tokens > largest_step(found.job):
         times = found.step_tokens / scaling.suited_batch(found.job.tokens)
-        flaws.append(
-            f"a step of all nodes has {count(found.step_tokens)} tokens, {times:.0f} times as many as suit this budget"
-        )
+        tokens = count(found.step_tokens * found.job.fill)
+        flaws.append(f"a step of all nodes has {tokens} tokens, {times:.0f} times as many as suit this budget")
     if found.actual_rounds < needed_rounds(found):
         rounds = f"the run has only {several(found.actual_rounds, 'round')}"
         if found.actual_rounds < found.rounds:

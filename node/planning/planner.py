@@ -329,7 +329,7 @@ def make_plan(options: PlanOptions) -> Plan:
             data_lines += fine_tuning.held_out_lines(data.examples, given)
         budget_lines += data_lines
         cautions += data_lines
-    data_warnings = list(data.warnings)
+    data_warnings = [*data.warnings, *rehearsal.notes.warnings]
     length_warnings: list[str] = []
     if options.is_tuned and data.examples is not None:
         step = prediction.settings.batch * prediction.replicas
@@ -354,7 +354,7 @@ def make_plan(options: PlanOptions) -> Plan:
     # A draft warns about its data itself.
     plan = Plan(options, prediction, epoch, [] if has_output else data_warnings, budget_lines, remedy)
     plan.warnings.extend(length_warnings)
-    plan.warnings.extend(fine_tuning.padding_warnings(options.tokens, data.examples))
+    plan.warnings.extend(fine_tuning.padding_warnings(options.tokens, prediction.job.fill))
     plan.warnings.extend((options.tokenizer_notes or Notes()).warnings)
     plan.warnings.extend(given_settings.check(given, prediction, is_written=has_output))
     if epoch is not None and not plan.is_written:

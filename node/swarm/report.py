@@ -116,8 +116,9 @@ def budget_warning(manifest: Manifest, tokens: int) -> str | None:
     budget = manifest.round.every * manifest.budget.rounds
     if manifest.round.by != "tokens" or tokens <= 1.2 * budget:
         return None
+    real_budget = human_count(budget * fill_of(manifest.data))
     return (
-        f"warning: the run trained {tokens / budget:.2f} times its budget of {human_count(budget)} tokens, and as many "
+        f"warning: the run trained {tokens / budget:.2f} times its budget of {real_budget} tokens, and as many "
         "times its epochs, because nodes keep training while a group forms; make rounds longer with --inner-steps"
     )
 

@@ -14,7 +14,6 @@ from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig, read_
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
 from atoll.node.organiser.drafts import fine_tuning, rehearsing
 from atoll.node.organiser.drafts.data_checks import broken_rows, data_warnings, epoch_of, survey_warnings, tokens_for
-from atoll.node.organiser.drafts.examples import Examples
 from atoll.node.organiser.drafts.given import Given
 from atoll.node.organiser.drafts.manifest_draft import read_template, with_inner_steps, with_token_budget
 from atoll.node.organiser.drafts.model_turns import new_run
@@ -92,6 +91,7 @@ def template(options: SwarmOptions) -> Manifest:
     manifest, data_notes = fine_tuning.with_data_fields(manifest, given, surveys[-1] if surveys else None)
     for line in data_notes.lines:
         print(line, file=sys.stderr)
+    warn(data_notes.warnings)
     tokens = token_budget(manifest, options)
     if examples is not None and tokens is not None:
         manifest = _with_recipe(manifest, given, tokens, lanes)
@@ -101,7 +101,7 @@ def template(options: SwarmOptions) -> Manifest:
     _warn_of_data(manifest, surveys)
     for survey in surveys[-1:]:
         warn(fine_tuning.manifest_notes(budgeted, survey).warnings)
-        warn(fine_tuning.padding_warnings(options.tokens, Examples.of(survey, manifest.data.get("weights"))))
+        warn(fine_tuning.padding_warnings(options.tokens, survey.fill(DataConfig.from_table(manifest.data).weights)))
     return manifest
 
 

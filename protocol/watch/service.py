@@ -56,7 +56,7 @@ from .recruiting import (
 )
 from .results.commands import export_command, extend_command
 from .results.drift import drift_remedy
-from .results.epochs import may_teach_facts, read_epoch
+from .results.epochs import may_teach_facts, read_epoch, read_epoch_limit
 from .results.last_vote import serve_last_vote
 from .results.prompt_requests import serve_prompts
 from .results.trend import decay_of, restart_of
@@ -196,6 +196,7 @@ class Watch:
                 is_shut_out=admission.is_shut_out,
                 has_changed_data=has_changed_data(),
                 epoch_tokens=read_epoch(folder, poller.manifest),
+                epoch_limit=read_epoch_limit(folder, poller.manifest),
             )
 
         async def ask_servers() -> None:

@@ -101,6 +101,8 @@ class RunInfo(msgspec.Struct, frozen=True):
     fill: float = 1.0
     """See :func:`.recruiting.fill_of`."""
     is_validation_trained: bool = False
+    epoch_limit: float = 0
+    """The most epochs that the verdict advises, or 0 for the usual number."""
 
 
 class Settings(msgspec.Struct, frozen=True):

@@ -8,7 +8,7 @@ from dataclasses import replace
 from atoll.node.models.config import DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.node.organiser.drafts.data_checks import epoch_of
+from atoll.node.organiser.drafts.data_checks import epoch_limit, epoch_of
 from atoll.node.organiser.prompts import data_paths, read_prompt_file
 from atoll.protocol.base.errors import AtollError, NetworkError, UsageError
 from atoll.protocol.base.host_limits import available_memory
@@ -55,13 +55,13 @@ def claim_repository(host: Host, manifest: Manifest, no_observer: str) -> None:
 
 
 def record_epoch(host: Host, manifest: Manifest) -> None:
-    """Store the size of indexed data for the verdict, as an observer would."""
+    """Store the size of indexed data for the verdict, and the epochs that suit it, which an observer does not know."""
     if DataConfig.from_table(manifest.data).source not in ("files", "hub"):
         return
     with contextlib.suppress(AtollError):
         epoch = epoch_of(manifest, host.folder.files)
         if epoch is not None:
-            write_epoch(host.folder.path, manifest, epoch.tokens)
+            write_epoch(host.folder.path, manifest, epoch.tokens, epoch_limit(manifest, epoch.tokens))
 
 
 def set_prompts(host: Host, manifest: Manifest, no_observer: str) -> None:

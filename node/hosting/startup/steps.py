@@ -92,6 +92,5 @@ def _set_up(host: Host, public: Multiaddr) -> Summary:
     tuning = permissions.set_up_tuning(host, newest, key)
     server = host.room.server_plan(RunSize.from_manifest(newest.manifest))
     observer_setup.set_prompts(host, newest.manifest, no_observer)
-    if no_observer:
-        observer_setup.record_epoch(host, newest.manifest)
+    observer_setup.record_epoch(host, newest.manifest)
     return Summary(host.folder, manifest, public, key, host.options, no_observer, server, tuning, host.settings.traffic)

@@ -26,6 +26,7 @@ class Examples:
         context: The tokens of a sequence.
         fill: The share of the sequences that is not padding.
         held_out: The further examples that are taken from the training data for validation.
+        system_share: The share of the conversations that have their own system prompt.
         is_text: Whether this is a source of a mixture that has only plain text.
         sources: Each source of a mixture, with its share of the sequences. An epoch ends with the first of them.
     """
@@ -38,6 +39,7 @@ class Examples:
     held_out: int = 0
     is_text: bool = False
     sources: Sequence[tuple[float, Examples]] = ()
+    system_share: float = 0.0
 
     @classmethod
     def of(cls, survey: Survey | None, weights: object = None) -> Examples | None:
@@ -50,7 +52,8 @@ class Examples:
         index = survey.index
         context = survey.index.context
         if not weights:
-            return replace(cls._counted(tally, index.shards, context), fill=survey.fill())
+            counted = cls._counted(tally, index.shards, context)
+            return replace(counted, fill=survey.fill(), system_share=survey.system_share())
         numbers = parse_weights(str(weights))
         sources = []
         for source, (weight, part) in enumerate(zip(numbers, survey.parts, strict=False)):
@@ -58,7 +61,7 @@ class Examples:
             counted = cls._counted(part.tally or Tally(), shards, context)
             if weight:
                 sources.append((weight / sum(numbers), replace(counted, is_text=not part.example_shards)))
-        return replace(cls._mixed(sources), fill=survey.fill(str(weights)))
+        return replace(cls._mixed(sources), fill=survey.fill(str(weights)), system_share=survey.system_share())
 
     @classmethod
     def _counted(cls, tally: Tally, shards: Sequence[Shard], context: int) -> Examples:

@@ -98,6 +98,7 @@ def usual_epochs(given: RunSettings, examples: Examples) -> float:
 def rehearsed_run(run: rehearsing.Run, examples: Examples | None, epoch_tokens: int | None) -> rehearsing.Run:
     """Return ``run`` with the size of its data."""
     if examples is not None:
+        run = replace(run, system_share=examples.system_share)
         return replace(run, examples=examples.count, example_tokens=examples.mean_tokens)
     return replace(run, examples=epoch_tokens and epoch_tokens / run.context)
 
@@ -109,7 +110,7 @@ def with_data_fields(manifest: Manifest, given: RunSettings, survey: Survey | No
         manifest = manifest.replace(data={"fill": examples.fill})
     manifest, notes = _with_rehearsal(manifest, given, examples)
     if examples is not None and not scaling.is_pretraining(manifest.model):
-        notes = Notes.caution(*notes.lines, *held_out_lines(examples, given))
+        notes.add(Notes.caution(*held_out_lines(examples, given)))
     return manifest, notes
 
 
@@ -134,13 +135,13 @@ def held_out_lines(examples: Examples, given: RunSettings) -> list[str]:
     return [f"{line}; --set data.hold_out=false trains on all" if given.allows("data.hold_out") else line]
 
 
-def padding_warnings(tokens: int | None, examples: Examples | None) -> list[str]:
+def padding_warnings(tokens: int | None, fill: float) -> list[str]:
     """Warn if much of a given ``--tokens`` is padding."""
-    if tokens is None or examples is None or examples.fill >= scaling.FULL:
+    if tokens is None or fill >= scaling.FULL:
         return []
     return [
-        f"--tokens counts padding, so {format_count(tokens)} are only {format_count(round(tokens * examples.fill))} "
-        f"tokens of this data; give --epochs instead, or --tokens {format_count(round(tokens / examples.fill))}"
+        f"--tokens counts padding, so {format_count(tokens)} are only {format_count(round(tokens * fill))} "
+        f"tokens of this data; give --epochs instead, or --tokens {format_count(round(tokens / fill))}"
     ]
 
 

@@ -61,13 +61,17 @@ def continued_settings(values: Mapping[str, Any], lr: float | None) -> dict[str,
 
 
 def earlier_rehearsal(values: Mapping[str, Any]) -> float | None:
-    """Return the ``data.rehearsal`` of the run whose adapters ``--init-from`` continues, or None if there is none."""
+    """Return the ``data.rehearsal`` of the run whose adapters ``--init-from`` continues, or None if there is none.
+
+    Adapters that have not rehearsed, such as those of peft, get 0. Rehearsal would undo what they have learnt.
+    """
     if "model.init_from" not in values:
         return None
     path = Path(os.path.expanduser(values["model.init_from"])).absolute()
     old = _old_tables(path)
     model, data = (old[name] if isinstance(old.get(name), dict) else {} for name in ("model", "data"))
-    if "lora_rank" not in model or os.path.isfile(path / "config.json"):  # A merged export is a new base.
+    has_adapters = "lora_rank" in model or os.path.isfile(path / "adapter_config.json")
+    if not has_adapters or os.path.isfile(path / "config.json"):  # A merged export is a new base.
         return None
     share = data.get("rehearsal")
     return share if isinstance(share, float) and 0 < share <= MAX_REHEARSAL else 0.0

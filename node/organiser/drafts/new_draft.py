@@ -20,7 +20,6 @@ from atoll.protocol.watch.recruiting import fill_of
 
 from . import fine_tuning, rehearsing
 from .data_checks import check_length
-from .examples import Examples
 from .manifest_defaults import Tables, protocol_needed
 from .manifest_draft import draft
 from .manifest_edit import write_manifest
@@ -132,9 +131,7 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
         )
     if surveys:
         if not options.is_planned:
-            notes.warnings += fine_tuning.padding_warnings(
-                options.tokens, Examples.of(surveys[-1], tables.data.weights)
-            )
+            notes.warnings += fine_tuning.padding_warnings(options.tokens, surveys[-1].fill(tables.data.weights))
         notes.add(survey_notes(surveys[-1]))
         notes.add(fine_tuning.manifest_notes(manifest, surveys[-1]))
     notes.add(data_notes)

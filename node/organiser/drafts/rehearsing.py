@@ -27,6 +27,8 @@ KEY = "data.rehearsal"
 PROTOCOL = lowest_version({"data": {"rehearsal": scaling.REHEARSAL}})
 PASSES = 1.5
 """The cost of a rehearsed row relative to a trained one, which lacks the forward pass through the base."""
+NEARLY_ALL = 0.9
+"""With this share of conversations that have a system prompt, a model can tell its data from the rehearsed rows."""
 
 
 @dataclass(frozen=True)
@@ -40,6 +42,7 @@ class Run:
         context: The context.
         examples: The examples and windows of plain text in an epoch, or None if that is unknown.
         example_tokens: Their mean length without padding, or None if they fill the context.
+        system_share: The share of the conversations that have their own system prompt.
     """
 
     model: AnyModelConfig
@@ -48,6 +51,7 @@ class Run:
     context: int
     examples: float | None = None
     example_tokens: float | None = None
+    system_share: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -164,8 +168,11 @@ def _row_tokens(data: DataConfig, tokenizer: Tokenizer, context: int) -> float:
 def _rehearsing(share: float, run: Run, tokenizer: Tokenizer) -> Rehearsing:
     found = Rehearsing(share, _row_tokens(run.data, tokenizer, run.context))
     cost = PASSES * found.rows_per_example * found.row_tokens / (run.example_tokens or run.context)
-    line = (
-        f"rehearsal: {100 * share:.2g}% against forgetting, at {max(cost, 0.01):.0%} more computing; "
-        "off with --rehearse 0"
-    )
-    return Rehearsing(share, found.row_tokens, Notes.caution(line))
+    price = f"{max(cost, 0.01):.0%} more computing" if cost < 1 else f"{1 + cost:.1f} times the computing"
+    notes = Notes.caution(f"rehearsal: {100 * share:.3g}% against forgetting, at {price}; off with --rehearse 0")
+    if run.system_share >= NEARLY_ALL:
+        notes.warnings.append(
+            "rehearsal and the drift do not use your system prompt, so under it the model may still forget; "
+            "remove it from the rows, or add ordinary conversations that have it"
+        )
+    return Rehearsing(share, found.row_tokens, notes)

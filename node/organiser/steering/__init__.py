@@ -219,18 +219,22 @@ class Steering:
 
     async def extend(self, change: Change, *, rounds: int | None = None, tokens: int | None = None) -> Proposal:
         """Propose to add ``rounds``, or the rounds that hold ``tokens``. A stopped run continues."""
-        phase, notes = await self.look(), []
+        phase = await self.look()
         if "budget.rounds" in change.values(phase.manifest):
             raise UsageError("extend sets budget.rounds itself; to give the total, use `atoll run set`")
+        each, basis = 0.0, ""
         if rounds is None:
             assert tokens is not None
             settings = {key: value for key, value in change.values(phase.manifest).items() if key[:5] != "data."}
             each, basis = self._tokens_per_round(revise(phase.manifest, settings))
             rounds = math.ceil(tokens / each)
-            notes = [f"{tokens:,} tokens are {several(rounds, 'round')} of {each:,.0f} tokens{basis}"]
         change = change.with_words(f"budget.rounds={phase.manifest.budget.rounds + rounds}")
         proposal = await self._propose("extend", "paused" if phase.state == "paused" else "running", change)
-        proposal.notes += notes
+        if tokens is not None and each:
+            fill = proposal.fill
+            proposal.notes.append(
+                f"{tokens * fill:,.0f} tokens are {several(rounds, 'round')} of {each * fill:,.0f} tokens{basis}"
+            )
         return proposal
 
     def _tokens_per_round(self, settings: Manifest) -> tuple[float, str]:

@@ -22,10 +22,10 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import MAX_LIST
 from atoll.protocol.sync.files import fetch_file
-from atoll.protocol.watch.recruiting import fill_of
 from atoll.protocol.wire.ticket import LATEST, format_time
 
 from ..drafts.data_checks import epoch_of
+from ..drafts.fine_tuning import padding_warnings
 from ..drafts.manifest_draft import reads_bytes
 from ..expiry import DAY, MAX_PREDICTED, UNKNOWN_END, Expiry, Pace, expiries, measure_pace
 from .changes import Change
@@ -47,16 +47,13 @@ async def propose_extension(
     epochs: float | None = None,
 ) -> Proposal:
     """Do :meth:`.Steering.extend`, and warn of the tickets and permissions that would not last."""
-    notes = []
-    if epochs is not None:
+    if epochs is None:
+        proposal = await steering.extend(change, rounds=rounds, tokens=tokens)
+        proposal.warnings += padding_warnings(tokens, proposal.fill)
+    else:
         epoch = await epoch_tokens(steering, await steering.revised(change))
-        tokens = math.ceil(epochs * epoch)
-        notes.append(f"an epoch has {epoch:,} tokens")
-    proposal = await steering.extend(change, rounds=rounds, tokens=tokens)
-    proposal.notes[:0] = notes
-    fill = fill_of((proposal.settings or proposal.phase.manifest).data)
-    if tokens is not None and fill < 1:
-        proposal.notes.append(f"these numbers count padding; the data has {round(tokens * fill):,} of those tokens")
+        proposal = await steering.extend(change, rounds=rounds, tokens=math.ceil(epochs * epoch))
+        proposal.notes.insert(0, f"an epoch has {epoch * proposal.fill:,.0f} tokens")
     end = await predict_end(steering, proposal)
     return await with_end(steering, proposal, end)
 

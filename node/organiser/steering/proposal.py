@@ -209,6 +209,11 @@ class Proposal:
         after = settings_of(self._mixed() or self.phase.manifest)
         return differences(before, after | {"bootstrap": list(self.bootstrap or self.phase.bootstrap)})
 
+    @property
+    def fill(self) -> float:
+        """The share of the tokens that is not padding, once the change is made."""
+        return fill_of((self.settings or self.phase.manifest).data)
+
     def describe(self) -> list[str]:
         """Return the lines of the preview."""
         first, step = self.phase.first, self.outer_step

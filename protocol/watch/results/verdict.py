@@ -12,6 +12,7 @@ import msgspec
 from ..curves import LOSSES, METRIC, Curves, Point
 from ..updates import Decay, PhaseRow, RunInfo
 from .drift import DRIFT, describe_drift
+from .epochs import MAX_EPOCHS as MAX_EPOCHS
 from .trend import expected_gain, loss_at
 
 NOTICEABLE = 0.01
@@ -24,8 +25,6 @@ MEMORISED = 0.05
 """The nats per token below which a model is taken to recite its data. It then gives a typical token over 95 %."""
 PARTS = 5
 """The trend compares so many equal parts of the run."""
-MAX_EPOCHS = 4
-"""Further passes over the same data gain little (arXiv:2305.16264)."""
 OWNER = "ADDRESS --key owner.key"
 
 Trend = Literal["falling", "level", "risen", "unknown"]
@@ -195,25 +194,28 @@ def _is_noticeable(change: float, first: float, last: float, share: float) -> bo
 def _advice(
     run: RunInfo, phases: Sequence[PhaseRow], outer_step: int, tokens: int, is_stopped: bool
 ) -> tuple[str, str | None]:
-    """Return the text and the command that continue a run, within :data:`MAX_EPOCHS` of its present data."""
-    text = f"More training would probably help, up to {MAX_EPOCHS} epochs in all."
+    """Return the text and the command that continue a run, within the epochs that suit its present data."""
+    limit = run.epoch_limit or MAX_EPOCHS
+    text = f"More training would probably help, up to {limit:g} epochs in all."
     extend = run.extend
     if run.epoch_tokens and tokens and outer_step:
         trained = tokens - _tokens_before_data(phases)
         passes = f"The run has made {trained / run.epoch_tokens:,.1f} passes over its data"
         steps_in_round = run.outer_steps / run.rounds
         round_tokens = run.round_tokens or steps_in_round * _tokens_per_step(phases, outer_step, tokens)
-        rounds_left = math.floor((MAX_EPOCHS * run.epoch_tokens - trained) / round_tokens)
+        rounds_left = math.floor((limit * run.epoch_tokens - trained) / round_tokens)
         rounds_needed = (run.outer_steps - outer_step) / steps_in_round if is_stopped else 1
+        if is_stopped and round(run.rounds * round_tokens / run.epoch_tokens, 1) <= limit:
+            rounds_needed = min(rounds_needed, rounds_left)  # A budget that ends at the limit may round up.
         if rounds_left < rounds_needed and run.may_teach_facts:
             advice = "If its answers are not good enough, add more varied data, or for a few facts more epochs."
             return f"{passes}. {advice}", None
         if rounds_left < rounds_needed:
-            return f"{passes}. Beyond {MAX_EPOCHS}, a model mostly memorises, so add data.", None
+            return f"{passes}. Beyond {limit:g}, a model mostly memorises, so add data.", None
         text = "More training would probably help."
         extend = extend and re.sub(r"(?<= --rounds )\d+", lambda usual: str(min(int(usual[0]), rounds_left)), extend)
         if not run.is_steerable:
-            text = f"{passes}, and up to {MAX_EPOCHS} would probably help."
+            text = f"{passes}, and up to {limit:g} would probably help."
     if not run.is_steerable:
         return f"{text} This run cannot be extended, but a new one can start from its export.", None
     if is_stopped:

@@ -68,14 +68,13 @@ def test_the_page_shows_wrong_answers_the_verdict_and_right_answers_after_the_ex
 
             extension = shlex.split(page.inner_text("#next-command"))[1:]
             rounds = int(extension[extension.index("--rounds") + 1])
-            assert rounds <= first_end / 3, "three epochs leave room for one more"
+            assert rounds > first_end / 3, "few examples may have more than four epochs"
             for _ in range(4):  # A model that starts from random weights needs more epochs than the verdict advises.
                 assert "nodes exited when the run ended" in succeed(extension, "--yes")
                 if (answers := answers_at(train())) == list(FACTS.values()):
                     break
                 extension[extension.index("--rounds") + 1] = str(first_end)
             assert answers == list(FACTS.values())
-            assert "Extend the run" not in page.inner_text("#verdict")
             assert page.locator("#answers .first").all_inner_texts() == before != list(FACTS.values())
 
             succeed(["run", "prompts", served["address"], "--key", "owner.key", "off"])

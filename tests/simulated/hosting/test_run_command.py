@@ -126,6 +126,15 @@ def test_an_extension_by_epochs_says_that_the_volunteers_have_exited(monkeypatch
         assert done["changes"]["budget.rounds"]["after"] == 3 + 6
         assert "nodes exited when the run ended" in terminal.lines[-1]
 
+        monkeypatch.setattr("atoll.node.organiser.steering.proposal.fill_of", lambda data: 0.1)
+        steering = await terminal.open()
+        by_epochs = await propose_extension(steering, NOTHING, epochs=2)
+        assert "an epoch has 384 tokens" in by_epochs.notes
+        assert any(note.startswith("768 tokens are ") for note in by_epochs.notes)
+        assert "padding" not in str(by_epochs.warnings)
+        by_tokens = await propose_extension(steering, NOTHING, tokens=5000)
+        assert "are only 500 tokens of this data" in str(by_tokens.warnings)
+
     epoch = [None]
     monkeypatch.setattr("atoll.node.organiser.steering.extension.aside", asyncio.to_thread)
     monkeypatch.setattr("atoll.node.organiser.steering.extension.epoch_of", lambda settings: epoch[-1])

@@ -49,6 +49,16 @@ def test_a_folder_is_checked_against_its_anchor(tmp_path):
     assert (code, fields["anchor"], "did not sign" in fields["problems"][0]["message"]) == (9, None, True)
 
 
+def test_the_text_shows_real_tokens(tmp_path):
+    run = ServedRun(tmp_path)
+    run.play(lambda: run.train(2))
+    verified = run.verified()
+    verified.manifest = verified.manifest.replace(protocol=9, data={"fill": 0.25})
+    text = verify.render(verified, replay=True)
+    assert f" {round(verified.report.tokens / 4):,}, of which" in text
+    assert all(f" {round(row['tokens'] / 4):,} " in text for row in verified.to_json()["credits"])
+
+
 @pytest.mark.slow
 def test_an_archive_that_lacks_the_newest_commits_is_noticed(tmp_path):
     run = ServedRun(tmp_path)

@@ -1,6 +1,7 @@
 """A chat model on little data rehearses and trains long enough, whichever command makes its run."""
 
 import json
+import re
 import shutil
 import tomllib
 
@@ -12,7 +13,7 @@ from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.wording.lines import Wording
 from atoll.node.organiser.drafts import scaling
-from atoll.node.organiser.drafts.data_checks import epoch_limit, epoch_of
+from atoll.node.organiser.drafts.data_checks import epoch_limit, epoch_of, step_tokens
 from atoll.node.organiser.drafts.examples import Examples
 from atoll.node.organiser.drafts.given import Tables
 from atoll.node.organiser.drafts.manifest_draft import read_draft
@@ -39,6 +40,10 @@ def files(tmp_path_factory):
     (folder / "other").mkdir()
     rows = (folder / "chats/train.jsonl").read_text().replace("the ", "a ").splitlines()
     (folder / "other/train.jsonl").write_text("\n".join(rows[:40]))
+    (folder / "prompted").mkdir()
+    system = {"role": "system", "content": "sailor"}
+    prompted = [json.dumps({"messages": [system, *json.loads(row)["messages"]]}) for row in rows]
+    (folder / "prompted/train.jsonl").write_text("\n".join(prompted))
     # Like Qwen2.5-0.5B, this base has a template, but does not stop where that ends a turn.
     shutil.copytree(folder / "chat", folder / "base")
     (folder / "base/generation_config.json").write_text('{"eos_token_id": 7}')
@@ -99,6 +104,50 @@ def test_a_swarm_rehearses(make):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("command", ["manifest new", "plan", "swarm"])
+def test_rehearsal_raises_the_rate_unless_one_is_given(make, command):
+    def made(share=None, lr=None):
+        if command == "swarm":
+            settings = RunSettings.read({"rehearse": share})
+            model = ModelChoice(model="chat", lora=2)
+            return template(SwarmOptions(nodes=2, model=model, data=("chats",), epochs=20, lr=lr, settings=settings))
+        options = [f"--{name} {value}" for name, value in {"rehearse": share, "lr": lr}.items() if value]
+        make(f"{command} {LORA} --nodes 2 --epochs 20 {' '.join(options)}")
+        return read_draft("run.toml", digest=False)
+
+    def expected(manifest, is_rehearsing):
+        steps = 20 * epoch_of(manifest).tokens / (2 * step_tokens(manifest))
+        return pytest.approx(scaling.lora_rate(1, 4, steps, is_rehearsing=is_rehearsing), rel=0.02)
+
+    rehearsing, plain = made(), made(share="0")
+    assert rehearsing.inner["adamw_lr"] == expected(rehearsing, True)
+    assert plain.inner["adamw_lr"] == expected(plain, False)
+    assert rehearsing.inner["adamw_lr"] > 1.1 * plain.inner["adamw_lr"]
+    assert made(lr=1.23e-4).inner["adamw_lr"] == 1.23e-4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "warnings"),
+    [
+        ("plan --data prompted", 1),
+        ("manifest new --data prompted", 1),
+        ("manifest new --data prompted --rehearse 0", 0),
+        ("manifest new --data prompted --data other", 0),
+    ],
+)
+def test_a_system_prompt_in_all_rows_gets_a_warning(make, options, warnings):
+    _, said = make(f"{options} --model chat --lora 2")
+    assert said.count("do not use your system prompt") == warnings
+
+
+@pytest.mark.slow
+def test_a_high_cost_is_stated_as_a_factor(make):
+    assert re.search(r"at \d+\.\d times the computing", make(f"manifest new {LORA} --rehearse 75%")[1])
+    assert re.search(r"at \d\d?% more computing", make(f"manifest new {LORA} --rehearse 1%")[1])
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
@@ -154,6 +203,11 @@ def test_a_live_run_keeps_its_share_unless_new_data_brings_another(make):
 def test_continued_adapters_keep_their_share(tmp_path, model, data, share):
     (tmp_path / RECORD_FILE).write_text(json.dumps({"model": model, "data": data, "inner": {"batch": 1}}))
     assert earlier_rehearsal({"model.init_from": tmp_path}) == share
+
+
+def test_a_plain_adapter_is_not_pulled_back_to_its_base(tmp_path):
+    (tmp_path / "adapter_config.json").write_text("{}")
+    assert earlier_rehearsal({"model.init_from": tmp_path}) == 0
 
 
 @pytest.mark.slow

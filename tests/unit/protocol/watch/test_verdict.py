@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from atoll.node.models.config import InnerConfig
 from atoll.node.training.schedule import rate
 from atoll.protocol.watch.history import History
-from atoll.protocol.watch.results.epochs import read_epoch, write_epoch
+from atoll.protocol.watch.results.epochs import may_teach_facts, read_epoch, read_epoch_limit, write_epoch
 from atoll.protocol.watch.results.verdict import verdict_of
 from atoll.protocol.watch.service import describe_run
 from atoll.protocol.watch.updates import PhaseRow
@@ -93,6 +93,26 @@ def test_a_run_that_was_planned_with_many_epochs_gets_advice_that_suits_it():
     assert "check its answers" in judge(run, risen, tokens=3200).text
     assert "check its answers" not in judge(run, risen, tokens=1200).text
     assert "check its answers" not in judge(replace(run, may_teach_facts=False), risen, tokens=3200).text
+
+
+def test_few_examples_are_extended_and_resumed_up_to_their_own_limit(tmp_path):
+    signed = manifest().replace(data={"files": "a"})
+    write_epoch(tmp_path, signed, 500, 10)
+    assert read_epoch_limit(tmp_path, signed.replace(data={"files": "b"})) == 4
+    limit = read_epoch_limit(tmp_path, signed)
+    run = replace(run_with(5), epoch_tokens=500, round_tokens=600, epoch_limit=limit)
+    assert "--rounds 3 " in judge(run, FALLING, tokens=3000).command
+
+    # Its ten epochs were rounded up to whole rounds.
+    run = replace(run_with(10), epoch_tokens=599, round_tokens=600, epoch_limit=limit)
+    stop = PhaseRow(1, "1", "stopped", "stop", 5, 3000, 0.0, "")
+    assert "resume" in judge(run, FALLING, [stop], tokens=3000).command
+
+
+def test_plain_text_gets_no_advice_for_facts():
+    tuned = manifest().replace(model={"source": "hf"}, data={"examples": True})
+    assert not may_teach_facts(tuned)
+    assert may_teach_facts(tuned.replace(data={"packing": "single"}))
 
 
 def test_a_server_knows_the_epoch_until_the_data_changes(tmp_path):
