@@ -120,7 +120,7 @@ def with_rehearsal_rate(manifest: Manifest, given: RunSettings, peers: int | Non
     if has_own_rate or "rehearsal" not in manifest.data or not manifest.round_tokens:
         return manifest
     draft = Given.from_fields(manifest.model_dump(), ["inner.batch"])
-    tokens = manifest.round_tokens * manifest.budget.rounds
+    tokens = round(manifest.round_tokens * manifest.budget.rounds)
     peers = manifest.round.nodes or peers or manifest.round.quorum
     inner = scaling.recipe(ModelShape.from_manifest(manifest), draft, tokens, peers)["inner"]
     return manifest.replace(inner={"adamw_lr": inner["adamw_lr"]})
