@@ -97,6 +97,7 @@ def test_the_first_versions():
         Feature(8, "state", "selective"),
         Feature(8, "tuning", "until"),
         Feature(9, "codec", "name", "int2"),
+        *(Feature(9, "data", key, is_any_value=True) for key in ("rehearsal", "fill", "hold_out")),
         Feature(7, "round", "reclaim"),
         Feature(7, "state", "exact"),
         *(Feature(7, "tuning", key) for key in ("server", "expires", "changes", "max_tokens", "keep")),
