@@ -19,10 +19,11 @@ from atoll.protocol.membership.admission import open_admission, refusal_of
 from atoll.protocol.membership.clock_skew import ClockWatch
 from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.membership.server_disks import full_disks
+from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.watch.lies import LieRow, ask_lies
 from atoll.protocol.watch.links import Link
 from atoll.protocol.watch.messages import known_reachability
-from atoll.protocol.watch.recruiting import fill_of, unit_of
+from atoll.protocol.watch.recruiting import unit_of
 from atoll.protocol.watch.view.model import LIVE
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.messages import GENESIS

@@ -26,6 +26,7 @@ from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.membership.names import fetch_names, read_names
 from atoll.protocol.phases.disks import store_folder
 from atoll.protocol.pipeline.network import chain_transports
+from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.manifest import Manifest, StageManifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.storage.anchor_proofs import ANCHOR_FILE, read_anchor
@@ -33,7 +34,6 @@ from atoll.protocol.watch.credit_keeper import ask_credits
 from atoll.protocol.watch.credits import Credits, Ledger, Place, Tally, read_tallies
 from atoll.protocol.watch.follower import Follower
 from atoll.protocol.watch.lies import earliest
-from atoll.protocol.watch.recruiting import fill_of
 from atoll.protocol.watch.suspects import Suspect, describe_suspects, removal_of, suspects
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.anchor import Anchor

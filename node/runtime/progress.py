@@ -14,11 +14,11 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.libp2p.peers.peer_cache import PeerBook
 from atoll.protocol.membership.names import NameBook
+from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.watch.attendance.outlook import Outlook
 from atoll.protocol.watch.attendance.serving import ask_outlook
 from atoll.protocol.watch.board import PACE_STEPS
 from atoll.protocol.watch.credits import read_tallies
-from atoll.protocol.watch.recruiting import fill_of
 from atoll.protocol.wire.connection import is_circuit
 
 from .session import Session

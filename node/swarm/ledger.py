@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from atoll.protocol.base.event_log import is_missing
-from atoll.protocol.watch.recruiting import fill_of
+from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.watch.view.vote import Vote
 
 Event = dict[str, Any]

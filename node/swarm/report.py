@@ -12,8 +12,8 @@ from typing import Any
 from atoll.node.monitor.console import human_bytes, several
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.units import format_progress, share_done
+from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.recruiting import fill_of
 
 from .ledger import Ledger
 from .table import exit_text, human_count, human_time

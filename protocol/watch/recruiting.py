@@ -6,7 +6,7 @@ import json
 import re
 import shlex
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
 from importlib import metadata
@@ -134,15 +134,6 @@ def has_own_loop(manifest: Manifest) -> bool:
 def unit_of(manifest: Manifest) -> str:
     """Return what a run's commits count: ``tokens``, or the ``samples`` of a user's own loop."""
     return "samples" if has_own_loop(manifest) else "tokens"
-
-
-def fill_of(data: Mapping[str, object]) -> float:
-    """Return the real tokens for each that the budget and the credits count, given a run's ``[data]`` table.
-
-    Whatever shows tokens to a user multiplies them by this. JSON fields keep counting the padding.
-    """
-    fill = data.get("fill")
-    return fill if isinstance(fill, float) and 0 < fill <= 1 else 1.0
 
 
 def describe_model(manifest: Manifest) -> str:

@@ -22,6 +22,7 @@ from atoll.protocol.membership.admission import TicketAdmission, ticket_state
 from atoll.protocol.membership.names import serve_names
 from atoll.protocol.membership.server_disks import Forecast, full_disks, own_disk_warning, serve_disk
 from atoll.protocol.phases.log import PhaseLog
+from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.deadline import encoded_size
 from atoll.protocol.rules.inner_optimizers import INNER_OPTIMIZERS, MUON
 from atoll.protocol.rules.manifest import Manifest
@@ -48,7 +49,6 @@ from .recruiting import (
     Recruiting,
     describe_data,
     describe_model,
-    fill_of,
     has_own_loop,
     install_command,
     join_command,

@@ -99,7 +99,7 @@ class RunInfo(msgspec.Struct, frozen=True):
     listener: str | None = None
     """See :class:`atoll.protocol.wire.address.PageAddress`."""
     fill: float = 1.0
-    """See :func:`.recruiting.fill_of`."""
+    """See :func:`atoll.protocol.rules.counting.padding.fill_of`."""
     is_validation_trained: bool = False
     epoch_limit: float = 0
     """The most epochs that the verdict advises, or 0 for the usual number."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from atoll.protocol.base.units import format_count, format_progress, several, share_done
-from atoll.protocol.watch.recruiting import fill_of
+from atoll.protocol.rules.counting.padding import fill_of
 
 from ..event_lines import ALONE, describe, describe_progress, outer_step, short
 

@@ -32,9 +32,9 @@ from atoll.node.models.module_config import ModuleConfig, is_module
 from atoll.protocol.base.errors import DataError, UsageError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import several
+from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import split_paths
-from atoll.protocol.watch.recruiting import fill_of
 
 from . import scaling
 from .given import Given

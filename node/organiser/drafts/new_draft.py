@@ -15,8 +15,8 @@ from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import repair_text
 from atoll.protocol.base.units import format_count, several
+from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.recruiting import fill_of
 
 from . import fine_tuning, rehearsing
 from .data_checks import check_length

@@ -14,9 +14,9 @@ from atoll.node.models.data_config import parse_weights
 from atoll.node.models.module_config import is_module
 from atoll.protocol.archive.results import VALIDATION
 from atoll.protocol.base.printable import printable
+from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.sync.file_list import SCHEME, split_paths
 from atoll.protocol.watch.curves import METRIC
-from atoll.protocol.watch.recruiting import fill_of
 
 from .licenses import HUB_NAMES
 

@@ -16,11 +16,12 @@ from atoll.node.training.schedule import continue_schedule, rate
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.units import format_progress
 from atoll.protocol.rules.allotments import epoch_units
+from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, PhaseState
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.watch.phase_rows import Changes, describe_change, describe_consequence, differences, settings_of
-from atoll.protocol.watch.recruiting import fill_of, unit_of
+from atoll.protocol.watch.recruiting import unit_of
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.transition import Base, Kind, Transition
 

@@ -15,10 +15,11 @@ from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.drafts.scaling import TESTED_GROUP
 from atoll.node.training.schedule import rate
 from atoll.protocol.base.units import format_progress, format_rate, human_bytes
+from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.pace import acceptable
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.compute.witnesses import WITNESSES
-from atoll.protocol.watch.recruiting import fill_of, unit_of
+from atoll.protocol.watch.recruiting import unit_of
 
 from ..relay_streams import RELAY_STREAMS
 from ..units import count, duration
