@@ -15,7 +15,6 @@ from atoll.node.data.tokens.templates import template_of
 from atoll.node.data.tokens.tokenizer import Tokenizer, load_tokenizer
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, DataConfig, HFModelConfig
-from atoll.node.training.generate import is_chat_model
 from atoll.protocol.base.errors import DataError, UsageError
 from atoll.protocol.rules.versions import NEWEST_PROTOCOL, lowest_version
 
@@ -109,6 +108,8 @@ def decide(values: Mapping[str, object], run: Run, stages: int = 1, earlier: flo
     is_tuned = isinstance(run.model, HFModelConfig) and not run.model.from_scratch
     if not (share and is_tuned) or _learns_template(model) or _settings_obstacle(values):
         return Rehearsing()
+    from atoll.node.training.generate import is_chat_model
+
     tokenizer = load_tokenizer(run.tokenizer)
     if earlier is None and not is_chat_model(run.model, run.data, tokenizer):
         return Rehearsing()
