@@ -64,7 +64,7 @@ def test_an_edited_file_is_not_reported_as_written(tmp_path, capsys, kind):
     (file,) = [*tmp_path.rglob("*.service"), *tmp_path.rglob("*.plist")]
     assert f"Wrote {file}" in write()
     assert not list(tmp_path.rglob("*.kept-*"))
-    file.write_text(file.read_text().replace("30", "60"))
+    file.write_text(file.read_text().replace("=30", "=60").replace(">30<", ">60<"))  # The checksum may have a 30 too.
     assert write().startswith(f"Left {file} as you have edited it")
     assert f"Wrote {file}" in write("--threads", "1")
     assert len(list(tmp_path.rglob("*.kept-*"))) == 1
