@@ -106,7 +106,7 @@ def decide(values: Mapping[str, object], run: Run, stages: int = 1, earlier: flo
 
     share = scaling.rehearsal_share(run.examples) if earlier is None else earlier
     is_tuned = isinstance(run.model, HFModelConfig) and not run.model.from_scratch
-    if not (share and is_tuned) or _learns_template(model) or _settings_obstacle(values):
+    if not (share and is_tuned) or _learns_template(model):
         return Rehearsing()
     from atoll.node.training.generate import is_chat_model
 
@@ -115,12 +115,18 @@ def decide(values: Mapping[str, object], run: Run, stages: int = 1, earlier: flo
         return Rehearsing()
     if obstacle(model, stages):
         remedy = "--lora without stages" if model.get("cuts") or stages > 1 else "--lora"
-        line = f"rehearsal: none, so the model may forget other topics; {remedy} avoids that"
-        return Rehearsing(notes=Notes.caution(line))
+        return _none(f"{remedy} avoids that")
+    reason = _settings_obstacle(values)
+    if reason is not None:
+        return _none(reason)
     try:
         return _rehearsing(share, run, tokenizer)
-    except DataError:
-        return Rehearsing()
+    except DataError as error:
+        return _none(str(error))
+
+
+def _none(reason: str) -> Rehearsing:
+    return Rehearsing(notes=Notes.caution(f"rehearsal: none, so the model may forget other topics; {reason}"))
 
 
 def rehearsal_problem(tables: Tables) -> str | None:

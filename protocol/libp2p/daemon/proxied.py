@@ -29,7 +29,10 @@ def true_origin(origin: str) -> str | None:
     """Return the multiaddress ``origin`` with the client's IP address, or None if no client is known for it."""
     found = re.fullmatch(r"/ip4/127\.0\.0\.1/tcp/([0-9]+)/ws", origin)
     client = _CLIENTS.get(int(found[1])) if found else None
-    return None if client is None else origin.replace("ip4/127.0.0.1", f"ip{6 if ':' in client else 4}/{client}")
+    if client is None:
+        return None
+    family = "ip6" if ":" in client else "ip4"
+    return origin.replace("ip4/127.0.0.1", f"{family}/{client}")
 
 
 def is_in_use() -> bool:

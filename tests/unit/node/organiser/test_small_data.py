@@ -152,7 +152,7 @@ def test_a_high_cost_is_stated_as_a_factor(make):
     ("options", "advice"),
     [
         (f"{LORA} --rehearse 0", None),
-        (f"{LORA} --protocol 8", None),
+        (f"{LORA} --protocol 8", "may forget other topics; it needs protocol 9"),
         ("--model base --lora 2 --data chats", None),
         ("--model chat --data chats", "--lora avoids"),
         (f"{LORA} --stages 2", "--lora without stages"),
