@@ -45,8 +45,8 @@ def host(
         list[str] | None,
         option("--data", "A folder, a file or hf://OWNER/NAME. Local files are shared. Repeatable.", "PATH"),
     ] = None,
-    manifest: Annotated[Path | None, _source("--manifest -m", "Serve a manifest that is signed.", "FILE")] = None,
-    join: Annotated[str | None, _source("--join", "Become a further server of a live run.", "ADDRESS")] = None,
+    manifest: Annotated[Path | None, _source("--manifest -m", "Serve a signed manifest.", "FILE")] = None,
+    join: Annotated[str | None, _source("--join", "Add this server to a live run.", "ADDRESS")] = None,
     key: Annotated[
         Path | None, option("--key -k", "The owner's key.", "KEYFILE", default="owner.key in the state folder")
     ] = None,
@@ -81,7 +81,7 @@ def host(
         bool | None,
         option(
             "--auto-tune/--no-auto-tune",
-            "Let the server adapt group size, batch, rounds, codec, overlap and budget to the nodes present.",
+            "Let the server tune group size, batch, round length, codec, overlap and budget as nodes come and go.",
             default="with --days or --until",
         ),
     ] = None,
@@ -95,7 +95,7 @@ def host(
     nodes behind NAT with 20 Mbit/s of upload and 100 Mbit/s of download, and fine-tunes for 3 to 10 epochs.
 
     Started again with the same state folder, it resumes the run. It remembers the server's options, and those that you
-    give replace them. A run with --days or --until tunes itself to end on that date, which a restart can move.
+    give replace them. A run with --days or --until tunes itself to meet that deadline, which a restart can move.
 
     Examples:
 

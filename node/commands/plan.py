@@ -268,7 +268,7 @@ def plan(
     helps. Only a model of --parameters, which cannot be hosted, is planned with open ports and without a server.
 
     With the address of a live run, it measures the volunteers instead, and shows what `atoll run tune` would change.
-    With a date, that includes the budget with which the run ends on it.
+    With --days or --until, that includes the token budget that meets the deadline.
 
     Examples:
 

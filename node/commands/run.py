@@ -226,7 +226,7 @@ def tune(
     """Measure a run, and propose the settings with which it learns fastest.
 
     It may change the codec, the overlap, the length of the rounds and the number of seats, and it names what only the
-    server can mend. If nothing is worth changing, or the run has too few rounds to be measured, it says so and exits
+    server can fix. If nothing is worth changing, or the run has too few rounds to be measured, it says so and exits
     with code 0, so it can run every hour.
 
     Examples:
@@ -250,7 +250,7 @@ def auto_tune(
     key: KeyOption = DEFAULT_KEY,
     off: Annotated[bool, option("--off", "Withdraw the permission.")] = False,
     until: Annotated[
-        str | None, option("--until", "The run's date, which the permission outlasts.", "DATE", default="a year")
+        str | None, option("--until", "The deadline. The permission expires after it.", "DATE", default="a year")
     ] = None,
     server: Annotated[
         str | None, option("--server", "The server's peer id.", "PEER", default="the present one, or the first")
@@ -304,7 +304,7 @@ def extend(
     wait: WaitOption = WAIT,
     timeout: QueryTimeoutOption = 20.0,
     days: Annotated[
-        float | None, option("--days", "The time to add instead. It also moves the run's date.", "DAYS")
+        float | None, option("--days", "The time to add instead. It also moves the run's deadline.", "DAYS")
     ] = None,
 ) -> int:
     """Make a run longer, also after its end.

@@ -34,7 +34,7 @@ FINEST = 0.01
 URGENT = 0.5
 """The share of the interval that a change waits if the date depends on it."""
 LOOKS = 50
-"""The pause between looks is a run by date divided by this, or a crowd could use up the budget within one."""
+"""A run with a deadline is measured at least this often, or many new nodes could use up its budget unnoticed."""
 MIN_PAUSE = 1.0
 DATED_NOTES = "late", "decay"
 """The kinds of note that are told again for a new date."""
@@ -98,7 +98,7 @@ class Tuner:
         newest: Returns the run's newest phase.
         apply: Makes a change.
         say: Prints a line.
-        dates: Those of a run by date, or a function that returns the present ones.
+        dates: The start and the deadline of a run that has one, or a function that returns the present ones.
         is_wanted: False if the organiser has turned the tuning off on this server.
         clock: Returns the Unix time.
     """
@@ -128,7 +128,7 @@ class Tuner:
         self._refused_in: bytes | None = None
         """The phase in which a change was beyond the permission. Only the budget is then tuned, to keep the date."""
         self._refused_at = 0.0
-        """The Unix time of that. After an interval, the crowd may call for a change that is allowed."""
+        """The Unix time of that. After an interval, the nodes may need a change that is allowed."""
         self._failed_at: list[float] = []
         """The Unix times of the failed looks since the last good one."""
         self._last_failure = ""
@@ -203,9 +203,9 @@ class Tuner:
         self._share_changed_at = self._clock()
         write_limits(self._folder, msgspec.structs.replace(limits, helper_share=share))
         if is_lower:
-            self._say(f"The nodes reach each other, so the server now averages with {share:.0%} of its rate.")
+            self._say(f"The nodes connect directly, so the server now averages at {share:.0%} of its bandwidth limit.")
         else:
-            self._say(f"The nodes need more help, so the server now averages with {share:.0%} of its rate.")
+            self._say(f"The nodes need more help, so the server now averages at {share:.0%} of its bandwidth limit.")
         return True
 
     def note_failure(self, why: str, kind: Failure = "measurement") -> None:
@@ -215,7 +215,7 @@ class Tuner:
         self._failed_at.append(self._clock())
         lasted = self._failed_at[-1] - self._failed_at[0]
         if len(self._failed_at) >= FAILURES and lasted >= URGENT * self._interval():
-            risk = "" if self._dates is None else ", which may miss its date"
+            risk = "" if self._dates is None else ", which may miss its deadline"
             text = f"The server keeps failing to tune the run{risk}: {why}."
             self.tell_once(Note(f"failure {kind} {self._newest().id.hex()[:8]}", text))
 
@@ -227,7 +227,7 @@ class Tuner:
         return INTERVAL if self._dates is None else self._dates.interval(self._clock())
 
     def _is_due(self, request: Request, is_urgent: bool) -> bool:
-        """An urgent rise of the budget never waits, because a crowd that has returned could use it up meanwhile."""
+        """An urgent rise of the budget never waits, because nodes that have returned could use it up meanwhile."""
         if is_urgent and adds_rounds(request.values, self._newest().manifest):
             return True
         return not self._seconds_to_wait(is_urgent)

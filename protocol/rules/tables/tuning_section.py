@@ -56,7 +56,7 @@ class TuningSection(Section):
         "stands for the tokens",
     )
     until: Annotated[int, Since(DATE_PROTOCOL)] = Field(
-        default=0, ge=0, le=2**35, description="Unix time to which `atoll run extend --days` has moved the run's date"
+        default=0, ge=0, le=2**35, description="Unix time to which `atoll run extend --days` has moved the deadline"
     )
 
     @field_validator("server")

@@ -154,7 +154,7 @@ def test_lasting_failures_reach_the_notifications_once(tmp_path, monkeypatch, is
     assert not read_notes(tmp_path).keys() - {"data"}
     run.serve(DAY)
     [text] = [text for kind, text in read_notes(tmp_path).items() if kind != "data"]
-    assert "may miss its date" in text
+    assert "may miss its deadline" in text
     assert ("cannot measure" if is_blind else "too few members") in text
     assert run.said.count(text) == 1
     run.is_blind = not is_blind
