@@ -43,6 +43,13 @@ def storing(key: str, subkey: bytes, value: bytes, lifetime: float = 60.0) -> An
     )
 
 
+@pytest.fixture
+def no_refill(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Stop the rate limit's clock. Otherwise a call that comes 50 ms after the one before it is allowed again."""
+    now = time.monotonic()
+    monkeypatch.setattr(dhtcalls, "time", SimpleNamespace(monotonic=lambda: now))
+
+
 def test_peers_find_each_other() -> None:
     async def run() -> None:
         nodes = await three()
@@ -82,6 +89,7 @@ def test_what_is_stored_is_the_own_record_or_nothing() -> None:
     asyncio.run(run())
 
 
+@pytest.mark.usefixtures("no_refill")
 def test_requests_are_bounded() -> None:
     async def run() -> None:
         _, stranger, other = await three()
@@ -104,6 +112,7 @@ def test_requests_are_bounded() -> None:
     asyncio.run(run())
 
 
+@pytest.mark.usefixtures("no_refill")
 def test_false_records_are_dear(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two new identities a second could keep a peer busy with checking signatures."""
     checks = 0
@@ -124,8 +133,6 @@ def test_false_records_are_dear(monkeypatch: pytest.MonkeyPatch) -> None:
             expiration_time=[*one.expiration_time] * 12, in_cache=[False] * 12,
         )  # fmt: skip
         monkeypatch.setattr(Ed25519Signer, "verify", counted)
-        now = time.monotonic()
-        monkeypatch.setattr(dhtcalls, "time", SimpleNamespace(monotonic=lambda: now))  # nothing is forgiven meanwhile
         with pytest.raises(Exception, match="one record"):
             await stranger.calls(other, "rpc_store", twelve)
         assert checks == 0
