@@ -37,7 +37,7 @@ def parse(words: list[str] | None = None) -> argparse.Namespace:
     add("--step-seconds", type=above_zero, default=0.33, help="the time of an average node's step")
     add("--mbit", type=above_zero, default=3.0, help="the rate of an uplink")
     add("--kill-every", type=at_least(2 * DOWN_SECONDS, float), default=KILL_EVERY, metavar="SECONDS")
-    add("--seed", type=at_least(0), default=0)
+    add("--seed", type=at_least(0), nargs="+", default=[0], help="one race for each, and then their means")
     add("--loss", type=above_zero, help="the loss to reach; by default 1 %% above the worst final loss")
     add("--set", action="append", default=[], metavar="KEY=A,B", help="try each value of a setting, for tuning")
     add("--again", action="store_true", help="repeat the stored cases in which the machine did not keep the pace")
@@ -50,8 +50,12 @@ def parse(words: list[str] | None = None) -> argparse.Namespace:
     return options
 
 
-def course_of(options: argparse.Namespace, condition: str) -> Course:
-    return Course(condition, options.tokens, options.step_seconds, options.mbit, options.seed, options.kill_every)
+def courses_of(options: argparse.Namespace, condition: str) -> list[Course]:
+    """Return the course of each seed."""
+    return [
+        Course(condition, options.tokens, options.step_seconds, options.mbit, seed, options.kill_every)
+        for seed in dict.fromkeys(options.seed)
+    ]
 
 
 def cases_of(options: argparse.Namespace) -> list[Case]:
@@ -68,8 +72,9 @@ def cases_of(options: argparse.Namespace) -> list[Case]:
             settings = None if system == "atoll" else changed(tuned(system, condition), changes)
             if settings is not None:
                 settings.check(system)
-            cases.append(Case(course_of(options, condition), system, settings, changes))
-    return cases
+            cases += [Case(course, system, settings, changes) for course in courses_of(options, condition)]
+    # Seed by seed, so that an interrupted race has something to compare.
+    return sorted(cases, key=lambda case: options.seed.index(case.course.seed))
 
 
 def changed(settings: Settings, changes: tuple[str, ...]) -> Settings:
@@ -122,9 +127,13 @@ def main(words: list[str] | None = None) -> int:
                 has_failed = True
     shown = []
     for condition in options.conditions:
-        if records := stored_records(options.folder, course_of(options, condition)):
+        races = [stored_records(options.folder, course) for course in courses_of(options, condition)]
+        races = [records for records in races if records]
+        for records in races:
             print("", *report.lines(records, options.loss), sep="\n")
             shown += records
+        if len(races) > 1:
+            print("", *report.summary(races, options.loss), sep="\n")
     if not shown:
         print(f"error: {options.folder} holds no case with these options", file=sys.stderr)
         return 1

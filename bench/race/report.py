@@ -1,10 +1,11 @@
-"""Turns the records of one condition into a table and a verdict, and those of all conditions into a plot."""
+"""Turns the records of one race into a table and a verdict, those of several seeds into means, and all into a plot."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
+from statistics import fmean
 
 import numpy as np
 
@@ -29,6 +30,13 @@ COLUMNS = [
     ("lateness", "steps late", ".1%"),
     ("busy", "cores busy", ".0%"),
     ("commit", "commit", ""),
+]
+SUMMARY_COLUMNS = [
+    ("label", "", ""),
+    ("seeds", "seeds", ""),
+    ("to_loss", "s to the loss", ""),
+    ("sent", "MB by then", ""),
+    ("best", "lowest loss", ""),
 ]
 
 
@@ -75,10 +83,11 @@ def common_loss(records: Sequence[Row]) -> float:
 
 
 def lines(records: Sequence[Row], loss: float | None) -> list[str]:
-    """Describe the records of one condition. Without a ``loss``, each comparison uses one that both sides reach."""
+    """Describe the records of one course. Without a ``loss``, each comparison uses one that both sides reach."""
     target = loss or common_loss(records)
     rows = [_row(record, target) for record in records]
-    found = [f"{records[0]['course']['condition']} nodes, to a loss of {target:.3f}", table(rows, COLUMNS)]
+    course = records[0]["course"]
+    found = [f"{course['condition']} nodes, seed {course['seed']}, to a loss of {target:.3f}", table(rows, COLUMNS)]
     ours = next((record for record in records if label(record) == "atoll"), None)
     for record in records:
         if ours is not None and record["system"] != "atoll":
@@ -89,6 +98,31 @@ def lines(records: Sequence[Row], loss: float | None) -> list[str]:
         if not has_kept_pace(record):
             found.append(f"warning: the machine did not keep the pace for {label(record)}, so its times do not count")
     return found
+
+
+def summary(races: Sequence[Sequence[Row]], loss: float | None) -> list[str]:
+    """Give each system's mean and range over the seeds of one condition, with one target for all of them."""
+    records = [record for race in races for record in race]
+    target = loss or common_loss(records)
+    rows = []
+    for name in sorted({label(record) for record in records}):
+        seeds = [_row(record, target) for record in records if label(record) == name]
+        row: Row = {"label": name, "seeds": len(seeds)}
+        for key, style in (("to_loss", ".0f"), ("sent", ".0f"), ("best", ".3f")):
+            row[key] = _mean_and_range([seed[key] for seed in seeds], style)
+        rows.append(row)
+    return [
+        f"{records[0]['course']['condition']} nodes, all seeds, to a loss of {target:.3f}",
+        table(rows, SUMMARY_COLUMNS),
+    ]
+
+
+def _mean_and_range(values: Sequence[float | None], style: str) -> str:
+    reached = [value for value in values if value is not None]
+    if len(reached) < len(values):
+        # A mean of the seeds that reached the target would flatter the system.
+        return f"missed in {len(values) - len(reached)}"
+    return f"{fmean(reached):{style}} ({min(reached):{style}} to {max(reached):{style}})"
 
 
 def _row(record: Row, target: float) -> Row:
@@ -124,7 +158,7 @@ def _verdict(ours: Row, theirs: Row, target: float) -> str:
 
 
 def plot(records: Sequence[Row], path: Path, loss: float | None) -> None:
-    """Draw the loss against the time, with a panel for each condition."""
+    """Draw the loss against the time, with a panel for each condition and a line for each system and seed."""
     from matplotlib.figure import Figure
 
     groups = {name: [one for one in records if one["course"]["condition"] == name] for name in CONDITIONS}
@@ -133,14 +167,16 @@ def plot(records: Sequence[Row], path: Path, loss: float | None) -> None:
     figure = Figure(figsize=(5.5 * len(groups), 3.8), layout="constrained")
     panels = figure.subplots(1, len(groups), sharey=True, squeeze=False)[0]
     for panel, (name, group) in zip(panels, groups.items(), strict=True):
+        # A system has the same colour in each panel, and its variants take the colours after those.
+        colours = list(dict.fromkeys([*SYSTEMS, *map(label, group)]))
+        legend = {}
         for record in group:
-            # A system has the same colour in each panel, and its variants take the colours after those.
-            number = len(SYSTEMS) + group.index(record) if record["changes"] else SYSTEMS.index(record["system"])
             note = "" if has_kept_pace(record) else " (pace not kept)"
-            panel.plot(*zip(*falling_curve(record), strict=True), color=f"C{number}", label=label(record) + note)
+            curve = zip(*falling_curve(record), strict=True)
+            (legend[label(record) + note],) = panel.plot(*curve, color=f"C{colours.index(label(record))}", linewidth=1)
         panel.axhline(loss or common_loss(group), color="grey", linestyle=":")
         panel.set(title=titles[name], xlabel="seconds since the first step", xlim=0)
-        panel.legend()
+        panel.legend(legend.values(), legend.keys())
     lowest = min(map(lowest_loss, records))
     # The first seconds fall from 5.5, and would leave little room for the part in which the systems differ.
     panels[0].set(ylabel="lowest validation loss so far", ylim=(0.97 * lowest, 1.7 * lowest))

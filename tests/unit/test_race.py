@@ -9,8 +9,8 @@ from bench.support.common import Failed
 
 
 def record(system, losses, **more):
-    fields = {"system": system, "changes": [], "course": {"condition": "equal"}, "losses": losses, "kills": []}
-    fields |= {"is_finished": True, "traffic": [(0, 0), (100, 50e6)], "lateness": 0.0, "busy": 0.4}
+    fields = {"system": system, "changes": [], "course": {"condition": "equal", "seed": 0}, "losses": losses}
+    fields |= {"kills": [], "is_finished": True, "traffic": [(0, 0), (100, 50e6)], "lateness": 0.0, "busy": 0.4}
     return fields | more
 
 
@@ -39,6 +39,23 @@ def test_a_case_that_was_cut_off_does_not_ease_the_target():
     records = [record("atoll", [(0, 5.0), (60, 2.0)]), record("hivemind", [(0, 5.0), (99, 4.0)], is_finished=False)]
     assert report.common_loss(records) == pytest.approx(2.02)
     assert "hivemind was cut off" in report.lines(records, None)[-1]
+
+
+def test_several_seeds_give_a_mean_and_a_range_unless_one_missed_the_target():
+    races = [
+        [record("atoll", [(0, 5.0), (60, 2.0)]), record("torchft", [(0, 5.0), (30, 2.0)])],
+        [record("atoll", [(0, 5.0), (80, 3.0)]), record("torchft", [(0, 5.0), (30, 4.0)])],
+    ]
+    _, ours, theirs = (" ".join(line.split()) for line in report.summary(races, 3.0)[1].splitlines())
+    assert ours == "atoll 2 60 (40 to 80) 30 (20 to 40) 2.500 (2.000 to 3.000)"
+    assert theirs == "torchft 2 missed in 1 missed in 1 3.000 (2.000 to 4.000)"
+    assert report.summary(races, None)[0].endswith("4.040")
+
+
+def test_every_system_runs_with_one_seed_before_the_next_seed_begins():
+    options = command.parse(["--seed", "2", "1", "2", "--conditions", "equal", "--systems", "atoll", "hivemind"])
+    order = [(case.course.seed, case.system) for case in options.cases]
+    assert order == [(2, "atoll"), (2, "hivemind"), (1, "atoll"), (1, "hivemind")]
 
 
 def test_the_conditions_have_the_same_compute_and_each_kill_has_a_restart():
