@@ -1,7 +1,7 @@
 """What a run's settings cost in learning, so that a gain in speed can be weighed against it.
 
 The cost of more nodes is fitted to MuLoCo's published losses (arXiv:2505.23725) and to the small trials in
-docs/reference/results.md together, and the value of more tokens comes from a scaling law. Late averages and codecs have
+docs/dev/compare.md together, and the value of more tokens comes from a scaling law. Late averages and codecs have
 only the small trials. docs/reference/planner.md compares the rules with the figures.
 """
 

@@ -18,7 +18,7 @@ from .machines import Machine
 LINK_OVERHEAD = 1.15
 """The time of a transfer relative to its bytes divided by the link's rate.
 
-Measured: docs/reference/results.md, Slow links.
+Measured: bench/figures.md, Rounds and links.
 """
 ROUND_TRIPS = 5
 """The round trips of matchmaking, opening streams and voting."""

@@ -57,7 +57,7 @@ class Codec(ABC):
     loss_cost: float = 0.0
     """The share by which the codec raises a run's final loss, times the square root of the rounds. Only plans use it.
 
-    0.1 means 1 % after 100 rounds. docs/reference/results.md has the trials.
+    0.1 means 1 % after 100 rounds. docs/reference/planner.md has the trials.
     """
     device_encoder: ClassVar[str] = ""
     """The module of ``node/islands/encoding`` that encodes on a GPU, or empty if only the host encodes."""

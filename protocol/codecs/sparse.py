@@ -19,7 +19,7 @@ KEPT = 64
 DENSITY_PROTOCOL = 4
 """The protocol version that introduced the other densities."""
 NEW_DENSITY = 256
-"""The density of new runs. Lower ones cost more loss (docs/reference/results.md)."""
+"""The density of new runs. Lower ones cost more loss (docs/dev/compare.md)."""
 LOSS_COSTS = {64: 0.7, 128: 0.3, 256: 0.125}
 """The :attr:`~.base.Codec.loss_cost` of each density."""
 MAGNITUDE_LIMIT = 0xBF0

@@ -72,6 +72,7 @@ TINY = {
     # A machine may forbid cubic in a namespace, but always allows reno.
     "link": ("--mbit 100 --rtt 20 --peers 2 --params 100000 --repeats 1 --congestion reno", ""),
     "lowrank": ("--rounds 1", "bench.STEPS = 2; bench.WAYS = dict(list(bench.WAYS.items())[:2])"),
+    "merging few-fast": ("--jobs 1", 'bench.CASES["few-fast"] = [replace(bench.FAST_PAIR, rounds=1, robust=True)]'),
     "merging poisoned": ("--jobs 1", 'bench.CASES["poisoned"] = [bench.Run("a", rounds=1, robust=True, poisoners=2)]'),
     "merging reducer": ("", "bench.time_reducer = partial(bench.time_reducer, size=4096)"),
     "offload": ("--preset demo --layers 2 --rounds 1", ""),
@@ -128,7 +129,8 @@ TEMPLATE = (
 
 def documented() -> list[str]:
     """Return the docs' benchmark commands, from the module's name on. A name that other commands extend is left out."""
-    text = "\n".join(page.read_text("utf-8") for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))])
+    pages = [ROOT / "README.md", ROOT / "bench" / "figures.md", *sorted(ROOT.glob("docs/**/*.md"))]
+    text = "\n".join(page.read_text("utf-8") for page in pages)
     found = re.findall(r"^    python -m bench\.(.+)$", text, re.MULTILINE)
     found += re.findall(r"`(?:python\s+-m\s+)?bench\.([^`]+)`", text)
     commands = {" ".join(command.replace("CASE", "poisoned").split()) for command in found}
@@ -139,14 +141,19 @@ def name_of(command: str) -> str:
     return next(name for name in (" ".join(command.split()[:2]), command.split()[0], "") if name in TINY or not name)
 
 
+def commands() -> list[str]:
+    """Return the documented commands, and the bare names of the other benchmarks."""
+    found = documented()
+    return found + sorted(TINY.keys() - set(map(name_of, found)))
+
+
 def test_every_documented_benchmark_has_a_tiny_form() -> None:
     assert [command for command in documented() if not name_of(command)] == []
-    assert {name_of(command) for command in documented()} == TINY.keys()
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("command", documented())
-def test_a_documented_benchmark_runs(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("command", commands())
+def test_a_benchmark_runs(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     name, (module, *words) = name_of(command), shlex.split(command)
     options, shrink = TINY[name]
     if name in SHAPED and (os.geteuid() or not shutil.which("tc")):

@@ -1,1 +1,1 @@
-"""Long looks at single promises: ``python -m tests.soak --help``. docs/reference/results.md has the results."""
+"""Long looks at single promises: ``python -m tests.soak --help``."""

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.skipif(not (TREE / ".git").exists(), reason="needs a gi
 
 
 def documents():
-    return [*TREE.glob("*.md"), *(TREE / "docs").rglob("*.md")]
+    return [*TREE.glob("*.md"), *(TREE / "docs").rglob("*.md"), *(TREE / "bench").glob("*.md")]
 
 
 def anchors(document):

@@ -214,7 +214,7 @@ def _round_sizes(given: Given) -> dict[str, int | str]:
         sizes["max_group"] = seats(rules.nodes, given.inner.batch)
     overlap = rules.inner_steps // rules.fragments if trains_through(given) else rules.overlap
     sizes["overlap"] = overlap
-    # Stale contributions are shortened (docs/reference/results.md), which requires a single round in flight.
+    # Stale contributions are scaled down (docs/dev/compare.md), which requires a single round in flight.
     if rounds_in_flight(overlap, rules.fragments, rules.inner_steps) == 1:
         sizes["stale"] = "shorten"
 
