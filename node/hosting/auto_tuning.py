@@ -112,7 +112,7 @@ class TuningStatus:
         manifest = self.phase.manifest
         date = format_date(until)
         if until < time.time():
-            return f". Its date, {date}, has passed"
+            return f". Its deadline, {date}, has passed"
         rounds_left = manifest.budget.rounds - self.phase.outer_step / manifest.round.fragments
         # The budget was rounded to whole rounds.
         tokens = manifest.start.tokens + (rounds_left + 1) * manifest.round_tokens
@@ -130,7 +130,7 @@ class TuningStatus:
         if not self.is_active:
             is_wanted = self.option or (self.option is None and self.until is not None and self.until > time.time())
             if is_wanted and self.obstacle:
-                return [[f"A server cannot tune a run with {self.obstacle}, so this one may miss its date."]]
+                return [[f"A server cannot tune a run with {self.obstacle}, so this one may miss its deadline."]]
             return [["This server may not tune the run. To let it, the owner signs:", renewal]] if is_wanted else []
 
         has_date = self.until is not None and "budget.rounds" not in permission.keep
@@ -142,8 +142,10 @@ class TuningStatus:
         if self.until is not None and not has_date:
             others = ",".join(name for name in permission.keep if name != "budget.rounds")
             release = f"atoll run set {address} --key {key} tuning.keep={others}"
-            blocks.append(["You have set the budget, so the run does not follow its date. To change that:", release])
+            blocks.append(
+                ["You have set the budget, so the run does not follow its deadline. To change that:", release]
+            )
         if self.until is not None and self.until > permission.expires:
-            ends = f"The permission ends at {format_date(permission.expires)}, before the run's date."
+            ends = f"The permission ends at {format_date(permission.expires)}, before the run's deadline."
             blocks.append([f"{ends} The run then goes on with its last settings, unless the owner signs:", renewal])
         return blocks

@@ -71,7 +71,7 @@ def _run_metrics(view: MonitorView) -> Iterator[Metric]:
     status = date_status(view)
     if status is not None:
         statuses = [([name], name == status) for name in get_args(DateStatus)]
-        yield _labelled("date_status", "1 for whether the run will end on its date.", ["status"], statuses)
+        yield _labelled("date_status", "1 for whether the run will end on its deadline.", ["status"], statuses)
     raised = {alert.kind for alert in view.alerts}
     alerts = [([kind], kind in raised) for kind in CONDITIONS]
     yield _labelled("alert", "1 while the run needs its organiser for this reason.", ["kind"], alerts)

@@ -151,7 +151,7 @@ def phase_row(phase: Phase) -> PhaseRow:
         elif key == "tuning.server" and (pair["before"] or pair["after"]):
             parts.append("a server may tune the run" if pair["after"] else "the server may no longer tune the run")
         elif key == "tuning.until" and pair["after"]:
-            parts.append(f"the date is now {format_time(pair['after'])}")
+            parts.append(f"the deadline is now {format_time(pair['after'])}")
         elif key not in skipped and not key.startswith(("inner.schedule_", "tuning.")):
             parts += _in_words(key, **pair)
     return PhaseRow(

@@ -53,13 +53,14 @@ async def propose_more_time(steering: Steering, change: Change, seconds: float) 
         until = round((now if is_over else max(outlook.until, now)) + seconds)
         change = _with_date(change, current, now, until, seconds)
         date_notes.append(
-            f"the run's date moves to {format_time(until)}; its server states that it was {format_time(outlook.until)}"
+            f"the run's deadline moves to {format_time(until)}; "
+            f"its server states that it was {format_time(outlook.until)}"
         )
     warnings = []
     is_tuned = until is not None and outlook is not None and outlook.is_tuned
     if is_tuned and outlook is not None and not outlook.mean_speed:
         rounds = 0
-        note = "the server fits the budget to the date once it has measured the run"
+        note = "the server fits the budget to the deadline once it has measured the run"
     else:
         round_seconds, basis = await _round_seconds(steering, phase, settings, outlook)
         most = _most_rounds(phase, settings)
@@ -91,8 +92,8 @@ async def _outlook_of(steering: Steering, phase: Phase) -> Outlook | None:
     while (outlook := await steering.client.outlook()) is not None and outlook.phase != phase.number:
         if transport.now() >= deadline:
             raise NetworkError(
-                f"the server states its date and pace for change {outlook.phase} of the run, and the newest is change "
-                f"{phase.number}; try again in a minute, or give --tokens or --rounds"
+                f"the server states its deadline and pace for change {outlook.phase} of the run, and the newest is "
+                f"change {phase.number}; try again in a minute, or give --tokens or --rounds"
             )
         await asyncio.sleep(POLL_EVERY)
     return outlook
@@ -115,9 +116,9 @@ def _check_date(stated: float, current: Manifest, now: float) -> None:
         remedy = "first sign it with `atoll run set ADDRESS --key owner.key tuning.until=UNIX_TIME`"
     if stated > latest:
         raise UsageError(
-            f"the server states that the run's date is {format_time(stated)}, but what you have signed supports none "
-            f"after {format_time(latest)}. If you have moved the date, {remedy}. Otherwise the server may be stolen; "
-            "--tokens and --rounds do not depend on it"
+            f"the server states that the run's deadline is {format_time(stated)}, but what you have signed supports "
+            f"none after {format_time(latest)}. If you have moved the deadline, {remedy}. Otherwise the server may be "
+            "stolen; --tokens and --rounds do not depend on it"
         )
 
 
@@ -141,7 +142,7 @@ async def _round_seconds(
     if pace is None:
         raise UsageError(
             "--days needs the run's pace, which neither its server nor a node knows now; try again while the run "
-            "trains, give --tokens or --rounds, or move only the date by restarting your `atoll host` command "
+            "trains, give --tokens or --rounds, or move only the deadline by restarting your `atoll host` command "
             "with --until"
         )
     seconds = step_seconds(pace, phase.manifest, settings) * settings.round.fragments
@@ -171,14 +172,14 @@ def _warnings(proposal: Proposal) -> list[str]:
     warnings = []
     if "budget.rounds" in set(settings.tuning.keep) - set(proposal.phase.manifest.tuning.keep):
         warnings.append(
-            f"no date is moved, because that needs protocol {DATE_PROTOCOL} and a server that names one. The budget is "
-            "then fixed; to keep following a date, restart your `atoll host` command with --until instead"
+            f"no deadline is moved, because that needs protocol {DATE_PROTOCOL} and a server that names one. The "
+            "budget is then fixed; to keep following a deadline, restart your `atoll host` command with --until instead"
         )
     signed_date = proposal.phase.manifest.tuning.until
     if settings.tuning.until < signed_date:
         warnings.append(
-            f"the new date is earlier than the one that you signed, {format_time(signed_date)}. That is right only if "
-            "you have stopped the run or moved its date since, or if it has ended early"
+            f"the new deadline is earlier than the one that you signed, {format_time(signed_date)}. That is right only "
+            "if you have stopped the run or moved its deadline since, or if it has ended early"
         )
     if DECAY_FROM < InnerConfig.from_table(settings.inner).schedule_done < 1:
         warnings.append(f"the learning rate is decaying, and stays low for all that time; {RESTART}")

@@ -101,7 +101,9 @@ def describe_advice(tuning: Tuning, *, is_brief: bool = False) -> list[str]:
         if tuning.saves_traffic:
             lines.append(f"The traffic budget requires it. Then {_describe_month(tuning, tuning.best)}.")
     elif tuning.is_budget_waiting:
-        lines = ["The budget does not fit the date at the present pace, but that can wait: the run was changed lately."]
+        lines = [
+            "The budget does not fit the deadline at the present pace, but that can wait: the run was changed lately."
+        ]
     elif tuning.is_held_back:
         lines = ["Nothing is worth changing now: the best change would undo one of the last day, for a small gain."]
     else:
@@ -467,8 +469,8 @@ def _late_end(tuning: Tuning) -> list[str]:
         return []
     lateness = duration(ending.time.lateness(ending.fit(tuning.best).seconds_left))
     return [
-        f"The run will end about {lateness} after its date, because a shorter decay of the learning rate would leave "
-        "the model unfinished. More nodes or more hours bring the end forward."
+        f"The run will end about {lateness} after its deadline, because a shorter decay of the learning rate would "
+        "leave the model unfinished. More nodes or more hours bring the end forward."
     ]
 
 
@@ -500,12 +502,12 @@ def _data_shortage(tuning: Tuning) -> list[str]:
     allowed = done + ending.max_tokens
     if ending.epoch is None:
         return [
-            f"The nodes could train {_real(tuning, wanted)} {unit} by the date, but the budget stays at "
+            f"The nodes could train {_real(tuning, wanted)} {unit} by the deadline, but the budget stays at "
             f"{_real(tuning, allowed)}, "
             "because the size of the data is not known on this machine. `atoll run extend` raises it."
         ]
     return [
-        f"More data would help: the nodes could train {_real(tuning, wanted)} {unit} by the date, but the run stops "
-        f"at {_real(tuning, allowed)}, so as not to add to {ending.most_epochs:g} epochs. Give it "
+        f"More data would help: the nodes could train {_real(tuning, wanted)} {unit} by the deadline, but the run "
+        f"stops at {_real(tuning, allowed)}, so as not to add to {ending.most_epochs:g} epochs. Give it "
         f"{_real(tuning, wanted / MANY_EPOCHS)} {unit} in all with `atoll run set --data`."
     ]

@@ -137,12 +137,12 @@ class IslandControl:
 
     def warn_of_failed_freeze(self, error: ResourceError) -> None:
         """Warn once of a trainer that does not answer, however many rounds and commits meet it while it restarts."""
-        if self._has_warned_of_freeze:
+        if self._has_warned_of_freeze or self._context.lacks:
             return
         self._has_warned_of_freeze = True
         self.complain(
             f"the trainer could not hand over its weights ({error}). At most the steps that were not averaged yet "
-            "can be lost. The node recovers by itself, so you need not do anything unless this keeps happening"
+            "can be lost. The node recovers by itself, so you need not do anything unless the trainer keeps failing"
         )
 
     # --- this peer's entry in a roster

@@ -358,7 +358,7 @@ CONDITIONS = {
     "blocked": Condition(_blocked, 5 * MINUTE, "Nodes cannot train", "The nodes have what they need again.", True),
     "few_nodes": Condition(_few_nodes, 10 * MINUTE, "Too few nodes", "Enough nodes are training again.", True),
     "stalled": Condition(_stalled, MINUTE, "The run has stalled", "The run advances again."),
-    "late": Condition(_late, 3 * HOUR, "The run will miss its date", "The run is no longer late."),
+    "late": Condition(_late, 3 * HOUR, "The run will miss its deadline", "The run is no longer late."),
     "suspects": Condition(_suspects, 2 * MINUTE, "A node is suspect", "No suspect is left in the run."),
     "relay": Condition(_relay, 10 * MINUTE, "The relay is full", "The relay has room again."),
     "traffic": Condition(_traffic, 10 * MINUTE, "The server's traffic is too high", "The traffic fits its budget."),

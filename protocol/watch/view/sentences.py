@@ -97,7 +97,7 @@ def describe_date(view: RunView) -> str | None:
     status = date_status(view)
     if outlook is None or outlook.until is None or status is None:
         return None
-    date = f"The run's date is {format_time(outlook.until)}"
+    date = f"The run's deadline is {format_time(outlook.until)}"
     end = expected_end(view)
     if status == "on_time":
         return f"{date}, and it is on time."

@@ -18,7 +18,7 @@ def test_evenings_that_nobody_has_stated_are_learnt(tmp_path):
 def test_a_regular_history_meets_its_targets(tmp_path, name):
     outcome = follow(REGULAR[name], tmp_path)
     assert outcome.misses() == []
-    assert not outcome.days_saying("after its date")
+    assert not outcome.days_saying("after its deadline")
 
 
 @pytest.mark.slow
@@ -38,7 +38,7 @@ def test_the_seats_for_a_crowd_are_not_taken_back_while_it_stays(tmp_path):
 def test_after_a_pause_over_the_date_the_run_ends_late_with_its_decay_and_says_so(tmp_path):
     outcome = follow(Case(days=2, owner={1.5: ("pause",), 2.25: ("resume",)}), tmp_path)
     assert 0.12 <= outcome.decay_share < 0.15
-    (told,) = outcome.days_saying("after its date")
+    (told,) = outcome.days_saying("after its deadline")
     assert told < outcome.end - 0.1
 
 

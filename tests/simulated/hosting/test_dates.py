@@ -98,7 +98,7 @@ def test_more_days_move_the_date_and_leave_the_budget_to_the_server(protocol):
         assert done["changes"]["budget.rounds"]["after"] == pytest.approx(40 + 70, abs=1)
         newest = terminal.run.log.newest
         timetable = timetable_of(RunDate(date), newest, BOOTSTRAP.peer_id, now + 8 * DAY)
-        assert any("no date is moved" in warning for warning in done["warnings"]) == (protocol == 7)
+        assert any("no deadline is moved" in warning for warning in done["warnings"]) == (protocol == 7)
         assert done["until"] == timetable.until == (None if protocol == 7 else date + 7 * DAY)
         assert bool(timetable.tuned_steps) == (newest.manifest.tuning.keep == ("round.max_group",)) == (protocol == 8)
         await terminal.reach(done["outer_step"] + 1)

@@ -458,7 +458,7 @@ def test_a_failed_device_read_skips_saving_and_the_peer_continues() -> None:
     said = [fields["message"] for _, name, fields in swarm.named("warning") if name == "p2"]
     assert "the inner steps since the last commit were not saved: the device did not give it" in said
     assert "the residual was not saved: the device did not give it" in said
-    assert not [message for message in said if "checkpoint" in message or "freeze" in message]
+    assert not [message for message in said if "checkpoint" in message or "not hand over" in message]
     assert not saved
     late = [f for _, name, f in swarm.named("commit") if name == "p2" and f["outer_step"] > 4]
     assert late

@@ -73,7 +73,7 @@ def test_the_date_moves_only_with_other_words_and_a_date_beyond_the_permission_i
         assert done.server.dates.until == pytest.approx(time.time() + days * DAY, abs=120)
         assert "The permission ends" not in done.out
     late = host("--days", "9")
-    assert "before the run's date" in late.out
+    assert "before the run's deadline" in late.out
     assert f"--server {folder().peer_id()} --until" in late.out
     assert "has passed" in host("--until", "2020-01-01").errors[0]
     assert not json.loads(host("--no-auto-tune", "--json").out)["tunes_itself"]
@@ -99,7 +99,7 @@ def test_other_runs_get_the_permission_only_on_request(host, words, kept):
 def test_a_run_that_cannot_be_tuned_is_refused_by_name_or_warned_of(host, signed):
     by_steps = [*PRIVATE, "--days", "2", "--set", "round.by=steps"]
     assert 'round.by = "steps"' in host(*by_steps, "--auto-tune").errors[0]
-    assert "may miss its date" in host(*by_steps).out
+    assert "may miss its deadline" in host(*by_steps).out
     assert "cannot tune a run with" in host(*signed, "--auto-tune", state="other").errors[0]
 
 
@@ -107,7 +107,7 @@ def test_a_run_that_cannot_be_tuned_is_refused_by_name_or_warned_of(host, signed
 def test_writing_a_service_says_whether_it_will_keep_the_date(host):
     service = ["--service", "systemd"]
     assert "tunes the run by itself" in host(*PRIVATE, "--days", "2", *service).out
-    assert "before the run's date" in host("--days", "9", *service).out
+    assert "before the run's deadline" in host("--days", "9", *service).out
     assert "tune" not in host(*PRIVATE, "--tokens", "5M", *service, state="other").out
     assert "may not tune the run" in host("--days", "2", *service, state="other").out
 

@@ -23,3 +23,15 @@ def test_a_trainer_that_does_not_answer_is_reported_once_for_each_outage():
     asyncio.run(control.freeze())
     control.warn_of_failed_freeze(ResourceError("it hangs"))
     assert context.events.call_count == 2
+
+
+def test_a_wait_for_memory_does_not_hide_the_failure_after_it():
+    context = context_at(0.0)
+    control = IslandControl(context)
+
+    context.lacks = "memory"
+    control.warn_of_failed_freeze(ResourceError("it waits for memory"))
+    context.lacks = ""
+    control.warn_of_failed_freeze(ResourceError("it was killed"))
+    (warning,) = context.events.call_args_list
+    assert "(it was killed)" in warning.kwargs["message"]

@@ -147,7 +147,9 @@ def test_too_few_for_the_start_are_told_within_hours_and_again_once_they_could_s
     assert alerts_in(run, quiet, []) == []
     assert alerts_in(run, 1, []) == ["Too few nodes"]
     assert alerts_in(run, 9, [peer(number) for number in range(5)]) == ["Too few nodes"]
-    assert "only 5 of the 10 nodes that a round needs are here. The run's date is 2001-09-23" in run.messages[-1].body
+    assert (
+        "only 5 of the 10 nodes that a round needs are here. The run's deadline is 2001-09-23" in run.messages[-1].body
+    )
     assert run.messages[-1].body.endswith(f"atoll run set {ADDRESS} --key owner.key round.quorum=3")
     run.history.close()
 
