@@ -292,7 +292,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             own_address=own.current,
         )
         await stack.enter_async_context(watching)
-        if _only_here(transport.addresses()) and not _only_here(list(options.listen)):
+        if _only_here(transport.addresses()) and not (options.announce or _only_here(list(options.listen))):
             _warn(log, "nobody but this machine can reach this address; say how others do with --announce")
         elif not options.as_json and (note := _only_near(transport.addresses())):
             _say(note)

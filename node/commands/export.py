@@ -6,6 +6,7 @@ import contextlib
 import json as json_module
 import math
 import time
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -173,11 +174,16 @@ def read_source(
     """Return the weights at a run address or a path. Raises :class:`AtollError`."""
     from atoll.node.organiser.exports.past_weights import read_wanted
 
+    wanted = replace(wanted, on_unfinished=_say_unfinished)
     if names_run(source):
         return _download(read_address(source, state), state, timeout, wanted)
     if ctx is not None:
         warn_unused(ctx, "unless SOURCE is a run address", "state", "timeout")
     return read_wanted(Path(source), wanted)
+
+
+def _say_unfinished(outer_step: int, planned: int) -> None:
+    typer.echo(f"these weights are unfinished: they are from outer step {outer_step:,} of {planned:,}", err=True)
 
 
 def _check_base(model: Any, inventory: Inventory) -> None:

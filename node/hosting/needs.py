@@ -25,6 +25,7 @@ ARCHIVE_MEMORY, OBSERVER_MEMORY = 16, 24
 PROCESSES = 1_200_000_000
 """The bytes of RAM of all processes of a server with an observer, without their tensors."""
 CPU_PARAMETERS = 20_000_000  # The largest model that is taken to be meant for CPUs, if no plan names the devices.
+TRIED_ON_CPU = 500_000_000  # The largest pretrained model that somebody is expected to fine-tune on a CPU.
 
 
 def observer_memory(shape: ModelShape) -> int:
@@ -75,13 +76,16 @@ def node_hardware(manifest: Manifest, *, on_gpu: bool | None = None) -> str:
     """Describe the least that a node needs, for the web page. With stages, that is what the largest one needs."""
     chain = max(manifest.chains, key=lambda one: ModelShape.from_manifest(one).total)
     shape = ModelShape.from_manifest(chain)
+    may_use_cpus = on_gpu is None and CPU_PARAMETERS < shape.total <= TRIED_ON_CPU
     if on_gpu is None:
         on_gpu = shape.total > CPU_PARAMETERS
     settings = host.HostSettings.from_manifest(chain, on_gpu=on_gpu)
     is_pretrained = has_pretrained_model(manifest)
     frugal = Settings(checkpointing=True, optimizer=InnerConfig.from_table(manifest.inner).optimizer)
+    on_cpu = host.host_memory(shape, replace(settings, on_gpu=False), is_pretrained=is_pretrained).total
     return describe_hardware(
         device_memory(shape, frugal).total if settings.on_gpu else 0,
         host.host_memory(shape, settings, is_pretrained=is_pretrained).total,
         host.disk_space(shape, settings, is_pretrained=is_pretrained).total + cost_of(manifest).disk,
+        on_cpu if may_use_cpus and is_pretrained else 0,
     )

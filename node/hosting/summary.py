@@ -87,11 +87,11 @@ class Summary:
         if shown.hardware:
             blocks.append([f"A volunteer needs: {shown.hardware}"])
         blocks += self._tasks(fields, is_brief=True)
-        if self.key is not None:
+        if self.key is not None and not self._is_local:
             blocks.append([f"Move the owner's key, {self.key}, off this server (docs/host.md)."])
         blocks.append(self._from_home(fields["url"]))
         closing = "Closing this terminal stops the server." if os.isatty(0) else "--verbose says more."
-        blocks.append([f"{self._firewall(fields)} {closing}"])
+        blocks.append([closing if self._is_local else f"{self._firewall(fields)} {closing}"])
         join = self._short_join(fields)
         online = f"Watch it at {fields['url']}" if fields["url"] else "It trains"
         if not os.isatty(1) and fields["address"] not in join:  # Scripts search the output or a service's log for it.
@@ -171,6 +171,11 @@ class Summary:
             return f"Keep {ports} open."
         caution = " If its address changes, so does the URL." if self.options.is_named_by_router else ""
         return f"The router forwards {ports}; any firewall here must allow that.{caution}"
+
+    @property
+    def _is_local(self) -> bool:
+        """Whether only this machine can join, as when the organiser tries a run alone."""
+        return self.public.loopback and not (self.options.has_tunnel or self.options.upnp)
 
     @property
     def _needed(self) -> int:

@@ -13,6 +13,7 @@ from atoll.protocol.base.event_log import is_missing
 from atoll.protocol.base.installation import how_to_update
 from atoll.protocol.base.units import format_count, format_duration, human_bytes
 from atoll.protocol.base.units import several as several
+from atoll.protocol.watch.results.drift import DRIFT, HIGH_DRIFT
 
 from .divergence import describe_divergence
 from .join_diagnostics import in_words
@@ -49,6 +50,11 @@ def outer_step(event: dict[str, Any], of: Any = None) -> str:
     """Format an event's outer step, such as ``outer step 3/24``. ``of`` is the run's total, if known."""
     total = f"/{of}" if isinstance(of, int) and not isinstance(of, bool) and of > 0 else ""
     return f"outer step {event.get('outer_step', '?')}{total}"
+
+
+def _metric(values: dict[str, Any], name: str) -> str:
+    scale = f" (0 is unchanged, above {HIGH_DRIFT:g} is high)" if name == DRIFT else ""
+    return f"{name} {_number(values, name, '.5g')}{scale}"
 
 
 def _fitted(event: dict[str, Any]) -> str:
@@ -116,7 +122,7 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
     if kind == "published":
         return f"{outer_step(event, of)}: uploaded to {event.get('url')}"
     if kind == "metrics":
-        values = ", ".join(f"{name} {_number(event['values'], name, '.5g')}" for name in event.get("values") or ())
+        values = ", ".join(_metric(event["values"], name) for name in event.get("values") or ())
         return f"{outer_step(event, of)}: {values}" if values else None
     if kind == "trainer" and (event.get("memory_free") or event.get("compiled")):
         return _fitted(event)

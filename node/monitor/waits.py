@@ -39,7 +39,7 @@ AFTER = {
 IN_STATE = {
     "starting": "this node is getting ready",
     "joining": "this node is catching up with the run",
-    "waiting": "this node gets samples to train on in the next round",
+    "waiting": "this node has no samples until the next round gives it some",
     "averaging": "the nodes are averaging their work in a round",
     "paused": "the run is paused until its organiser resumes it",
     "finished": "the run is over, and this node stays so that others can fetch the result",
@@ -111,7 +111,7 @@ class Waits:
         self._told_at = now
         duration = format_duration(round(now - self._since))
         if len(self._pauses) > 1:
-            return f"waiting for {duration} in all, and now {cause}"
+            return f"waiting for {duration} so far; at the moment, {cause}"
         return f"waiting for {duration} now: {cause}"
 
     def _cause(self) -> str:

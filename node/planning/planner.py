@@ -253,8 +253,9 @@ class Plan:
         if self.epoch is None or not self.found.fits or self.found.finish >= JOINING_SECONDS:
             return []
         epochs = min(self.found.job.tokens / self.epoch.tokens, self.most_epochs)
+        where = "" if all(machine.gpu.name == "cpu" for machine in self.found.job.machines) else " on GPUs"
         return [
-            "This run is short. To train it on one machine, give the same model and data to "
+            f"This run is short{where}. To train it alone, give the same model and data to "
             f"`atoll swarm --nodes 2 --epochs {epochs:.2g} --out run` (`--device cuda` for a GPU)."
         ]
 

@@ -231,9 +231,13 @@ def describe_bandwidth(
     return f"{format_rate(up)} up and {format_rate(down)} down suffice to join and to keep up. {text}"
 
 
-def describe_hardware(device_memory: float, memory: float, disk: float) -> str:
-    """Put a node's needs in bytes into words. A node that trains on its CPU needs no ``device_memory``."""
+def describe_hardware(device_memory: float, memory: float, disk: float, cpu_memory: float = 0) -> str:
+    """Put a node's needs in bytes into words.
+
+    A node that trains on its CPU needs no ``device_memory``. ``cpu_memory`` is its RAM, if others train on a GPU.
+    """
     parts = [
         f"{human_bytes(size)} of {what}" for size, what in ((device_memory, "GPU memory"), (memory, "RAM")) if size
     ]
-    return f"About {', '.join(parts)} and {human_bytes(disk)} of disk space"
+    on_cpu = f" ({human_bytes(cpu_memory)} without a GPU)" if cpu_memory else ""
+    return f"About {', '.join(parts)}{on_cpu} and {human_bytes(disk)} of disk space"

@@ -72,11 +72,19 @@ class Wanted:
         outer_step: The outer step, or None for the newest.
         average: Whether to take the mean of the states up to that step. None leaves that to :meth:`is_mean`.
         is_published: Whether the export is for the public.
+        on_unfinished: Is called with the outer step of the newest weights and the run's last one, if they differ.
     """
 
     outer_step: int | None = None
     average: bool | None = None
     is_published: bool = False
+    on_unfinished: Callable[[int, int], None] | None = None
+
+    def note_progress(self, phase: Phase, outer_step: int) -> None:
+        """Call ``on_unfinished`` if the newest weights are wanted, and the run has further to go."""
+        planned = phase.manifest.outer_steps
+        if self.on_unfinished and self.outer_step is None and phase.state != "stopped" and outer_step < planned:
+            self.on_unfinished(outer_step, planned)
 
     def is_mean(self, phase: Phase, outer_step: int) -> bool:
         """Return whether to take the mean. By default, it is for a long run that ends or is published undecayed."""
@@ -368,6 +376,7 @@ async def read_wanted_now(path: Path, wanted: Wanted) -> Checkpoint:
         except MissingStep as also:
             raise MissingStep(missing.outer_step, [*missing.ranges, *also.ranges]) from None
         found = with_records(_as_checkpoint(folder, holder, whole), folders)
+    wanted.note_progress(phase, found.metadata.outer_step)
     if folder is not None and wanted.is_mean(phase, found.metadata.outer_step):
         archive = archive or _FolderArchive(folder, phase)
     return await _mean(archive, phase, found, wanted)
@@ -413,6 +422,7 @@ async def download_wanted(
     is_at_pause = open_claim(session.phase) is not None and wanted.outer_step == session.phase.outer_step
     if wanted.outer_step is None or is_at_pause:
         found = await newest()
+        wanted.note_progress(session.phase, found.metadata.outer_step)
         if not wanted.is_mean(session.phase, found.metadata.outer_step):
             return found
         archive = await _best_server(session, bootstrap, found.metadata.outer_step - 1)

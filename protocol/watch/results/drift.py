@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from atoll.protocol.rules.manifest import Manifest
+from typing import TYPE_CHECKING
 
-from ..curves import Point
+if TYPE_CHECKING:
+    from atoll.protocol.rules.manifest import Manifest
+
+    from ..curves import Point
 
 DRIFT = "drift_from_base"
 """The name of the metric: the mean KL(base ‖ model) on held-out ordinary conversations, in nats per token."""

@@ -122,5 +122,14 @@ def test_a_url_that_peers_cannot_dial_is_refused(url):
 
 
 def test_a_page_on_loopback_needs_no_open_port(host, signed):
-    assert f"Keep TCP port {host.port} open." in host(*signed).out
+    public = ("--public-name", "run.example.org", "--skip-check")
+    assert f"Keep TCP port {host.port} open." in host(*signed, *public).out
     assert f"Keep TCP ports {host.port} and 8080 open." in host("--http", "*:0", is_first=False).out
+
+
+def test_a_run_on_one_machine_gets_no_advice_for_a_public_server(host):
+    done = host("--preset", "demo", "--data", "private")
+    assert done.err.count("only this machine can reach") == 1
+    assert "(assumed)" in done.out + done.err
+    assert "Keep TCP" not in done.out
+    assert "owner's key" not in done.out

@@ -108,6 +108,11 @@ def test_what_to_open_is_said_to_who_cannot_be_reached() -> None:
     assert "failed" not in str(describe(event | {"reachable": True}))
 
 
+def test_the_drift_comes_with_its_scale() -> None:
+    line = describe({"event": "metrics", "outer_step": 3, "values": {"drift_from_base": 0.1, "score": 2.0}})
+    assert line.endswith("drift_from_base 0.1 (0 is unchanged, above 0.5 is high), score 2")
+
+
 def test_a_lone_commit_is_said_to_be_one() -> None:
     event = {"event": "commit", "round": 3, "outer_step": 2, "members": [PEER], "seconds": 0.5, "lone": True}
     for took_part in (True, False):

@@ -72,7 +72,7 @@ def test_a_new_cause_is_told_soon_although_the_pauses_have_grown():
     lines = told(
         [{"event": "looking"}], 900, lambda now: {"event": "preparing", "task": "data"} if now == 800 else None
     )
-    assert f"in all, and now {TASKS['data']}" in lines[800], "the new cause has not taken all that time"
+    assert f"so far; at the moment, {TASKS['data']}" in lines[800], "the new cause has not taken all that time"
 
 
 def test_leaving_is_not_blamed_for_the_wait_before_it():

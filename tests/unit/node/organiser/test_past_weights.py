@@ -86,3 +86,15 @@ def test_the_archives_of_releases_give_their_earlier_steps_also_with_stages(tmp_
     assert 0 < earlier.metadata.outer_step <= 2 < newest.metadata.outer_step
     assert len({found.params.tobytes() for found in (first, earlier, newest)}) == 3
     assert earlier.provenance.uncredited == 0
+
+
+@pytest.mark.parametrize(
+    ("asked", "state", "reached", "is_told"),
+    [(None, "running", 4, True), (None, "paused", 4, True), (None, "running", 12, False), (None, "stopped", 4, False),
+     (4, "running", 4, False)],
+)  # fmt: skip
+def test_the_newest_weights_of_a_run_that_goes_on_are_called_unfinished(asked, state, reached, is_told):
+    told = []
+    wanted = Wanted(asked, on_unfinished=lambda *steps: told.append(steps))
+    wanted.note_progress(SimpleNamespace(manifest=SimpleNamespace(outer_steps=12), state=state), reached)
+    assert told == [(4, 12)] * is_told

@@ -150,7 +150,7 @@ def test_a_plan_a_draft_and_a_swarm_make_the_same_small_run(capsys, tmp_path, mo
     for command in (["plan"], ["manifest", "new"]):
         options = ["--model", "model", "--lora", "8", "--data", "rows", "--nodes", "32", "-o", "run.toml", "--force"]
         assert run([*command, *options]) == 0
-        assert "planned for 4 of the 32" in capsys.readouterr().out
+        assert "planned for 4, because" in capsys.readouterr().out
         runs.append(tomllib.loads((tmp_path / "run.toml").read_text()))
     assert run(["manifest", "new", *options, "--overlap", "5"]) == 0
     assert "only 3 rounds" in capsys.readouterr().err
