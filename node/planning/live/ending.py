@@ -89,6 +89,10 @@ class Ending:
         """Return whether a choice ends after the date even with its shortest decay."""
         return self.fit(forecast).seconds_left > max(self.time.seconds, DECAY_ROUNDS * self.forecaster.round_seconds)
 
+    def overruns(self, fitted: Forecast) -> bool:
+        """Return whether a result of :meth:`fit` ends after the date, and later than the present settings would."""
+        return fitted.seconds_left > max(self.time.seconds, self.fit(self.forecaster.current).seconds_left)
+
     def stretches_decay(self, forecast: Forecast) -> bool:
         """Return whether a forecast adds so much to a decay that has begun, that it is better to take that back."""
         if self.decay is None or forecast.budget_factor <= 1:
@@ -138,7 +142,9 @@ class Ending:
         prediction = forecast.prediction
         settings = prediction.settings
         seats = prediction.replicas
-        tokens = self.forecaster.tokens_done + forecast.tokens_left
+        # Fewer seats would have trained less so far. With the tokens of more, they would seem better from day to day.
+        slowdown = min(forecast.speed / self.forecaster.current.speed, 1)
+        tokens = slowdown * self.forecaster.tokens_done + forecast.tokens_left
         step_tokens = prediction.step_tokens * (settings.nodes or seats) / seats
         steps = tokens / step_tokens
         rounds = forecast.rounds_left * tokens / forecast.tokens_left

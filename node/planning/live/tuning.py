@@ -151,6 +151,8 @@ def tune(
     history = [*map(Choice.of, recent), forecaster.current.choice]
 
     def least_gain(forecast: Forecast) -> float:
+        if ending is not None and ending.overruns(forecast):  # It would owe its gain to time that the run lacks.
+            return math.inf
         if forecast.choice.max_group < manifest.round.max_group:
             return math.inf if is_lull else WORTH_UNSEATING
         return WORTH_REVERSING if is_lull else WORTH

@@ -32,6 +32,7 @@ def test_a_smaller_crowd_at_night_takes_no_seats_away(tmp_path):
 def test_the_seats_for_a_crowd_are_not_taken_back_while_it_stays(tmp_path):
     outcome = follow(Case(lambda day: 80), tmp_path)
     assert len(set(outcome.seats)) == 2
+    assert outcome.is_on_time
 
 
 @pytest.mark.slow

@@ -116,6 +116,14 @@ def test_the_seats_follow_a_crowd_up_and_down_but_not_through_a_night(monkeypatc
     assert tuned(back, EIGHT, 14 * DAY).current.seconds_left == pytest.approx(14 * DAY, rel=0.03)
 
 
+def test_fewer_seats_gain_nothing_by_ending_after_the_date(monkeypatch):
+    first = long_run()
+    crowded = with_first(applied(tuned(first, CROWD, 14 * DAY))[0], first, monkeypatch)
+    tuning = tuned(crowded, CROWD, 2 * DAY, step=int(0.86 * crowded.regular_steps))
+    assert tuning.best.choice.max_group == crowded.round.max_group
+    assert tuning.best.seconds_left <= 2 * DAY
+
+
 def test_a_full_server_seats_fewer_and_the_note_says_what_a_faster_one_gains():
     first = planned("inner.decay=wsd")
     fast, slow = (tuned(first, CROWD, 3600, server=mbit) for mbit in (4000, 10))
