@@ -19,7 +19,6 @@ import numpy as np
 from ..real.harness import LOOPBACK, START, place, until
 from ..support.mock_hub_uploads import TOKEN, UploadHub
 from ..support.receiver import receiver
-from ..support.slowness import scaled
 from .driver import HERE, ROUNDS, SMALL, Driver, page_of, reach, write_rows
 from .released import CURRENT, TREE
 
@@ -323,11 +322,11 @@ class Runs(Driver):
 
     def replanned(self, versions, maker=None):
         """Apply ``atoll run tune`` to a live run whose nodes mostly wait for its short rounds. Return the nodes."""
-        plan = ("--data", f"{HERE}/sums.jsonl", "--overlap", 0, "--set=round.quorum=2")
+        # Uncompressed updates on the slowest allowed links outlast the steps even on a busy machine.
+        plan = ("--data", f"{HERE}/sums.jsonl", "--overlap", 0, "--set=round.quorum=2", "--codec", "float32")
         host, address = self.host("--no-observer", maker=maker, rounds=2000, plan=plan)
-        upload = f"{round(150 / scaled(1))}kbit"  # Where the steps are slow, the rounds must be too.
         nodes = [
-            self.join("node", name, address, "--max-upload", upload, version=version, data=())
+            self.join("node", name, address, "--max-upload", "128kbit", version=version, data=())
             for name, version in versions.items()
         ]
         nodes[0].wait_for("digest", 2 * START, round=6)  # A run cannot be measured in its first rounds.
