@@ -97,7 +97,7 @@ def test_the_ledger_finds_the_pauses_and_the_work_that_a_crash_loses():
 @pytest.mark.long
 def test_a_scenario_moves_the_bytes_of_its_real_model_and_of_real_rosters(monkeypatch):
     monkeypatch.setattr("atoll.protocol.membership.uplink_probe.TRIES", 0)  # Unmeasured members get no partitions.
-    trial = prepare(parse(["--scenario", "qlora", "--rounds", "2"]), 1)
+    trial = prepare(parse(["--scenario", "qlora", "--rounds", "2", "--set", "codec.name=int8"]), 1)
     trial.run()
     seal = next(seal for seal in trial.swarm.seals.values() if seal.parts)
     run_id, member = trial.swarm.manifest.run_id, seal.members[0]
