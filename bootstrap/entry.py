@@ -292,8 +292,12 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             own_address=own.current,
         )
         await stack.enter_async_context(watching)
-        if _only_here(transport.addresses()) and not (options.announce or _only_here(list(options.listen))):
-            _warn(log, "nobody but this machine can reach this address; say how others do with --announce")
+        if _only_here(transport.addresses()) and not _only_here(list(options.listen)):
+            message = "nobody but this machine can reach this address; say how others do with --announce"
+            if options.as_json and options.announce:  # `atoll host` starts it so, and has warned with its own option.
+                log.write("warning", message=message)
+            else:
+                _warn(log, message)
         elif not options.as_json and (note := _only_near(transport.addresses())):
             _say(note)
         if run.files is not None and is_first_data and (warning := missing_files(run.manifest, run.files)):

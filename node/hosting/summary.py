@@ -175,7 +175,7 @@ class Summary:
     @property
     def _is_local(self) -> bool:
         """Whether only this machine can join, as when the organiser tries a run alone."""
-        return self.public.loopback and not (self.options.has_tunnel or self.options.upnp)
+        return self.public.loopback and not (self.options.has_tunnel or self.options.upnp or self.options.announce)
 
     @property
     def _needed(self) -> int:

@@ -45,7 +45,7 @@ def host_lines(plan: Plan) -> list[str]:
     """Return what ``atoll host`` says of its plan. The server names the model and a node's needs at every start."""
     if not plan.found.fits:
         return plan_lines(plan)
-    is_assumed = plan.options.machines is None and not plan.options.machine.get("gpu")
+    is_assumed = plan.options.machines is None and {"gpu", "tflops"}.isdisjoint(plan.options.machine)
     cards = _cards(plan.found) + (" (assumed)" if is_assumed else "")
     rows = {"plan": f"{_budget(plan)} on {cards}: {_time(plan)}"}
     if plan.traffic is not None:

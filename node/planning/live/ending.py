@@ -91,7 +91,8 @@ class Ending:
 
     def overruns(self, fitted: Forecast) -> bool:
         """Return whether a result of :meth:`fit` ends after the date, and later than the present settings would."""
-        return fitted.seconds_left > max(self.time.seconds, self.fit(self.forecaster.current).seconds_left)
+        in_time = self.time.seconds - self.forecaster.round_seconds  # A change loses the round in flight.
+        return fitted.seconds_left > max(in_time, self.fit(self.forecaster.current).seconds_left)
 
     def stretches_decay(self, forecast: Forecast) -> bool:
         """Return whether a forecast adds so much to a decay that has begun, that it is better to take that back."""
@@ -142,7 +143,7 @@ class Ending:
         prediction = forecast.prediction
         settings = prediction.settings
         seats = prediction.replicas
-        # Fewer seats would have trained less so far. With the tokens of more, they would seem better from day to day.
+        # A slower choice would have trained fewer tokens so far. Counting all would favour it more with each day.
         slowdown = min(forecast.speed / self.forecaster.current.speed, 1)
         tokens = slowdown * self.forecaster.tokens_done + forecast.tokens_left
         step_tokens = prediction.step_tokens * (settings.nodes or seats) / seats

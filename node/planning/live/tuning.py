@@ -151,20 +151,20 @@ def tune(
     history = [*map(Choice.of, recent), forecaster.current.choice]
 
     def least_gain(forecast: Forecast) -> float:
-        if ending is not None and ending.overruns(forecast):  # It would owe its gain to time that the run lacks.
-            return math.inf
         if forecast.choice.max_group < manifest.round.max_group:
             return math.inf if is_lull else WORTH_UNSEATING
         return WORTH_REVERSING if is_lull else WORTH
 
-    worthwhile = [forecast for forecast in ranking.forecasts if ranking.gain(forecast) >= least_gain(forecast)]
+    # A choice that ends late would owe its gain to time that the run lacks. Only a traffic budget may force one.
+    timely = [forecast for forecast in ranking.forecasts if ending is None or not ending.overruns(forecast)]
+    worthwhile = [forecast for forecast in timely if ranking.gain(forecast) >= least_gain(forecast)]
     steady = [
         forecast
         for forecast in worthwhile
         if ranking.gain(forecast) >= WORTH_REVERSING or not _undoes(forecast, history)
     ]
     # The batch of a crowd that has left shrinks even without a predicted gain, because the rates suit the planned one.
-    shrinking = [forecast for forecast in ranking.forecasts if forecast.choice.seats == shrunk]
+    shrinking = [forecast for forecast in timely if forecast.choice.seats == shrunk]
     best = ranking.best_of(forecast for forecast in shrinking if ranking.gain(forecast) > -WORTH)
     saving = ranking.best_of(traffic.savings(ranking.forecasts))
     if best is ranking.unchanged:

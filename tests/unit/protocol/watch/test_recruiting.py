@@ -9,7 +9,7 @@ import pytest
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.watch import recruiting
 from atoll.protocol.watch.named_metrics import check_metrics
-from atoll.protocol.watch.recruiting import Recruiting, install_command
+from atoll.protocol.watch.recruiting import Recruiting, describe_hardware, install_command
 from atoll.protocol.watch.service import describe_run
 from tests.simulated.swarm import manifest
 from tests.simulated.tickets import with_tickets
@@ -103,3 +103,8 @@ def test_metrics_are_finite_numbers_with_short_printable_names():
     for values in ({"": 1}, {"x" * 65: 1}, {"a\n": 1}, {"a": "1"}, {"a": np.ones(2)}, {str(n): n for n in range(65)}):
         with pytest.raises(UsageError):
             check_metrics(values)
+
+
+def test_the_ram_without_a_gpu_is_named_only_if_it_is_given():
+    assert "2.0 GB of RAM (4.0 GB without a GPU) and" in describe_hardware(1e9, 2e9, 3e9, 4e9)
+    assert "without" not in describe_hardware(1e9, 2e9, 3e9)
