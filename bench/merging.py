@@ -1,8 +1,9 @@
 """Measures how robust merging and group scaling learn, with a model of about 80,000 parameters.
 
 The peers are those of ``atoll compare``, so the reducer and the outer step are the protocol's own. A poisoning peer
-trains like the others and sends a multiple of its pseudo-gradient. All runs of a case train on the same tokens, and
-have a batch for each peer and a quorum of more than half::
+trains like the others and sends a multiple of its pseudo-gradient. All runs of a case train on the same tokens.
+Those of ``granted`` divide one batch as a new run does, and the others have a batch for each peer and a quorum of more
+than half::
 
     python -m bench.merging poisoned speeds crowded --seeds 2
 
@@ -58,6 +59,8 @@ class Run:
     robust: bool = False
     allowance: int = 1
     """The speed that counts for every peer. Only fast ones use it, so this equals granting it in their tickets."""
+    is_strict: bool = True
+    is_divided: bool = False
     scaling: bool = False
     max_group: int = 16
     poisoners: int = 0
@@ -89,6 +92,24 @@ def attack(run: Run, name: str, **changes: Any) -> Run:
     return replace(run, name=f"{run.name}: {name}", robust=True, poisoners=2, against=f"{run.name}, robust", **changes)
 
 
+def granted(speed: int, *, is_divided: bool = True) -> list[Run]:
+    """Return runs in which two of eight peers have a speed. Each attack is compared with itself without the speed."""
+    fast = Run(f"speed {speed}", robust=True, is_divided=is_divided, speeds=(speed, speed, 1, 1, 1, 1, 1, 1))
+    before = replace(fast, name=f"{fast.name}: honest, not strict", allowance=speed, is_strict=False)
+    runs = [replace(before, against=before.name)]
+    runs.append(replace(fast, name=f"{fast.name}: honest", allowance=speed, against=before.name))
+    attacks = {
+        "reversed": replace(fast, factor=-1.0),
+        "doubled": replace(fast, factor=2.0),
+        "all claims inflated": replace(fast, speeds=(), factor=float(speed), overstated=speed),
+    }
+    for name, run in attacks.items():
+        plain = f"{fast.name}: {name}, not granted"
+        runs.append(replace(run, name=plain, poisoners=2, against=plain))
+        runs.append(replace(run, name=f"{fast.name}: {name}", poisoners=2, allowance=speed, against=plain))
+    return runs
+
+
 CASES = {
     "poisoned": [
         *pair(HONEST),
@@ -110,10 +131,8 @@ CASES = {
         attack(FAST_PAIR, "they send zeros", factor=0.0),
         Run("none fast, for as many rounds", against="two fast, robust", rounds=5, robust=True),
     ],
-    "few-fast-trusted": [
-        replace(FAST_PAIR, name="two fast, robust", robust=True, allowance=4),
-        attack(FAST_PAIR, "with speed 4, they send −1 times", factor=-1.0, allowance=4),
-    ],
+    "granted": [*granted(4), *granted(16)],
+    "granted-own-batches": granted(4, is_divided=False),
     "few-fast-protocol-3": [
         *pair(RELEASED),
         attack(RELEASED, "they send −10 times"),
@@ -187,10 +206,13 @@ class Poisoned(Simulation):
 
 def train(run: Run, seed: int, codec: str = "int8") -> Outcome:
     torch.set_num_threads(1)
-    options: dict[str, Any] = {"quorum": default_quorum(run.peers, run.max_group), "codec": codec} | run.options
+    quorum = default_quorum(run.peers, run.max_group, is_divided=run.is_divided)
+    options: dict[str, Any] = {"quorum": quorum, "codec": codec} | run.options
+    nodes = run.peers if run.is_divided else 0
+    rules = {"robust": run.robust, "allowance": run.allowance, "minority": run.robust, "nodes": nodes}
     manifest = new_manifest(
         model=MODEL, inner_steps=INNER_STEPS, batch=BATCH, max_group=run.max_group, state={"chunk": CHUNK},
-        round={"robust": run.robust, "allowance": run.allowance, "minority": run.robust},
+        round=rules | {"strict": run.robust and run.is_strict},
         outer={"group_scaling": run.scaling}, **options,
     )  # fmt: skip
     scenario = Scenario(peers=run.peers, speeds=run.speeds)

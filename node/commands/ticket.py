@@ -119,6 +119,8 @@ def issue(
         print_json(row)
         return 0
     typer.echo(row["invitation"])
+    for warning in row["warnings"]:
+        typer.echo(f"atoll: warning: {warning}", err=True)
     admits = f"admits {uses} {'identities' if uses > 1 else 'identity'}" if uses else "allows reading"
     admits += f" at speed {speed}" if speed > 1 else ""
     typer.echo(

@@ -25,6 +25,7 @@ from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Signer, load_identity
 from atoll.protocol.wire.ticket import LATEST, Entry, Invitation, make_issue, make_revocation
 
+from .drafts.protection import unchecked_speed
 from .expiry import UNKNOWN_END, ticket_lifetime
 
 Row = dict[str, Any]
@@ -76,7 +77,19 @@ class TicketOffice:
         )
         await self._publish(make_issue(run_id, self.owner, invitation.ticket, int(now), label))
         text = RunAddress(run_id, self.address.peers, invitation).with_secret()
-        return self._row(invitation.ticket.id) | {"invitation": text}
+        return self._row(invitation.ticket.id) | {"invitation": text, "warnings": self._speed_warnings(speed)}
+
+    def _speed_warnings(self, speed: int) -> list[str]:
+        weakness = unchecked_speed(self.manifest, speed)
+        if weakness is None:
+            return []
+        if not self.manifest.access.steerable:
+            return [weakness]
+        # This is the manifest of the first phase, so the owner may have made the change already.
+        return [
+            f"{weakness}. If you have not done so yet, let all peers update atoll, and then run "
+            "`atoll run set ADDRESS protocol=10 round.strict=true`"
+        ]
 
     def rows(self) -> list[Row]:
         """Return all tickets that the bootstrap peers know, oldest first."""

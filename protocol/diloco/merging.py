@@ -49,6 +49,7 @@ class Merging:
             times the median, and without a divided batch also at most twice the median.
         has_leeway: Whether clipping spares honest contributions that are light, have unusual steps or face a copy.
         selective: The tensors in which clipping spares what only a minority trains, or None.
+        is_strict: Whether a granted speed counts only while the member's update agrees with the others.
     """
 
     weights: Weights
@@ -62,6 +63,7 @@ class Merging:
     is_divided: bool = False
     has_leeway: bool = False
     selective: Selective | None = None
+    is_strict: bool = False
 
     def of(self, fragment: int) -> Merging:
         """Return the same rules for the chunks of ``fragment``."""
@@ -120,6 +122,15 @@ class Merging:
         limits = allowances if self.is_divided else [min(allowance, WEIGHT_LIMIT) for allowance in allowances]
         return counted_within([self.weight(members[i]) for i in inside], limits)
 
+    def step_multiple(self, member: Stated) -> int:
+        """Return the multiple of the median member's steps that counts for a member, in a run with allowances.
+
+        With a divided batch, a fast member takes larger steps instead of more. If it could claim more, it could make
+        the whole average several times too long, so a strict run grants it only weight.
+        """
+        assert self.speed_of is not None
+        return 1 if self.is_strict and self.is_divided else self.speed_of(member)
+
     def total(self, members: Sequence[Stated], inside: Sequence[int]) -> int:
         """Return the total weight of the members whose indices are in ``inside``."""
         return sum(self.chunk_weights(members, inside))
@@ -139,7 +150,8 @@ class Merging:
         if self.speed_of is None:
             sizes = Sizes.of(weights, uncapped, steps, self.inner_steps)
         else:
-            sizes = Sizes.allowed(weights, uncapped, steps, list(map(self.speed_of, stated)))
+            allowed = Sizes.on_trial if self.is_strict else Sizes.allowed
+            sizes = allowed(weights, uncapped, steps, list(map(self.step_multiple, stated)))
             sizes = replace(sizes, is_divided=self.is_divided)
         if self.has_leeway:
             return replace(sizes, leeway=leeway_of(weights), is_lenient=True)

@@ -52,6 +52,13 @@ DELICATE_RADIUS = 0.2
 """Rounding can decide what is clipped if τ is below this multiple of the median norm."""
 DELICATE_PRODUCT = 0.002
 """Rounding can also decide if the median product with the centre is below this multiple of the squared median norm."""
+AGREEING = (0.1, 0.4)
+"""The cosines, as shares of the median member's, at which a contribution gets none and all of its granted speed.
+
+An honest member with larger steps has more than the median member, and one with four times the steps down to a third.
+"""
+LEAST_COSINE = 0.002
+"""The smallest cosine that counts as the median member's, so that rounding decides nothing among unrelated updates."""
 ITERATIONS = 10
 TILE = 8
 """The rows in a tile of the Gram matrix. At most twice as many contributions are decoded at once."""
@@ -83,6 +90,17 @@ class Clipping:
 
 
 @dataclass(frozen=True)
+class Grants:
+    """What granted speeds add to :class:`Sizes` if they count in full. Both arrays have an element per contribution."""
+
+    shares: Doubles
+    """The weights beyond the median one, on the scale of :attr:`Sizes.shares`."""
+    lengths: Doubles
+    """The lengths beyond 1."""
+    shortfall: float
+
+
+@dataclass(frozen=True)
 class Sizes:
     """What the roster says about the contributions to a chunk. Both arrays have one element per contribution."""
 
@@ -108,6 +126,8 @@ class Sizes:
     """Whether :meth:`lengths_for` and :data:`LEAST_RADIUS_OF_THREE` apply, as they do from protocol 6."""
     floor: float = 0.0
     """The smallest limit of a norm or a distance, per unit of length. It is 0 outside the selective tensors."""
+    grants: Grants | None = None
+    """What :meth:`with_speeds` may add, in a strict run in which a member uses a granted speed."""
 
     @classmethod
     def of(cls, weights: Sequence[int], uncapped: Sequence[int], steps: Sequence[int], inner_steps: int) -> Sizes:
@@ -125,6 +145,21 @@ class Sizes:
         return replace(cls._with(weights, uncapped, lengths), surplus=np.maximum(stated / lengths, 1), is_guarded=True)
 
     @classmethod
+    def on_trial(
+        cls, weights: Sequence[int], uncapped: Sequence[int], steps: Sequence[int], speeds: Sequence[int]
+    ) -> Sizes:
+        """Return the sizes as if nobody had a speed, with the rest of :meth:`allowed` as their :attr:`grants`."""
+        granted = cls.allowed(weights, uncapped, steps, speeds)
+        no_speeds = [1] * len(weights)
+        plain_weights = counted_within(weights, no_speeds)
+        plain = cls.allowed(plain_weights, plain_weights, steps, no_speeds)
+        more_shares = (np.array(weights, np.float64) - plain_weights) / sum(plain_weights)
+        more_lengths = granted.lengths - plain.lengths
+        if not (more_shares.any() or more_lengths.any()):
+            return plain
+        return replace(plain, grants=Grants(more_shares, more_lengths, granted.shortfall))
+
+    @classmethod
     def _with(cls, weights: Sequence[int], uncapped: Sequence[int], lengths: Doubles) -> Sizes:
         shares = np.array(weights, np.float64) / sum(weights)
         # Only to find the shortfall, undo the cap as far as the steps justify. A member of length 4, whose weight was
@@ -139,6 +174,23 @@ class Sizes:
     def with_floor(self, usual_norms: Doubles) -> Sizes:
         """Return these sizes for a chunk in which each member would have this norm, if its data trained the chunk."""
         return replace(self, floor=FLOOR * median_low((usual_norms / self.lengths).tolist()))
+
+    def with_speeds(self, trust: Doubles) -> Sizes:
+        """Return these sizes with the share ``trust``, from 0 to 1, of each member's grants."""
+        grants = self.grants
+        if grants is None:
+            return self
+        shares = self.shares + trust * grants.shares
+        lengths = self.lengths + trust * grants.lengths
+        trusted_length = float(trust @ grants.lengths / grants.lengths.sum()) if grants.lengths.any() else 0.0
+        return replace(
+            self,
+            shares=shares / shares.sum(),
+            lengths=lengths,
+            shortfall=trusted_length * grants.shortfall,
+            surplus=np.maximum(self.surplus * self.lengths / lengths, 1),
+            grants=None,
+        )
 
     def trim(self, norms: Doubles) -> Doubles:
         """Return the factors that scale down the updates of members with more steps than their allowance covers.
@@ -219,16 +271,51 @@ def clip_norms(norms: Doubles, sizes: Sizes) -> Clipping:
     return Clipping(trim * kept * sizes.shares, kept)
 
 
+def agreement(gram: Doubles) -> Doubles:
+    """Return how well each of at least three contributions agrees with most others, from 0 to 1.
+
+    The measure is its median cosine with the others, which accomplices cannot raise while they are a minority. Zeros,
+    noise and reversed updates get 0.
+    """
+    count = len(gram)
+    norms = np.sqrt(gram.diagonal())
+    scale = np.outer(norms, norms)
+    cosines = np.divide(gram, scale, out=np.zeros_like(gram), where=scale > 0)
+    with_others = cosines[~np.eye(count, dtype=np.bool_)].reshape(count, count - 1)
+    medians = np.median(with_others, axis=1)
+    usual = max(float(np.median(medians)), LEAST_COSINE)
+    return np.interp(medians / usual, AGREEING, (0, 1))
+
+
 def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
     """Return the weighted mean of the contributions after each has been pulled to within τ of their centre.
+
+    Granted speeds, if ``sizes`` holds them apart, have no say in the centre: two members with a speed of 4 outweigh six
+    others, and would otherwise be the centre. A speed counts as far as its member is unclipped without it, and as far
+    as it has the :func:`agreement` of the others.
+
+    Args:
+        gram: The inner products of the contributions. With grants, this must be the whole matrix.
+        sizes: Their weights and lengths.
+    """
+    plain = _clip_around_centre(gram, sizes, sizes.shares)
+    if sizes.grants is None:
+        return plain
+    assert isinstance(gram, np.ndarray)
+    trust = plain.kept * agreement(gram)
+    granted = _clip_around_centre(gram, sizes.with_speeds(trust), sizes.shares)
+    # A speed of 16 magnifies an error in the trust fifteen times.
+    has_grant = (sizes.grants.shares > 0) | (sizes.grants.lengths > 0)
+    is_partial = bool((has_grant & (trust > 0) & (trust < 1)).any())
+    return replace(granted, is_delicate=plain.is_delicate or granted.is_delicate or is_partial)
+
+
+def _clip_around_centre(gram: Doubles | Products, sizes: Sizes, centre_shares: Doubles) -> Clipping:
+    """Find the centre with the weights ``centre_shares``, and clip around it.
 
     The centre is found for the contributions divided by their lengths. The iteration starts at the result of
     :func:`clip_norms`, and τ follows the median distance to the current centre. The shortfall in length is made up
     along the centre, which a fast minority does not control.
-
-    Args:
-        gram: The inner products of the contributions.
-        sizes: Their weights and lengths.
     """
     shares = sizes.shares
     norms = np.sqrt(gram.diagonal())
@@ -271,16 +358,18 @@ def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
             is_delicate = True
         return kept * unopposed
 
-    centre = shares * start.kept
+    centre = centre_shares * start.kept
     kept = factors(centre)
     for _ in range(ITERATIONS):
         previous = centre
-        centre = centre * (shares @ (1 - kept)) + shares * kept
+        centre = centre * (centre_shares @ (1 - kept)) + centre_shares * kept
         if not (centre == previous).all():
             kept = factors(centre)
     if sizes.floor:  # The centre was found without the floor, so that a minority cannot drag it along.
         products = scale * (gram @ (scale * centre))
         kept = np.maximum(kept, _spared(squares, products, float(centre @ products), sizes))
+    if centre_shares is not shares:  # What is kept is settled, so the granted weights may now improve the centre.
+        centre = centre * (shares @ (1 - kept)) + shares * kept
     along = (shares * lengths) @ (1 - kept) + sizes.shortfall
     return Clipping(trim * (centre / lengths * along + shares * kept), kept, is_delicate)
 

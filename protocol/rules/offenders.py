@@ -1,7 +1,7 @@
 """Finds the peers that are clipped heavily or ride free round after round, so that the organiser can remove them.
 
-This is local policy, not consensus. The exception is :func:`free_riders_in`, on which the counted tokens of
-:mod:`.counting.work` depend.
+This is local policy, not consensus. The exceptions are :func:`free_riders_in` and :data:`HEAVY`, on which the counted
+tokens of :mod:`.counting.work` depend.
 """
 
 from __future__ import annotations

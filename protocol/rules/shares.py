@@ -81,7 +81,7 @@ def merged_shares_of(body: Body, manifest: Manifest) -> dict[str, MergedShare]:
     """Return how much of each contributor's work reaches the model in a sound commit, by peer id.
 
     The limits multiply: if half of a member's chunks arrive and clipping takes a fifth, its share is 0.5 × 0.8 = 0.4.
-    The result is shown to users. Any clipping lowers it, whereas only a rejection lowers :func:`work_of`'s tokens.
+    The result is shown to users. Any clipping lowers it, whereas only heavy clipping lowers :func:`work_of`'s tokens.
     """
     if not body.chunks:
         return {}
@@ -105,11 +105,10 @@ def merged_shares_of(body: Body, manifest: Manifest) -> dict[str, MergedShare]:
 def _share_within_allowance(member: Member, work: Work, median_steps: int, manifest: Manifest) -> float:
     """Return the share of a member's work within its limits, of which the stricter one applies.
 
-    Its tokens are limited to ``token_multiple`` times the median, and its steps to its allowance times the median.
+    Its tokens are limited to ``token_multiple`` times the median, and its steps to ``step_multiple`` times it.
     """
-    speed_of = manifest.merging.speed_of
-    if speed_of is None:
+    if not manifest.round.is_guarded:
         return 1.0
     share_of_tokens = work.allowed / member.weight
-    share_of_steps = speed_of(member) * median_steps / max(member.steps, 1)
+    share_of_steps = manifest.merging.step_multiple(member) * median_steps / max(member.steps, 1)
     return min(share_of_tokens, share_of_steps, 1.0)

@@ -74,6 +74,7 @@ TINY = {
     "lowrank": ("--rounds 1", "bench.STEPS = 2; bench.WAYS = dict(list(bench.WAYS.items())[:2])"),
     "merging few-fast": ("--jobs 1", 'bench.CASES["few-fast"] = [replace(bench.FAST_PAIR, rounds=1, robust=True)]'),
     "merging poisoned": ("--jobs 1", 'bench.CASES["poisoned"] = [bench.Run("a", rounds=1, robust=True, poisoners=2)]'),
+    "merging granted": ("--jobs 1", 'bench.CASES["granted"] = [replace(r, rounds=1) for r in bench.granted(4)[:2]]'),
     "merging reducer": ("", "bench.time_reducer = partial(bench.time_reducer, size=4096)"),
     "offload": ("--preset demo --layers 2 --rounds 1", ""),
     "overlap": ("--steps 4 --overlap 2 --rounds 4 --windows 1", ""),

@@ -6,6 +6,7 @@ They are recomputed from the contributions in float64, with the documented formu
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from itertools import accumulate, chain
 from statistics import median, median_high, median_low
@@ -79,18 +80,84 @@ def norm_factors(norms: np.ndarray, lengths: np.ndarray, leeway: np.ndarray | fl
 
 def centered(x, weight, uncapped, lengths, guarded=False, divided=False, leeway=1.0):
     """The rows of ``x`` after centered clipping, computed on the vectors themselves. Their mean is the result."""
-    return clipped(x, weight, uncapped, lengths, guarded, divided, leeway)[0]
+    return clipped(x, weight, shortfall_of(weight, uncapped, lengths), lengths, guarded, divided, leeway)[0]
 
 
-def clipped(x, weight, uncapped, lengths, guarded, divided, leeway=1.0, stated=None, least=0.01, spared=0.0):
-    """Return the result of :func:`centered`, and the factor by which it magnifies rounding errors in float32.
+def shortfall_of(weight, uncapped, stated):
+    """The length that the cap on the weights takes from the average."""
+    fair = [min(u, w * max(length / 2, 1)) for u, w, length in zip(uncapped, weight, stated, strict=True)]
+    return max(np.average(stated, weights=fair) - np.average(stated, weights=weight), 0)
+
+
+def agreement(x):
+    """The share of a granted speed that each row's cosines with the others allow."""
+    if len(x) < 3:
+        return np.ones(len(x))
+    unit = [row / (np.linalg.norm(row) or 1) for row in x]
+    medians = np.array([median(row @ other for other in unit if other is not row) for row in unit])
+    return np.clip((medians / max(np.median(medians), 0.002) - 0.1) / 0.3, 0, 1)
+
+
+@dataclass
+class Claims:
+    """What the members in a chunk have stated, and how much of it counts."""
+
+    weight: np.ndarray
+    lengths: np.ndarray
+    shortfall: float
+    steps: np.ndarray
+    """As multiples of the median, or the lengths in a run without allowances."""
+    uses_speeds: bool = False
+
+    @property
+    def surplus(self):
+        return np.maximum(self.steps / self.lengths, 1)
+
+    def trusted(self, trust):
+        """The claims that count in a strict run, if each member gets this share of its speed."""
+        plain_weight, plain_lengths = np.minimum(self.weight, median_high(self.weight)), np.minimum(self.lengths, 1)
+        more = self.lengths - plain_lengths
+        shortfall = self.shortfall * np.average(trust, weights=more) if more.any() else 0.0
+        weight = plain_weight + trust * (self.weight - plain_weight)
+        uses_speeds = more.any() or (self.weight > plain_weight).any()
+        return Claims(weight, plain_lengths + trust * more, shortfall, self.steps, uses_speeds)
+
+
+def claims_of(body, manifest, inside):
+    rules = manifest.round
+    uncapped = np.array(weights(body, manifest, cap=False))[inside]
+    if rules.is_guarded:
+        speed = np.array(speeds(body, manifest))[inside]
+        weight = np.minimum(uncapped, (speed if rules.nodes else np.minimum(speed, 2)) * median_high(uncapped))
+        steps = np.array([max(body.seal.members[i].steps, 1) for i in inside])
+        steps = steps / median_high(steps)
+        lengths = np.clip(steps, 1 / 4, 1 if rules.strict and rules.nodes else speed)
+    else:
+        weight = np.array(weights(body, manifest))[inside]
+        steps = np.array([min(max(body.seal.members[i].steps, 1), rules.inner_steps) for i in inside])
+        steps = lengths = np.clip(steps / np.median(steps), 1 / 4, 4)
+    return Claims(weight, lengths, shortfall_of(weight, uncapped, lengths), steps)
+
+
+def clipped_as_claimed(x, claims, centre_weight, manifest, leeway, spared):
+    """Return the result of :func:`clipped` for untrimmed rows."""
+    rows = x * trim_of(np.linalg.norm(x, axis=1), claims.lengths, claims.surplus)[:, None]
+    used = fitted(np.linalg.norm(rows, axis=1), claims.lengths, manifest)
+    least = 0.75 if manifest.protocol >= 6 and len(x) == 3 else 0.01
+    guarded, divided = manifest.round.is_guarded, manifest.round.nodes > 0
+    granted = claims.weight if claims.uses_speeds else None
+    return clipped(rows, centre_weight, claims.shortfall, used, guarded, divided, leeway, least, spared, granted)
+
+
+def clipped(x, weight, shortfall, lengths, guarded, divided, leeway=1.0, least=0.01, spared=0.0, granted=None):
+    """Return the result of :func:`centered`, the factor by which it magnifies rounding errors, and what it has kept.
 
     A reducer takes each squared distance from inner products, so its error is a share of the squared norm. What
     clipping leaves of a vector is then off by a share of norm² / radius, which is large if the rows are nearly equal.
     A row that is partly faded out for opposing the others can also make each iteration magnify the error of the last.
     """
     if len(x) < 3:
-        return x, CANCELLATION
+        return x, CANCELLATION, np.ones(len(x))
     y = x / lengths[:, None]
     norms = np.linalg.norm(y, axis=1)
     # The centre is a combination of the rows, with these coefficients.
@@ -123,17 +190,16 @@ def clipped(x, weight, uncapped, lengths, guarded, divided, leeway=1.0, stated=N
         nudged = iterated(start * (1 + NUDGE * np.cos(np.arange(len(y)))))
         growth = np.abs(nudged - parts).max() / NUDGE
     centre = parts @ y
-    stated = lengths if stated is None else stated
-    fair = [min(u, w * max(length / 2, 1)) for u, w, length in zip(uncapped, weight, stated, strict=True)]
-    shortfall = max(np.average(stated, weights=fair) - np.average(stated, weights=weight), 0)
     closeness = np.median(norms) / radius(parts) if radius(parts) else 1.0
     factors = kept(parts)
     for row, factor, wider in zip(y, factors, np.broadcast_to(leeway, len(y)), strict=True) if spared else ():
         cosine = row @ centre / (np.linalg.norm(row) * np.linalg.norm(centre) or 1)
         within = kept_of(np.linalg.norm(row - centre) / wider, spared)
         factor[0] = max(factor[0], within * min(max((cosine + 0.3) / 0.2, 0), 1))
+    if granted is not None:
+        centre = np.average(centre + factors * (y - centre), axis=0, weights=granted)
     rows = (centre + factors * (y - centre)) * lengths[:, None] + shortfall * centre
-    return rows, max(CANCELLATION, 16 * growth) * max(closeness / 5, 1.0)
+    return rows, max(CANCELLATION, 16 * growth) * max(closeness / 5, 1.0), factors[:, 0]
 
 
 def floor_of(body, manifest, index, inside, lengths):
@@ -178,11 +244,11 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
     for those who brought nothing.
     """
     part = manifest.layout.wire(body.fragment, body.seal.rank)
-    count, weight = len(body.seal.members), weights(body, manifest)
+    count, roster_weight = len(body.seal.members), weights(body, manifest)
     radial = manifest.round.average == "radial"
     sizes = list(chain.from_iterable(manifest.state.layers)) if radial else []
     starts = [0, *accumulate(sizes)]
-    plain = set(manifest.state.embeddings)
+    embeddings = set(manifest.state.embeddings)
 
     def norm(i: int, tensor: int) -> float:
         values = x[i]
@@ -196,39 +262,31 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
     present: dict[int, int] = {}
     for index, entry in enumerate(body.chunks):
         span, inside = part.span(index), members_in(entry.contributors, count)
-        if guarded := manifest.round.is_guarded and bool(inside):
-            speed, weight = speeds(body, manifest), weights(body, manifest, cap=False)
-            usual = median_high(weight[i] for i in inside)
-            weight = [
-                min(value, min(most, most if manifest.round.nodes else 2) * usual)
-                for value, most in zip(weight, speed, strict=True)
-            ]
-        whole = sum(weight[i] for i in inside)
         sums, largest, magnified = np.zeros(span.stop - span.start), 0.0, CANCELLATION
         values = {i: np.asarray(x[i])[span].astype(np.float64) for i in inside}
-        robust = manifest.round.robust and bool(inside)
-        steps = np.array([min(max(body.seal.members[i].steps, 1), manifest.round.inner_steps) for i in inside])
-        lengths = np.clip(steps / np.median(steps), 1 / 4, 4) if robust else steps
-        surplus = np.ones(len(inside))
-        leeway = leeways([weight[i] for i in inside], manifest)
-        if guarded:
-            steps = np.array([max(body.seal.members[i].steps, 1) for i in inside])
-            lengths = np.clip(steps / median_high(steps), 1 / 4, [speed[i] for i in inside])
-            surplus = np.maximum(steps / median_high(steps) / lengths, 1)
-        spared = floor_of(body, manifest, index, inside, lengths) if robust and manifest.round.minority else 0.0
-        if robust and not radial and (manifest.codec.name != "sparse" or part.is_exact(index)):
+        weight = shares = {i: roster_weight[i] for i in inside}
+        if robust := manifest.round.robust and bool(inside):
             rows = np.array(list(values.values()))
-            rows *= trim_of(np.linalg.norm(rows, axis=1), lengths, surplus)[:, None]
-            both = np.array([weight, weights(body, manifest, cap=False)])[:, inside]
-            used = fitted(np.linalg.norm(rows, axis=1), lengths, manifest)
-            least = 0.75 if manifest.protocol >= 6 and len(inside) == 3 else 0.01
-            pulled, magnified = clipped(
-                rows, *both, used, guarded, manifest.round.nodes > 0, leeway, lengths, least, spared
-            )
+            claims = plain = claims_of(body, manifest, inside)
+            weight = dict(zip(inside, claims.weight, strict=True))
+            leeway = leeways(claims.weight, manifest)
+            if is_strict := manifest.round.strict and manifest.round.is_guarded:
+                plain = replace(claims.trusted(np.zeros(len(inside))), uses_speeds=False)
+            spared = floor_of(body, manifest, index, inside, plain.lengths) if manifest.round.minority else 0.0
+            has_centre = not radial and (manifest.codec.name != "sparse" or part.is_exact(index))
+            if is_strict and radial:
+                claims = plain
+            elif is_strict:
+                kept = clipped_as_claimed(rows, plain, plain.weight, manifest, leeway, spared)[2] if has_centre else 1
+                claims = claims.trusted(kept * agreement(rows))
+            shares = dict(zip(inside, claims.weight, strict=True))
+            lengths, surplus = claims.lengths, claims.surplus
+        if robust and has_centre:
+            pulled, magnified, _ = clipped_as_claimed(rows, claims, plain.weight, manifest, leeway, spared)
             values = dict(zip(inside, pulled, strict=True))
         elif robust:
             rest = np.ones(len(sums), bool)
-            for tensor in set(range(len(sizes))) - plain:
+            for tensor in set(range(len(sizes))) - embeddings:
                 rest[max(starts[tensor] - span.start, 0) : max(starts[tensor + 1] - span.start, 0)] = False
             measured = np.array([np.linalg.norm(values[i][rest]) for i in inside])
             trim = trim_of(measured, lengths, surplus)
@@ -237,7 +295,7 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
                 values[i][rest] *= factor
         for tensor, size in enumerate(sizes):
             a, b = max(starts[tensor], span.start), min(starts[tensor] + size, span.stop)
-            if a >= b or tensor in plain or not inside:
+            if a >= b or tensor in embeddings or not inside:
                 continue
             norms = {i: norm(i, tensor) for i in inside}
             for i in inside:
@@ -249,11 +307,12 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
                 norms = dict(zip(inside, stated * factors, strict=True))
             others = {i: max((norms[j] for j in inside if j != i), default=0.0) for i in inside}
             bound = {i: min(norms[i], 100 * others[i]) if others[i] else norms[i] for i in inside}
-            radii[index, tensor] = sum(weight[i] * bound[i] for i in inside) / whole
+            radii[index, tensor] = sum(weight[i] * bound[i] for i in inside) / sum(weight.values())
             present[tensor] = present.get(tensor, 0) + b - a
+        whole = sum(shares.values())
         for i in inside:
-            sums += weight[i] * values[i]
-            largest += weight[i] * float(np.abs(values[i]).max())
+            sums += shares[i] * values[i]
+            largest += shares[i] * float(np.abs(values[i]).max())
         if robust and not radial:
             largest *= magnified
         mean = sums / whole if inside else sums

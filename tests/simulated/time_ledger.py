@@ -126,7 +126,7 @@ def kept_of(swarm, body, number, trained):
     member, bringing = members[number], [member for member in members if member.weight]
     kept = min(rules.weight_cap / trained, 1.0)
     if rules.is_guarded:
-        allowance = speeds(body, swarm.manifest)[number]
+        allowance = 1 if rules.strict and rules.nodes else speeds(body, swarm.manifest)[number]
         most_tokens = allowed_tokens(swarm, body, number)
         most_steps = allowance * max(median_high(each.steps for each in bringing), 1)
         kept *= min(most_tokens / member.weight, most_steps / max(member.steps, 1), 1.0)

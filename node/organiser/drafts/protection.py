@@ -17,6 +17,13 @@ def weak_quorum(manifest: Manifest) -> str | None:
     return f"with a quorum of {rules.quorum}, a single dishonest member can spoil the model"
 
 
+def unchecked_speed(manifest: Manifest, speed: int) -> str | None:
+    """Return why members that are granted ``speed`` could take over the run's averages, or None."""
+    if speed <= 1 or not manifest.round.robust or manifest.round.strict:
+        return None
+    return f"without round.strict, a dishonest quarter of the members with a speed of {speed} can make the run diverge"
+
+
 def describe_protection(manifest: Manifest, most_nodes: int | None = None) -> list[str]:
     """Return a line for each gap in the protection of a run that has not been started, with its remedy.
 
@@ -33,6 +40,8 @@ def describe_protection(manifest: Manifest, most_nodes: int | None = None) -> li
         else:
             remedy = f"For a public run, plan for --nodes {4 * manifest.stages.count} or more"
         lines.append(f"not protected: {weakness}. {remedy}")
+    if weakness := unchecked_speed(manifest, manifest.round.allowance):
+        lines.append(f"not protected: {weakness}. Grant speed only to people whom you trust")
     if manifest.round.is_guarded and manifest.access.admit == "open":
         lines.append("not protected: anybody with the address can join, also as a majority; use --admit ticket")
     return lines

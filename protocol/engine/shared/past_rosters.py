@@ -124,8 +124,7 @@ class PastRosters:
     def note(self, seal: Seal) -> None:
         """Remember the members of a committed roster, and in a run with allowances also their limits and turns."""
         self.members = seal.members
-        allowance_of = self._manifest.merging.speed_of
-        if allowance_of is None:
+        if not self._rules.is_guarded:
             return
         self._note_contributors(seal)
         for member in seal.members:
@@ -133,7 +132,7 @@ class PastRosters:
             if member.weight:
                 self.had_turn(PeerId(member.peer), seal.fragment)
                 if member.peer == self._context.me:
-                    self._advice.note_own_work(member, seal, allowance_of(member))
+                    self._advice.note_own_work(member, seal, self._manifest.merging.step_multiple(member))
 
     def _note_contributors(self, seal: Seal) -> None:
         if seal.parts:

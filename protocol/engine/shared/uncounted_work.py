@@ -49,7 +49,9 @@ class UncountedWorkAdvice:
 
     def _remedy(self, times_median: float, allowance: int) -> str:
         wanted = min(round(times_median), self._manifest.most_speed)
-        if allowance == self._manifest.most_speed:
+        if self._rules.strict and self._rules.nodes:
+            remedy = "All nodes of this run should take equally many steps"
+        elif allowance == self._manifest.most_speed:
             remedy = "No run allows more; with several GPUs, run one node on each"
         elif self._manifest.access.admit == "ticket":
             remedy = f"Ask the organiser for an invitation from `atoll ticket issue --speed {wanted}`"

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from atoll.protocol.diloco.robust import FULL
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.offenders import free_riders_in
+from atoll.protocol.rules.offenders import HEAVY, free_riders_in
 from atoll.protocol.wire.messages import Body, Member
 
 from .contributions import averaged_of, elements_of, included_in
@@ -26,8 +26,8 @@ steer the model, because its weight in the average is still limited by its allow
 REJECTED = 0.9
 """A contribution is rejected if at least this share of it is clipped away.
 
-Below this share, clipping costs no counted tokens. Honest members are clipped a little too, and a liar could evade a
-lower threshold by lying a little less.
+Below this share, clipping costs no counted tokens, except that a strict run counts few for a round that is clipped
+heavily enough to make its member an offender. Honest members are clipped a little too, so less than that costs nothing.
 """
 
 
@@ -39,7 +39,7 @@ class Work(NamedTuple):
     arrived: float
     """The share of the fragment that includes its contribution."""
     counted: int
-    """The allowed tokens times the share of the whole model that arrived, or fewer for free riding or rejection."""
+    """The allowed tokens times the share of the whole model that arrived, or fewer for free riding or clipping."""
 
 
 def token_multiple(member: Member, manifest: Manifest) -> int:
@@ -70,16 +70,22 @@ def work_of(body: Body, manifest: Manifest) -> list[Work]:
         if manifest.round.is_guarded:
             allowed = min(allowed, token_multiple(member, manifest) * median_tokens)
 
-        is_rejected = bool(body.clipped) and body.clipped[number] / FULL >= REJECTED
+        clipped = body.clipped[number] if body.clipped else 0
+        is_rejected = clipped / FULL >= REJECTED
+        is_heavy = manifest.round.strict and clipped / FULL >= HEAVY
+        is_portion = 2 * elements[number] < fragment_size
         # Tokens are multiplied by elements, and divided by the model's size last, so that only integers are needed.
         token_elements = allowed * elements[number]
-        if member.peer in free_riders or (is_rejected and 2 * elements[number] >= fragment_size):
+        if member.peer in free_riders or (is_rejected and not is_portion):
             # Nobody can check a claim, so a member that sends noise or nothing must not use up the budget.
             token_elements = 0
-        elif is_rejected:
+        elif is_portion and (is_rejected or is_heavy):
             # Less than half of the fragment arrived. That may be honest work that a slow link has held up for rounds,
             # so the tokens still count, up to those of a whole contribution of the median member.
             token_elements = min(token_elements, median_tokens * fragment_size)
+        elif is_heavy:
+            # Its data may only differ from the others', so what clipping has left counts, but its speed does not.
+            token_elements = min(allowed, median_tokens) * elements[number] * (FULL - clipped) // FULL
 
         arrived = elements[number] / fragment_size
         work.append(Work(allowed, arrived, counted=token_elements // layout.parameters))

@@ -127,6 +127,11 @@ class RoundSection(Section):
         "its ticket grants more; with 0, claimed speeds are believed, and the quorum needs only listed members, not "
         "their work or votes",
     )
+    strict: Annotated[bool, Since(10), NewRuns(True, needs_robust=True)] = Field(
+        default=False,
+        description="with robust: a granted speed counts only while the update agrees with most others, and an update "
+        "that is clipped by half or more counts for few tokens",
+    )
     pace: Annotated[Literal["slowest", "majority"], Since(4, "majority"), NewRuns("majority")] = Field(
         default="slowest",
         description='whose links a round waits for: the "slowest" member\'s, or those of the faster "majority", while '

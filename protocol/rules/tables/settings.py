@@ -122,6 +122,7 @@ class Settings(Section):
             checked=rules.is_checked,
             is_divided=rules.nodes > 0,
             has_leeway=self.protocol >= 6,
+            is_strict=rules.strict,
             selective=Selective(self.layout, state.selective) if has_floor else None,
         )
 

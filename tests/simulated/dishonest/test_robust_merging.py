@@ -10,6 +10,7 @@ import pytest
 from atoll.node.monitor.clipping import RecentClipping
 from atoll.node.monitor.run_client import Snapshot
 from atoll.node.monitor.status import render
+from atoll.protocol.rules.counting.work import credited
 from atoll.protocol.rules.offenders import clipped_of, standings
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import FastSigner
@@ -114,3 +115,31 @@ def test_groups_share_the_step_and_a_joiner_and_a_restart_keep_up(rules):
     assert len({swarm.life(name).peer.replica.position for name in swarm.hosts}) == 1
     shares = [fields["group_share"] for _, _, kind, fields in swarm.events if kind == "commit" and fields["averaged"]]
     assert 0.2 < median(shares) < 0.5
+
+
+def with_two_fast(codec, rules, targets=None):
+    """Return a finished strict run of eight peers, of which two are four times as fast and have that allowance."""
+    swarm = swarm_of(
+        8, targets=targets, steps={"p0": 0.025, "p1": 0.025}, codec={"name": codec}, inner={"batch": 4},
+        round={"robust": True, "allowance": 4, "strict": True, **rules}, budget={"rounds": 5},
+    )  # fmt: skip
+    run(swarm)
+    return swarm
+
+
+@pytest.mark.slow
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize("rules", [{"nodes": 8}, {}, {"nodes": 8, "average": "radial"}], ids=str)
+def test_a_quarter_with_a_granted_speed_takes_neither_the_averages_nor_the_budget(rules):
+    swarm = with_two_fast("int8", rules, targets={"p0": -1.0, "p1": -1.0})
+    assert swarm.loss("p2") < 0.1
+    assert offenders_of(swarm) == {"p0", "p1"}
+    last = swarm.chain(swarm.best_head().id)[-1].body
+    tokens = dict(zip(map(swarm.name_of, last.seal.peers), credited(last, swarm.manifest), strict=True))
+    assert tokens["p0"] + tokens["p1"] < 0.15 * sum(tokens.values())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("codec", "rules"), [("int8", {"nodes": 8}), ("int8", {}), ("sparse", {"nodes": 8})], ids=str)
+def test_honest_members_with_a_granted_speed_are_no_offenders(codec, rules):
+    assert offenders_of(with_two_fast(codec, rules)) == set()

@@ -135,7 +135,7 @@ def test_the_tolerance_of_the_mean_covers_the_clipping_of_nearly_equal_contribut
         rows = np.array([common + size * rng.standard_normal(1024) for size in (0.002, 0.002, 0.03)], np.float32)
         sizes = Sizes.of([1] * 3, [1] * 3, [1] * 3, 1)
         found = clip_centered((rows @ rows.T).astype(np.float64), sizes).coefficients @ rows
-        wanted, magnified = merged.clipped(rows.astype(np.float64), [1] * 3, [1] * 3, np.ones(3), False, False)
+        wanted, magnified, _ = merged.clipped(rows.astype(np.float64), [1] * 3, 0.0, np.ones(3), False, False)
         rounding = np.abs(rows).max(axis=1).mean() * 6 * 2.0**-24
         worst = max(worst, np.abs(found - wanted.mean(axis=0)).max() / (magnified * rounding))
         assert magnified > 10 * merged.CANCELLATION

@@ -14,6 +14,8 @@ from atoll.__main__ import run
         ("--admit ticket --peers 4", []),
         ("--admit ticket --nodes 64", ["--quorum 17"]),
         ("--no-robust", []),
+        ("--admit ticket --peers 4 --set round.allowance=4", []),
+        ("--admit ticket --peers 4 --set round.allowance=4 --protocol 9", ["without round.strict"]),
     ],
 )
 def test_new_and_sign_name_the_gaps_in_the_protection(options, gaps, tmp_path, monkeypatch, capsys):

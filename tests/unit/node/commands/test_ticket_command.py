@@ -110,6 +110,8 @@ def test_a_speed_is_granted_and_listed_only_in_a_run_with_allowances():
     row = issue(RUN.replace(round={"robust": True, "allowance": 1}).sign(OWNER))
     assert RunAddress.parse(row["invitation"]).invitation.ticket.speed == row["speed"] == 3
     assert [line.split()[3] for line in _table([row]).splitlines()] == ["speed", "3"]
+    assert "can make the run diverge" in row["warnings"][0]
+    assert issue(RUN.replace(round={"robust": True, "allowance": 1, "strict": True}).sign(OWNER))["warnings"] == []
     with pytest.raises(UsageError, match="has no allowances"):
         issue(RUN)
 

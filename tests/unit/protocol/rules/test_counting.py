@@ -42,6 +42,23 @@ def test_the_tokens_that_count(claimed, record, counted):
 
 
 @pytest.mark.parametrize(
+    ("claimed", "clipped", "last_sends", "counted"),
+    [
+        (400, 127, 4, 400),
+        (400, 128, 4, 49),  # From half on, the round counts against its member: 100 * 127 / 255.
+        (400, 219, 4, 14),
+        (40, 153, 4, 16),
+        (400, 230, 4, 0),
+        (800, 128, 1, 100),  # A portion counts as if it were rejected.
+    ],
+)
+def test_in_a_strict_run_an_offender_does_not_use_up_the_budget(claimed, clipped, last_sends, counted):
+    run = run_of(rules={"strict": True, "allowance": 4})
+    body = commit(run, [100, 100, 100, claimed], clipped=(0, 0, 0, clipped), last_sends=last_sends)
+    assert credited(body, run) == [100, 100, 100, counted]
+
+
+@pytest.mark.parametrize(
     ("rules", "allowed"),
     [
         pytest.param({}, 800, id="a divided batch: 8 * 100"),

@@ -34,6 +34,7 @@ def test_the_omitted_values():
         ("round", "nodes"): 0,
         ("round", "reclaim"): False,
         ("round", "minority"): False,
+        ("round", "strict"): False,
         ("state", "selective"): (),
         ("outer", "group_scaling"): False,
         ("codec", "version"): 1,
@@ -99,6 +100,7 @@ def test_the_first_versions():
         Feature(9, "codec", "name", "int2"),
         *(Feature(9, "data", key, is_any_value=True) for key in ("rehearsal", "fill", "hold_out")),
         Feature(7, "round", "reclaim"),
+        Feature(10, "round", "strict"),
         Feature(7, "state", "exact"),
         *(Feature(7, "tuning", key) for key in ("server", "expires", "changes", "max_tokens", "keep")),
         *(Feature(o.version, "inner", "optimizer", o.name) for o in INNER_OPTIMIZERS.values() if o.version > 1),
@@ -112,11 +114,12 @@ def test_the_values_of_new_runs():
         "round.check": True,
         "round.minority": True,
         "round.allowance": 1,
+        "round.strict": True,
         "round.pace": "majority",
         "round.helpers": True,
         "outer.group_scaling": True,
     }
-    assert sorted(WITH_ROBUST) == ["round.allowance", "round.check", "round.minority"]
+    assert sorted(WITH_ROBUST) == ["round.allowance", "round.check", "round.minority", "round.strict"]
 
 
 def test_the_fields_that_belong_to_a_choice():
