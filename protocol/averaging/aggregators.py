@@ -34,6 +34,8 @@ class Merged:
     """The encoded norms, with radial merging."""
     clipped: bytes | None = None
     """One byte per contributor, with robust merging (:func:`atoll.protocol.diloco.robust.recorded`)."""
+    coefficients: bytes = b""
+    """One little-endian float32 per contributor, with robust merging (:meth:`ClippedNorms.combine`)."""
 
 
 class Aggregator(Protocol):
@@ -69,6 +71,11 @@ def aggregator(merging: Merging, codec: Codec, layout: ChunkLayout, members: Seq
 def _for_codec(merging: Merging, codec: Codec, layout: ChunkLayout, members: Sequence[Stated]) -> Aggregator:
     if not merging.robust:
         return Mean(merging, codec, layout, members)
+    return robust_aggregator(merging, codec, layout, members)
+
+
+def robust_aggregator(merging: Merging, codec: Codec, layout: ChunkLayout, members: Sequence[Stated]) -> ClippedNorms:
+    """Return the aggregator of a robust run for the chunks that are sent with ``codec``."""
     if merging.part is not None:
         return ClippedRadial(merging, codec, layout, members)
     if isinstance(codec, Sparse):  # Sparse contributions hardly overlap, so they have no centre to clip around.
@@ -176,8 +183,17 @@ class ClippedNorms:
         held = self._held.pop(index, {})
         if not inside:
             return self._EMPTY
-        sizes = self._merging.chunk_sizes(self._members, inside, index, self._layout.size(index))
-        return self._merge(index, [held[member] for member in inside], sizes)
+        return self._merge(index, inside, [held[member] for member in inside])
+
+    def combine(self, index: int, inside: Sequence[int], payloads: Sequence[BytesLike], coefficients: Floats) -> Floats:
+        """Return the sum of valid contributions times their coefficients, with the same bits on every machine.
+
+        The coefficients are the only part of a merge that depends on how a machine rounds its matrix products.
+        """
+        total = np.zeros(self._layout.size(index), np.float32)
+        for payload, coefficient in zip(payloads, coefficients, strict=True):
+            self._codec.accumulate(payload, float(coefficient), total, is_valid=True)
+        return total
 
     def recycle(self, values: Floats) -> None:
         pass  # Merging a chunk takes much longer than allocating its buffer.
@@ -188,13 +204,14 @@ class ClippedNorms:
     def _validate(self, member: int, index: int, data: BytesLike) -> None:
         self._codec.validate(data, self._layout.size(index))
 
-    def _merge(self, index: int, payloads: list[BytesLike], sizes: robust.Sizes) -> Merged:
-        size = self._layout.size(index)
-        clipping = self._clip(payloads, size, sizes)
-        total = np.zeros(size, np.float32)
-        for payload, coefficient in zip(payloads, clipping.coefficients, strict=True):
-            self._codec.accumulate(payload, float(coefficient), total, is_valid=True)
-        return Merged(total, clipped=robust.recorded(clipping.kept))
+    def _sizes(self, index: int, inside: Sequence[int]) -> robust.Sizes:
+        return self._merging.chunk_sizes(self._members, inside, index, self._layout.size(index))
+
+    def _merge(self, index: int, inside: Sequence[int], payloads: list[BytesLike]) -> Merged:
+        clipping = self._clip(payloads, self._layout.size(index), self._sizes(index, inside))
+        coefficients = clipping.coefficients.astype("<f4")
+        total = self.combine(index, inside, payloads, coefficients)
+        return Merged(total, clipped=robust.recorded(clipping.kept), coefficients=coefficients.tobytes())
 
     def _clip(self, payloads: list[BytesLike], size: int, sizes: robust.Sizes) -> robust.Clipping:
         return robust.clip_norms(np.sqrt([dot(self._codec, payload, size) for payload in payloads]), sizes)
@@ -247,18 +264,40 @@ class ClippedRadial(ClippedNorms):
         self._part = merging.part
         self._directions = Directions(merging.part, codec)
 
+    def combine(self, index: int, inside: Sequence[int], payloads: Sequence[BytesLike], coefficients: Floats) -> Floats:
+        """Return the weighted mean of the directions, and of the plain values times their member's coefficient."""
+        size = self._layout.size(index)
+        pieces = self._part.pieces(index)
+        is_plain = self._plain_mask(index)
+        shares = self._sizes(index, inside).shares
+        values = np.empty(size, np.float32)
+        total = np.zeros(size, np.float32)
+        for data, coefficient, share in zip(payloads, coefficients, shares, strict=True):
+            norms, payload = split(data, len(pieces))
+            self._codec.decode(payload, size, values)
+            normalise(values, pieces, norms)
+            np.multiply(values, coefficient, out=values, where=is_plain)
+            total += np.float32(share) * values
+        return total
+
+    def _plain_mask(self, index: int) -> NDArray[np.bool_]:
+        """Mark the plain values of a chunk, which lie outside the pieces of tensors."""
+        is_plain = np.ones(self._layout.size(index), np.bool_)
+        for piece in self._part.pieces(index):
+            is_plain[piece.place] = False
+        return is_plain
+
     def _validate(self, member: int, index: int, data: BytesLike) -> None:
         self._directions.check(member, index, data, self._layout.size(index))
 
-    def _merge(self, index: int, payloads: list[BytesLike], sizes: robust.Sizes) -> Merged:
+    def _merge(self, index: int, inside: Sequence[int], payloads: list[BytesLike]) -> Merged:
         size = self._layout.size(index)
+        sizes = self._sizes(index, inside)
         pieces = self._part.pieces(index)
         stated, encoded = zip(*(split(data, len(pieces)) for data in payloads), strict=True)
 
-        # The plain values lie outside the pieces of tensors. They have no stated norm, so it is measured.
-        is_plain = np.ones(size, np.bool_)
-        for piece in pieces:
-            is_plain[piece.place] = False
+        # The plain values have no stated norm, so it is measured.
+        is_plain = self._plain_mask(index)
         values = np.empty(size, np.float32)
         measured = np.zeros(len(payloads))
         if is_plain.any():
@@ -267,14 +306,8 @@ class ClippedRadial(ClippedNorms):
                 measured[number] = robust.norm_of(values[is_plain])
         trim = sizes.trim(measured)
         plain_factors = sizes.norm_factors(trim * measured)
-
-        # Take the weighted mean of the directions and of the clipped plain values.
-        total = np.zeros(size, np.float32)
-        for payload, own_norms, factor, share in zip(encoded, stated, trim * plain_factors, sizes.shares, strict=True):
-            self._codec.decode(payload, size, values)
-            normalise(values, pieces, own_norms)
-            np.multiply(values, np.float32(factor), out=values, where=is_plain)
-            total += np.float32(share) * values
+        coefficients = (trim * plain_factors).astype("<f4")
+        total = self.combine(index, inside, payloads, coefficients)
 
         # Clip the norms, which have a row for each piece. `kept` is each member's factor, averaged over the elements.
         norms = np.stack(stated, axis=1).astype(np.float64)
@@ -285,4 +318,4 @@ class ClippedRadial(ClippedNorms):
             row *= factors
             kept += factors * (piece.place.stop - piece.place.start) / size
         norms[norms < LEAST] = 0
-        return Merged(total, norms.astype("<f4").tobytes(), robust.recorded(kept))
+        return Merged(total, norms.astype("<f4").tobytes(), robust.recorded(kept), coefficients.tobytes())

@@ -2,6 +2,7 @@
 
 The member sends one frame: the roster id and the hash of an averaged chunk. The reducer answers with one frame for each
 of that chunk's contributors, in roster order, which holds the contribution and its signature (:func:`signed_suffix`).
+From protocol 10, the frame ends with the coefficient that the reducer gave this contribution.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.base.vectors import scratch_file
+from atoll.protocol.rules.attestation import COEFFICIENT_BYTES
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
 
 PROTOCOL = "evidence/1"
@@ -53,6 +55,18 @@ def split_signed(frame: bytes | memoryview) -> tuple[memoryview, bytes]:
     signature_size = view[-1]
     start = len(view) - 1 - signature_size
     return view[:start], bytes(view[start:-1])
+
+
+def split_coefficients(frames: Sequence[bytes], size: int) -> tuple[list[memoryview], bytes]:
+    """Split evidence into its signed contributions and their joined coefficients, which have ``size`` bytes each.
+
+    Raises:
+        PeerMisbehaved: A frame is too short.
+    """
+    if any(len(frame) < size for frame in frames):
+        raise PeerMisbehaved("a contribution without a coefficient")
+    signed = [memoryview(frame)[: len(frame) - size] for frame in frames]
+    return signed, b"".join(frame[len(frame) - size :] for frame in frames)
 
 
 class _Stored(NamedTuple):
@@ -84,7 +98,7 @@ class Shelf:
         """The bytes that it keeps there."""
         self._descriptor: int | None = None
         self._chunks: dict[bytes, list[tuple[BytesLike | _Stored, bytes]]] = {}
-        """Per hash of an average, its contributions and their signatures."""
+        """Per hash of an average, its contributions and what follows each in its frame."""
         self._requests: Counter[PeerId] = Counter()
         self.streams: dict[PeerId, Stream] = {}
         """The stream on which each member was last answered."""
@@ -95,12 +109,16 @@ class Shelf:
     def is_empty(self) -> bool:
         return not self._chunks
 
-    def put(self, digest: bytes, signed: Sequence[tuple[BytesLike, bytes]]) -> None:
-        """Keep the contributions and signatures of an averaged chunk, unless neither the disk nor RAM has room."""
+    def put(self, digest: bytes, signed: Sequence[tuple[BytesLike, bytes]], coefficients: bytes = b"") -> None:
+        """Keep an average's contributions, signatures and any coefficients, unless neither disk nor RAM has room."""
         if len(self._peers) <= 1:
             return  # Nobody will ask.
+        entries = []
         try:
-            self._chunks[digest] = [(self._store(data), signature) for data, signature in signed]
+            for number, (data, signature) in enumerate(signed):
+                coefficient = coefficients[number * COEFFICIENT_BYTES : (number + 1) * COEFFICIENT_BYTES]
+                entries.append((self._store(data), signed_suffix(signature) + coefficient))
+            self._chunks[digest] = entries
         except MemoryError:
             with self._lock:
                 self.dropped += sum(len(data) for data, _ in signed)
@@ -206,11 +224,11 @@ class Evidence:
                 if (earlier := shelf.streams.get(stream.peer)) is not None:
                     earlier.abort()
                 shelf.streams[stream.peer] = stream
-            for data, signature in entries:
+            for data, suffix in entries:
                 payload = await self._transport.offload(shelf.read, data) if isinstance(data, _Stored) else data
                 # A frame gets a minute, plus its time at 10 kB/s.
                 async with asyncio.timeout(6 * REQUEST_SECONDS + len(payload) / 1e4):
-                    await stream.send(payload, signed_suffix(signature))
+                    await stream.send(payload, suffix)
         except OSError:
             return  # The member does not ask or read in time, or the scratch file cannot be read.
         finally:
@@ -228,7 +246,7 @@ async def fetch(
         reducer: The peer that attested the chunk.
         request: The roster id and the hash of the chunk.
         frames: The number of its contributors.
-        limit: The most bytes of a signed contribution.
+        limit: The most bytes of a frame.
         timeout: The seconds in which the stream must open.
     """
     stream = await transport.open(reducer, PROTOCOL, timeout=timeout)

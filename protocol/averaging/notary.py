@@ -13,6 +13,7 @@ from atoll.protocol.rules.attestation import (
     Attestation,
     Mark,
     average_bytes,
+    coefficient_size,
     contribution_bytes,
     detach,
     expected_members,
@@ -45,6 +46,8 @@ class Notary:
         self.seal = seal
         self.gauge = Gauge(manifest, seal)
         self.expected = expected_members(seal)
+        self.coefficient_size = coefficient_size(manifest.protocol)
+        """The bytes of an attested coefficient, or 0 in a run whose reducers attest none."""
         self._fewest = manifest.round.contributors
         self._roster_id = hash_of(seal)
         self._signer = signer
@@ -131,8 +134,10 @@ class Attester:
         """Return whether a chunk with these contributors is averaged, rather than left empty."""
         return self._notary.is_enough(inside)
 
-    def attest(self, index: int, inside: Sequence[int], average: bytes) -> tuple[bytes, bytes]:
-        """Return the attested form of an averaged chunk, and its hash.
+    def attest(
+        self, index: int, inside: Sequence[int], average: bytes, coefficients: bytes = b""
+    ) -> tuple[bytes, bytes]:
+        """Return the attested form of an averaged chunk that was merged with these ``coefficients``, and its hash.
 
         An average of too few members is replaced by an empty one, so they keep their work for the next round.
         """
@@ -151,9 +156,10 @@ class Attester:
             judged = marks_of(gauge, index, arrived, self._previous(index))
             marks = bytes(judged.get(member, Mark.UNJUDGED) for member in inside)
         merged = [held[member] for member in inside]
-        inputs = inputs_digest((signed.digest, signed.signature) for signed in merged)
+        attested = coefficients[: self._notary.coefficient_size * len(inside)]
+        inputs = inputs_digest([(signed.digest, signed.signature) for signed in merged], attested)
         average, digest = self._notary.attest(average, self._me, inputs, marks)
-        self._shelf.put(digest, [(signed.data, signed.signature) for signed in merged])
+        self._shelf.put(digest, [(signed.data, signed.signature) for signed in merged], attested)
         return average, digest
 
     def clear(self) -> None:

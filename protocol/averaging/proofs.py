@@ -2,10 +2,16 @@
 
 A proof needs no state besides the chain's manifest. The reducer has signed the average, the roster id and the hash of
 the contributions that it merged, so nobody can make a proof against it from other contributions or another roster.
+
+Clipping rounds differently on each machine, and a codec can magnify that: ``int2`` turns a thousandth into a tenth.
+From protocol 10, the reducer therefore signs its coefficients too. The merge that they give must be close to the
+checker's own before it is encoded, and must then encode to exactly the average's bytes. Earlier runs compare the
+decoded average with the checker's merge, and have to allow for the codec's error.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Annotated, NamedTuple
 
@@ -14,26 +20,29 @@ import numpy as np
 from blake3 import blake3
 
 from atoll.protocol.base.errors import PeerMisbehaved
-from atoll.protocol.codecs import MAX_MAGNITUDE, Codec, get_codec
+from atoll.protocol.codecs import MAX_MAGNITUDE, MAX_WEIGHT, Codec, get_codec
 from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.diloco.radial import NORM_BYTES
-from atoll.protocol.rules.attestation import detach, inputs_digest
+from atoll.protocol.rules.attestation import coefficient_size, detach, inputs_digest
 from atoll.protocol.rules.averaged_chunk import Averaged, check, index_of, largest_limit
 from atoll.protocol.rules.commits import check_seal
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import MAX_MEMBERS, AnySeal, decode, shorten_seal
 
-from .aggregators import aggregator
-from .evidence import SUFFIX, split_signed
+from .aggregators import robust_aggregator
+from .evidence import SUFFIX, split_coefficients, split_signed
 from .inspection.magnitudes import Floats, Gauge, rms
 from .notary import Notary
 
 CODEC_LEEWAY = 1.25
-"""An average may be this many times as far from the repeated merge as the codec alone would put it."""
+"""Before protocol 10, an average may be this many times as far from the repeated merge as the codec would put it."""
 ROUNDING = 0.01
-"""It may be farther by this share of its length or of the median contribution's, whichever is larger. Clipping uses
-matrix products, whose rounding differs between machines and is magnified if the contributions are nearly equal."""
+"""Two merges may differ by this share of their length or of the median contribution's, whichever is larger. Clipping
+uses matrix products, whose rounding differs between machines and is magnified if the contributions are nearly equal."""
+SMALL_GROUP = 9
+"""From protocol 10, the median contribution's length counts in full only up to this many contributors. Beyond that it
+shrinks as the mean of unrelated contributions does, so that a reducer can move such a mean by at most 3 %."""
 CLIPPING_LEEWAY = 32
 """By how much a byte of its record of clipping may differ, for the same reason."""
 _MEMBER_BYTES = 1024
@@ -41,7 +50,7 @@ _MEMBER_BYTES = 1024
 
 
 class Proof(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """An attested average and the signed contributions that refute it. They are left out if it is invalid in itself."""
+    """An attested average and the frames of evidence that refute it. They are left out if it is invalid in itself."""
 
     seal: AnySeal
     average: bytes
@@ -71,7 +80,7 @@ def proof_limit(chain: Manifest) -> int:
     codec = get_codec(chain.codec.format)
     members = chain.round.max_group
     signed = max(signed_limit(own, elements, chain.merging) for own, elements in chain.layout.longest(codec))
-    per_member = signed + _MEMBER_BYTES
+    per_member = signed + coefficient_size(chain.protocol) + _MEMBER_BYTES
     return largest_limit(codec, chain.layout, members, chain.merging) + (members + 1) * per_member
 
 
@@ -99,7 +108,7 @@ def open_proof(data: bytes, chain: Manifest, verifier: Signer) -> Lie:
 
 
 def find_lie(notary: Notary, data: bytes, signed: Sequence[bytes]) -> Lie | None:
-    """Check an averaged chunk, whose attestation has been verified, against its signed contributions. CPU-heavy.
+    """Check an averaged chunk, whose attestation has been verified, against its frames of evidence. CPU-heavy.
 
     Raises:
         PeerMisbehaved: These are not the contributions that the reducer has attested, so they show nothing.
@@ -125,13 +134,14 @@ def find_lie(notary: Notary, data: bytes, signed: Sequence[bytes]) -> Lie | None
     if not notary.is_enough(inside):
         return lie(f"includes only {len(inside)} of {len(notary.expected)} members")
 
-    contributions = [split_signed(frame) for frame in signed]
+    frames, coefficients = split_coefficients(signed, notary.coefficient_size)
+    contributions = [split_signed(frame) for frame in frames]
     inputs = [(blake3(payload).digest(), signature) for payload, signature in contributions]
-    if inputs_digest(inputs) != attestation.inputs:
+    if inputs_digest(inputs, coefficients) != attestation.inputs:
         raise PeerMisbehaved(f"other contributions to chunk {index} than its reducer has attested")
     if not _are_signed(notary, index, inside, inputs):
         return lie("has a contribution that its member did not sign")
-    reason = _difference(gauge, averaged, [payload for payload, _ in contributions])
+    reason = _difference(gauge, averaged, [payload for payload, _ in contributions], coefficients)
     return None if reason is None else lie(reason)
 
 
@@ -145,11 +155,14 @@ def _are_signed(notary: Notary, index: int, inside: Sequence[int], inputs: Seque
     )
 
 
-def _difference(gauge: Gauge, averaged: Averaged, contributions: list[memoryview]) -> str | None:
-    """Merge the contributions, and return how the average differs from the result, or None if it does not."""
+def _difference(gauge: Gauge, averaged: Averaged, contributions: list[memoryview], coefficients: bytes) -> str | None:
+    """Merge the contributions, and return how the average differs from the result, or None if it does not.
+
+    ``coefficients`` are those that the reducer has attested. They are empty before protocol 10.
+    """
     index = averaged.index
     inside = gauge.inside(averaged)
-    merger = aggregator(gauge.merging, gauge.codec, gauge.layout, gauge.members)
+    merger = robust_aggregator(gauge.merging, gauge.layout.codec_of(index, gauge.codec), gauge.layout, gauge.members)
     try:
         for member, data in zip(inside, contributions, strict=True):
             merger.add(member, index, data)
@@ -157,8 +170,21 @@ def _difference(gauge: Gauge, averaged: Averaged, contributions: list[memoryview
         return "has an invalid contribution"
     merged = merger.finish(index, inside)
     assert merged.values is not None
-    exact = np.clip(merged.values, -MAX_MAGNITUDE, MAX_MAGNITUDE, out=merged.values)
-    if _is_too_far(gauge, averaged, exact, contributions):
+    exact = _encodable(merged.values)
+    if not coefficients:
+        is_false = _is_too_far(gauge, averaged, exact, contributions)
+    elif coefficients == merged.coefficients:
+        is_false = not _is_encoding_of(gauge, averaged, exact)
+    else:
+        stated = np.frombuffer(coefficients, "<f4")
+        if not _are_valid(stated):
+            return "has an invalid coefficient"
+        combined = _encodable(merger.combine(index, inside, contributions, stated))
+        median_share = min(math.sqrt(SMALL_GROUP / len(inside)), 1)
+        if _exceeds_rounding(rms(combined - exact), gauge, index, exact, contributions, median_share):
+            return "weights its contributions wrongly"
+        is_false = not _is_encoding_of(gauge, averaged, combined)
+    if is_false:
         return "is not the merge of its contributions"
     norms = np.frombuffer(merged.norms or b"", "<f4")
     if not np.allclose(averaged.norms.ravel(), norms, rtol=ROUNDING, atol=0):
@@ -169,6 +195,20 @@ def _difference(gauge: Gauge, averaged: Averaged, contributions: list[memoryview
     return None
 
 
+def _are_valid(coefficients: Floats) -> bool:
+    """Return whether all coefficients are weights that a codec accepts, which NaN is not."""
+    return all(0 <= coefficient <= MAX_WEIGHT for coefficient in coefficients.tolist())
+
+
+def _encodable(values: Floats) -> Floats:
+    """Limit ``values`` in place to the range of the codecs, as a reducer does."""
+    return np.clip(values, -MAX_MAGNITUDE, MAX_MAGNITUDE, out=values)
+
+
+def _is_encoding_of(gauge: Gauge, averaged: Averaged, values: Floats) -> bool:
+    return gauge.layout.codec_of(averaged.index, gauge.averages).encode(values) == averaged.payload
+
+
 def _is_too_far(gauge: Gauge, averaged: Averaged, exact: Floats, contributions: list[memoryview]) -> bool:
     """Return whether an average is farther from the ``exact`` merge than the codec and rounding can explain."""
     index = averaged.index
@@ -177,9 +217,15 @@ def _is_too_far(gauge: Gauge, averaged: Averaged, exact: Floats, contributions: 
         return False
     distance = rms(gauge.decode_average(index, averaged.payload) - exact)
     codec_error = rms(gauge.decode_average(index, encoded) - exact)
-    excess = distance - CODEC_LEEWAY * codec_error
-    if excess > ROUNDING * rms(exact):
+    return _exceeds_rounding(distance - CODEC_LEEWAY * codec_error, gauge, index, exact, contributions)
+
+
+def _exceeds_rounding(
+    distance: float, gauge: Gauge, index: int, exact: Floats, contributions: list[memoryview], median_share: float = 1.0
+) -> bool:
+    """Return whether rounding cannot explain a root mean square ``distance`` from the ``exact`` merge."""
+    if distance > ROUNDING * rms(exact):
         # Only now is it worth decoding the contributions, whose median length may allow more.
         sizes = [gauge.of_contribution(index, data)[0] for data in contributions]
-        return bool(excess > ROUNDING * np.median(sizes))
+        return bool(distance > ROUNDING * median_share * np.median(sizes))
     return False

@@ -140,5 +140,5 @@ class Reducer(Waiting, Serving):
         weight = self._merging.total(self._members, inside)
         average = pack(index, contributors, weight, payload, merged.norms, merged.clipped)
         if self._attester is not None:
-            return self._attester.attest(index, inside, average)
+            return self._attester.attest(index, inside, average, merged.coefficients)
         return average, hash_chunk(average)

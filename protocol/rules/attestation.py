@@ -2,7 +2,8 @@
 
 A member signs each contribution. A reducer signs each average together with the hash of the signed contributions that
 it merged, and appends this :class:`Attestation` to the averaged chunk. Anybody who has those contributions can then
-repeat the merge, and show to others that the average is false. All of this is consensus.
+repeat the merge, and show to others that the average is false. From protocol 10, the hash also covers the coefficient
+that the reducer gave each contribution, so the average can be recomputed byte for byte. All of this is consensus.
 """
 
 from __future__ import annotations
@@ -22,6 +23,10 @@ from .cost import links_of
 
 OVERHEAD = 128
 """The most bytes that an attestation adds to an averaged chunk, apart from its marks."""
+COEFFICIENTS_PROTOCOL = 10
+"""The version from which a reducer attests its coefficients, and its average must follow exactly from them."""
+COEFFICIENT_BYTES = 4
+"""A coefficient is a little-endian float32."""
 SLOWER = 0.9
 """A slow member may be missing from a chunk if it states less than this share of the faster majority's upload."""
 
@@ -75,9 +80,14 @@ def average_bytes(roster_id: bytes, digest: bytes, inputs: bytes, marks: bytes) 
     return b"atoll average 1\0" + roster_id + digest + inputs + marks
 
 
-def inputs_digest(signed: Iterable[tuple[bytes, bytes]]) -> bytes:
-    """Hash the hashes and signatures of a chunk's contributions, which are given in roster order."""
-    return blake3(encode(list(signed))).digest()
+def inputs_digest(signed: Iterable[tuple[bytes, bytes]], coefficients: bytes = b"") -> bytes:
+    """Hash the hashes and signatures of a chunk's contributions and any attested coefficients, all in roster order."""
+    return blake3(encode(list(signed)) + coefficients).digest()
+
+
+def coefficient_size(protocol: int) -> int:
+    """Return the bytes in which a reducer attests each contribution's coefficient, or 0 if it attests none."""
+    return COEFFICIENT_BYTES if protocol >= COEFFICIENTS_PROTOCOL else 0
 
 
 def expected_members(seal: Seal) -> frozenset[int]:

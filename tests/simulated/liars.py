@@ -36,6 +36,7 @@ from atoll.protocol.wire.control_messages import Doubt
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import hash_of
 
+from ..attested_merges import with_protocol
 from .faults import Chaos
 from .swarm import Swarm, manifest
 
@@ -48,15 +49,18 @@ RIDES = ("zero", "average", "copy")
 """What it contributes in place of its own work. It copies the first honest member with the fastest uplink."""
 PULL = 0.0003
 """So weak a pull that the members' updates differ by as much as they agree, as in real training."""
+PUSH = 1.1
+"""The conduct "push" lengthens all its averages by this factor, which is within the error of ``int2``."""
 GROSS = 10
 """An average is grossly false if it is this many times as large as any chunk that an honest member brought."""
 
 
-def checked(*, chunks=16, **sections):
-    """Return the manifest of a run with checks."""
+def checked(*, chunks=16, protocol=None, **sections):
+    """Return the manifest of a run with checks, by default with the lowest protocol version that has its features."""
     sections["round"] = {"robust": True, "check": True, **sections.get("round", {})}
     sections["state"] = {"chunk": 64, **sections.get("state", {})}
-    return manifest(parameters=1000 if chunks == 16 else 64 * chunks, **sections)
+    run = manifest(parameters=1000 if chunks == 16 else 64 * chunks, **sections)
+    return run if protocol is None else with_protocol(run, protocol)
 
 
 @dataclass
@@ -218,12 +222,12 @@ class Dishonest(Swarm):
             values = gauge.decode_average(index, gauge.unpack(index, last).payload)
         return bytes(4 * (gauge.merging.pieces(index) or 0)) + gauge.layout.codec_of(index, gauge.codec).encode(values)
 
-    def _falsify(self, name, current, attester, course, index, inside, average):
+    def _falsify(self, name, current, attester, course, index, inside, average, coefficients):
         """Stand in for ``Attester.attest``."""
         conduct, notary = self.conduct[name], current.checker.notary
         gauge, held = notary.gauge, attester._held.pop(index, {})
         true, is_false = gauge.unpack(index, average), bool(inside)
-        factor = {"subtle": -1, "empty": 0}.get(conduct, 1000)
+        factor = {"subtle": -1, "push": PUSH, "empty": 0}.get(conduct, 1000)
         if conduct in ("huge", "withhold") and index != course.chunk(course.part.first):
             is_false = False
         if is_false:
@@ -240,9 +244,11 @@ class Dishonest(Swarm):
             stated = None if gauge.merging.part is None else norms.astype("<f4").tobytes()
             weight = gauge.merging.total(gauge.members, inside)
             average = pack(index, bitmap(inside, len(gauge.members)), weight, payload, stated, clipped)
-        average, digest = notary.attest(average, current.me, inputs_digest(held[m][1:] for m in inside))
+        coefficients = coefficients[: notary.coefficient_size * len(inside)]
+        inputs = inputs_digest([held[m][1:] for m in inside], coefficients)
+        average, digest = notary.attest(average, current.me, inputs)
         if conduct != "withhold":
-            attester._shelf.put(digest, [held[m][::2] for m in inside])
+            attester._shelf.put(digest, [held[m][::2] for m in inside], coefficients)
         if is_false:
             self.false.add(digest)
             if current.roster_id not in self.lied[name]:

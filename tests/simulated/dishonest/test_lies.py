@@ -72,9 +72,10 @@ def blame_by_honest(swarm):
 
 
 @pytest.mark.long_after(1)
+@pytest.mark.parametrize("protocol", [10, None], ids=["coefficients", "released"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_honest_reducers_pass_their_checks(kind, thorough):
-    swarm = dishonest(4, {}, run_of(**KINDS[kind]), steps={"p0": 0.3}).play(3)
+def test_honest_reducers_pass_their_checks(kind, protocol, thorough):
+    swarm = dishonest(4, {}, run_of(protocol=protocol, **KINDS[kind]), steps={"p0": 0.3}).play(3)
     assert swarm.violations == swarm.named("refused") == swarm.named("void") == swarm.named("warning") == []
     assert swarm.blamed() == set()
     assert all(min(contributors(body)) >= 3 for body in swarm.bodies())
@@ -128,8 +129,9 @@ def test_evidence_leaves_room_for_the_checkpoint_and_says_if_it_is_dropped(monke
 
 
 @pytest.mark.long_after(1)
-@pytest.mark.parametrize("codec", ["float32", "int8", "int4", "int2"])
-def test_a_reducer_whose_matrix_products_round_differently_is_no_liar(codec, thorough, monkeypatch):
+@pytest.mark.parametrize("protocol", [10, None], ids=["coefficients", "released"])
+@pytest.mark.parametrize("codec", ["int2", "float32", "int8", "int4"])
+def test_a_reducer_whose_matrix_products_round_differently_is_no_liar(codec, protocol, thorough, monkeypatch):
     """Nearly equal contributions magnify the rounding, here that of a dot product of a million values."""
     exact, rng = aggregators.products, np.random.default_rng(0)
 
@@ -138,9 +140,8 @@ def test_a_reducer_whose_matrix_products_round_differently_is_no_liar(codec, tho
         return exact(codec, payloads, size) * (1 + error + error.T)
 
     monkeypatch.setattr(aggregators, "products", rounded)
-    swarm = Swarm(
-        checked(codec={"name": codec}, budget={"rounds": 2}), targets={"p0": 30.0, "p1": 30.1, "p2": 30.2, "p3": 30.6}
-    )
+    run = checked(protocol=protocol, codec={"name": codec}, budget={"rounds": 2})
+    swarm = Swarm(run, targets={"p0": 30.0, "p1": 30.1, "p2": 30.2, "p3": 30.6})
     swarm._check_mean = lambda *args: None
     for name in swarm.targets:
         swarm.add(name)
@@ -185,6 +186,16 @@ def test_a_small_lie_is_found_by_sampling_and_its_finder_tells_the_others(monkey
     swarm = dishonest(4, {"p2": "subtle"}, run_of(chunks=64), bandwidth=1e4).play(2)
     assert {name for _, name, _ in swarm.named("lie")} == {"p0", "p1", "p3"}
     assert not any(map(swarm.spoiled, swarm.commits.values()))
+
+
+def test_a_push_within_the_error_of_int2_is_proven_to_third_parties(thorough):
+    run = run_of(protocol=10, codec={"name": "int2"})
+    swarm = dishonest(4, {"p2": "push"}, run).play(2)
+    assert swarm.named_after == {"p2": 1}
+    assert open_proof(swarm.proofs[0], run, ANYBODY).reason.endswith("is not the merge of its contributions")
+    assert "p2" not in reducers(swarm, swarm.bodies()[-1])
+    with pytest.raises(PeerMisbehaved):
+        open_proof(swarm.proofs[0], run_of(protocol=9, codec={"name": "int2"}), ANYBODY)
 
 
 def test_a_check_outlasts_its_round(monkeypatch):
@@ -350,7 +361,7 @@ def test_no_proof_can_be_made_of_a_correct_average(proven):
     shelf = swarm.life("p0").peer._runner.checks.evidence._shelves[current.roster_id]
     digest, kept = next(iter(shelf._chunks.items()))
     average = swarm.life("p0").peer.store.chunk(digest)
-    signed = [bytes(data) + signature + bytes([len(signature)]) for data, signature in kept]
+    signed = [bytes(data) + suffix for data, suffix in kept]
     with pytest.raises(PeerMisbehaved, match="is correct"):
         open_proof(encode(Proof(current.seal, average, signed)), swarm.manifest, ANYBODY)
     other = bytes(swarm.life("p1").peer.replica.codec.encode(np.ones(64, np.float32)))

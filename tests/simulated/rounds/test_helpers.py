@@ -170,9 +170,8 @@ def test_helpers_that_leave_cannot_abort_a_round(monkeypatch):
     assert told(swarm, "void") == []
 
 
-def test_a_lying_helper_is_proven_and_replaced(monkeypatch):
-    swarm = homes(relay=20, helps=True)
-    swarm.conduct["bootstrap"], swarm.lied["bootstrap"] = "huge", []
+def make_server_lie(swarm, conduct, monkeypatch):
+    swarm.conduct["bootstrap"], swarm.lied["bootstrap"] = conduct, []
     swarm.name_of(swarm.hosts["p0"].peer_id)
     swarm._names[swarm.server.host.peer_id] = "bootstrap"
     swarm.ignored.add("bootstrap")
@@ -183,10 +182,25 @@ def test_a_lying_helper_is_proven_and_replaced(monkeypatch):
         swarm._corrupt("bootstrap", current)
 
     monkeypatch.setattr(HelperRound, "__init__", corrupted)
+
+
+def test_a_lying_helper_is_proven_and_replaced(monkeypatch):
+    swarm = homes(relay=20, helps=True)
+    make_server_lie(swarm, "huge", monkeypatch)
     rounds(swarm, 2)
     assert open_proof(swarm.proofs[0], swarm.manifest, FastSigner("anybody")).peer == swarm.server.host.peer_id
     assert not any(map(swarm.spoiled, swarm.commits.values()))
     assert helped(swarm) == [1, 0]
+
+
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize("peers", [2, 4])
+def test_a_server_that_reduces_everything_cannot_push_the_averages_of_int2(peers, monkeypatch):
+    swarm = homes(peers, relay=20, helps=True, protocol=10, codec={"name": "int2"})
+    make_server_lie(swarm, "push", monkeypatch)
+    rounds(swarm, 3)
+    assert swarm.named_after.keys() == {"bootstrap"}
+    assert helped(swarm)[-1] == 0
 
 
 @pytest.mark.long

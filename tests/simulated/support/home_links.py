@@ -9,6 +9,7 @@ from atoll.protocol.base.rates import Caps
 from atoll.protocol.sim.relay import SimRelay
 from atoll.protocol.wire.identity import Ed25519Signer
 
+from ...attested_merges import with_protocol
 from ..liars import Dishonest
 from ..server import Server
 from ..swarm import manifest
@@ -20,7 +21,19 @@ SERVER = Ed25519Signer.from_seed(bytes(32)).peer_id
 NEW_RUN = {"robust": True, "check": True, "allowance": 1, "pace": "majority", "helpers": True}
 
 
-def homes(peers=6, ports=0, *, relay=50.0, punches=0.0, helps=False, conduct=None, rules=None, slow=0, **sections):
+def homes(
+    peers=6,
+    ports=0,
+    *,
+    relay=50.0,
+    punches=0.0,
+    helps=False,
+    conduct=None,
+    rules=None,
+    slow=0,
+    protocol=None,
+    **sections,
+):
     """Return a swarm whose last peers have the open ports, and whose first ``slow`` have a tenth of the upload.
 
     ``relay`` is the server's rate in uplinks.
@@ -28,6 +41,8 @@ def homes(peers=6, ports=0, *, relay=50.0, punches=0.0, helps=False, conduct=Non
     rules = {**NEW_RUN, "quorum": peers // 2 + 1, "inner_steps": 10, **(rules or {})}
     sections = {"codec": {"name": "float32"}, "state": {"chunk": PARAMETERS // CHUNKS}, **sections}
     run = manifest(parameters=PARAMETERS, round=rules, **{"budget": {"rounds": 1000}, **sections})
+    if protocol is not None:
+        run = with_protocol(run, protocol)
     names = [f"p{number}" for number in range(peers)]
     caps = {name: Caps(UPLINK / 10 if number < slow else UPLINK, 5 * UPLINK) for number, name in enumerate(names)}
     swarm = Dishonest(run, conduct=conduct or {}, caps=caps, steps=dict.fromkeys(names, 0.5), window=1 << 14, log=False)
