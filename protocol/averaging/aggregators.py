@@ -237,6 +237,10 @@ class CenteredClipping(ClippedNorms):
         # The kernels multiply the encoded blocks. A large int8 group computes only what clipping asks for.
         if not has_kernels:
             gram = of_decoded(is_precise=False)
+            if self._merging.is_precise and gram.min() < 0:
+                # Only an opposing contribution can fade. If it is just about to, one machine could find the chunk
+                # delicate and another not, and their results would differ by more than a check allows.
+                return robust.clip_centered(of_decoded(is_precise=True), sizes)
         elif len(payloads) >= MANY and isinstance(codec, Int8):
             gram = LazyGram(codec, payloads, size)
         else:

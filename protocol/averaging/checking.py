@@ -43,8 +43,6 @@ SAMPLED = 0.1
 """The share of the averages that all members together check at random."""
 SAMPLE_WAIT = 0.05
 """After the last average, a vote waits for the sample for at most this share of the time that the all-reduce took."""
-HELPED_PAIR_PROTOCOL = 10
-"""The version from which a roster of two samples the averages of its helpers."""
 MAX_DOUBTS = 2
 """The most checks that one member's doubts can cause in one round."""
 
@@ -147,25 +145,13 @@ class Checker:
     def _is_drawn(self, digest: bytes) -> bool:
         """Return whether an average is in this member's sample. One draw tells a reducer nothing about the next."""
         state = self._state
-        if state.me in state.slow:
+        if state.me in state.slow or len(state.members) < FEWEST:
             return False
-        checkers = len(state.members) - len(state.slow)
-        if len(state.members) >= FEWEST:
-            checkers -= 1  # The reducer checks nothing: in a roster of 11, each member draws 1 % of the chunks.
-        elif not self._is_helped_pair(digest):
-            return False
+        # All members but the slow ones and the reducer share the work: in a roster of 11, each draws 1 % of the chunks.
+        checkers = len(state.members) - len(state.slow) - 1
         chance = SAMPLED / checkers
         draw = int.from_bytes(blake3(self._key + digest).digest(4), "big")
         return draw < chance * 2**32
-
-    def _is_helped_pair(self, digest: bytes) -> bool:
-        """Return whether two members have left an average to a helper, in a run that samples such averages.
-
-        Their own are not worth a check, because nothing clips the contribution with which either can set the average.
-        """
-        state = self._state
-        is_from_helper = state.averages.attested_by[digest] >= len(state.members)
-        return len(state.members) == 2 and is_from_helper and state.around.manifest.protocol >= HELPED_PAIR_PROTOCOL
 
     def hear_doubt(self, accuser: int, digest: bytes) -> None:
         """Check an average that another member doubts, now or when it arrives."""

@@ -43,8 +43,11 @@ uses matrix products, whose rounding differs between machines and is magnified i
 SMALL_GROUP = 9
 """From protocol 10, the median contribution's length counts in full only up to this many contributors. Beyond that it
 shrinks as the mean of unrelated contributions does, so that a reducer can move such a mean by at most 3 %."""
+RADIAL_ROUNDING = 0.02
+"""The share by which a coefficient of radial merging may differ. It scales only embeddings, which can be far shorter
+than the directions in the same chunk, so a distance between two merges would not show it."""
 CLIPPING_LEEWAY = 32
-"""By how much a byte of its record of clipping may differ, for the same reason."""
+"""By how much rounding may change a byte in the record of clipping."""
 _MEMBER_BYTES = 1024
 """An upper bound on what a member adds to an encoded roster."""
 
@@ -180,8 +183,13 @@ def _difference(gauge: Gauge, averaged: Averaged, contributions: list[memoryview
         if not _are_valid(stated):
             return "has an invalid coefficient"
         combined = _encodable(merger.combine(index, inside, contributions, stated))
-        median_share = min(math.sqrt(SMALL_GROUP / len(inside)), 1)
-        if _exceeds_rounding(rms(combined - exact), gauge, index, exact, contributions, median_share):
+        if gauge.merging.part is None:
+            median_share = min(math.sqrt(SMALL_GROUP / len(inside)), 1)
+            is_reweighted = _exceeds_rounding(rms(combined - exact), gauge, index, exact, contributions, median_share)
+        else:
+            own = np.frombuffer(merged.coefficients, "<f4")
+            is_reweighted = not np.allclose(stated, own, rtol=RADIAL_ROUNDING, atol=2.0**-126)
+        if is_reweighted:
             return "weights its contributions wrongly"
         is_false = not _is_encoding_of(gauge, averaged, combined)
     if is_false:

@@ -45,6 +45,7 @@ class Merging:
         speed_of: Returns a member's allowance, as a multiple of the median member's work. It is granted, as by
             ``ticket issue --speed``, and not measured. It is None in a run without allowances.
         checked: Whether reducers attest their averages (:mod:`atoll.protocol.rules.attestation`).
+        is_precise: Whether inner products are summed in float64 wherever two contributions oppose each other.
         is_divided: Whether the nodes divide one batch. In a run with allowances, a weight is at most the allowance
             times the median, and without a divided batch also at most twice the median.
         has_leeway: Whether clipping spares honest contributions that are light, have unusual steps or face a copy.
@@ -62,6 +63,7 @@ class Merging:
     is_divided: bool = False
     has_leeway: bool = False
     selective: Selective | None = None
+    is_precise: bool = False
 
     def of(self, fragment: int) -> Merging:
         """Return the same rules for the chunks of ``fragment``."""

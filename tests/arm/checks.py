@@ -5,8 +5,11 @@ import os
 import subprocess
 from pathlib import Path
 
+import numpy as np
+
 from atoll.protocol.diloco.selftest import KNOWN, answers
 
+from ..attested_merges import FORMATS, Attested, Chunk, updates
 from ..real.harness import LOOPBACK, Process, Swarm, disagreements, lies_at, place, small_manifest, text_folder
 
 PYTHON = os.environ["ARM_PYTHON"]
@@ -27,6 +30,26 @@ if sys.argv[1] == "numba":
 digests = {name: digest.hex() for name, digest in answers().items()}
 print(json.dumps([platform.machine(), kernels.backend(), digests]))
 """
+CONTRIBUTIONS = updates(8) * np.float32([[-3], [2], [1], [1], [1], [1], [1], [1]])
+"""Two of them are clipped, so the coefficients depend on the machine's matrix products."""
+CHECK_AND_ATTEST = """
+import json, sys
+import numpy as np
+from tests.attested_merges import Attested, Chunk
+
+values, sent = json.load(sys.stdin)
+answers = {}
+for kind, frames in sent.items():
+    average, *evidence = map(bytes.fromhex, frames)
+    chunk = Chunk(kind, np.float32(values))
+    own = chunk.attest()
+    answers[kind] = chunk.lie_in(Attested(average, evidence)), [part.hex() for part in (own.average, *own.evidence)]
+print(json.dumps(answers))
+"""
+
+
+def hexed(attested):
+    return [part.hex() for part in (attested.average, *attested.evidence)]
 
 
 def check_vectors(backend):
@@ -62,6 +85,19 @@ def test_an_arm_node_and_a_native_one_average_their_work_and_hold_the_same_state
         arm.wait("shared rounds", lambda: len(shared_rounds(arm) & shared_rounds(native)) >= ROUNDS, PATIENCE)
         assert Path(f"/proc/{arm.trainer()}/exe").resolve().name == "qemu"
         assert disagreements([arm, native]) == []
+
+
+def test_an_arm_peer_and_a_native_one_accept_each_others_averages():
+    """A check of protocol 10 compares bytes, which ``int2`` would change at the least difference in rounding."""
+    root = Path(__file__).parents[2]
+    ours = {kind: Chunk(kind, CONTRIBUTIONS) for kind in FORMATS}
+    sent = {kind: hexed(chunk.attest()) for kind, chunk in ours.items()}
+    given = json.dumps([CONTRIBUTIONS.tolist(), sent]).encode()
+    output = subprocess.check_output([PYTHON, "-c", CHECK_AND_ATTEST], input=given, cwd=root, timeout=PATIENCE)
+    for kind, (lie, frames) in json.loads(output).items():
+        average, *evidence = map(bytes.fromhex, frames)
+        assert lie is None, kind
+        assert ours[kind].lie_in(Attested(average, evidence)) is None, kind
 
 
 def test_the_compiled_kernels_give_the_test_vectors():

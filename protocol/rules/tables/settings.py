@@ -120,6 +120,7 @@ class Settings(Section):
             robust=rules.robust,
             speed_of=speed_of,
             checked=rules.is_checked,
+            is_precise=self.protocol >= 10,
             is_divided=rules.nodes > 0,
             has_leeway=self.protocol >= 6,
             selective=Selective(self.layout, state.selective) if has_floor else None,

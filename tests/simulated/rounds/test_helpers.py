@@ -193,14 +193,12 @@ def test_a_lying_helper_is_proven_and_replaced(monkeypatch):
     assert helped(swarm) == [1, 0]
 
 
-@pytest.mark.long_after(1)
-@pytest.mark.parametrize("peers", [2, 4])
-def test_a_server_that_reduces_everything_cannot_push_the_averages_of_int2(peers, monkeypatch):
-    swarm = homes(peers, relay=20, helps=True, protocol=10, codec={"name": "int2"})
+def test_a_server_that_reduces_everything_cannot_push_the_averages_of_int2(monkeypatch):
+    swarm = homes(4, relay=20, helps=True, protocol=10, codec={"name": "int2"})
     make_server_lie(swarm, "push", monkeypatch)
     rounds(swarm, 3)
     assert swarm.named_after.keys() == {"bootstrap"}
-    assert helped(swarm)[-1] == 0
+    assert (helped(swarm)[0], helped(swarm)[-1]) == (1, 0)
 
 
 @pytest.mark.long

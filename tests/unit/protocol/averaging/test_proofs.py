@@ -77,6 +77,19 @@ def test_an_honest_reducer_passes_with_other_kernels_and_other_rounding(kind, mo
     assert differing
 
 
+@pytest.mark.parametrize(("kind", "opposition"), [("int2", 0.81), ("float32", 0.95)])
+def test_a_contribution_that_is_about_to_fade_is_merged_without_rounding(kind, opposition, monkeypatch):
+    """Otherwise one machine could begin to fade it and another not, which each iteration of clipping magnifies."""
+    values = updates(8)
+    values[7] -= opposition * values[:7].mean(axis=0)
+    with kernels.using(kernels.NUMPY):
+        chunk = Chunk(kind, values)
+        coefficients = chunk.coefficients
+        round_differently(monkeypatch)
+        chunk.merge()
+    assert np.array_equal(chunk.coefficients, coefficients)
+
+
 def test_rounding_that_changes_a_tenth_of_an_int2_average_is_no_lie():
     values = updates(2)
     values[1] = np.roll(values[0], 1)  # Equal magnitudes cancel exactly, which the encoder treats specially.
@@ -137,3 +150,9 @@ def test_protocol_9_keeps_its_bytes_and_its_tolerance():
     chunk = Chunk("int2", updates(4), 9)
     assert chunk.lie_in(chunk.attest(1.1 * chunk.merged.values)) is None
     assert chunk.lie_in(chunk.attest(1.5 * chunk.merged.values)) is not None
+
+
+def test_long_directions_give_a_reducer_no_room_in_the_short_embeddings_beside_them():
+    chunk = Chunk("radial", 1e-5 * updates(4))
+    assert chunk.lie_in(chunk.reweighted(1.01 * chunk.coefficients)) is None
+    assert "weights its contributions wrongly" in chunk.lie_in(chunk.reweighted(1.03 * chunk.coefficients))
