@@ -353,6 +353,7 @@ class Checker:
         state = self._state
         longest = state.wire.longest(state.around.replica.codec)
         limit = max(signed_limit(codec, size, state.merging) for codec, size in longest)
+        limit += self.notary.coefficient_size
         peer = state.peers[reducer]
         refused_since = math.inf
         while True:
