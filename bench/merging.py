@@ -269,6 +269,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("cases", nargs="+", choices=[*CASES, "reducer"])
     parser.add_argument("--seeds", type=int, default=1, help="the number of seeds to average")
+    parser.add_argument("--first-seed", type=int, default=0, help="the first of those seeds")
     parser.add_argument("--jobs", type=int, default=2, help="the number of runs at a time")
     parser.add_argument("--codec", choices=CODECS, default="int8", help="the codec of runs that name none")
     args = parser.parse_args()
@@ -278,9 +279,10 @@ def main() -> None:
         kernels.warm_up()
         for count in (16, 64):
             time_reducer(count)
+    seeds = range(args.first_seed, args.first_seed + args.seeds)
     with ProcessPoolExecutor(args.jobs, multiprocessing.get_context("spawn")) as pool:
         started = [
-            [(run, [pool.submit(train, run, seed, args.codec) for seed in range(args.seeds)]) for run in CASES[case]]
+            [(run, [pool.submit(train, run, seed, args.codec) for seed in seeds]) for run in CASES[case]]
             for case in args.cases
             if case != "reducer"
         ]

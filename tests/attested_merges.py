@@ -58,10 +58,12 @@ class Attested:
 class Chunk:
     """The last chunk of a robust run, to which each member contributes one row of ``values``. Member 0 reduces it."""
 
-    def __init__(self, kind: str, values: np.ndarray, protocol: int = 10, steps: list[int] | None = None) -> None:
+    def __init__(
+        self, kind: str, values: np.ndarray, protocol: int = 10, steps: list[int] | None = None, speed: int = 1
+    ) -> None:
         count, size = values.shape
         tables = FORMATS[kind]
-        rules = {"robust": True, "check": True, "allowance": 1, "quorum": 2, "max_group": 256}
+        rules = {"robust": True, "check": True, "allowance": speed, "strict": speed > 1, "quorum": 2, "max_group": 256}
         state, parameters = {"chunk": size}, size
         if kind == "radial":
             state |= {"layers": [[size // 2, size // 2]], "embeddings": [0]}

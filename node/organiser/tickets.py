@@ -83,7 +83,7 @@ class TicketOffice:
         weakness = unchecked_speed(self.manifest, speed)
         if weakness is None:
             return []
-        if not self.manifest.access.steerable:
+        if self.manifest.round.strict or not self.manifest.access.steerable:
             return [weakness]
         # This is the manifest of the first phase, so the owner may have made the change already.
         return [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Protocol
 
 import numpy as np
@@ -214,7 +215,14 @@ class ClippedNorms:
         return Merged(total, clipped=robust.recorded(clipping.kept), coefficients=coefficients.tobytes())
 
     def _clip(self, payloads: list[BytesLike], size: int, sizes: robust.Sizes) -> robust.Clipping:
+        if sizes.grants is not None:
+            sizes = sizes.with_speeds(robust.agreement(self._decoded_gram(payloads, size, is_precise=True)))
         return robust.clip_norms(np.sqrt([dot(self._codec, payload, size) for payload in payloads]), sizes)
+
+    def _decoded_gram(self, payloads: list[BytesLike], size: int, *, is_precise: bool) -> robust.Doubles:
+        return robust.gram_matrix(
+            len(payloads), size, lambda i, out: self._codec.decode(payloads[i], size, out), is_precise=is_precise
+        )
 
 
 class CenteredClipping(ClippedNorms):
@@ -227,11 +235,7 @@ class CenteredClipping(ClippedNorms):
             # for a divided batch leaves out most of that product.
             sizes = replace(sizes, is_divided=True)
 
-        def of_decoded(*, is_precise: bool) -> robust.Doubles:
-            return robust.gram_matrix(
-                len(payloads), size, lambda i, out: codec.decode(payloads[i], size, out), is_precise=is_precise
-            )
-
+        of_decoded = partial(self._decoded_gram, payloads, size)
         has_kernels = codec.level_bits > 0 and kernels.backend() == "numba"
         gram: robust.Doubles | robust.Products
         # The kernels multiply the encoded blocks. A large int8 group computes only what clipping asks for.
@@ -241,7 +245,7 @@ class CenteredClipping(ClippedNorms):
                 # Only an opposing contribution can fade. If it is just about to, one machine could find the chunk
                 # delicate and another not, and their results would differ by more than a check allows.
                 return robust.clip_centered(of_decoded(is_precise=True), sizes)
-        elif len(payloads) >= MANY and isinstance(codec, Int8):
+        elif len(payloads) >= MANY and isinstance(codec, Int8) and sizes.grants is None:
             gram = LazyGram(codec, payloads, size)
         else:
             gram = products(codec, payloads, size)
@@ -257,7 +261,8 @@ class ClippedRadial(ClippedNorms):
     """Radial merging with clipped norms. Directions have length 1 already, so they stay as they are.
 
     Each tensor's stated norms are clipped before they go into the averaged chunk. The chunk's remaining values, which
-    belong to embeddings, are clipped by their measured norm.
+    belong to embeddings, are clipped by their measured norm. Granted speeds that a strict run holds apart stay unused,
+    because the shares of the directions must have the same bits on every machine.
     """
 
     _EMPTY = Merged(None, b"", b"")

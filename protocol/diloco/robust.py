@@ -304,10 +304,10 @@ def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:
     assert isinstance(gram, np.ndarray)
     trust = plain.kept * agreement(gram)
     granted = _clip_around_centre(gram, sizes.with_speeds(trust), sizes.shares)
-    # A speed of 16 magnifies an error in the trust fifteen times.
+    # Near a trust of 0, a speed of 100 magnifies its rounding error a hundred times.
     has_grant = (sizes.grants.shares > 0) | (sizes.grants.lengths > 0)
-    is_partial = bool((has_grant & (trust > 0) & (trust < 1)).any())
-    return replace(granted, is_delicate=plain.is_delicate or granted.is_delicate or is_partial)
+    is_doubted = bool((trust[has_grant] < 1).any())
+    return replace(granted, is_delicate=plain.is_delicate or granted.is_delicate or is_doubted)
 
 
 def _clip_around_centre(gram: Doubles | Products, sizes: Sizes, centre_shares: Doubles) -> Clipping:

@@ -20,11 +20,10 @@ from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.messages import MAX_MEMBERS, Digest, Natural, Seal, Signature, decode, encode
 
 from .cost import links_of
+from .versions import COEFFICIENTS_PROTOCOL
 
 OVERHEAD = 128
 """The most bytes that an attestation adds to an averaged chunk, apart from its marks."""
-COEFFICIENTS_PROTOCOL = 10
-"""The version from which a reducer attests its coefficients, and its average must follow exactly from them."""
 COEFFICIENT_BYTES = 4
 """A coefficient is a little-endian float32."""
 SLOWER = 0.9

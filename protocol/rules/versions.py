@@ -33,6 +33,8 @@ COUNTED_WEIGHT_PROTOCOL = 7
 """The version from which a chain's weight adds up counted tokens instead of stated ones."""
 TUNING_PROTOCOL = 7
 """The version from which a server may tune a run, and no line of its transitions outranks one of the owner's."""
+COEFFICIENTS_PROTOCOL = 10
+"""The version from which a reducer attests its coefficients, and its average must follow exactly from them."""
 NEWEST_PROTOCOL = 10
 """The highest protocol version that this package speaks. An older node exits with a version error when it meets it."""
 

@@ -19,9 +19,14 @@ def weak_quorum(manifest: Manifest) -> str | None:
 
 def unchecked_speed(manifest: Manifest, speed: int) -> str | None:
     """Return why members that are granted ``speed`` could take over the run's averages, or None."""
-    if speed <= 1 or not manifest.round.robust or manifest.round.strict:
+    rules = manifest.round
+    if speed <= 1 or not rules.robust:
         return None
-    return f"without round.strict, a dishonest quarter of the members with a speed of {speed} can make the run diverge"
+    if not rules.strict:
+        return f"without round.strict, a dishonest quarter with a speed of {speed} can make the run diverge"
+    if not rules.nodes:
+        return f"without round.nodes, a dishonest member with a speed of {speed} can make the averages far too long"
+    return None
 
 
 def describe_protection(manifest: Manifest, most_nodes: int | None = None) -> list[str]:

@@ -19,7 +19,7 @@ from atoll.protocol.diloco.selective import Selective
 from atoll.protocol.diloco.staleness import Stale
 from atoll.protocol.rules.field_marks import Fixed
 from atoll.protocol.rules.stages import StagesSection
-from atoll.protocol.rules.versions import COUNTING_PROTOCOL, NEWEST_PROTOCOL, PROTOCOL
+from atoll.protocol.rules.versions import COEFFICIENTS_PROTOCOL, COUNTING_PROTOCOL, NEWEST_PROTOCOL, PROTOCOL
 from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED, member_speed
 
 from .access_section import AccessSection
@@ -120,7 +120,7 @@ class Settings(Section):
             robust=rules.robust,
             speed_of=speed_of,
             checked=rules.is_checked,
-            is_precise=self.protocol >= 10,
+            is_precise=self.protocol >= COEFFICIENTS_PROTOCOL,
             is_divided=rules.nodes > 0,
             has_leeway=self.protocol >= 6,
             is_strict=rules.strict,

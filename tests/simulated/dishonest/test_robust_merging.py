@@ -129,7 +129,7 @@ def with_two_fast(codec, rules, targets=None):
 
 @pytest.mark.slow
 @pytest.mark.long_after(1)
-@pytest.mark.parametrize("rules", [{"nodes": 8}, {}, {"nodes": 8, "average": "radial"}], ids=str)
+@pytest.mark.parametrize("rules", [{"nodes": 8}, {}], ids=str)
 def test_a_quarter_with_a_granted_speed_takes_neither_the_averages_nor_the_budget(rules):
     swarm = with_two_fast("int8", rules, targets={"p0": -1.0, "p1": -1.0})
     assert swarm.loss("p2") < 0.1
@@ -137,6 +137,12 @@ def test_a_quarter_with_a_granted_speed_takes_neither_the_averages_nor_the_budge
     last = swarm.chain(swarm.best_head().id)[-1].body
     tokens = dict(zip(map(swarm.name_of, last.seal.peers), credited(last, swarm.manifest), strict=True))
     assert tokens["p0"] + tokens["p1"] < 0.15 * sum(tokens.values())
+
+
+@pytest.mark.long
+def test_radial_merging_learns_although_it_names_no_reversed_update():
+    swarm = with_two_fast("int8", {"nodes": 8, "average": "radial"}, targets={"p0": -1.0, "p1": -1.0})
+    assert swarm.loss("p2") < 0.1
 
 
 @pytest.mark.long

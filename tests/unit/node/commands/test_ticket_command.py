@@ -111,7 +111,9 @@ def test_a_speed_is_granted_and_listed_only_in_a_run_with_allowances():
     assert RunAddress.parse(row["invitation"]).invitation.ticket.speed == row["speed"] == 3
     assert [line.split()[3] for line in _table([row]).splitlines()] == ["speed", "3"]
     assert "can make the run diverge" in row["warnings"][0]
-    assert issue(RUN.replace(round={"robust": True, "allowance": 1, "strict": True}).sign(OWNER))["warnings"] == []
+    strict = {"robust": True, "allowance": 1, "strict": True}
+    assert "far too long" in issue(RUN.replace(round=strict).sign(OWNER))["warnings"][0]
+    assert issue(RUN.replace(round=strict | {"nodes": 4}, inner={"batch": 1}).sign(OWNER))["warnings"] == []
     with pytest.raises(UsageError, match="has no allowances"):
         issue(RUN)
 

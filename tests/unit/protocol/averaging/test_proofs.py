@@ -14,6 +14,7 @@ from atoll.protocol.diloco import robust
 from ....attested_merges import FORMATS, Attested, Chunk, largest_pushes, updates
 
 CASES = ["honest", "pair", "uneven", "alike", "cancelling", "fading", "long", "zeros", "subnormal", "huge"]
+CASES += ["granted", "granted and doubted"]
 
 
 @functools.cache
@@ -40,6 +41,10 @@ def chunk_of(kind, case):
         values *= np.float32(1e-38)
     elif case == "huge":
         values[:] = MAX_MAGNITUDE
+    elif case.startswith("granted"):
+        if case.endswith("doubted"):  # The first one agrees with the others just enough to get some of its speed.
+            values[0] -= 0.7 * values[1:].mean(axis=0)
+        return Chunk(kind, values, steps=[320, 320, *[20] * 6], speed=16)
     return Chunk(kind, values, steps=steps)
 
 
