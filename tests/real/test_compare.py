@@ -60,6 +60,7 @@ def test_compare_reports_two_manifests_and_reuses_finished_results(tmp_path: Pat
     again = compare(tmp_path, "--margin", "50")
     assert again.returncode == 0, again.stderr
     assert "undecided" in again.stdout
+    assert not list(tmp_path.rglob("*kept-*"))
     assert (tmp_path / "out" / "results.jsonl").read_bytes() == before
 
 

@@ -57,13 +57,19 @@ class Answers(msgspec.Struct, frozen=True):
 
 
 def keep_users_file(path: Path, kind: Any) -> None:
-    """Set a file aside, unless it is a value of the type ``kind`` exactly as atoll encodes it."""
+    """Set a file aside, unless it is a value of the type ``kind`` as atoll encodes it.
+
+    A field that an earlier release did not write must default to ``UNSET``, or that release's files are set aside.
+    """
     if not path.exists():
         return
     with path.open("rb") as file:
         content = file.read(MAX_BYTES)
     with contextlib.suppress(ValueError, RecursionError, msgspec.DecodeError):
-        if msgspec.json.encode(msgspec.json.decode(content, type=kind)) == content:
+        as_written = msgspec.json.decode(content)
+        as_atoll_writes = msgspec.json.decode(msgspec.json.encode(msgspec.json.decode(content, type=kind)))
+        # Values are compared instead of bytes, because a float field may have been written as 4 or as 4.0.
+        if as_written == as_atoll_writes and msgspec.json.encode(as_written) == content:
             return
     logging.getLogger(__name__).warning("%s", set_aside(path))
 

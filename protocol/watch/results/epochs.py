@@ -28,7 +28,8 @@ class _Epoch(msgspec.Struct, frozen=True):
     data: list[str]
     """What the size depends on. A later phase may have other data."""
     tokens: int
-    limit: Annotated[float, msgspec.Meta(ge=MAX_EPOCHS)] = MAX_EPOCHS
+    limit: Annotated[float, msgspec.Meta(ge=MAX_EPOCHS)] | msgspec.UnsetType = msgspec.UNSET
+    """The most epochs to advise. Releases before 0.8.0 did not write it."""
 
 
 def _data_of(manifest: Manifest) -> list[str]:
@@ -55,7 +56,7 @@ def _stored(folder: Path, manifest: Manifest) -> _Epoch | None:
 def read_epoch_limit(folder: Path, manifest: Manifest) -> float:
     """Return the most epochs to advise. Only ``atoll host`` knows that a run on few examples may have more."""
     epoch = _stored(folder, manifest)
-    return MAX_EPOCHS if epoch is None else epoch.limit
+    return MAX_EPOCHS if epoch is None or epoch.limit is msgspec.UNSET else epoch.limit
 
 
 def read_epoch(folder: Path, manifest: Manifest) -> int:

@@ -37,6 +37,7 @@ def test_an_upload_has_the_files_of_the_export_and_replaces_only_an_earlier_mode
     assert hub.models["reef/tide"] == {name: Path("out", name).read_bytes() for name in record["files"]} | mine
     assert b'from_pretrained("reef/tide")' in hub.models["reef/tide"]["README.md"]
     assert hub.messages == [f"Outer step 3 of run {record['run'][:12]}"]
+    assert not list(Path().rglob("*kept-*"))
 
 
 @pytest.mark.parametrize("path", ["model.safetensors", "adapter_config.json", "tokenizer.json"])

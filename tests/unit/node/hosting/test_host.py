@@ -75,6 +75,18 @@ def test_one_command_makes_a_run_with_every_role_and_resumes_it(host, tmp_path):
         assert list(map(str, parsed("bootstrap", host(*more).server.bootstrap)["data"])) == [str(tmp_path / "moved")]
 
 
+@pytest.mark.parametrize("observer", ["--observer", "--no-observer"])
+def test_a_second_start_sets_nothing_aside(host, tmp_path, observer):
+    Path("terms.txt").write_text("Use it as you like.\n")
+    Path("prompts.txt").write_text("line 7:\n")
+    words = [*SMALL, "--data", corpus(Path("corpus")), "--license", "terms.txt", "--prompts", "prompts.txt", observer]
+    for again in (words, words, ["--manifest", "server/run.toml"]):
+        result = host(*again)
+        assert result.code == 0, result.err
+    assert (tmp_path / "server" / "epoch.json").exists()
+    assert not list(tmp_path.rglob("*kept-*"))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("stages", [1, 2])
 def test_the_archive_needs_no_volunteer_for_the_initial_weights(host, tmp_path, stages):

@@ -22,6 +22,7 @@ from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.libp2p.daemon.p2pd import sweep
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.results.answers import Answers, Prompt, write_answers, write_prompts
+from atoll.protocol.watch.results.epochs import write_epoch
 
 from .folders import FIXTURES, contents, put
 
@@ -62,6 +63,36 @@ def test_only_a_users_prompts_answers_and_licence_are_set_aside(tmp_path):
         keep_license(HostFolder(tmp_path), str(tmp_path / "terms.txt"))
     kept = {name: text for name, text in contents(tmp_path).items() if "kept" in name}
     assert kept == {f"{name}.kept-1": text for name, text in mine.items()}
+
+
+@pytest.mark.parametrize(
+    ("content", "is_kept"),
+    [
+        ('{"data":["ab",""],"tokens":9}', False),  # 0.7.0 wrote this one, and 0.8.0 the next two.
+        ('{"data":["ab",""],"tokens":9,"limit":4}', False),
+        ('{"data":["ab",""],"tokens":9,"limit":7.5}', False),
+        ('{"data":["ab",""],"tokens":9,"limit":4,"note":"mine"}', True),
+        ('{"data": ["ab", ""], "tokens": 9, "limit": 4}', True),
+        ('{"epoch":3}', True),
+    ],
+)
+def test_only_a_users_epoch_file_is_set_aside(content, is_kept, tmp_path):
+    put(tmp_path, {"epoch.json": content})
+    for limit in (4, 4.0, 10, 7.5, 4):
+        write_epoch(tmp_path, Manifest.load(MANIFEST), 100, limit)
+    assert [file.read_text() for file in tmp_path.glob("*.kept-*")] == [content] * is_kept
+
+
+def test_the_observers_files_of_releases_are_not_set_aside(tmp_path):
+    files = [file for name in ("epoch.json", "prompts.json", "answers.json") for file in FIXTURES.rglob(name)]
+    assert len(files) >= 3
+    for number, file in enumerate(files):
+        folder = tmp_path / str(number)
+        folder.mkdir()
+        shutil.copy(file, folder)
+        write_epoch(folder, Manifest.load(MANIFEST), 100)
+        write_prompts(folder, [Prompt("new")])
+    assert not list(tmp_path.rglob("*.kept-*"))
 
 
 def test_the_state_folders_of_releases_are_recognised_without_their_locks(tmp_path):
