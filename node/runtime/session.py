@@ -46,8 +46,9 @@ from atoll.protocol.libp2p.peers.tcp_probe import naming_dropped_packets
 from atoll.protocol.membership.admission import Role, open_admission
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, check_not_banned
+from atoll.protocol.sync.client import wait_for_manifest
 from atoll.protocol.sync.files import FileServer
-from atoll.protocol.sync.server import manifest_of, serve_manifest
+from atoll.protocol.sync.server import serve_manifest
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.box import remember_box
 from atoll.protocol.wire.identity import Ed25519Signer, open_identity
@@ -258,7 +259,7 @@ async def open_session(
             if manifest is None:
                 await transport.wait_joined(timeout)
                 async with naming_dropped_packets(run.peers):
-                    manifest = await manifest_of(transport, run, timeout)
+                    manifest = await wait_for_manifest(transport, run, timeout)
                 admitted.append(PhaseLog(manifest, signer))
             first, phases, disks = manifest, admitted[0], FolderDisks(folder)
             transport.add_runs(chain.run_id for chain in first.chains)

@@ -43,6 +43,8 @@ SLOWEST = 32e3
 """Minimum rate in bytes per second. A serving peer that is slower is dropped."""
 WINDOW = 8
 """Number of outstanding requests in :func:`ask_many`."""
+_MANIFEST_AGAIN = 2.0
+"""Seconds between two attempts to fetch the manifest."""
 T = TypeVar("T")
 
 
@@ -215,3 +217,20 @@ async def manifest_of(transport: Transport, run: RunAddress, timeout: float, oth
         raise wrong
     reasons += [str(wrong)] if wrong is not None else []
     raise NetworkError(f"no peer of the address gave the run's manifest: {'; '.join(reasons)}")
+
+
+async def wait_for_manifest(transport: Transport, run: RunAddress, timeout: float) -> Manifest:
+    """Repeat :func:`manifest_of` for ``timeout`` seconds, because a peer may be starting, slow or briefly cut off.
+
+    Raises:
+        WrongRun: All peers of the address serve another run. That is not tried again.
+        NetworkError: No peer served the manifest in time.
+    """
+    deadline = transport.now() + timeout
+    while True:
+        try:
+            return await manifest_of(transport, run, timeout)
+        except NetworkError as error:
+            if isinstance(error, WrongRun) or transport.now() + _MANIFEST_AGAIN >= deadline:
+                raise
+        await asyncio.sleep(_MANIFEST_AGAIN)

@@ -53,6 +53,8 @@ _START_TIMEOUT = 20.0
 _REQUEST_TIMEOUT = 10.0
 NOT_YET = "is not tried again yet"
 """Appears in a failure reason when libp2p skipped the dial because a recent attempt had failed."""
+UNKNOWN_PROTOCOL = "it does not serve this run's protocol"
+"""Appears in a failure reason when the peer has answered, and has refused the name of the protocol."""
 _WITH_VALUE = ("ip4", "ip6", "dns", "dns4", "dns6", "tcp", "udp")
 _P2P_CODE = b"\xa5\x03"
 """The varint 421, which is the code of the multiaddress component ``/p2p/``."""
@@ -591,6 +593,11 @@ def explain(message: str, peer: PeerId | None) -> str:
     return f"{who} " + "; ".join(f"at {address}: {_meaning(error)}" for address, error in sorted(set(failures))[:8])
 
 
+def refuses_protocol(message: str) -> bool:
+    """Return whether a libp2p error message says that the peer does not know the protocol."""
+    return "protocol not supported" in message or "protocols not supported" in message
+
+
 def _meaning(message: str) -> str:
     """Translate one libp2p error."""
     mismatch = re.search(r"peer id mismatch: expected (\w+), but remote key matches (\w+)", message)
@@ -604,9 +611,9 @@ def _meaning(message: str) -> str:
             return "accepts the connection but stays silent"
         if "dial tcp" in message:
             return "no answer in time, packets are dropped"
+    if refuses_protocol(message):
+        return f"{UNKNOWN_PROTOCOL}: it is still starting, or has another run or version"
     known = [
-        ("protocols not supported", "it does not serve this run's protocol: another run, or another version"),
-        ("protocol not supported", "it does not serve this run's protocol: another run, or another version"),
         ("connection refused", "refused: nobody listens there"),
         ("connection reset", "the connection was cut"),
         ("no such host", "the host name is unknown"),

@@ -22,6 +22,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from atoll.protocol.libp2p.daemon.hivemind_import import DHTID, P2P, DHTNode, P2PDaemonError, PeerID, dht_pb2
+from atoll.protocol.libp2p.daemon.p2pd import refuses_protocol
 from atoll.protocol.libp2p.peers.run_handshake import NOT_SERVED
 from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.transport import DHT_WRITE, Dht, PeerId
@@ -248,7 +249,7 @@ class HivemindDht(Dht):
             reason = "connected, but it does not answer"
         except Exception as error:
             text = str(error)
-            reason = NOT_SERVED if "not supported" in text else f"it does not answer: {' '.join(text.split())[:200]}"
+            reason = NOT_SERVED if refuses_protocol(text) else f"it does not answer: {' '.join(text.split())[:200]}"
         await protocol.update_routing_table(None, who, responded=False)
         if not self.neighbours():
             self.joined.clear()

@@ -12,6 +12,8 @@ from dataclasses import KW_ONLY, dataclass, field
 from atoll.protocol.base.errors import (
     AddressError,
     AtollError,
+    PeerMisbehaved,
+    PeerSlow,
     PeerUnreachable,
     TransportError,
 )
@@ -19,7 +21,7 @@ from atoll.protocol.libp2p.dht.node import HivemindDht
 from atoll.protocol.wire.address import Multiaddr
 from atoll.protocol.wire.transport import PeerId, Stream
 
-from ..daemon.p2pd import NOT_YET
+from ..daemon.p2pd import NOT_YET, UNKNOWN_PROTOCOL
 from ..daemon.supervisor import Supervisor
 from ..streams.pipes import Pipe
 from . import shortcuts
@@ -153,24 +155,43 @@ class Discovery:
 
         DHT calls are the same in all versions of atoll, so they would succeed even where no other stream works.
         """
-        reason = await self._what_it_serves(peer)
+        try:
+            reason = await self._what_it_serves(peer)
+        except TransportError:  # A slow link may still carry the ping, which has more time.
+            return await self._ask_dht(peer)
         return await self._ask_dht(peer) if reason in (NO_PART, NOT_SERVED) else reason
 
     async def _ask_dht(self, peer: PeerId) -> str | None:
         """Ping a peer through the run's DHT. Return None on success, or the reason for the failure."""
         reason = await self.dht.ping(peer)
-        # libp2p caches a peer's protocols, so a call to a withdrawn protocol may be reset instead of refused.
-        refused = reason is not None and (reason == NOT_SERVED or "stream reset" in reason)
-        return await self._what_it_serves(peer) if refused else reason
+        if not _may_be_refusal(reason):
+            return reason
+        try:
+            served = await self._what_it_serves(peer)
+        except TransportError as error:
+            return f"{_failure(error)} when asked which run it serves"
+        if reason == NOT_SERVED or served not in (NO_PART, NOT_SERVED):
+            return served
+        # Nothing speaks of another run, so the reset may have come from a dropped connection.
+        reason = await self.dht.ping(peer)
+        return NO_PART if served == NO_PART and _may_be_refusal(reason) else reason
 
     async def _what_it_serves(self, peer: PeerId) -> str:
-        """Ask a connected peer which run it serves, and return why it is of no use to our run's DHT."""
+        """Ask a connected peer which run it serves, and return why it is of no use to our run's DHT.
+
+        Raises:
+            TransportError: The peer has neither answered nor refused the question, which says nothing about its run.
+        """
         try:
             async with asyncio.timeout(_WHICH_TIMEOUT):
                 pipe = await self.supervisor.current().open(peer, WHICH, _WHICH_TIMEOUT)
                 return await ask_which(self.make_stream(pipe, peer), self.run)
-        except (TransportError, TimeoutError):
-            return NOT_SERVED
+        except TimeoutError:
+            raise PeerSlow(f"no answer within {_WHICH_TIMEOUT:g} s", peer) from None
+        except PeerUnreachable as error:
+            if UNKNOWN_PROTOCOL in str(error):
+                return NOT_SERVED
+            raise
 
     async def is_in_servers_home(self) -> bool:
         """Return whether a shortcut leads to a bootstrap peer that others reach through a router or a tunnel."""
@@ -254,6 +275,21 @@ class Discovery:
 
     def _own(self) -> list[Multiaddr]:
         return [Multiaddr.parse(address, listen=True) for address in self.supervisor.options.listen]
+
+
+def _may_be_refusal(reason: str | None) -> bool:
+    """Return whether a ping may have failed because the peer does not serve the run's DHT."""
+    # libp2p caches a peer's protocols, so a call to a withdrawn protocol may be reset instead of refused.
+    return reason is not None and (reason == NOT_SERVED or "stream reset" in reason)
+
+
+def _failure(error: TransportError) -> str:
+    """Word why a connected peer has not answered a question."""
+    if isinstance(error, PeerMisbehaved):
+        return "connected, but it gave an invalid answer"
+    if isinstance(error, PeerSlow) or "no answer" in str(error):
+        return "connected, but it or the link was too slow to answer"
+    return "connected, but the connection was lost"
 
 
 def _describe(report: AddressReport) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -20,6 +21,7 @@ from atoll.protocol.base.errors import (
     Fault,
     ManifestError,
     NetworkDown,
+    NetworkError,
     PeerMisbehaved,
     PeerUnreachable,
     ResourceError,
@@ -32,6 +34,7 @@ from atoll.protocol.rules.commits import START
 from atoll.protocol.sim.network import SimNetwork, SimTransport
 from atoll.protocol.storage.checkpoints import blob_span
 from atoll.protocol.storage.store import Store
+from atoll.protocol.sync.client import wait_for_manifest
 from atoll.protocol.sync.download import Piece
 from atoll.protocol.sync.fetcher import RETRIES, Fetcher, Plan
 from atoll.protocol.sync.server import (
@@ -1141,6 +1144,38 @@ def test_the_manifest_comes_from_its_address_alone() -> None:
         serve_and_fetch(b"not = a manifest", RUN.run_id)
     with pytest.raises(PeerMisbehaved):
         serve_and_fetch(toml + b"#" * (1 << 19), signed.run_id)
+
+
+def test_the_manifest_is_asked_for_again_until_the_time_is_up() -> None:
+    signed = RUN.manifest.sign(Ed25519Signer.from_seed(b"o" * 32))
+    answer = manifest_handler(signed.to_toml().encode())
+
+    def fetch(run_id: bytes, drops: int) -> tuple[bytes | type, int]:
+        requests: list[Stream] = []
+
+        class Flaky:
+            def __init__(self, transport: Transport) -> None:
+                self.transport = transport
+
+            async def start(self) -> None:
+                await self.transport.serve("manifest/1", self.handle)
+
+            async def handle(self, stream: Stream) -> None:
+                requests.append(stream)
+                await (answer(stream) if len(requests) > drops else stream.close())
+
+        async def program(transport: Transport, fetcher: Fetcher, donors: list[PeerId]) -> bytes | type:
+            address: Any = SimpleNamespace(run_id=run_id, peer_ids=donors)
+            try:
+                return (await wait_for_manifest(transport, address, 60.0)).run_id
+            except NetworkError as error:
+                return type(error)
+
+        return World(a=Flaky).run(program), len(requests)
+
+    assert fetch(signed.run_id, drops=2) == (signed.run_id, 3)
+    assert fetch(signed.run_id, drops=1000)[0] is NetworkError
+    assert fetch(b"r" * 32, drops=0) == (WrongRun, 1)
 
 
 def test_genesis_is_no_head_to_fetch() -> None:
