@@ -82,7 +82,7 @@ def check_archive(options: ArchiveOptions, manifest: Manifest, signer: Signer) -
     if not manifest.admits(signer.peer_id):
         raise UsageError(
             f"the run {manifest.name} admits only listed peers, and nodes would not serve this archive; add its peer "
-            f"id {signer.peer_id} to access.peers and sign the run again, or leave out --archive"
+            f"id {signer.peer_id} to access.peers and sign the run again, or run `atoll bootstrap` without --archive"
         )
     if options.delegation is not None:
         read_delegation(options.delegation, manifest, signer)

@@ -62,7 +62,7 @@ def bootstrap(
     json: JsonOption = False,
     share_data: Annotated[
         bool,
-        option("--share-data", "Serve the run's data to every admitted peer. Nodes then need no --data.", env=True),
+        option("--share-data", "Serve the run's data to every admitted peer. Nodes then need no copy.", env=True),
     ] = False,
     data: Annotated[
         list[Path] | None,

@@ -305,7 +305,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         if paths is None and (warning := unshared_data(phases.newest.manifest, bool(options.peers))):
             _warn(log, warning)
         if paths is not None and is_first_data and is_waiting and not options.as_json:
-            _warn(log, "--share-data has nothing to serve until `atoll run set --data` gives the run local files")
+            _warn(log, "there is no data to share until `atoll run set --data` gives the run local files")
         added = {peer for phase in phases.phases for peer in phase.bootstrap}
         own_addresses = {text for text in own.current().peers if peer_of(text) == signer.peer_id}
         if was := _another_address(run.folder, address, added - own_addresses):

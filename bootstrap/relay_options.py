@@ -13,14 +13,14 @@ HelperOption = Annotated[
     network_option(
         "--helper/--no-helper",
         "Average for the nodes, within --max-upload or else the relay's rate.",
-        default="with --archive and --relay",
+        default="on a server that archives and relays",
     ),
 ]
 RelayRateOption = Annotated[
     str | None,
     network_option(
         "--relay-rate",
-        "With --relay: the most to forward in all. It counts towards the caps.",
+        "The most that the relay forwards in all. It counts towards the caps.",
         "RATE",
         default=RELAY_RATE,
     ),

@@ -45,7 +45,7 @@ def missing_files(manifest: Manifest, folder: Path) -> str | None:
         return None
     return (
         f"{folder} is missing, so this peer cannot serve the files that the manifest pins; copy the folder from where "
-        "the manifest was signed. Until then, nodes need their own copy of local data (--data)"
+        "the manifest was signed. Until then, nodes need their own copy of local data (`atoll node --data`)"
     )
 
 
@@ -55,8 +55,8 @@ def unshared_data(manifest: Manifest, has_peers: bool) -> str | None:
         return None
     unless = ", unless another bootstrap peer shares it" if has_peers else ""
     return (
-        f"volunteers cannot get this run's data{unless}: a node without its own copy (--data) exits with code 5; add "
-        "--share-data, followed by the data's path if it is not where the manifest says"
+        f"volunteers cannot get this run's data{unless}: a node without its own copy (`atoll node --data`) exits with "
+        "code 5; add --share-data, followed by the data's path if it is not where the manifest says"
     )
 
 

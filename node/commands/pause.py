@@ -37,7 +37,7 @@ def pause(address: OptionalAddressArgument = None, state: StateOption = None, js
 
 
 def resume(address: OptionalAddressArgument = None, state: StateOption = None, json: JsonOption = False) -> int:
-    """Let paused nodes train again, within their --hours and --max-traffic.
+    """Let paused nodes train again, within their hours and their traffic limit.
 
     Examples:
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import sys
 from collections import deque
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from atoll.protocol.base.printable import printable
@@ -17,6 +19,7 @@ _untold: deque[str] = deque(maxlen=100)
 """The warnings that no JSON object has had yet. A server that runs for weeks keeps only the newest."""
 _printed_before: set[str] = set()
 """The warnings of the process that this one has replaced, whose checks it repeats once."""
+_rewordings: list[Callable[[str], str]] = []
 
 
 def begin_command() -> None:
@@ -27,6 +30,20 @@ def begin_command() -> None:
     _printed_before.update(_untold)
 
 
+@contextlib.contextmanager
+def reworded_by(reword: Callable[[str], str]) -> Iterator[None]:
+    """Pass the warnings of a command through ``reword``, which must leave its own results unchanged."""
+    _rewordings.append(reword)
+    try:
+        yield
+    finally:
+        _rewordings.remove(reword)
+
+
+def _reworded(message: str) -> str:
+    return _rewordings[-1](message) if _rewordings else message
+
+
 def hand_over() -> None:
     """Keep the warnings across an ``exec``."""
     os.environ[HANDED_OVER] = json.dumps(list(_untold))
@@ -34,6 +51,7 @@ def hand_over() -> None:
 
 def print_warning(message: str) -> None:
     """Print a warning on standard error, and remember it."""
+    message = _reworded(message)
     remember_warning(message)
     if printable(message) in _printed_before:
         _printed_before.remove(printable(message))
@@ -48,8 +66,8 @@ def remember_warning(message: str) -> None:
 
 def with_warnings(fields: dict[str, Any]) -> dict[str, Any]:
     """Return a command's JSON object, with any warnings since the previous one added to its field ``warnings``."""
-    own = fields.get("warnings", [])
+    own = [_reworded(warning) for warning in fields.get("warnings", [])]
     known = set(map(printable, own))
     added = [warning for warning in dict.fromkeys(_untold) if warning not in known]
     _untold.clear()
-    return fields | {"warnings": [*own, *added]} if added else fields
+    return fields | {"warnings": [*own, *added]} if own or added else fields

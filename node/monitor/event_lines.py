@@ -283,7 +283,9 @@ def describe_unreachable(event: dict[str, Any]) -> str:
     return (
         f"cannot reach the node {event.get('name') or '-'} ({short(event.get('from'))}), which is in the run: "
         f"{found or 'it announces no address'}. To fix this, "
-        + "; ".join([*remedies, "one of the two nodes must accept connections, or the bootstrap peer needs --relay"])
+        + "; ".join(
+            [*remedies, "one of the two nodes must accept connections, or the server needs `atoll bootstrap --relay`"]
+        )
     )
 
 

@@ -171,7 +171,10 @@ def check(given: RunSettings, found: Prediction, *, is_written: bool) -> Iterato
     max_gpus = found.job.allowance * found.settings.stages
     is_closed = given.values.get("access.admit", "open") != "open"
     if max_gpus and is_closed and any(kind.peers > max_gpus for kind in found.needs):
-        yield f"the plan uses all GPUs, but a box uses only {max_gpus} unless its ticket's --speed grants it more lanes"
+        yield (
+            f"the plan uses all GPUs, but a box uses only {max_gpus} unless `atoll ticket issue --speed` grants it "
+            "more lanes"
+        )
 
     ignored = given.assigned - _PREDICTED
     if given.model.preset:

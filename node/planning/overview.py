@@ -106,7 +106,7 @@ def _needs(found: Prediction) -> str:
     device = human_bytes(max(kind.device.memory.total for kind in found.needs))
     ram = human_bytes(max(kind.ram for kind in found.needs))
     disk = human_bytes(max(kind.disk for kind in found.needs))
-    offload = " with --offload disk" if any(kind.offloads for kind in found.needs) else ""
+    offload = " with `atoll node --offload disk`" if any(kind.offloads for kind in found.needs) else ""
     return f"up to {device} of device memory, {ram} of RAM{offload} and {disk} of disk"
 
 

@@ -417,7 +417,7 @@ def _machine(kind: Needs) -> list[str]:
     machine = kind.machine
     device = kind.device
     gpus = describe_gpus(machine)
-    offload = " with --offload disk" if kind.offloads else ""
+    offload = " with `atoll node --offload disk`" if kind.offloads else ""
     return [
         f"{several(machine.count, 'node')} with {gpus}, {format_rate(machine.up)} up, {format_rate(machine.down)} "
         f"down: {'fits' if kind.fits else 'does not fit'}",

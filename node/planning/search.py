@@ -316,7 +316,7 @@ def _memory_bottleneck(prediction: Prediction) -> tuple[str, str] | None:
         return "device memory", f"{what} needs {kind.device}; use {fix}, a shorter context or LoRA"
     for kind in prediction.needs:
         if not kind.fits:
-            return "host memory", f"a node needs {kind.ram / 1e9:,.1f} GB of RAM even with --offload disk"
+            return "host memory", f"a node needs {kind.ram / 1e9:,.1f} GB of RAM even with `atoll node --offload disk`"
     return None
 
 

@@ -51,7 +51,7 @@ def describe_forecast(server: str, forecast: Forecast) -> str:
     return (
         f"the disk of the server …{server[-6:]} will be full in about {format_duration(forecast.seconds)}, because "
         f"its free space of {human_bytes(forecast.free)} keeps falling; nodes need not act, and the organiser should "
-        "free space there, or restart it with a lower --archive-size"
+        "free space there, or restart it with a lower `atoll host --archive-size`"
     )
 
 

@@ -96,7 +96,7 @@ class Census:
                 found.append(
                     f"the nodes of stages {stage - 1} and {stage} cannot connect to each other, because none of them "
                     "accepts connections; forward the port of one of them and start it without --client, or start the "
-                    "bootstrap peer with --relay"
+                    "server with `atoll bootstrap --relay`"
                 )
         return found
 

@@ -188,7 +188,7 @@ def describe_traffic(
     if use is not None or step_seconds or not planned:
         rounds = _describe_rounds(round_bytes, use, step_seconds)
         sentences.append(f"Without the training data, both directions together carry {rounds}")
-    return ". ".join(sentences) + "; --max-traffic caps a month"
+    return ". ".join(sentences) + "; --max-traffic of atoll node caps a month"
 
 
 def _describe_rounds(round_bytes: int, use: ComputeUse | None, step_seconds: float | None) -> str:

@@ -23,6 +23,7 @@ import signal
 import threading
 import traceback
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -34,8 +35,9 @@ from .completion import completion
 from .env import env_app
 from .node.commands import app as node_cli
 from .node.commands import host as host_cli
+from .node.commands.options.advice import fit_advice
 from .node.commands.options.help import MORE
-from .node.monitor.command_warnings import begin_command
+from .node.monitor.command_warnings import begin_command, reworded_by
 from .protocol.base.disk import temporary_home
 from .protocol.base.errors import AtollError
 from .protocol.base.host_limits import small_pools, thread_shortage
@@ -126,16 +128,18 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def run(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code. An error is printed as one line on standard error."""
     known: dict[str, Any] = {"state": None}
+    command = typer.main.get_command(app)
+    fit = partial(fit_advice, command, sys.argv[1:] if arguments is None else arguments)
     try:
         begin_command()
-        command = typer.main.get_command(app)
-        result = command.main(args=arguments, prog_name="atoll", standalone_mode=False, obj=known)
+        with reworded_by(fit):
+            result = command.main(args=arguments, prog_name="atoll", standalone_mode=False, obj=known)
         streams.flush()
         return result if isinstance(result, int) and not isinstance(result, bool) else 0
     except AtollError as error:
         # The advice names local paths, so it is no part of the error, which other peers may get to see.
         advice = f". To update, {how_to_update()}" if "update atoll" in str(error) else ""
-        return _fail(f"{error}{advice}", error.exit_code)
+        return _fail(fit(str(error)) + advice, error.exit_code)
     except _ClickException as error:
         if type(error).__name__ == "NoArgsIsHelpError":  # A bare `atoll manifest` prints its help.
             with contextlib.suppress(OSError):

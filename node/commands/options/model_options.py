@@ -41,7 +41,7 @@ TokenizerOption = Annotated[
         "A Hugging Face tokenizer, or `bytes`.",
         "NAME|DIR",
         group=MODEL,
-        default="the model's own, or bytes; `plan` and `host` give SmolLM2's to presets from 60m with --data",
+        default="the model's own, or bytes; `plan` and `host` give SmolLM2's to presets from 60m on your data",
     ),
 ]
 ContextOption = Annotated[int | None, setting("--context", group=MODEL, default="depends on the model")]

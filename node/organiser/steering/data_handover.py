@@ -29,8 +29,8 @@ async def check_sharing(transport: Transport, owner: Signer, settings: Manifest,
             warnings.append(f"the bootstrap peer {peer} cannot be given the new data: {error}")
     if DataConfig.from_table(settings.data).source in LOCAL and not is_shared:
         warnings.append(
-            "no bootstrap peer shares data, so a node can follow only if its own --data holds the new files; restart "
-            "the bootstrap peer with --share-data first"
+            "no bootstrap peer shares data, so a node can follow only if its own copy holds the new files; first "
+            "restart the server with `atoll bootstrap --share-data`"
         )
     return warnings
 

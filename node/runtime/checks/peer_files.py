@@ -28,7 +28,7 @@ from .resources import Finding
 
 SAMPLED = 8
 """The most pieces of the data that the peers are asked about."""
-NOT_SHARED = "give your copy with --data PATH, or ask the organiser to start the bootstrap peer with --share-data"
+NOT_SHARED = "give your copy with --data PATH, or ask the organiser to use `atoll bootstrap --share-data`"
 NO_FILES = "ask the organiser to keep the manifest's .files folder next to the manifest that the bootstrap peer serves"
 
 

@@ -95,7 +95,7 @@ class SharedData:
                     raise DataUnavailable(
                         f"the run {self._session.manifest.name} trains on the organiser's files, you have not named a "
                         f"copy, and no peer shares them ({error}); give your copy with --data PATH, or ask the "
-                        "organiser to start the bootstrap peer with --share-data"
+                        "organiser to use `atoll bootstrap --share-data`"
                     ) from None
             await asyncio.sleep(RETRY_DELAY)
         return None
