@@ -79,21 +79,23 @@ def test_released_nodes_and_a_current_node_reach_the_same_state(tmp_path, source
 
 
 @pytest.mark.parametrize(
-    ("version", "protocol"),
+    ("version", "protocol", "codec"),
     [
-        pytest.param("0.3.0", 4, marks=pytest.mark.long),
-        pytest.param("0.4.0", 5, marks=pytest.mark.long),
-        pytest.param("0.5.0", 6, marks=pytest.mark.long),
-        pytest.param("0.6.0", 7, marks=pytest.mark.long),
-        ("0.7.0", 8),
+        pytest.param("0.3.0", 4, None, marks=pytest.mark.long),
+        pytest.param("0.4.0", 5, None, marks=pytest.mark.long),
+        pytest.param("0.5.0", 6, None, marks=pytest.mark.long),
+        pytest.param("0.6.0", 7, None, marks=pytest.mark.long),
+        pytest.param("0.7.0", 8, None, marks=pytest.mark.long),
+        ("0.8.0", 9, "int2"),
     ],
 )
 def test_a_released_node_and_a_current_node_follow_a_change_of_a_run_that_the_release_has_planned(
-    tmp_path, sources, version, protocol
+    tmp_path, sources, version, protocol, codec
 ):
     with runs_in(tmp_path, sources) as runs:
-        nodes = runs.hosted({"first": CURRENT, version: version}, maker=version)
+        nodes = runs.hosted({"first": CURRENT, version: version}, maker=version, codec=codec)
     manifest = Manifest.load(tmp_path / "host/run.toml")
+    assert codec in (None, manifest.codec.name)
     rules = manifest.round
     assert (manifest.protocol, rules.check, rules.allowance, rules.pace) == (protocol, True, 1, "majority")
     for phase, last in ((None, ROUNDS), (1, 2 * ROUNDS)):
@@ -222,6 +224,27 @@ def test_a_released_node_and_a_current_node_join_by_url_and_follow_a_signed_date
     assert runs.outputs["run extend"][0]["until"]
     assert runs.outputs["verify"][0]["ok"]
     assert lost_fields("attended", runs.outputs, "0.7.0") == []
+
+
+@pytest.mark.long
+def test_a_released_node_and_a_current_node_train_documents_that_the_release_has_converted(tmp_path, sources):
+    with runs_in(tmp_path, sources) as runs:
+        nodes = runs.converted({"first": CURRENT, "0.8.0": "0.8.0"}, maker="0.8.0")
+    assert disagreements(nodes) == []
+    assert [contributors(node) for node in nodes] == [{each.peer for each in nodes}] * 2
+    assert [event for node in nodes for event in node.all("lie")] == []
+    assert runs.outputs["verify"][0]["ok"]
+    assert lost_fields("converted", runs.outputs, "0.8.0") == []
+
+
+@pytest.mark.long
+def test_a_released_node_and_a_current_node_rehearse_in_one_run(tmp_path, sources):
+    with runs_in(tmp_path, sources) as runs:
+        nodes = runs.rehearsed({"first": CURRENT, "0.8.0": "0.8.0"}, maker="0.8.0")
+    assert Manifest.load(tmp_path / "run.toml").data["rehearsal"] == 0.25
+    assert disagreements(nodes) == []
+    assert [contributors(node) for node in nodes] == [{each.peer for each in nodes}] * 2
+    assert lost_fields("rehearsed", runs.outputs, "0.8.0") == []
 
 
 @pytest.mark.long

@@ -2,9 +2,9 @@
 
 ``python -m tests.releases.manifest_grid VERSION`` records a release's manifests in ``manifests.json`` of its fixtures.
 
-The defaults of new runs may change, but not what a case means. So every command is limited to protocol 8, and a plan
-names the settings that its search would choose. If a new default changes a case, add the option that asks for the old
-behaviour to :data:`LIMIT`, :data:`SEARCHED` or :data:`OLD_SETTINGS`, and keep the recorded file.
+The defaults of new runs may change, but not what a case means. So every command is limited to a released protocol,
+and a plan names the settings that its search would choose. If a new default changes a case, add the option that asks
+for the old behaviour to :data:`LIMIT`, :data:`SEARCHED` or :data:`OLD_SETTINGS`, and keep the recorded file.
 """
 
 from __future__ import annotations
@@ -119,7 +119,25 @@ OWN_MODULE = [
     {"codec": "float32", "settings": {"access": {"steerable": False}}},
     {"peers": 12, "batch_size": 8, "settings": {"access": {"steerable": False}}},
 ]
-CASES = {"built-in": BUILT_IN, "pretrained": PRETRAINED, "own module": list(map(json.dumps, OWN_MODULE))}
+BUILT_IN_9 = [
+    f"{TEXT} --protocol 9",
+    f"{TEXT} --protocol 9 --codec int2 --tokens 20M --nodes 8",
+    f"{TEXT} --protocol 9 --codec int2 --tokens 20M --stages 2",
+    f"{TEXT} --protocol 9 --tokens 20M --nodes 8 --admit ticket --set round.allowance=4",
+    "manifest new --protocol 9 --data parts:0.7 --data text:0.3 --tokens 20M --nodes 4",
+    "manifest new --protocol 9 --data parts --set data.hold_out=false",
+    f"{PLAN} --preset 10m --nodes 8 --tokens 200M --codec int2 --set protocol=9",
+]
+PRETRAINED_9 = [
+    f"{TUNING} --protocol 9 --lora 4",
+    f"{TUNING} --protocol 9 --lora 4 --rehearse 0",
+    f"{TUNING} --protocol 9 --lora 4 --rehearse 40% --nodes 8 --codec int2",
+]
+CASES = {
+    "0.7.0": {"built-in": BUILT_IN, "pretrained": PRETRAINED, "own module": list(map(json.dumps, OWN_MODULE))},
+    "0.8.0": {"built-in": BUILT_IN_9, "pretrained": PRETRAINED_9},
+}
+"""The groups of cases that each release has recorded."""
 
 
 def write_inputs(folder, group):
@@ -197,23 +215,23 @@ def _differences(first, own):
     return {key: own.get(key) for key in first | own if own.get(key) != first.get(key)}
 
 
-def _record(target):
+def _record(version):
     """Write the first manifest of each group in full, and of the others what differs from it."""
     groups = []
-    for group, cases in CASES.items():
+    for group, cases in CASES[version].items():
         with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
             write_inputs(Path(folder), group)
             first, *others = map(fields_of, cases)
         changes = [own if "refused" in own else _differences(first, own) for own in others]
         lines = [f"{json.dumps(case)}: {json.dumps(own)}" for case, own in zip(cases, [first, *changes], strict=True)]
         groups.append(f"{json.dumps(group)}: {{\n" + ",\n".join(lines) + "\n}")
-    Path(target).write_text("{\n" + ",\n".join(groups) + "\n}\n")
+    (FIXTURES[version] / "manifests.json").write_text("{\n" + ",\n".join(groups) + "\n}\n")
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as sources:
         path = os.pathsep.join(map(str, (extract(sys.argv[1], Path(sources)), TREE)))
-        code = f"from {__spec__.name} import _record; _record({str(FIXTURES[sys.argv[1]] / 'manifests.json')!r})"
+        code = f"from {__spec__.name} import _record; _record({sys.argv[1]!r})"
         check = f"import atoll; assert atoll.__version__ == {sys.argv[1]!r}"
         env = os.environ | {"PYTHONPATH": path, "ATOLL_CACHE": f"{sources}/cache"}
         subprocess.run([sys.executable, "-c", f"{check}; {code}"], env=env, check=True)

@@ -15,6 +15,7 @@ COMMITS = {
     "0.5.0": "7df790eb",
     "0.6.0": "ed6e9ebb",
     "0.7.0": "5814e47a",
+    "0.8.0": "439b902f",
 }
 FIXTURES = {
     "0.1.0": TREE / "tests/fixtures/v1",
@@ -24,6 +25,7 @@ FIXTURES = {
     "0.5.0": TREE / "tests/fixtures/v6",
     "0.6.0": TREE / "tests/fixtures/v7",
     "0.7.0": TREE / "tests/fixtures/v8",
+    "0.8.0": TREE / "tests/fixtures/v9",
 }
 
 

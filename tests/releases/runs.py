@@ -20,7 +20,7 @@ from ..real.harness import LOOPBACK, START, place, until
 from ..support.mock_hub_uploads import TOKEN, UploadHub
 from ..support.receiver import receiver
 from .driver import HERE, ROUNDS, SMALL, Driver, page_of, reach, write_rows
-from .released import CURRENT, TREE
+from .released import CURRENT, FIXTURES, TREE
 
 RUNS = {
     "plain": "0.1.0",
@@ -36,6 +36,8 @@ RUNS = {
     "loops": "0.5.0",
     "unattended": "0.6.0",
     "attended": "0.7.0",
+    "converted": "0.8.0",
+    "rehearsed": "0.8.0",
 }
 """The first release that can perform each run."""
 STAGES = 'robust = true\n[stages]\ncount = 2\n[access]\nadmit = "ticket"\n'
@@ -44,6 +46,11 @@ TEMPLATE = (
     "{% if add_generation_prompt %}<|bot|>{% endif %}"
 )
 """A chat template whose markers the base model of the run ``tuned`` lacks."""
+PLAIN_TEMPLATE = (
+    "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}{{ eos_token }}{% endfor %}"
+    "{% if add_generation_prompt %}a:{% endif %}"
+)
+"""The own chat template of the base model of the run ``rehearsed``."""
 COUNTED_ROUNDS = 24
 """The budget of the run ``counted``, in planned rounds."""
 SHORT_DAY = 192
@@ -166,9 +173,12 @@ class Runs(Driver):
         self.json("export", "export", "archive", "-o", "model")
         return nodes
 
-    def hosted(self, versions, maker=None):
+    def hosted(self, versions, maker=None, codec=None):
         """Train a run of ``atoll host`` with one node of each version, extend it, and return the nodes."""
-        host, address = self.host("--no-observer", maker=maker)
+        plan = ("--data", f"{HERE}/sums.jsonl")
+        if codec is not None:
+            plan += ("--codec", codec)
+        host, address = self.host("--no-observer", maker=maker, plan=plan)
         nodes = [self.join("node", name, address, version=version, data=()) for name, version in versions.items()]
         reach([host, *nodes], ROUNDS, phase=0)
         self.steer("extend", address, "--rounds", ROUNDS, "inner.schedule_done=0.5")
@@ -275,9 +285,22 @@ class Runs(Driver):
         """Train LoRA and the rows of a template's new markers with one node of each version, and return the nodes."""
         shutil.copytree(TREE / "tests/fixtures/v2/export/base", "base")
         Path("template.jinja").write_text(TEMPLATE)
+        return self._fine_tune(versions, maker, "--context", 16, "--chat-template", "template.jinja")
+
+    def rehearsed(self, versions, maker=None):
+        """Train LoRA on all rows, with rehearsal, with one node of each version, and return the nodes."""
+        shutil.copytree(TREE / "tests/fixtures/v2/export/base", "base")
+        Path("base/chat_template.jinja").write_text(PLAIN_TEMPLATE)
+        context = 256  # The ordinary conversations do not fit into the base's 16 positions.
+        config = json.loads(Path("base/config.json").read_text())
+        Path("base/config.json").write_text(json.dumps(config | {"max_position_embeddings": context}))
+        return self._fine_tune(versions, maker, "--context", context, "--rehearse", "25%", "--set=data.hold_out=false")
+
+    def _fine_tune(self, versions, maker, *options):
+        """Train LoRA for the model in the folder ``base`` on generated conversations, and return the nodes."""
         turns = ((("user", f"reef {number}"), ("assistant", "the tide")) for number in range(100))
         write_rows("chats.jsonl", ({"messages": [{"role": role, "content": text} for role, text in t]} for t in turns))
-        model = ("--model", "base", "--lora", 2, "--context", 16, "--chat-template", "template.jinja")
+        model = ("--model", "base", "--lora", 2, *options)
         rounds = ("--rounds", ROUNDS, "--quorum", len(versions), "--batch", 2, "--inner-steps", 5)
         rounds += ("--nodes", len(versions), "--set=round.silence=10")
         data = ("--data", f"{HERE}/chats.jsonl")
@@ -418,6 +441,28 @@ class Runs(Driver):
             self.stop("a host", host)
         self.json("verify", "verify", "host")
         self.json("export", "export", "host", "-o", f"{HERE}/export")
+        return nodes
+
+    def converted(self, versions, maker=None):
+        """Train Word documents, PDFs and a workbook with ``int2`` and traffic budgets, with nodes that join by URL.
+
+        Returns the nodes.
+        """
+        shutil.copytree(FIXTURES["0.8.0"] / "documents", "documents")
+        plan = ("--data", f"{HERE}/documents", "--codec", "int2", "--set=round.quorum=2", "--no-observer")
+        plan += ("--volunteer-traffic", "300GB", "--server-traffic", "2TB")
+        host, address = self.host(maker=maker, plan=plan)
+        nodes = [self.join("node", name, page_of(host), version=version, data=()) for name, version in versions.items()]
+        reach([host, *nodes], ROUNDS, phase=0)
+        for node in nodes:
+            node.wait_for("checkpoint", outer_step=ROUNDS)
+        host.wait_for("anchor", outer_step=ROUNDS)
+        self.json("status ADDRESS", "status", address)
+        self.browse(host, lambda run: run["state"] == "finished" and run["train_loss"])
+        self.stop("a node", *nodes)
+        self.stop("a host", host)
+        self.json("verify", "verify", "host")
+        self.json("data show", "data", "show", "documents")
         return nodes
 
     def tools(self, versions=None):

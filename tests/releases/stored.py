@@ -6,6 +6,7 @@ import hashlib
 import json
 from pathlib import Path
 
+import msgspec
 import pytest
 from safetensors.numpy import load_file
 
@@ -13,7 +14,18 @@ from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Ed25519Signer
 
+from .json_fields import is_part
+
 VERIFIER = Ed25519Signer.from_seed(bytes(32))
+
+
+def read_json(file):
+    return json.loads(Path(file).read_text())
+
+
+def is_kept(file, loaded):
+    """Return whether an object has every value of the JSON file that it was loaded from."""
+    return is_part(read_json(file), msgspec.to_builtins(loaded, str_keys=True))
 
 
 def hash_batch(batch):

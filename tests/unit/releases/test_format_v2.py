@@ -30,16 +30,6 @@ def _work_on_a_copy_with_an_empty_cache(tmp_path, monkeypatch):
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
 
 
-@pytest.fixture
-def atoll(capsys):
-    def call(*arguments):
-        capsys.readouterr()
-        assert run([*arguments, "--json"]) == 0
-        return json.loads(capsys.readouterr().out)
-
-    return call
-
-
 @pytest.mark.parametrize("name", ["run", "module"])
 def test_a_manifest_keeps_its_run_id_and_matches_its_files(name):
     manifest = Manifest.load(f"{name}.toml")

@@ -50,15 +50,6 @@ def manifest():
     return Manifest.load("run.toml")
 
 
-@pytest.fixture
-def atoll(capsys):
-    def call(*arguments):
-        assert run([*arguments, "--json"]) == 0
-        return json.loads(capsys.readouterr().out)
-
-    return call
-
-
 @pytest.mark.parametrize("file", ["run.toml", "archive/manifest.toml", "stage/manifest.toml"])
 def test_a_manifest_keeps_its_signature_and_the_ids_of_its_chains(file):
     manifest = Manifest.load(file)

@@ -18,7 +18,6 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from atoll.__main__ import run
 from atoll.bootstrap.archive import read_delegation
 from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
@@ -59,15 +58,6 @@ def manifest():
 @pytest.fixture
 def log(manifest):
     return PhaseLog.read(Path("host"), manifest, VERIFIER)
-
-
-@pytest.fixture
-def atoll(capsys):
-    def call(*arguments):
-        assert run([*arguments, "--json"]) == 0
-        return json.loads(capsys.readouterr().out)
-
-    return call
 
 
 @pytest.mark.parametrize("file", ["host/run.toml", *(f"{folder}/manifest.toml" for folder in FOLDERS)])

@@ -68,15 +68,6 @@ def log(manifest):
     return PhaseLog.read(Path("host"), manifest, VERIFIER)
 
 
-@pytest.fixture
-def atoll(capsys):
-    def call(*arguments):
-        assert run([*arguments, "--json"]) == 0
-        return json.loads(capsys.readouterr().out)
-
-    return call
-
-
 def read_batch(tables, size, folder, path=None):
     """Return the first sequences that a node has stored in ``folder``, or pack them again from ``path``."""
     if path is None:

@@ -70,15 +70,6 @@ def bodies():
 
 
 @pytest.fixture
-def atoll(capsys):
-    def call(*arguments):
-        assert run([*arguments, "--json"]) == 0
-        return json.loads(capsys.readouterr().out)
-
-    return call
-
-
-@pytest.fixture
 def _loop_files(capsys):
     """Put the pinned files of the loop's run into the cache, where a peer has them."""
     assert run(["manifest", "check", "loop/run.toml"]) == 0

@@ -40,7 +40,7 @@ from ...real.harness import START
 from ...releases.driver import free_address
 from ...releases.json_fields import is_part
 from ...releases.runs import runs_in
-from ...releases.stored import VERIFIER, hash_batch, hash_tensors, read_phases
+from ...releases.stored import VERIFIER, hash_batch, hash_tensors, read_json, read_phases
 from ...support.mock_hub_uploads import logged_in
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v7"
@@ -69,19 +69,6 @@ def packed(manifest):
     shutil.rmtree("host/history/log")  # It has the same commits, with their averages.
     reader = Reader([ReadOnlyDisk(Path("host/history"))], manifest.run_id)
     return [reader.get(key).commit().body for key in sorted(map(key_of, reader.packed(0)))]
-
-
-@pytest.fixture
-def atoll(capsys):
-    def call(*arguments):
-        assert run([*arguments, "--json"]) == 0
-        return json.loads(capsys.readouterr().out)
-
-    return call
-
-
-def read_json(file):
-    return json.loads(Path(file).read_text())
 
 
 @pytest.mark.parametrize("file", MANIFESTS)

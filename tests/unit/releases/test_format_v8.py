@@ -10,11 +10,9 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
-import msgspec
 import numpy as np
 import pytest
 
-from atoll.__main__ import run
 from atoll.bootstrap.archive import read_delegation
 from atoll.node.data.loader import open_samples
 from atoll.node.hosting.auto_tuning import adopt_signed_date
@@ -36,7 +34,7 @@ from ...real.harness import START
 from ...releases.driver import free_address
 from ...releases.json_fields import is_part
 from ...releases.runs import runs_in
-from ...releases.stored import VERIFIER, hash_batch, hash_tensors, read_phases
+from ...releases.stored import VERIFIER, hash_batch, hash_tensors, is_kept, read_json, read_phases
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v8"
 EXPECTED = json.loads((FIXTURES / "expected.json").read_text())
@@ -52,24 +50,6 @@ def _work_on_a_copy(tmp_path, monkeypatch):
 @pytest.fixture
 def manifest():
     return Manifest.load("host/run.toml")
-
-
-@pytest.fixture
-def atoll(capsys):
-    def call(*arguments):
-        assert run([*arguments, "--json"]) == 0
-        return json.loads(capsys.readouterr().out)
-
-    return call
-
-
-def read_json(file):
-    return json.loads(Path(file).read_text())
-
-
-def is_kept(file, loaded):
-    """Return whether an object has every value of the JSON file that it was loaded from."""
-    return is_part(read_json(file), msgspec.to_builtins(loaded, str_keys=True))
 
 
 def hash_samples(folder, cache, is_fed):

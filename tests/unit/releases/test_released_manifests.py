@@ -1,4 +1,4 @@
-"""The same drafts, plans and calls of ``create_run`` give the manifests that 0.7.0 made of them."""
+"""The same drafts, plans and calls of ``create_run`` give the manifests that a release made of them."""
 
 import pytest
 
@@ -26,14 +26,15 @@ def inputs(tmp_path_factory):
 
 
 @pytest.mark.parametrize(
-    ("group", "case"),
+    ("version", "group", "case"),
     [
-        pytest.param(group, case, id=case, marks=marks_of(group, case))
-        for group, cases in CASES.items()
+        pytest.param(version, group, case, id=case, marks=marks_of(group, case))
+        for version, groups in CASES.items()
+        for group, cases in groups.items()
         for case in cases
     ],
 )
-def test_a_case_gives_the_manifest_of_the_release(group, case, inputs, monkeypatch):
+def test_a_case_gives_the_manifest_of_the_release(version, group, case, inputs, monkeypatch):
     monkeypatch.setenv("ATOLL_CACHE", str(inputs(group) / "cache"))
     monkeypatch.chdir(inputs(group))
-    assert fields_of(case) == recorded("0.7.0", group)[case]
+    assert fields_of(case) == recorded(version, group)[case]
