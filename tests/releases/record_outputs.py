@@ -23,6 +23,7 @@ BY_CHANCE = (
     "event resumed of an observer",
     "event link of an observer",
     "event verdict ",
+    "event verifying ",
 )
 """The beginnings of the labels of events that depend on the machine's speed, so that a later run need not have them."""
 
