@@ -28,7 +28,7 @@ SEARCHED = "--codec int8 --inner-steps 40 --batch 8 --overlap 0 --fragments 1 --
 """Put before the options of every plan, which take precedence."""
 OLD_EPOCHS = "--epochs 3"
 """Added to every command that fine-tunes without a length, because few examples now get more epochs."""
-OLD_SETTINGS = {}
+OLD_SETTINGS = {"round": {"strict": False}}
 """Added to the ``settings`` of every call of ``create_run``."""
 
 TEXT = "manifest new --data text"
