@@ -8,21 +8,24 @@ import math
 import os
 import time
 from collections import Counter
-from dataclasses import dataclass
+from collections.abc import Sequence, Set
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from atoll.node.monitor.command_warnings import with_warnings
+from atoll.node.monitor.command_warnings import print_warning, with_warnings
 from atoll.node.monitor.run_client import RunClient, Snapshot
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import NetworkError, ResourceError, TransportError, UsageError
-from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.address import RunAddress, peer_of
 from atoll.protocol.wire.anchor import Anchor, next_number, seal_anchor
 from atoll.protocol.wire.connection import can_connect
 from atoll.protocol.wire.delegation import PREFIX, Delegation, grant, grant_to_text
 from atoll.protocol.wire.identity import Signer, is_peer_id, load_identity
 from atoll.protocol.wire.messages import Head, better
 from atoll.protocol.wire.transport import PeerId
+
+from .owners_identity import link_identity, reads_as_owner
 
 if TYPE_CHECKING:
     from atoll.protocol.rules.manifest import Manifest
@@ -45,6 +48,8 @@ class Found:
     """The number of queried peers whose head is this commit."""
     asked: int
     """The number of peers that reported a head."""
+    warning: str = field(default="", compare=False)
+    """Whose word the choice rests on, if no node backs it."""
 
 
 @dataclass(frozen=True)
@@ -107,11 +112,17 @@ async def anchor_run(text: str, folder: Path, key: Path, commit: str | None, *, 
                 f"the run is {phase.state} at outer step {phase.outer_step}; the signed change fixes that state, "
                 "so there is nothing to anchor"
             )
+        if reads_as_owner(phase.manifest, address):
+            identity, stranger = link_identity(folder / "owner", key), client
+            client = await RunClient.open(address, identity, timeout, quiet=as_json, owner=owner)
+            await stranger.close()
         for record in snapshot.records:
             client.transport.learn(PeerId(record.peer), list(record.addresses))
         anchored = await _anchor_chains(client.transport, phase.manifest, owner, snapshot, commit, timeout)
     finally:
         await client.close()
+    for warning in dict.fromkeys(one.found.warning for one in anchored if one.found.warning):
+        print_warning(warning)
     if snapshot.stages:
         _tell_stages(manifest, anchored, as_json)
     else:
@@ -164,33 +175,63 @@ async def find(
 ) -> Found:  # fmt: skip
     """Find the commit whose id begins with ``commit``, or else the most common head, in a verified commit log.
 
-    If the run admits only listed peers, they do not serve their logs to this process, so their signed records are
+    If the run admits only listed peers, this process may get none of their logs, and then their signed records are
     used. With ``outer_step``, the result is the commit of that step in the chain of the most common head.
 
     Raises:
         UsageError: There is no such commit.
         NetworkError: No peer can be asked.
     """
-    from atoll.protocol.sync.fetcher import Fetcher
-    from atoll.protocol.sync.server import GetHeads, Heads, ask
+    from atoll.protocol.phases.attested import may_read_commits
 
     # A bootstrap peer has a head only if it is an archive.
     records = [record for record in snapshot.records if record.state != "serving" or record.head.height]
     records = [record for record in records if manifest.admits(record.peer, transport.passes)]
-    if not manifest.admits(transport.peer_id):
-        heads = Counter(record.head for record in records if record.head.height)
-        if not heads:
-            raise UsageError(NOTHING)
-        if outer_step is not None:
-            heads = Counter({head: count for head, count in heads.items() if head.outer_step == outer_step})
-            if not heads:
-                raise UsageError(f"the stages are not all at outer step {outer_step}; try again after the next round")
-        wanted = commit if commit is not None else _first(heads).id.hex()
-        fits = [head for head in heads if head.id.hex().startswith(wanted)]
-        chosen = _only(fits, heads, wanted, "is the newest commit of none of the run's peers")
-        if commit is None:
-            _check_vouched(chosen, records, manifest, snapshot)
+    added = snapshot.phase.bootstrap if snapshot.phase else ()
+    servers = {*snapshot.address.peer_ids, *map(peer_of, added)}
+    may_read = may_read_commits(manifest, transport.peer_id)
+    if may_read:
+        try:
+            return await _find_in_logs(transport, manifest, signer, records, servers, commit, timeout, outer_step)
+        except (NetworkError, UsageError):
+            if manifest.admits(transport.peer_id):  # Otherwise the relay does not connect it to nodes behind NAT.
+                raise
+    chosen = _find_in_records(records, commit, outer_step)
+    if commit is not None:
         return chosen
+    reporters = [record.peer for record in records if record.head == chosen.head]
+    archives = [peer for peer in reporters if peer in servers]
+    if chosen.reported >= manifest.round.quorum and reporters != archives:
+        return chosen
+    if not archives or may_read:  # An honest archive would have sent its log.
+        raise UsageError(
+            f"only {len(reporters) - len(archives)} of the run's nodes report commit {chosen.head.id.hex()[:8]}, and "
+            f"its quorum is {manifest.round.quorum}; start more nodes and try again, or name a commit from a node's log"
+        )
+    return replace(chosen, warning=f"the commit could not be read, and {_servers_word(archives)}")
+
+
+def _find_in_records(records: list[Record], commit: str | None, outer_step: int | None) -> Found:
+    """Find a commit among the heads that records name, without verifying it."""
+    heads = Counter(record.head for record in records if record.head.height)
+    if not heads:
+        raise UsageError(NOTHING)
+    if outer_step is not None:
+        heads = Counter({head: count for head, count in heads.items() if head.outer_step == outer_step})
+        if not heads:
+            raise UsageError(f"the stages are not all at outer step {outer_step}; try again after the next round")
+    wanted = commit if commit is not None else _first(heads).id.hex()
+    fits = [head for head in heads if head.id.hex().startswith(wanted)]
+    return _only(fits, heads, wanted, "is the newest commit of none of the run's peers")
+
+
+async def _find_in_logs(
+    transport: Transport, manifest: Manifest, signer: Signer, records: list[Record], servers: Set[str],
+    commit: str | None, timeout: float, outer_step: int | None,
+) -> Found:  # fmt: skip
+    """Find a commit in the verified log of one of the peers that have these records."""
+    from atoll.protocol.sync.fetcher import Fetcher
+    from atoll.protocol.sync.server import GetHeads, Heads, ask
 
     reasons: list[str] = []
 
@@ -230,7 +271,11 @@ async def find(
             if not fits:
                 raise UsageError(f"outer step {outer_step} is not in the logs of all stages; anchor a newer commit")
         if fits:
-            return _only(fits, heads, wanted, "")
+            chosen = _only(fits, heads, wanted, "")
+            reporters = [peer for peer, head in found if head.id.hex() == wanted]
+            if commit is None and servers.issuperset(reporters):
+                return replace(chosen, warning=f"the commit is signed, but {_servers_word(reporters)}")
+            return chosen
     if not logs:
         raise NetworkError(f"no peer sent its commit log, so the commit cannot be checked: {'; '.join(reasons)}")
     raise UsageError(
@@ -244,14 +289,11 @@ def _first(heads: Counter[Head]) -> Head:
     return min(heads, key=lambda head: (-heads[head], -head.weight, -head.height, head.id))
 
 
-def _check_vouched(found: Found, records: list[Record], manifest: Manifest, snapshot: Snapshot) -> None:
-    """Raise :class:`UsageError` unless a server or a quorum reports a head whose commit could not be read."""
-    is_archived = any(record.head == found.head and record.peer in snapshot.address.peer_ids for record in records)
-    if not is_archived and found.reported < manifest.round.quorum:
-        raise UsageError(
-            f"only {found.reported} of the run's peers report commit {found.head.id.hex()[:8]}, and its quorum is "
-            f"{manifest.round.quorum}; start more nodes and try again, or name a commit from a node's log"
-        )
+def _servers_word(servers: Sequence[str]) -> str:
+    return (
+        f"that the run has followed it is only the word of the server {' and '.join(servers)}. If that may be stolen, "
+        "anchor a commit from a node's log with --commit"
+    )
 
 
 def _only(fits: list[Head], reported: Counter[Head], wanted: str, otherwise: str) -> Found:

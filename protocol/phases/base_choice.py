@@ -1,7 +1,8 @@
 """Finds the states from which a run's next phase can start: the newest one, or that of an earlier outer step.
 
 An offer is only a claim, and the owner's signature makes it the run's state. So a state counts only if somebody
-*vouches* for it: the owner's archive, a quorum of nodes, or the signed commit that follows it.
+*vouches* for it: a quorum of nodes, or signed commits. Nodes behind NAT answer only through the server's relay, so
+their silence gives the server's word no weight.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from atoll.protocol.archive.restore_points import RestorePoints, ask_points, segments
 from atoll.protocol.archive.restore_points import describe_ranges as describe_ranges
@@ -20,7 +21,8 @@ from atoll.protocol.wire.identity import Ed25519Signer, Signer
 from atoll.protocol.wire.transition import Base
 from atoll.protocol.wire.transport import PeerId, Transport
 
-from .attested import AttestedStates, start_of
+from .archived import ArchivedStates
+from .attested import AttestedStates, may_read_commits, start_of
 from .offers import ask_offers
 
 PATIENCE = 10.0
@@ -40,9 +42,11 @@ class BaseFinder:
     Args:
         transport: The run's transport.
         phase: The newest phase.
-        bootstrap: The bootstrap peers, whose word counts unless most nodes contradict it.
+        bootstrap: The bootstrap peers.
         others: Further peers to ask.
         verifier: Verifies the signatures of commits.
+        believes_archives: Whether an archive's word counts unless most nodes contradict it, as for its own server.
+        on_download: Receives the size of a state that is downloaded to compute the newest one.
     """
 
     def __init__(
@@ -52,12 +56,17 @@ class BaseFinder:
         bootstrap: Sequence[PeerId],
         others: Sequence[PeerId],
         verifier: Signer | None = None,
+        *,
+        believes_archives: bool = False,
+        on_download: Callable[[int], None] = lambda size: None,
     ) -> None:
         self._transport = transport
         self._phase = phase
         self._bootstrap = bootstrap
         self._archives = bootstrap
         self._verifier = verifier or Ed25519Signer.generate()
+        self._believes_archives = believes_archives
+        self._archived = ArchivedStates(transport, self._verifier, phase, on_download)
         self._turns = {peer: asyncio.Lock() for peer in [*bootstrap, *others]}
         """A peer is asked about one chain at a time, because it accepts only a few streams from a stranger."""
         self._silent: set[PeerId] = set()
@@ -70,7 +79,11 @@ class BaseFinder:
         self.has_archive = False
         """Whether a bootstrap peer offered a state of every chain when :meth:`newest` last asked."""
         self.warning = ""
-        """Why the last result of :meth:`newest` may lack some of the run's work, or an empty string."""
+        """Whose word the last result of :meth:`newest` or :meth:`at` rests on, or an empty string."""
+        self.is_proven = True
+        """Whether anything but a server's word vouches for that result."""
+        self.committed_step = 0
+        """The outer step to which an archive's signed commits led when :meth:`newest` last asked, or else 0."""
 
     def holders(self, base: Base) -> list[PeerId]:
         """Return the peers whose last answer offered this state."""
@@ -80,25 +93,107 @@ class BaseFinder:
                 holders.append(peer)
         return holders
 
-    async def newest(self) -> list[Base]:
+    async def newest(self, *, needs_digests: bool = True) -> list[Base]:
         """Return each chain's newest state at an outer step that all chains have reached.
+
+        Without ``needs_digests``, only the heads and counters are proven, so no state is downloaded.
 
         Raises:
             NetworkError: No peer offers a state for which somebody vouches.
         """
-        self.warning = ""
+        self.warning, self.is_proven, self.committed_step = "", True, 0
         if self._phase.state != "running":
             return list(self._phase.bases)
         chains = await self._agreed()
         steps = sorted(common_steps(chains), reverse=True)
+        bases = None
         for step in steps:
             if (bases := await self._vouched_at(step, chains)) is not None:
-                self._warn_of_few_nodes(bases, [offered[steps[0]][0] for offered in chains])
+                break
+        if bases is not None and self._is_settled(bases):
+            return bases
+        if self.has_archive:
+            if (proven := await self._newest_by_commits(bases, needs_digests)) is not None:
+                return proven
+            if not self.committed_step and (claimed := self._newest_on_word(steps, chains, bases)) is not None:
+                return claimed
+        if bases is None:
+            raise NetworkError(
+                f"no peer that answers proves the run's current state; start an archive or {self.quorum_in_words()} "
+                "with the state folders that have it; `atoll run rewind` continues from an earlier one"
+            )
+        if self.committed_step or _has_commit(offered[steps[0]][0] for offered in chains):
+            self._warn_of_few_nodes(bases)
+        elif self.has_archive and self._phase.number and not self._has_node_answered():
+            servers = _named(self._servers_offering(bases))
+            self.warning = (
+                f"no node has answered, so it is the word of {servers} alone that nothing has been committed since "
+                f"outer step {_step_of(bases)}"
+            )
+        return bases
+
+    def _is_settled(self, bases: Sequence[Base]) -> bool:
+        """Return whether no archive's commits need to be read. Any newcomer offers the start of a chain."""
+        if self._believes_archives and self.has_archive:
+            return True
+        return _has_commit(bases) and all(map(self._has_quorum, bases))
+
+    async def _newest_by_commits(self, vouched: Sequence[Base] | None, needs_digests: bool) -> list[Base] | None:
+        """Return the states to which an archive's commits lead, whatever it offers, unless ``vouched`` are later.
+
+        Raises:
+            NetworkError: It has a last commit that is rounds ahead of ``vouched``, but proves no state near it.
+        """
+        tips: dict[PeerId, list[Base]] = {}
+        for peer in self._bootstrap:
+            if peer not in self._silent and (found := await self._archived.tips(peer)) is not None:
+                tips[peer] = found
+        reached = -1 if vouched is None else _step_of(vouched)
+        self.committed_step = max(map(_step_of, tips.values()), default=0)
+        for peer in sorted(tips, key=lambda peer: _step_of(tips[peer]), reverse=True):
+            if _step_of(tips[peer]) < reached:
+                break
+            bases = await self._archived.newest(peer, tips[peer]) if needs_digests else tips[peer]
+            if bases is not None and _step_of(bases) >= reached:
+                self._warn_of_commits(peer, bases)
                 return bases
+        if vouched is not None and any(all(map(self._is_rounds_behind, vouched, found)) for found in tips.values()):
+            raise NetworkError(
+                f"signed commits lead to outer step {self.committed_step}, and the peers that answer prove only the "
+                f"state of {reached}; try again, start {self.quorum_in_words()} that trained it, or give up the later "
+                f"steps with `atoll run rewind --to {reached}`"
+            )
+        return None
+
+    def _newest_on_word(
+        self, steps: Sequence[int], chains: Sequence[Candidates], vouched: Sequence[Base] | None
+    ) -> list[Base] | None:
+        """Return the newest states of an archive that has supplied no commit, if an access list explains that.
+
+        Raises:
+            NetworkError: It withholds the commits, and ``vouched`` are rounds behind its claim.
+        """
+        claimed = next(filter(None, (self._archived_at(step, chains) for step in steps)), None)
+        if claimed is None or not _has_commit(claimed):
+            return None
+        if vouched is not None and _step_of(vouched) >= _step_of(claimed):
+            return None
+        servers = self._servers_offering(claimed)
+        if not may_read_commits(self._phase.manifest, self._transport.peer_id):
+            return self._on_word(servers, claimed)
+        if vouched is not None and _has_commit(vouched) and not any(map(self._is_rounds_behind, vouched, claimed)):
+            return None
+        step = _step_of(claimed)
         raise NetworkError(
-            f"no peer that answers proves the run's current state; start an archive or {self.quorum_in_words()} "
-            "with the state folders that have it; `atoll run rewind` continues from an earlier one"
+            f"the state of outer step {step} is only the word of {_named(servers)}, which has supplied no signed "
+            f"commit; try again, start {self.quorum_in_words()} that trained it, or accept that word with "
+            f"`atoll run rewind --to {step}`, which takes new settings too"
         )
+
+    def _is_rounds_behind(self, base: Base, other: Base) -> bool:
+        """Return whether more commits lie between two states than the timing of two answers can explain."""
+        missed = other.head.height - base.head.height
+        return base.chain == other.chain and missed > 1 + self._phase.manifest.round.in_flight
 
     async def _agreed(self) -> list[Candidates]:
         """Return, for each chain, the states that an archive or most nodes offer."""
@@ -115,14 +210,53 @@ class BaseFinder:
             chains.append(found)
         return chains
 
-    def _warn_of_few_nodes(self, chosen: Sequence[Base], newest: Sequence[Base]) -> None:
-        """Warn if only commits vouch for the chosen states. They do not show that there are no later ones."""
-        if _has_commit(newest) and not self.has_archive and not all(map(self._has_quorum, chosen)):
-            self.warning = (
-                f"too few nodes confirm the newest state, so the run continues from outer step "
-                f"{chosen[0].head.outer_step}, which signed commits attest. To keep any later work, first start "
-                f"{self.quorum_in_words()} that trained it"
-            )
+    # --- whose word a state is
+
+    def _warn_of_few_nodes(self, chosen: Sequence[Base], *remarks: str) -> None:
+        """Warn that only commits vouch for the chosen states. They do not show that there are no later ones."""
+        cause = (
+            f"too few nodes confirm the newest state, so the run continues from outer step {_step_of(chosen)}, which "
+            "signed commits attest"
+        )
+        advice = f"To keep any later work, first start {self.quorum_in_words()} that trained it"
+        self.warning = ". ".join([cause, *remarks, advice])
+
+    def _warn_of_commits(self, server: PeerId, chosen: Sequence[Base]) -> None:
+        """Warn of what the states that a server's commits prove leave open."""
+        remarks = []
+        if _step_of(chosen) < self.committed_step:
+            remarks.append(f"The result of outer step {self.committed_step} was not checked, so it is trained again")
+        if self.committed_step < self._phase.manifest.outer_steps:
+            remarks.append(f"That there are no later commits is the word of {_named([server])}")
+        if any(self._is_contradicted(base, [server]) for base in chosen):
+            remarks.append(f"The server {server} offers another state, so it may be stolen or damaged")
+        if remarks:
+            self._warn_of_few_nodes(chosen, *remarks)
+
+    def _on_word(self, servers: Sequence[PeerId], claimed: Sequence[Base]) -> list[Base]:
+        """Return states that nothing proves, and warn of that."""
+        self.is_proven = False
+        self.warning = (
+            f"the state of outer step {_step_of(claimed)} is only the word of {_named(servers)}: neither a signed "
+            "commit nor enough nodes confirm it. A stolen server could name any weights here"
+        )
+        return list(claimed)
+
+    def _servers_offering(self, bases: Sequence[Base]) -> list[PeerId]:
+        return [peer for peer in self._bootstrap if any(peer in self._offering(base) for base in bases)]
+
+    def _has_node_answered(self) -> bool:
+        nodes = {peer for (peer, _), offers in self._offered.items() if offers and peer not in self._bootstrap}
+        return any(self._phase.manifest.admits(peer, self._transport.passes) for peer in nodes)
+
+    def _is_contradicted(self, base: Base, peers: Iterable[PeerId]) -> bool:
+        """Return whether one of these peers offers other weights for the same outer step of a chain."""
+        for peer in peers:
+            offers = self._offered.get((peer, base.chain), ())
+            digests = {offer.digest for offer in offers if offer.head.outer_step == base.head.outer_step}
+            if digests and base.digest not in digests:
+                return True
+        return False
 
     def quorum_in_words(self) -> str:
         """Return who has to offer a state that no commit follows, such as ``3 nodes``."""
@@ -138,23 +272,26 @@ class BaseFinder:
         Raises:
             UsageError: Nobody can serve that state, or vouches for it. The message lists the steps on offer.
         """
-        ranges: list[tuple[int, int]] = []
-        has_archive = False
-        indices = range(self._phase.first.stages.count)
+        self.warning, self.is_proven = "", True
+        answers: dict[PeerId, RestorePoints] = {}
         for peer in self._archives:
             with contextlib.suppress(TransportError):
-                found = await self.points(peer, outer_step)
-                if found.bases:
-                    self._offered = {(peer, base.chain): [base] for base in found.bases}
-                    return list(found.bases)
-                ranges += found.ranges
-                has_archive = True
+                answers[peer] = await self.points(peer, outer_step)
+        claims = {peer: found.bases for peer, found in answers.items() if found.bases}
+        if (bases := await self._restored(claims, outer_step, may_replay=False)) is not None:
+            return bases
+        indices = range(self._phase.first.stages.count)
         chains = await asyncio.gather(*map(self._along_line, indices))
         steps = common_steps(chains)
+        ranges = [span for found in answers.values() for span in found.ranges]
         ranges += [(step, step) for step in steps - {outer_step}]
-        bases = await self._vouched_at(outer_step, chains)
+        bases = await self._vouched_at(outer_step, chains) or await self._restored(claims, outer_step, may_replay=True)
         if bases is None and all(last < outer_step for _, last in ranges):  # This undoes a rewind that went too far.
-            bases = await self._vouched_at(outer_step, await asyncio.gather(*map(self._abandoned, indices)))
+            abandoned = await asyncio.gather(*map(self._abandoned, indices))
+            bases = await self._vouched_at(outer_step, abandoned)
+            if outer_step not in steps:
+                chains = abandoned
+        bases = bases or self._earlier_on_word(outer_step, claims, chains)
         if bases is not None:
             return bases
         choose = f"choose one of these: {describe_ranges(ranges)}"
@@ -163,8 +300,33 @@ class BaseFinder:
                 f"outer step {outer_step} cannot be restored, because neither a signed commit nor enough nodes confirm "
                 f"it; start an archive or {self.quorum_in_words()} that trained it, or {choose}"
             )
-        more = "" if has_archive else ". Nodes keep only their last checkpoints, and no archive has answered"
+        more = "" if answers else ". Nodes keep only their last checkpoints, and no archive has answered"
         raise UsageError(f"outer step {outer_step} cannot be restored; {choose}{more}")
+
+    async def _restored(self, claims: Answers, outer_step: int, *, may_replay: bool) -> list[Base] | None:
+        """Return the states that an archive's commits prove for an outer step that it claims to restore."""
+        for peer, claimed in claims.items():
+            tips = await self._tips(peer)
+            bases = await self._archived.instead_of(peer, claimed, outer_step, tips, may_replay=may_replay)
+            if bases is not None:
+                self._offered = {(peer, base.chain): [base] for base in bases}
+                return bases
+        return None
+
+    async def _tips(self, peer: PeerId) -> Sequence[Base] | None:
+        """Return the commits of the running phase below which an archive's states are read."""
+        return await self._archived.tips(peer) if self._phase.state == "running" else None
+
+    def _earlier_on_word(self, outer_step: int, claims: Answers, chains: Sequence[Candidates]) -> list[Base] | None:
+        """Return the states that an archive names for an outer step without proof, unless a node contradicts it."""
+        nodes = [peer for peer in self._turns if peer not in self._bootstrap]
+        for peer, claimed in claims.items():
+            is_possible = len(claimed) == len(chains) and all(base.head.outer_step <= outer_step for base in claimed)
+            if is_possible and not any(self._is_contradicted(base, nodes) for base in claimed):
+                self._offered = {(peer, base.chain): [base] for base in claimed}
+                return self._on_word([peer], claimed)
+        offered = self._archived_at(outer_step, chains)
+        return None if offered is None else self._on_word(self._servers_offering(offered), offered)
 
     async def restorable(self, outer_step: int) -> int:
         """Return the newest step up to ``outer_step`` that :meth:`at` can find. Step 0 can always be restored."""
@@ -224,13 +386,17 @@ class BaseFinder:
             return True
         if base in self._phase.bases:  # A pause that is only a claim is never this finder's phase.
             return True
-        return self._is_archived(base) or self._has_quorum(base) or await self._is_attested(base)
+        if self._believes_archives and self._is_archived(base):
+            return True
+        return self._has_quorum(base) or await self._is_attested(base)
+
+    def _archived_at(self, outer_step: int, chains: Sequence[Candidates]) -> list[Base] | None:
+        """Return the state that an archive offers for each chain, or None if a chain has none."""
+        found = [next(filter(self._is_archived, candidates.get(outer_step, ())), None) for candidates in chains]
+        return list(filter(None, found)) if all(found) else None
 
     def _is_archived(self, base: Base) -> bool:
-        """Return whether an archive offers a state, and at most half of the nodes with a commit do not.
-
-        Its server may be stolen, so its word alone counts only while no such node answers.
-        """
+        """Return whether an archive offers a state, and at most half of the nodes with a commit do not."""
         offering = self._offering(base)
         if not any(peer in self._bootstrap for peer in offering):
             return False
@@ -242,7 +408,10 @@ class BaseFinder:
         """Return whether as many owners offer a state as a commit needs members. They could sign any state anyway."""
         chain = self._chain_of(base)
         passes = self._transport.passes
-        boxes = {chain.box_of(peer, passes) for peer in self._offering(base) if chain.admits(peer, passes)}
+        admitted = [peer for peer in self._offering(base) if chain.admits(peer, passes)]
+        if all(peer in self._bootstrap for peer in admitted):  # Not even a quorum of 1 leaves it to the server.
+            return False
+        boxes = {chain.box_of(peer, passes) for peer in admitted}
         return len(boxes) >= chain.round.quorum
 
     async def _is_attested(self, base: Base) -> bool:
@@ -259,7 +428,9 @@ class BaseFinder:
         return base in self._attested
 
     def _attested_by(self, peer: PeerId, chain: Manifest) -> AttestedStates:
-        return AttestedStates(self._transport, self._verifier, chain, peer, is_archive=peer in self._archives)
+        if peer in self._archives:
+            return self._archived.source(peer, chain)
+        return AttestedStates(self._transport, self._verifier, chain, peer, is_archive=False)
 
     def _offering(self, base: Base) -> list[PeerId]:
         """Return the peers whose last answer has exactly this base, with its commit and its counters."""
@@ -294,6 +465,14 @@ class BaseFinder:
 def peers_to_ask(phase: Phase) -> int:
     """Return how many nodes of each chain to ask, so that a quorum answers although half of them do not."""
     return max(ASKED, 2 * phase.manifest.round.quorum)
+
+
+def _step_of(bases: Iterable[Base]) -> int:
+    return min(base.head.outer_step for base in bases)
+
+
+def _named(servers: Sequence[PeerId]) -> str:
+    return f"the server {' and '.join(servers)}"
 
 
 def _has_commit(bases: Iterable[Base]) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 
-from atoll.protocol.archive.restore_points import RestorePoints, segments
+from atoll.protocol.archive.restore_points import RestorePoints
 from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
@@ -16,7 +16,6 @@ from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.transition import Base
 from atoll.protocol.wire.transport import PeerId, Transport
 
-from .attested import start_of
 from .base_choice import BaseFinder, Candidates, common_steps
 from .unconfirmed import interrupted_by
 
@@ -40,7 +39,7 @@ class PauseFinder(BaseFinder):
         self._archives = servers
         self._pause = pause
 
-    async def newest(self) -> list[Base]:
+    async def newest(self, *, needs_digests: bool = True) -> list[Base]:
         """Return the newest states that a quorum of nodes offers, or else those that the newest commits attest."""
         self.warning = ""
         offered = await self._offered_by_quorum()
@@ -59,8 +58,9 @@ class PauseFinder(BaseFinder):
         for base, proven in zip(attested, proofs, strict=True):
             self._check_not_withheld(base, proven)
         self._compare_with_pause(attested, "signed commits attest")
-        if self.warning and not any(peer in self._nodes for proven in proofs for peer in proven):
-            self.warning += ". No node has answered, so only the server says that there are no later commits"
+        if not any(peer in self._nodes for proven in proofs for peer in proven):
+            remark = "no node has answered, so only the server says that there are no later commits"
+            self.warning = f"{self.warning}; {remark}" if self.warning else remark
         return attested
 
     async def check_named_state(self) -> None:
@@ -104,11 +104,6 @@ class PauseFinder(BaseFinder):
             found[base.head.outer_step].append(base)
         return found
 
-    def _is_rounds_behind(self, base: Base, other: Base) -> bool:
-        """Return whether more commits lie between two states than a pause can separate."""
-        missed = other.head.height - base.head.height
-        return base.chain == other.chain and missed > 1 + self._phase.manifest.round.in_flight
-
     def _check_not_behind(self, offered: Sequence[Base], attested: Sequence[Base]) -> None:
         """Raise :class:`NetworkError` if the nodes that answer have missed rounds, whose work would be lost."""
         if len(attested) == len(offered) and all(map(self._is_rounds_behind, offered, attested)):
@@ -146,28 +141,13 @@ class PauseFinder(BaseFinder):
         found = await super().points(peer, outer_step)
         top = self._pause.outer_step - 1
         ranges = [(first, min(last, top)) for first, last in found.ranges if first <= top]
-        if outer_step is None or len(found.bases) != len(self._pause.bases):
+        if outer_step is None:
             return RestorePoints(ranges, [])
-        bases = []
-        for index, claimed in enumerate(found.bases):
-            base = await self._attested_instead(peer, index, claimed)
-            if base is None or base.head.outer_step > outer_step:
-                return RestorePoints(ranges, [])
-            bases.append(base)
-        return RestorePoints(ranges, bases)
+        bases = await self._archived.instead_of(peer, found.bases, outer_step, self._pause.bases, may_replay=False)
+        return RestorePoints(ranges, bases or [])
 
-    async def _attested_instead(self, peer: PeerId, index: int, claimed: Base) -> Base | None:
-        """Return the state that the commits give for the chain and the height of a claimed one."""
-        for chain, end in segments(self._phase, index):
-            if chain.run_id != claimed.chain:
-                continue
-            if not claimed.head.height:
-                return start_of(chain)
-            if end is not None and end.head == claimed.head:
-                return end
-            tip = end or self._pause.bases[index]
-            return await self._attested_by(peer, chain).below(tip.head, claimed.head.height)
-        return None
+    async def _tips(self, peer: PeerId) -> Sequence[Base]:
+        return self._pause.bases
 
 
 def _progress(base: Base) -> tuple[int, int]:

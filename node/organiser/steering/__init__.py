@@ -7,6 +7,7 @@ import contextlib
 import contextvars
 import math
 import re
+import sys
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence, Set
 from functools import partial
 from pathlib import Path
@@ -21,6 +22,7 @@ from atoll.node.monitor.run_client import OVERDUE, TRAINERS, RunClient
 from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.base.printable import is_printable, repair_text
 from atoll.protocol.base.shutdown import aside
+from atoll.protocol.base.units import human_bytes
 from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.phases.base_choice import BaseFinder, peers_to_ask
 from atoll.protocol.phases.gossip import fetch_phases
@@ -42,6 +44,7 @@ from ..drafts.data_checks import epoch_limit, step_tokens
 from ..drafts.protection import weak_quorum
 from ..drafts.scaling import crowding
 from ..drafts.unused_settings import unused_settings
+from ..owners_identity import link_identity, reads_as_owner
 from .changes import Change, revise, with_same_budget
 from .data_handover import check_sharing, hand_over
 from .extension import epoch_tokens
@@ -79,22 +82,14 @@ async def open_steering(
         client, log = await connect(folder)
         if _needs_owners_id(log.newest, address):
             await stack.aclose()
-            client, log = await connect(_link_identity(folder / "owner", key))
+            client, log = await connect(link_identity(folder / "owner", key))
         yield Steering(client, address, owner, log, folder, timeout)
 
 
 def _needs_owners_id(phase: Phase, address: RunAddress) -> bool:
-    """Return whether to connect as the owner. With an access list, no temporary id gets the commits of a state."""
-    manifest = phase.manifest
-    is_in_use = manifest.owner in (*manifest.access.peers, *address.peer_ids)
-    return manifest.access.admit == "list" and (unconfirmed_pause(phase) is not None or not is_in_use)
-
-
-def _link_identity(folder: Path, key: Path) -> Path:
-    """Create and return a folder whose identity is ``key``. A link leaves no copy of the key behind."""
-    folder.mkdir()
-    (folder / "identity.key").symlink_to(key.resolve())
-    return folder
+    """Return whether to connect as the owner. After a server's pause, only the commits give a state."""
+    is_paused_with_list = phase.manifest.access.admit == "list" and unconfirmed_pause(phase) is not None
+    return is_paused_with_list or reads_as_owner(phase.manifest, address)
 
 
 def check_owner(manifest: Manifest, owner: Signer, key: Path) -> None:
@@ -132,6 +127,8 @@ class Steering:
         self._distrusted: Collection[str] = ()
         """The peers that are about to be banned. They have no say in where the run continues."""
         self._disbelieved: Collection[str] = ()
+        self.is_server = False
+        """Whether the server itself proposes a change. It believes its archive, and the members check the state."""
 
     def disbelieve(self, servers: Collection[str]) -> None:
         """Give these servers no say in where the run continues, because they may be stolen."""
@@ -187,7 +184,15 @@ class Steering:
         servers = [peer for peer in self.bootstrap() if peer not in self._disbelieved]
         pause = unconfirmed_pause(phase)
         if pause is None:
-            self._finder = BaseFinder(self._transport, phase, servers, others, self.client.signer)
+            self._finder = BaseFinder(
+                self._transport,
+                phase,
+                servers,
+                others,
+                self.client.signer,
+                believes_archives=self.is_server,
+                on_download=_tell_download,
+            )
         else:
             self._finder = PauseFinder(self._transport, self.client.signer, pause, self.bootstrap(), others)
         return phase
@@ -199,7 +204,7 @@ class Steering:
         return given.delegation.expires
 
     def state_warnings(self) -> list[str]:
-        """Return why the newest states, as :meth:`bases` last found them, may lack some of the run's work."""
+        """Return whose word the last result of :meth:`bases` rests on, or why it may lack some of the run's work."""
         return [self._finder.warning] if self._finder.warning else []
 
     # --- proposals
@@ -319,9 +324,8 @@ class Steering:
         if change.peers:
             await self._replace_servers(proposal, settings, change.peers)
         proposal.check(self._transport.wall())
-        if to is None:
-            proposal.warnings += self.state_warnings()
-        elif proposal.outer_step != to:
+        proposal.warnings += self.state_warnings()
+        if to is not None and proposal.outer_step != to:
             proposal.notes.append(
                 f"a long round skipped outer step {to}, so the run continues from the state before it, "
                 f"at outer step {proposal.outer_step}"
@@ -390,18 +394,20 @@ class Steering:
                         raise NetworkError(f"{error}. {relay}") from None
                     raise
                 bases = await self._finder.at(0)
-            reached = bases[0].head.outer_step
-            if doubt := await self._doubt(bases):
+            confirmed = bases[0].head.outer_step
+            reached = max(confirmed, self._finder.committed_step)
+            if doubt := await self._doubt(bases, reached):
                 raise NetworkError(
-                    f"the peers that answer confirm only outer step {reached}, {doubt}; start an archive or "
+                    f"the peers that answer confirm only outer step {confirmed}, {doubt}; start an archive or "
                     f"{self._finder.quorum_in_words()} with newer state folders, or give up any later steps with "
-                    f"`atoll run rewind --to {reached}`, which takes new settings too"
+                    f"`atoll run rewind --to {confirmed}`, which takes new settings too"
                 )
             return bases, reached
         newest = list((interrupted_by(pause) if pause else self._log.newest).bases)
+        last = None
         with contextlib.suppress(NetworkError):  # A rewind is also the way out when the newest state is lost.
-            newest = await self._finder.newest()
-        last = newest[0].head.outer_step if newest else None
+            newest = await self._finder.newest(needs_digests=False)
+            last = min(base.head.outer_step for base in newest)
         bases = await self._finder.at(to)
         # The data position does not go back, so the samples that preceded a divergence are skipped.
         phase = self._log.newest
@@ -421,9 +427,9 @@ class Steering:
         # A server that does not even know itself has lost its folder. Only a ban is too urgent to allow for that.
         return bool(known or self._distrusted) and len(absent) < self._log.newest.manifest.round.quorum
 
-    async def _doubt(self, bases: list[Base]) -> str:
+    async def _doubt(self, bases: list[Base], reached: int) -> str:
         """Return why these may not be the run's newest states, whose work would then be lost, or else nothing."""
-        phase, reached = self._log.newest, bases[0].head.outer_step
+        phase = self._log.newest
         if phase.state != "running":
             return ""
         if (claimed := min(map(_claimed_step, self._records))) > reached + 1 + phase.manifest.round.in_flight:
@@ -467,7 +473,7 @@ class Steering:
         now = self._transport.wall()
         nodes = self._nodes([r for r in records if now - r.issued <= OVERDUE] for records in await self._present(phase))
         if not isinstance(proposal, Withdrawal):
-            await self._renew_bases(proposal)
+            await self._renew_bases(proposal, say)
         fields = proposal.to_json()
         self._log.add(seal(proposal.transition(now), self._owner))
         if self._log.newest.state != proposal.status:
@@ -502,11 +508,23 @@ class Steering:
                 say(f"the run has changed meanwhile: {warning}")
         return withdrawal
 
-    async def _renew_bases(self, proposal: Proposal) -> None:
-        confirmed = proposal.outer_step
+    async def _renew_bases(self, proposal: Proposal, say: Say) -> None:
+        """Take the newest states again. A server could silence the nodes only after a harmless preview."""
+        confirmed, shown = proposal.outer_step, self.state_warnings()
+        was_proven = self._finder.is_proven
         proposal.bases, proposal.reached = await self.bases(confirmed if proposal.kind == "rewind" else None)
         if proposal.outer_step < confirmed:
             raise NetworkError(f"outer step {confirmed} is no longer on offer, so nothing was signed; try again")
+        if was_proven and not self._finder.is_proven:
+            raise NetworkError(
+                "only the server still vouches for the run's state, unlike in the preview, so nothing was signed; "
+                "try again"
+            )
+        current = self.state_warnings()
+        proposal.warnings = [warning for warning in proposal.warnings if warning not in shown] + current
+        for warning in current:
+            if warning not in shown:
+                say(f"since the preview: {warning}")
 
     async def _tell(self, message: Message, say: Say) -> dict[str, Any]:
         time = max([int(self._transport.wall()), *(told.time + 1 for told in self._log.announcements)])
@@ -547,6 +565,13 @@ class Steering:
     @staticmethod
     def _nodes(chains: Iterable[Iterable[Record]]) -> frozenset[str]:
         return frozenset(record.peer for records in chains for record in records if record.state in TRAINERS)
+
+
+def _tell_download(size: int) -> None:
+    print(
+        f"too few nodes answer; downloading {human_bytes(size)} to check the server's state",
+        file=sys.stderr,
+    )
 
 
 def _claimed_step(records: list[Record]) -> int:

@@ -120,6 +120,7 @@ async def tune_as_server(
         ManifestError: The settings are invalid, or beyond the permission.
         NetworkError: The run has left that phase, its state is in doubt, or too few members consent.
     """
+    steering.is_server = True
     phase = await steering.look()
     if phase.number != number:
         raise NetworkError("the run has been changed meanwhile")

@@ -10,16 +10,14 @@ from atoll.node.organiser.steering.changes import Change
 from atoll.node.organiser.steering.withdrawal import propose_withdrawal
 from atoll.protocol.archive.transfer import RemoteHistory
 from atoll.protocol.base.errors import NetworkError, UsageError
-from atoll.protocol.phases.attested import start_of
 from atoll.protocol.phases.offers import OfferServer
 from atoll.protocol.phases.unconfirmed import UNCONFIRMED
-from atoll.protocol.rules.allotments import cursor_after
-from atoll.protocol.wire.cursor import leased_at
 
 from ..support.paused_run import LIES, PausedRun
 from ..support.served_run import simulated_signatures  # noqa: F401
 from ..support.terminal import NOTHING, nothing_aside, play  # noqa: F401
 from ..support.threads import no_threads  # noqa: F401
+from ..support.true_states import assert_true
 from ..support.tuned_run import NODES
 from ..swarm import manifest
 
@@ -64,19 +62,6 @@ class Liar:
 
         monkeypatch.setattr(OfferServer, "offers", offers)
         monkeypatch.setattr(RemoteHistory, "index", index)
-
-
-def assert_true(run, base):
-    """Fail unless the run's commits lead to a state."""
-    phase = run.log.newest.holding(base)
-    if not base.head.height:
-        assert replace(base, cursor=0) == replace(start_of(phase.manifest), cursor=0)
-        return
-    judge = run.judges[phase.id]
-    body = judge.commits[base.head.id].body
-    assert set(judge.digests[base.head.id.hex()]) == {base.digest.hex()}
-    assert (base.tokens, base.head.outer_step) == (body.tokens, body.outer_step)
-    assert leased_at(cursor_after(body)) <= leased_at(base.cursor) < 10**9
 
 
 @pytest.fixture

@@ -9,14 +9,12 @@ from typing import Any
 
 import pytest
 
-from atoll.node.monitor.run_client import Snapshot
 from atoll.node.organiser.anchor import Found, bring, find
 from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.network import SimNetwork, SimTransport
 from atoll.protocol.sync.anchor_gossip import Anchors
 from atoll.protocol.sync.server import Donor
-from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.anchor import Anchor, seal_anchor
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import GENESIS, Head
@@ -35,8 +33,9 @@ def record(peer: str, head: Head, *, reachable: bool = True) -> Record:
     )  # fmt: skip
 
 
-def snapshot(*records: Record) -> Snapshot:
-    return Snapshot(RunAddress(RUN.run_id, [f"/ip4/127.0.0.1/tcp/9/p2p/{SEED}"]), records, 0)
+def listing(*peers: str, owner: str = "") -> Any:
+    """A run with an access list. The ids of simulated peers are none that a manifest could list."""
+    return SimpleNamespace(admits=lambda peer, passes=None: peer in peers, round=RUN.manifest.round, owner=owner)
 
 
 def search(
@@ -46,6 +45,7 @@ def search(
     serving: bool = True,
     away: str = "",
     manifest: Manifest = RUN.manifest,
+    server: str = "",
 ) -> Found:  # fmt: skip
     """Look for a commit in a run whose peers are at these heads and have the log up to them, as far as they are of the
     run; only who is ``serving`` answers, and of those not who is ``away``."""
@@ -61,7 +61,8 @@ def search(
 
     async def ask(transport: SimTransport) -> Found:
         records = [record(str(network.hosts[name].peer_id), head) for name, head in heads.items()]
-        return await find(transport, manifest, FastSigner(PeerId("owner")), snapshot(*records), commit, 5.0)
+        seen: Any = SimpleNamespace(records=records, phase=None, address=SimpleNamespace(peer_ids=[f"sim-{server}"]))
+        return await find(transport, manifest, FastSigner(PeerId("owner")), seen, commit, 5.0)
 
     async def main() -> Found:
         for name, head in heads.items():
@@ -116,8 +117,7 @@ def test_nothing_is_committed_yet() -> None:
 
 
 def test_where_only_listed_peers_are_admitted_their_records_must_do() -> None:
-    # The ids of simulated peers are none that a manifest could list.
-    listed: Any = SimpleNamespace(admits=lambda peer, passes=None: peer in ("sim-a", "sim-b"), round=RUN.manifest.round)
+    listed = listing("sim-a", "sim-b")
     assert search(None, {"a": TIP, "b": TIP}, serving=False, manifest=listed) == Found(TIP, 2, 2)
     # Whoever is not listed has no voice.
     strangers = {"x": BEFORE, "y": BEFORE}
@@ -127,6 +127,23 @@ def test_where_only_listed_peers_are_admitted_their_records_must_do() -> None:
         search(None, {"a": TIP, "b": BEFORE}, serving=False, manifest=listed)
     with pytest.raises(UsageError, match="newest commit of none of the run's peers"):
         search(BEFORE.id.hex()[:12], {"a": TIP, **strangers}, serving=False, manifest=listed)
+
+
+def test_a_commit_that_only_the_server_reports_is_named_as_its_word() -> None:
+    heads = {"server": TIP, "a": TIP}
+    assert search(None, heads, server="server").warning == ""
+    assert "only the word of the server sim-server" in search(None, heads, server="server", away="a").warning
+    assert search(TIP.id.hex(), heads, server="server", away="a").warning == ""
+
+
+def test_a_servers_record_does_not_replace_the_log_that_it_withholds() -> None:
+    false = {"server": Head(b"\1" * 32, 99, 2**60, 99, 99)}
+    as_owner = listing("sim-server", "sim-a", "sim-b", owner="sim-organiser")
+    with pytest.raises(UsageError, match="only 0 of the run's nodes"):
+        search(None, false, serving=False, manifest=as_owner, server="server")
+    assert search(None, {**false, "a": TIP, "b": TIP}, serving=False, manifest=as_owner, server="server").head == TIP
+    as_stranger = search(None, false, serving=False, manifest=listing("sim-server"), server="server")
+    assert "could not be read" in as_stranger.warning
 
 
 def test_it_is_brought_to_all_who_take_it() -> None:

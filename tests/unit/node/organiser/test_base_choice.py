@@ -30,6 +30,7 @@ def test_the_states_of_many_stages_are_found_within_the_streams_that_a_stranger_
     chains = [bytes([stage]) * 32 for stage in range(40)]
     phase = SimpleNamespace(state="running", chain_ids=chains, manifest=SimpleNamespace(chains=chains), bases=())
     phase.holding = lambda base: phase
-    bases = asyncio.run(base_choice.BaseFinder(None, phase, ["archive"], ["gone"]).newest())
+    finder = base_choice.BaseFinder(None, phase, ["archive"], ["gone"], believes_archives=True)
+    bases = asyncio.run(finder.newest())
     assert [base.chain for base in bases] == phase.chain_ids
     assert asked == {"archive": 40, "gone": 1}
