@@ -273,7 +273,7 @@ async def _find_in_logs(
         if fits:
             chosen = _only(fits, heads, wanted, "")
             reporters = [peer for peer, head in found if head.id.hex() == wanted]
-            if commit is None and servers.issuperset(reporters):
+            if commit is None and set(reporters) <= servers:
                 return replace(chosen, warning=f"the commit is signed, but {_servers_word(reporters)}")
             return chosen
     if not logs:
