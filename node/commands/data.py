@@ -166,7 +166,7 @@ def show(
         details = [human_bytes(file.size)]
         details += [several(survey.documents[file.name], "document")] if survey.documents else []
         details += [f"column {file.column}"] if file.column else []
-        typer.echo(printable(f"{file.split:<11}{file.name} ({', '.join(details)})"))
+        typer.echo(printable(f"{survey.selection.use_of(file):<11}{file.name} ({', '.join(details)})"))
     for name, reason in list(skipped.items())[:LISTED]:
         typer.echo(printable(f"{'skipped':<11}{name}: {reason}"))
     if more := max(len(files) - LISTED, 0) + max(len(skipped) - LISTED, 0):
@@ -234,7 +234,8 @@ def _as_json(survey: Survey) -> dict[str, Any]:
 
     files = [
         {
-            "name": file.name, "split": file.split, "format": format_of(file.name), "column": file.column or None,
+            "name": file.name, "split": survey.selection.use_of(file), "format": format_of(file.name),
+            "column": file.column or None,
             "bytes": file.size, "documents": (survey.documents or {}).get(file.name),
             "broken_rows": survey.broken.get(file.name, 0), "converted_from": file.original and str(file.original),
         }

@@ -6,8 +6,9 @@ Start at :func:`.loader.open_samples`, which returns the samples of any run. The
 - ``files``, ``hub`` and ``private`` are sharded. :mod:`.selection` chooses the files, :mod:`.formats` reads them,
   :mod:`.survey` and :mod:`.hub` build the :mod:`.index` that a manifest pins, :mod:`.schedule` maps sample units to
   shards, and :mod:`.shards` tokenises those into a :mod:`.cache`. :mod:`.sequences` packs whole examples
-  into sequences, and :mod:`.counting` records their number in the index. Before any of that, :mod:`.own_files` leaves
-  out secrets, and has :mod:`.conversion` turn workbooks, documents and chat exports into plain files.
+  into sequences, and :mod:`.counting` records their number in the index, and what :mod:`.sparing` holds out. Before
+  any of that, :mod:`.own_files` leaves out secrets, and has :mod:`.conversion` turn workbooks, documents and chat
+  exports into plain files.
 
 :mod:`.rehearsal` adds ordinary conversations to the batches of a chat model.
 
@@ -20,7 +21,7 @@ import os
 import platform
 import unicodedata
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -33,7 +34,8 @@ from atoll.protocol.sync.file_list import locate_text, parse_text_list
 
 from . import stdlib, text
 from .cache import ShardCache
-from .holdout import File, split
+from .holdout import File, held_out_shares, spare, split
+from .losses import TOO_SMALL, large_losses, loss_warnings
 from .pinning import pin_sharded, read_pinned
 from .secret_files import why_secret
 from .selection import is_clutter
@@ -52,6 +54,8 @@ class Corpus:
     """The hex digest of the file list."""
     held_out: tuple[str, ...]
     """The names of the validation files. It is empty if a share of the text was held out instead."""
+    warnings: tuple[str, ...] = ()
+    """What the user should know about the split."""
 
 
 def pin(config: DataConfig) -> DataConfig:
@@ -66,7 +70,7 @@ def pin(config: DataConfig) -> DataConfig:
     if config.source == "text" and config.path is not None:
         text.refuse_keys(Path(config.path))
         _refuse_secrets(Path(os.path.expanduser(config.path)), files)
-    _split(files, config)
+    _split(files, config, 0)
     python = platform.python_version() if config.source == "stdlib" else None
     return config.model_copy(update={"files": list_hash(files), "python": python, "count": len(files)})
 
@@ -108,14 +112,17 @@ def load(config: DataConfig, context: int, cache: Path | None = None) -> Corpus:
     if config.is_sharded:
         raise DataError(f'data with source = "{config.source}" is read shard by shard; use open_samples() for it')
     files = _pinned_files(config, ShardCache(cache) if cache is not None else None)
-    train, validation, held_out = _split(files, config)
-    corpus = Corpus(train, validation, config.files or list_hash(files), held_out)
+    corpus = _split(files, config, context)
     for name, part in (("training", corpus.train), ("validation", corpus.validation)):
         if len(part) < context + 1:
             raise DataError(
                 f"the {name} text has {len(part)} bytes, fewer than one sequence of {context + 1}; "
                 "give more text or a smaller [model] context"
             )
+    if config.spares_files:
+        # The windows of an epoch miss both ends of the text. It continues with its start, so that they cover it all.
+        length = (-(-len(corpus.train) // context) + 1) * context
+        return replace(corpus, train=np.resize(corpus.train, length))
     return corpus
 
 
@@ -161,11 +168,18 @@ def _variants(files: list[File]) -> Iterator[list[File]]:
                     yield [File(name, file.data) for name, file in zip(names, kept, strict=True)]
 
 
-def _split(files: list[File], config: DataConfig) -> tuple[NDArray[np.uint8], NDArray[np.uint8], tuple[str, ...]]:
-    train, validation, names = split(files, is_spread=config.is_spread)
+def _split(files: list[File], config: DataConfig, context: int) -> Corpus:
+    names: tuple[str, ...] = ()
+    if config.spares_files:
+        train, validation, is_trained = spare(files, context + 1)
+        warnings = [TOO_SMALL] if is_trained else []
+    else:
+        train, validation, names = split(files, is_spread=config.is_spread)
+        shares = held_out_shares(files, names, is_spread=config.is_spread) if config.source == "text" else {}
+        warnings = loss_warnings(large_losses(shares))
     if not len(train) or not len(validation):
         raise DataError(f"the {config.source} data has too little text: {sum(len(f.data) for f in files)} bytes")
-    return train, validation, names
+    return Corpus(train, validation, config.files or list_hash(files), names, tuple(warnings))
 
 
 def _mismatch(config: DataConfig, found: str, count: int) -> str:

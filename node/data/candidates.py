@@ -63,10 +63,19 @@ class Selection:
     warnings: list[str] = field(default_factory=list)
     found: dict[str, Candidate] = field(default_factory=dict)
     """The used and the skipped files by name. The plain forms of a file stand in its place."""
+    lost: dict[str, float] = field(default_factory=dict)
+    """The share that validation takes of each training file that loses much, by its name. Only older runs have any."""
+
+    def use_of(self, file: Candidate) -> Split | None:
+        """Return what a file is really used for, which is validation if all of it is held out."""
+        return "validation" if self.lost.get(file.name) == 1 else file.split
+
+    def used_for(self, split: str) -> list[Candidate]:
+        return [file for file in self.files if self.use_of(file) == split]
 
     def counts(self) -> str:
         """Return a line with the number of files that are trained on, validated on and left out."""
-        trained = sum(file.split == "train" for file in self.files)
+        trained = len(self.used_for("train"))
         return (
             f"files: {trained:,} trained, {len(self.files) - trained:,} for validation, {len(self.skipped):,} left out"
         )

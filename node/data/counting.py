@@ -1,11 +1,13 @@
-"""Completes an index: its held-out rows, and the sequences that its examples fill, each of which is one sample unit."""
+"""Completes an index: what it holds out, and the sequences that its examples fill, each of which is one sample unit."""
 
 from __future__ import annotations
 
 import contextlib
 import shutil
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
+from operator import attrgetter
 from pathlib import Path
 
 import msgspec
@@ -13,19 +15,22 @@ import msgspec
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.host_limits import pool_threads
+from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import OnProgress
 
 from .cache import ShardCache, disk_errors
-from .formats.copies import digest_at
-from .formats.documents import Reader
+from .formats.copies import digest_at, row_digest
+from .formats.documents import Chunk, Reader, format_of
 from .formats.overlap import Overlap
 from .formats.report import Report
 from .formats.streams import Source
 from .index import Member, Shard
+from .losses import TOO_SMALL, large_losses, loss_warnings, overlap
 from .row_cache import RememberingEncoder, RememberingReader
-from .schedule import HELD_OUT_SHARE, VALIDATION_PARTS, Part
-from .sequences import Tally
-from .shards import ShardTokenizer
+from .schedule import HELD_OUT_SHARE, VALIDATION_PARTS, Part, Schedule
+from .sequences import Tally, token_file
+from .shards import ShardTokenizer, split_text
+from .sparing import Sparing
 from .survey import Survey
 from .tokens.packing import Encoded, Encoder
 from .tokens.tokenizer import ByteTokenizer, Tokenizer
@@ -46,32 +51,120 @@ class ShardCounter(ShardTokenizer):
         """Return how to read a piece, which is downloaded if it is on the Hub."""
         return self._source(member)
 
+    def held_out_shares(self, schedule: Schedule, part: Part) -> dict[int, float]:
+        """Return the share that an older run holds out of each whole file in a validation part, by its number."""
+        files: list[int] = []  # The file of each chunk.
+        chunks: list[Chunk] = []
+        for member in self._members[part.shard]:
+            content = list(self._read_member(part.shard, member, self._reader(part.shard)))
+            files += [member.number] * len(content)
+            chunks += content
+        named = set(self._index.held_out)
+        sizes = [chunk.size for chunk in chunks]
+        lost = [chunk.size * (row_digest(chunk) in named) for chunk in chunks]
+        if not any(lost):
+            sizes, lost = self._lost_tokens(schedule, part, chunks)
+        elif self._config.hold_out is False:
+            return {}
+        totals: Counter[int] = Counter()
+        losses: Counter[int] = Counter()
+        for file, size, loss in zip(files, sizes, lost, strict=True):
+            totals[file] += size
+            losses[file] += min(loss, size)
+        whole = {member.number for member in self._members[part.shard] if len(member.file.pieces) == 1}
+        return {file: losses[file] / totals[file] for file in +losses if file in whole}
+
+    def _lost_tokens(self, schedule: Schedule, part: Part, chunks: list[Chunk]) -> tuple[list[int], list[int]]:
+        """Return the tokens of each chunk, and those that a node holds out where the index names no row."""
+        held_out: list[range] = []
+        layout = self._layout(part, 0)._replace(on_held_out=held_out.append)
+        encoded = list(self.encoder.encode(chunks))
+        kept = [layout.fit(tokens) if is_example else tokens for tokens, is_example in encoded]
+        sizes = [0 if tokens is None else len(tokens) for tokens in kept]
+        tally = Tally()
+        list(token_file(encoded, layout, tally))
+        if not tally.has_examples:
+            held_out = split_text(schedule, part, sum(sizes)).held_out
+        elif layout.trains_all:
+            held_out = []
+        return sizes, overlap(sizes, held_out)
+
     def _reader(self, shard: int) -> Reader:
         if self._is_on_hub(self._members[shard][0]):
             return super()._reader(shard)
         return RememberingReader(self._config.of_source(self._index.shards[shard].source), self.row_report)
 
 
-def hold_out_rows(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int | None) -> None:
-    """Name the held-out rows in the index of ``survey``, for each source that has no validation files.
+def hold_out_rows(survey: Survey, config: DataConfig, tokenizer: Tokenizer | None, context: int | None) -> None:
+    """Name the held-out rows and excerpts in the index of ``survey``, for each source that has no validation files.
+
+    Without a tokenizer, a character counts as a token, and the result is only for display.
 
     Raises:
         NetworkError: A file on the Hub cannot be downloaded.
     """
     digests: set[str] = set()
     below: dict[int, str] = {}
-    with open_counter(survey, config, tokenizer, context or ANY_CONTEXT) as (shards, _):
+    encoding = tokenizer or ByteTokenizer()
+    with open_counter(survey, config, encoding, context or ANY_CONTEXT) as (shards, _):
+        tokens_of = shards.tokens_of if tokenizer else attrgetter("length")
+        sparing = Sparing(survey.index, shards.chunks_of, tokens_of)
         for number, schedule in enumerate(shards.schedule.sources):
+            if schedule.has_validation_files:
+                continue
+            parts = [part for part in schedule.validation if is_read(_source_of(survey, part), encoding)]
+            if config.spares_files and _has_few_texts(survey, schedule):
+                parts = schedule.validation
+            for part in (part for part in schedule.validation if part not in parts):
+                shard = survey.index.shards[part.shard]
+                # About the quota of this part's rows lies below the bound.
+                # With many parts, the quota is less than a usual row, and most parts would have none.
+                tokens = schedule.quota * max(len(schedule.validation) // VALIDATION_PARTS, 1)
+                below[number] = digest_at(min(tokens * shard.parts / shard.tokens, 1 / HELD_OUT_SHARE))
+            if config.spares_files:
+                sparing.add(number, schedule, parts)
+            else:
+                for part in parts:
+                    digests.update(shards.choose_held_out(part, digests, tokens_of))
+        if config.spares_files:
+            index = sparing.index(trains_all=config.hold_out is False)
+        else:
+            index = msgspec.structs.replace(survey.index, held_out=sorted(digests))
+    survey.index = msgspec.structs.replace(index, held_out_below=below)
+    is_too_small = len(index.too_small) == max(len(index.sources), 1)
+    has_only_named = config.spares_files or survey.example_shards == list(range(len(index.shards)))
+    survey.trains_all = is_too_small or (config.hold_out is False and has_only_named)
+    for number in index.too_small if config.hold_out is not False else ():
+        survey.warnings.append(f"{printable(index.sources[number])}: {TOO_SMALL}" if index.sources else TOO_SMALL)
+
+
+def _source_of(survey: Survey, part: Part) -> Survey:
+    return [source for source in survey.parts or [survey] if source.first_shard <= part.shard][-1]
+
+
+def _has_few_texts(survey: Survey, schedule: Schedule) -> bool:
+    """Return whether the validation parts of a source have text files, and are small enough to download."""
+    members = survey.index.members()
+    pieces = [member for shard in {part.shard for part in schedule.validation} for member in members[shard]]
+    has_texts = any(format_of(member.file.name) == "text" for member in pieces)
+    return has_texts and sum(member.piece.size for member in pieces) <= COUNTED_HUB_BYTES
+
+
+def find_losses(survey: Survey, config: DataConfig, tokenizer: Tokenizer | None, context: int | None) -> None:
+    """Record the local files of which a run below ``data.sampling = 3`` holds out much, and warn of them."""
+    index = survey.index
+    shares: dict[str, float] = {}
+    with open_counter(survey, config, tokenizer or ByteTokenizer(), context or ANY_CONTEXT) as (shards, _):
+        for schedule in shards.schedule.sources:
             for part in [] if schedule.has_validation_files else schedule.validation:
-                source = [one for one in survey.parts or [survey] if one.first_shard <= part.shard][-1]
-                if is_read(source, tokenizer):
-                    digests.update(shards.choose_held_out(part, digests))
-                else:  # About the quota of this part's rows lies below the bound.
-                    shard = survey.index.shards[part.shard]
-                    # With many parts, the quota is less than a usual row, and most parts would have none.
-                    tokens = schedule.quota * max(len(schedule.validation) // VALIDATION_PARTS, 1)
-                    below[number] = digest_at(min(tokens * shard.parts / shard.tokens, 1 / HELD_OUT_SHARE))
-    survey.index = msgspec.structs.replace(survey.index, held_out=sorted(digests), held_out_below=below)
+                shard = index.shards[part.shard]
+                is_local = _source_of(survey, part).revision is None
+                if is_local and shard.pieces > 1 and shard.parts == 1:
+                    with contextlib.suppress(DataError):  # The steps that need these tokens report the fault.
+                        found = shards.held_out_shares(schedule, part)
+                        shares |= {index.files[number].name: share for number, share in found.items()}
+    survey.selection.lost = large_losses(shares)
+    survey.warnings += loss_warnings(survey.selection.lost)
 
 
 def is_read(source: Survey, tokenizer: Tokenizer) -> bool:

@@ -1,8 +1,10 @@
 """Splits in-memory files into training and validation bytes, using only their names and sizes.
 
-Files of ``SMALLEST`` to ``LARGEST`` bytes are ordered by the BLAKE3 of their names, and the first ``HELD_OUT`` of
-them become the validation set. These bounds give a set with many files that is cheap to score: about 160 kB and a
-few CPU seconds for the standard library.
+With ``data.sampling = 3``, :func:`spare` takes excerpts, and no file loses more than a tenth.
+
+In :func:`split`, files of ``SMALLEST`` to ``LARGEST`` bytes are ordered by the BLAKE3 of their names, and the first
+``HELD_OUT`` of them become the validation set. These bounds give a set with many files that is cheap to score: about
+160 kB and a few CPU seconds for the standard library.
 """
 
 from __future__ import annotations
@@ -13,7 +15,9 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from .mixing.validation import Split
+from .losses import overlap
+from .mixing.excerpts import USABLE, between_words, choose_excerpts
+from .mixing.validation import PLACES, Split
 
 HELD_OUT = 56
 SMALLEST, LARGEST = 1 << 10, 6 << 10
@@ -46,11 +50,47 @@ def split(
             train = _join([f for f in files if f.name not in held_out])
             return train, _join([f for f in files if f.name in held_out]), tuple(sorted(held_out))
     joined = _join(files)
-    cut = len(joined) - min(len(joined) // 20, TAIL)
-    if not is_spread or not cut:
-        return joined[:cut], joined[cut:], ()
-    sides = Split.evenly(len(joined), len(joined) - cut)
+    sides = _sides(len(joined), is_spread=is_spread)
     return _gather(joined, sides.train), _gather(joined, sides.held_out), ()
+
+
+def _sides(length: int, *, is_spread: bool) -> Split:
+    cut = length - min(length // 20, TAIL)
+    if not is_spread or not cut:
+        return Split([range(cut)], [range(cut, length)])
+    return Split.evenly(length, length - cut)
+
+
+def held_out_shares(files: list[File], names: tuple[str, ...], *, is_spread: bool) -> dict[str, float]:
+    """Return the share that :func:`split` holds out of each file, given the names that it has returned."""
+    if names:
+        return dict.fromkeys(names, 1.0)
+    files = sorted(files, key=lambda f: f.name)
+    sizes = [len(file.data) + 1 for file in files]
+    lost = overlap(sizes, _sides(sum(sizes), is_spread=is_spread).held_out)
+    return {file.name: loss / size for file, size, loss in zip(files, sizes, lost, strict=True)}
+
+
+def spare(files: list[File], least: int) -> tuple[NDArray[np.uint8], NDArray[np.uint8], bool]:
+    """Return the training bytes, the validation bytes, and whether those are trained too.
+
+    They are if the files cannot spare ``least`` bytes.
+    """
+    files = sorted(files, key=lambda f: f.name)
+    lengths = [len(file.data) for file in files]
+    excerpts = choose_excerpts(lengths, min(sum(lengths) // 20, TAIL), PLACES)
+    joined = _join(files)
+    is_held = np.zeros(len(joined), bool)
+    offset = 0
+    for number, file in enumerate(files):
+        for excerpt in excerpts.get(number, ()):
+            start, stop = between_words(file.data, b" ", excerpt)
+            is_held[offset + start : offset + stop] = True
+        offset += len(file.data) + 1
+    if is_held.sum() >= max(least, USABLE):
+        return joined[~is_held], joined[is_held], False
+    scored = Split.evenly(len(joined), min(len(joined), TAIL)).held_out
+    return joined, _gather(joined, scored), True
 
 
 def _gather(text: NDArray[np.uint8], stretches: list[range]) -> NDArray[np.uint8]:

@@ -22,6 +22,8 @@ MAX_SHARD_BYTES = 1 << 26
 SHARDS = 20_000
 MAX_PARTS = 1 << 22
 
+Position = Annotated[int, msgspec.Meta(ge=0, le=1 << 32)]
+
 
 class IndexedFile(ListedFile, frozen=True, omit_defaults=True):
     """A data file. ``column`` is the key of its text column, or None if it is detected after the download."""
@@ -71,6 +73,10 @@ class Index(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     """For each source that signing has not read, by its number, the digest below which its rows are held out."""
     bos: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)] | None = None
     """The token with which every sequence of plain text starts."""
+    excerpts: dict[str, list[tuple[Position, Position]]] = {}
+    """The start and the end of each excerpt that is held out, by the digest of its text (:mod:`.sparing`)."""
+    too_small: list[int] = []
+    """The sources that can spare nothing, so that their validation rows and excerpts are trained too."""
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)
@@ -99,6 +105,10 @@ class Index(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
                 raise ValueError(f"it has more than {MAX_PARTS} parts")
             if any(len(shard.sequences) not in (0, shard.parts) for shard in index.shards):
                 raise ValueError("its counts do not match its parts")
+            for stretches in index.excerpts.values():
+                bounds = list(itertools.chain.from_iterable(stretches))
+                if not bounds or bounds != sorted(bounds):
+                    raise ValueError("its excerpts are not in order")
             # The shards of each source are consecutive, and the sources are in order.
             sources = [source for source, _ in itertools.groupby(shard.source for shard in index.shards)]
             if index.shards and sources != list(range(len(index.sources) or 1)):

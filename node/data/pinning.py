@@ -24,7 +24,7 @@ from atoll.protocol.sync.file_list import SEPARATOR, OnProgress, local_paths, pa
 from . import hub, text
 from .cache import write_atomically
 from .converted_files import keep, locate_copy, publish_converted
-from .counting import count_examples, hold_out_rows
+from .counting import count_examples, find_losses, hold_out_rows
 from .faults import MAX_FILES, REMEDY, find_faults, held_out_faults
 from .formats.copies import Repeats
 from .formats.documents import Reader, find_columns, format_of
@@ -174,8 +174,11 @@ def _survey(config: DataConfig, tokenizer: Tokenizer | None, context: int | None
     survey.warnings[:0] = survey.selection.warnings
     if tokenizer is not None:
         survey.index = msgspec.structs.replace(survey.index, bos=bos_of(config, tokenizer))
-    if config.keeps_copies_together and tokenizer is not None:
+    is_only_listed = tokenizer is None and survey.documents is None
+    if config.keeps_copies_together and not is_only_listed:
         hold_out_rows(survey, config, tokenizer, context)
+    if not config.spares_files and config.source != "hub":
+        find_losses(survey, config, tokenizer, context)
     if config.examples and tokenizer is not None and context is not None:
         count_examples(survey, config, tokenizer, context, on_progress)
     if survey.overlap:

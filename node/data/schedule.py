@@ -10,7 +10,7 @@ mapping from the index, the context and the seed. docs/spec/samples.md specifies
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,6 +32,8 @@ VALIDATION_PARTS = 4
 """The most parts that the validation set of such a run is taken from."""
 HELD_OUT_SHARE = 20
 """Without validation files, at most one in this many tokens of a part is held out."""
+
+_Count = TypeVar("_Count", int, NDArray[np.int64])
 
 
 class Part(NamedTuple):
@@ -58,19 +60,30 @@ class Schedule:
         seed: The seed of the order.
         val_tokens: The most tokens in the validation set.
         mix_bytes: The most bytes of files that are mixed at once, or None for the order of older runs.
+        spares_files: Whether the run has ``data.sampling = 3``.
 
     Attributes:
         slots: The number of sample units that each part gives in an epoch, by its position in the index.
         units: The number of sample units in an epoch.
         validation: The parts that the validation set is taken from.
+        is_named: Whether the index names all that is held out. Its token counts then leave that out.
         group_size: The most parts whose sequences are shuffled together.
         bos: The first token of every sequence of plain text, if there is one.
     """
 
     def __init__(
-        self, index: Index, context: int, seed: int, val_tokens: int, source: int = 0, mix_bytes: int | None = None
+        self,
+        index: Index,
+        context: int,
+        seed: int,
+        val_tokens: int,
+        source: int = 0,
+        mix_bytes: int | None = None,
+        *,
+        spares_files: bool = False,
     ) -> None:
         self.context = context
+        self.spares_files = spares_files
         self.seed = seed
         self.bos = index.bos
         self.names = [""]
@@ -93,9 +106,10 @@ class Schedule:
             self.interleaving = Interleaving(np.where(is_validation[self._first], 0, sizes), counts, mix_bytes)
         self.validation = [self.part(int(position)) for position in chosen]
         self.quota = max(val_tokens // max(len(chosen), 1), 2)
-        if not self.has_validation_files:
+        self.is_named = spares_files and not self.has_validation_files and source not in index.held_out_below
+        if not (self.has_validation_files or self.is_named):
             tokens[chosen] -= np.minimum(tokens[chosen] // HELD_OUT_SHARE, self.quota)
-        self.slots = np.where(is_validation | (tokens == 0), 0, np.maximum((tokens - 1) // context, 1))
+        self.slots = np.where(is_validation | (tokens == 0), 0, np.maximum(self.windows(tokens - 1), 1))
         for first, shard in zip(self._first, shards, strict=True):
             if shard.sequences and index.context == context:
                 self.slots[first : first + shard.parts] = shard.sequences
@@ -104,6 +118,10 @@ class Schedule:
         self._epochs: dict[int, _Epoch] = {}
         self._groups = self._cut_groups()
         self.group_size = int(np.diff(self._groups).max(initial=1))
+
+    def windows(self, targets: _Count) -> _Count:
+        """Return the sequences for so many predicted tokens. Older runs drop the rest, which may be a whole file."""
+        return -(-targets // self.context) if self.spares_files else targets // self.context
 
     def _validation_from_few_files(
         self, pool: NDArray[np.int64], counts: NDArray[np.int64], tokens: NDArray[np.int64]
@@ -144,7 +162,7 @@ class Schedule:
 
         With an interleaving, only their number counts, because they are excerpts from the whole part.
         """
-        if part not in self.validation:
+        if part not in self.validation or self.is_named:
             return range(tokens, tokens)
         if self.has_validation_files:
             return range(min(tokens, self.quota))

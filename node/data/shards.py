@@ -20,7 +20,7 @@ from atoll.protocol.base.errors import DataError
 
 from . import hub
 from .cache import ShardCache, disk_errors, write_atomically
-from .formats.copies import choose_rows, row_digest
+from .formats.copies import choose_rows, cut_out, row_digest, text_digest
 from .formats.documents import Chunk, Reader, find_columns
 from .formats.overlap import Overlap
 from .formats.report import Report
@@ -53,7 +53,7 @@ def schedule_for(data: DataConfig, index: Index, context: int, seed: int = 0, *,
     val_tokens = val_tokens_of(data, is_bytes=is_bytes)
     if data.weights or index.sources:
         return Mixture(data, index, context, seed, val_tokens)
-    return Schedule(index, context, seed, val_tokens, mix_bytes=data.mix_bytes)
+    return Schedule(index, context, seed, val_tokens, mix_bytes=data.mix_bytes, spares_files=data.spares_files)
 
 
 def val_tokens_of(config: DataConfig, *, is_bytes: bool) -> int:
@@ -113,18 +113,22 @@ class ShardReader:
         return source
 
     def _read(self, shard: int, reader: Reader) -> Iterator[Chunk]:
-        entry = self._index.shards[shard]
-        config = self._config.of_source(entry.source)
         for member in self._members[shard]:
-            source = self._source(member)
-            self.on_source(source)
-            column = member.file.column
-            if column is None:
-                column = find_columns(source, config)
-            chunks = reader.read(source, column)
-            if self.overlap:
-                chunks = self.overlap.watch(chunks, source.name, entry.is_validation)
-            yield from chunks
+            yield from self._read_member(shard, member, reader)
+
+    def _read_member(self, shard: int, member: Member, reader: Reader) -> Iterator[Chunk]:
+        entry = self._index.shards[shard]
+        source = self._source(member)
+        self.on_source(source)
+        column = member.file.column
+        if column is None:
+            column = find_columns(source, self._config.of_source(entry.source))
+        chunks = reader.read(source, column)
+        if self.overlap:
+            chunks = self.overlap.watch(chunks, source.name, entry.is_validation)
+        if self._config.spares_files:
+            return (msgspec.structs.replace(chunk, file=member.number) for chunk in chunks)
+        return chunks
 
 
 class ShardTokenizer(ShardReader):
@@ -185,7 +189,7 @@ class ShardTokenizer(ShardReader):
             tally.held_out = len(held_out)
             if held_out.start > 1:
                 tally.tokens, tally.trained = held_out.start, held_out.start - 1
-                tally.sequences = max(tally.trained // self.schedule.context, 1)
+                tally.sequences = max(self.schedule.sources[0].windows(tally.trained), 1)
         return tally
 
     def first(self, count: int, shard: int = 0) -> list[Encoded]:
@@ -198,30 +202,38 @@ class ShardTokenizer(ShardReader):
         )
         return list(itertools.islice((Encoded(tokens, kind) for tokens, kind in found if tokens is not None), count))
 
-    def choose_held_out(self, part: Part, known: Collection[str]) -> list[str]:
+    def choose_held_out(self, part: Part, known: Collection[str], tokens_of: Callable[[Chunk], int]) -> list[str]:
         """Return the digests of the rows that a part should hold out, given those that others do."""
-        layout = self._layout(part, 0)
+        return choose_rows(self.chunks_of(part), self._layout(part, 0).quota, 1 / HELD_OUT_SHARE, tokens_of, known)
 
-        def tokens_of(chunk: Chunk) -> int:
-            ((tokens, is_example),) = self.encoder.encode([chunk])
-            kept = layout.fit(tokens) if is_example else tokens
-            return 0 if kept is None else len(kept)
+    def chunks_of(self, part: Part) -> list[Chunk]:
+        """Return the content of a part, including what is held out."""
+        return list(self._chunks(part, self._reader(part.shard), Tally()))
 
-        chunks = self._chunks(part, self._reader(part.shard), Tally())
-        return choose_rows(chunks, layout.quota, 1 / HELD_OUT_SHARE, tokens_of, known)
+    def tokens_of(self, chunk: Chunk) -> int:
+        """Return the tokens of a chunk in a token file, which are 0 if it is left out."""
+        ((tokens, is_example),) = self.encoder.encode([chunk])
+        layout = Layout(self.schedule.context, drops=self._config.overlong == "drop")
+        kept = layout.fit(tokens) if is_example else tokens
+        return 0 if kept is None else len(kept)
+
+    def _trains_all(self, part: Part) -> bool:
+        """Return whether the rows and excerpts that the index names stay in a part's training data."""
+        return self._config.hold_out is False or self._index.shards[part.shard].source in self._index.too_small
 
     def _layout(self, part: Part, slots: int) -> Layout:
         config, schedule = self._config, self.schedule
+        is_chosen_here = any(part in source.validation and not source.is_named for source in schedule.sources)
         return Layout(
             schedule.context,
             is_single=config.packing != "best-fit",
             drops=config.overlong == "drop",
-            held_out=(lambda tokens: len(schedule.held_out(part, tokens))) if part in schedule.validation else None,
+            held_out=(lambda tokens: len(schedule.held_out(part, tokens))) if is_chosen_here else None,
             is_validation=self._index.shards[part.shard].is_validation,
             slots=slots,
             quota=next((source.quota for source in schedule.sources if part in source.validation), 0),
             has_bos=self._index.bos is not None,
-            trains_all=config.hold_out is False,
+            trains_all=self._trains_all(part),
         )
 
     def _chunks(self, part: Part, reader: Reader, tally: Tally) -> Iterator[Chunk]:
@@ -232,8 +244,10 @@ class ShardTokenizer(ShardReader):
         return _read_part(self._cache.unpacked(part.shard), part.number, parts)
 
     def _without_held_out(self, chunks: Iterable[Chunk], part: Part, held: dict[str, Chunk]) -> Iterator[Chunk]:
-        """Yield the chunks that the index does not hold out, and put one copy of each other into ``held``."""
+        """Yield what the index does not hold out of the chunks, and put one copy of the rest into ``held``."""
         shard = self._index.shards[part.shard]
+        excerpts = {} if shard.is_validation else self._index.excerpts
+        trains_all = self._trains_all(part)
         named = set(self._index.held_out)
         below = self._index.held_out_below.get(shard.source, "")
         is_searched = bool(named or below) and not shard.is_validation
@@ -241,8 +255,14 @@ class ShardTokenizer(ShardReader):
             digest = row_digest(chunk) if is_searched else None
             if digest is not None and (digest in named or digest < below):
                 held[digest] = chunk
-                if self._config.hold_out is False:
+                if trains_all:
                     yield chunk
+            elif excerpts and not chunk.is_example and (digest := text_digest(chunk)) in excerpts:
+                rest, held[digest] = cut_out(chunk, excerpts[digest])
+                if trains_all:
+                    yield chunk
+                elif rest.length:
+                    yield rest
             else:
                 yield chunk
 
@@ -254,7 +274,9 @@ class ShardTokenizer(ShardReader):
             held: dict[str, Chunk] = {}
 
             def held_rows() -> Iterator[Encoded]:
-                for digest in sorted(held) if layout.quota else ():
+                # Excerpts come last, because the quota may cut one, but not an example.
+                order = sorted(held, key=lambda digest: (digest in self._index.excerpts, digest))
+                for digest in order if layout.quota else ():
                     yield from self.encoder.encode([held[digest]])
 
             trained = self.encoder.encode(self._without_held_out(chunks, part, held))
@@ -316,7 +338,7 @@ class ShardSamples:
             sequences = Sequences.of(partial(self._read, part), length := self._length(part))
             split = self._split(schedule, part, length)
             targets = split.train_tokens - 1
-            count = targets // context if sequences is None else len(sequences.train)
+            count = schedule.windows(targets) if sequences is None else len(sequences.train)
             turns = [slot for _, _, slot in found]
             if count > slots:
                 taken = np.array([(epoch * slots + slot) % count for _, epoch, slot in found], np.int64)
@@ -325,7 +347,7 @@ class ShardSamples:
             for (row, epoch, _), turn in zip(found, turns, strict=True):
                 if sequences is not None:
                     pieces[row] = sequences.examples(turn, schedule.bos) if turn < count else []
-                elif count > slots:
+                elif count > slots or (count == slots and schedule.spares_files):
                     pieces[row] = [
                         self._window(part, split.locate(turn * context, (turn + 1) * context + 1), schedule.bos)
                     ]
@@ -367,14 +389,12 @@ class ShardSamples:
 
     def _split(self, schedule: Schedule, part: Part, length: int) -> Split:
         """Return the training and the validation tokens in the token file of a part without examples."""
-        held_out = schedule.held_out(part, length)
         if part in schedule.validation and length > 2:
             tokens, magic = self._read(part, range(length - 2, length)).tolist()
             if magic == HELD_OUT_MAGIC:
                 held_out = held_out_rows(length, tokens)
-            elif schedule.interleaving is not None:
-                return Split.evenly(length, len(held_out), -(-PLACES // len(schedule.validation)))
-        return Split([range(held_out.start)], [held_out])
+                return Split([range(held_out.start)], [held_out])
+        return split_text(schedule, part, length)
 
     def _window(self, part: Part, stretches: list[range], bos: int | None) -> Packed:
         return with_bos(np.concatenate([self._read(part, positions) for positions in stretches]), bos)
@@ -398,6 +418,14 @@ class ShardSamples:
             time.sleep(0.1)
         with disk_errors(path), path.open("rb", buffering=0) as file:
             yield file
+
+
+def split_text(schedule: Schedule, part: Part, length: int) -> Split:
+    """Return the training and the validation tokens of a part of plain text in which the index names nothing."""
+    held_out = schedule.held_out(part, length)
+    if part in schedule.validation and length > 2 and schedule.interleaving is not None:
+        return Split.evenly(length, len(held_out), -(-PLACES // len(schedule.validation)))
+    return Split([range(held_out.start)], [held_out])
 
 
 def _slot_range(slot: int, slots: int, epoch: int, targets: int, context: int) -> tuple[int, int]:

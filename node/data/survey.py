@@ -75,12 +75,14 @@ class Survey:
     """The examples that were read if the counts are scaled up from them (:mod:`.estimation.estimate`), or else 0."""
     first_roles: Counter[str] = field(default_factory=Counter)
     """How many conversations of local files begin with each role."""
+    trains_all: bool = False
+    """Whether all that is taken from the training data for validation is trained too."""
 
     def count(self, split: str) -> int | None:
         """Return the number of documents in a split."""
         if self.documents is None:
             return None
-        return sum(self.documents[file.name] for file in self.selection.files if file.split == split)
+        return sum(self.documents[file.name] for file in self.selection.used_for(split))
 
     def system_share(self) -> float:
         """Return the share of the conversations that have their own system prompt, as far as they were read."""
@@ -158,7 +160,9 @@ def survey_local(
     if overlap is None and train_files < len(files):
         overlap = Overlap()
     survey = Survey(selection, Index(1, files, []), documents, report=Report(notes=selection.notes), overlap=overlap)
-    repeats = Repeats(keeps_rows_apart=True) if config.keeps_copies_together and train_files == len(files) else None
+    repeats = None
+    if config.keeps_copies_together and train_files == len(files):
+        repeats = Repeats(keeps_rows_apart=True, spares_files=config.spares_files)
 
     def read(members: list[Member]) -> Iterator[Chunk]:
         nonlocal done

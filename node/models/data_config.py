@@ -107,9 +107,9 @@ class DataConfig(Table):
     reader: int | None = Field(default=None, ge=2, le=NEWEST_READER)
     """2 reads cards, and more writers and chat templates. 3 adds choices, nested answers and exact card patterns. 4
     trains on no copy of a held-out row."""
-    sampling: int | None = Field(default=None, ge=1, le=2)
+    sampling: int | None = Field(default=None, ge=1, le=3)
     """2 mixes many files in every round, holds out text from the whole corpus, and starts every sequence of plain text
-    with the tokenizer's BOS."""
+    with the tokenizer's BOS. 3 also holds out at most a tenth of any file."""
     mix_mb: int | None = Field(default=None, ge=1, le=1_000_000)
     """The most megabytes of a source's files that a node mixes at once. The default is 1000. A new run lowers it
     if its sources or epochs would otherwise cost too much disk space or traffic."""
@@ -123,8 +123,8 @@ class DataConfig(Table):
     """The share of the trained rows that are ordinary conversations, on which a chat model with LoRA is kept close to
     its base. They come with atoll, and do not count towards the budget."""
     hold_out: bool | None = None
-    """Whether the examples that are chosen for validation are kept out of training, which is the default. With false,
-    all are trained, and the validation loss shows only how well the model knows them."""
+    """Whether the data that is chosen for validation is kept out of training, which is the default. With false, all
+    is trained, and the validation loss shows only how well the model knows it."""
     fill: float | None = Field(default=None, gt=0, le=1)
     """The share of the budget's tokens that is not padding. Signing renews it. It is only used to show real tokens."""
 
@@ -161,6 +161,8 @@ class DataConfig(Table):
                 raise ValueError(f"{name} needs files or Hub data, a reader and protocol 5; set them, or remove it")
         if self.scripts is not None and (self.reader or 0) < 4:
             raise ValueError("scripts needs files or Hub data, reader = 4 and protocol = 7; set them, or remove it")
+        if self.spares_files and self.is_sharded and not self.keeps_copies_together:
+            raise ValueError("sampling = 3 needs examples = true and reader = 4; set them, or write sampling = 2")
         if self.mix_mb is not None and not self.is_spread:
             raise ValueError("mix_mb needs sampling = 2 and protocol = 8; set them, or remove it")
         sources = 1 if self.weights is None else len(parse_weights(self.weights)) + 1  # The last is for validation.
@@ -202,7 +204,12 @@ class DataConfig(Table):
     @property
     def is_spread(self) -> bool:
         """Whether samples and validation data are drawn from the whole corpus, and plain text starts with BOS."""
-        return self.sampling == 2
+        return (self.sampling or 1) >= 2
+
+    @property
+    def spares_files(self) -> bool:
+        """Whether validation takes at most a tenth of any file, and an epoch has all the rest."""
+        return (self.sampling or 1) >= 3
 
     @property
     def mix_bytes(self) -> int | None:

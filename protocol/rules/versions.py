@@ -116,6 +116,7 @@ FEATURES: tuple[Feature, ...] = (
     Feature(9, "data", "rehearsal", is_any_value=True),
     Feature(9, "data", "fill", is_any_value=True),
     Feature(9, "data", "hold_out", is_any_value=True),
+    Feature(10, "data", "sampling", above=2),
 )
 
 

@@ -1,6 +1,7 @@
 """Keeps all copies of a row on one side of the automatic validation split, and warns of those that it cannot.
 
 From ``data.reader = 4`` on, the index names the held-out rows by their digests, and no part trains on such a row.
+With ``data.sampling = 3``, it names excerpts by the digests of their texts in the same way.
 """
 
 from __future__ import annotations
@@ -24,6 +25,9 @@ COSTLY_ROW = 0.05
 REPEATED_LINES = 1 / 3
 """Like :data:`REPEATED_ROWS`, for the characters in repeated lines. Source code repeats a good part of its lines."""
 
+Stretches = list[tuple[int, int]]
+"""The start and the end of each excerpt of a text."""
+
 
 def row_digest(chunk: Chunk) -> str | None:
     """Return the hex digest of an example or a whole document, or None for token ids and a piece of a long text."""
@@ -34,6 +38,22 @@ def row_digest(chunk: Chunk) -> str | None:
     else:
         return None
     return blake3(content).hexdigest(DIGEST_BYTES)
+
+
+def text_digest(chunk: Chunk) -> str:
+    """Return the hex digest of a chunk of text or token ids. That of a whole document is its :func:`row_digest`."""
+    return blake3(chunk.ids or chunk.text.encode()).hexdigest(DIGEST_BYTES)
+
+
+def cut_out(chunk: Chunk, stretches: Stretches) -> tuple[Chunk, Chunk]:
+    """Return a chunk of text or token ids without its excerpts, and those."""
+    starts = [start for start, _ in stretches]
+    stops = [stop for _, stop in stretches]
+    rest = chunk.only(list(map(range, [0, *stops], [*starts, chunk.length])))
+    excerpts = chunk.only(list(map(range, starts, stops)))
+    if excerpts.length == chunk.length:
+        return rest, chunk
+    return rest, msgspec.structs.replace(excerpts, is_first=False, is_last=False)
 
 
 def digest_at(share: float) -> str:
@@ -89,10 +109,12 @@ class Repeats:
 
     Args:
         keeps_rows_apart: Whether the run has no row on both sides. Only the lines of different documents count then.
+        spares_files: Whether a row stays in training if its copies are much of a file.
     """
 
-    def __init__(self, *, keeps_rows_apart: bool) -> None:
+    def __init__(self, *, keeps_rows_apart: bool, spares_files: bool = False) -> None:
         self._keeps_rows_apart = keeps_rows_apart
+        self._spares_files = spares_files
         self._rows: Counter[str] = Counter()
         self._lines: set[int] = set()
         self._characters = 0
@@ -123,7 +145,8 @@ class Repeats:
         total = max(self._rows.total(), 1)
         copies = (self._rows.total() - len(self._rows)) / total
         rarest = min(self._rows.values(), default=0) / total
-        if self._keeps_rows_apart and copies and len(self._rows) > 1 and rarest > COSTLY_ROW:
+        is_costly = copies and len(self._rows) > 1 and rarest > COSTLY_ROW
+        if self._keeps_rows_apart and is_costly and not self._spares_files:
             return [
                 f"the data has only {len(self._rows)} different rows, and one of them is held out with all its copies, "
                 f"so at least {rarest:.0%} of the data is never trained; give separate data with --val-data"

@@ -71,6 +71,8 @@ class Chunk(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the document starts with this chunk."""
     id_type: Literal["<u2", "<u4"] = "<u2"
     example: Example | None = None
+    file: int = 0
+    """The position of its file in the index. Only a run with ``data.sampling = 3`` stores it in unpacked shards."""
 
     @property
     def is_example(self) -> bool:
@@ -83,6 +85,20 @@ class Chunk(msgspec.Struct, frozen=True, omit_defaults=True):
         if self.example is not None:
             return self.example.size
         return len(self.text) + len(self.ids) + sum(len(turn["content"]) + 16 for turn in self.messages)
+
+    @property
+    def length(self) -> int:
+        """The length in characters, or in token ids."""
+        return len(self.ids) // np.dtype(self.id_type).itemsize if self.ids else self.size
+
+    def only(self, stretches: Sequence[range]) -> Chunk:
+        """Return a chunk of text or token ids with only these positions."""
+        if self.ids:
+            width = np.dtype(self.id_type).itemsize
+            ids = b"".join(self.ids[width * stretch.start : width * stretch.stop] for stretch in stretches)
+            return msgspec.structs.replace(self, ids=ids)
+        text = "".join(self.text[stretch.start : stretch.stop] for stretch in stretches)
+        return msgspec.structs.replace(self, text=text)
 
     def token_ids(self) -> NDArray[np.uint32]:
         """Return ``ids`` as an array."""

@@ -267,7 +267,9 @@ def data_warnings(manifest: Manifest, folder: Path | None = None) -> list[str]:
         ]
     if data.keeps_copies_together or is_module(manifest.model):
         return []
-    faults = repeat_warnings(data, _text_sources(data)) if data.source == "text" else []
+    faults = []
+    if data.source == "text":
+        faults = repeat_warnings(data, _text_sources(data)) + _split_warnings(data, context)
     if data.examples and not data.is_sharded:
         return faults
     tokenizer = load_tokenizer(spec_of(tables.model).tokenizer_folder())
@@ -276,6 +278,13 @@ def data_warnings(manifest: Manifest, folder: Path | None = None) -> list[str]:
     if not data.examples:
         faults += model_faults(manifest)
     return faults
+
+
+def _split_warnings(data: DataConfig, context: int) -> list[str]:
+    try:
+        return list(load(data, context).warnings)
+    except DataError:  # The text is not on this machine.
+        return []
 
 
 def survey_for(

@@ -42,6 +42,7 @@ EXAMPLES_PROTOCOL = lowest_version({"data": {"examples": True}})
 READER_PROTOCOL = lowest_version({"data": {"reader": 2}})
 RECLAIM_PROTOCOL = lowest_version({"round": {"reclaim": True}})
 SAMPLING_PROTOCOL = lowest_version({"data": {"sampling": 2}})
+SPARING_PROTOCOL = lowest_version({"data": {"sampling": 3}})
 STEERING_PROTOCOL = lowest_version({"access": {"steerable": True}})
 WITH_ROBUST = tuple(key for key, new in marked(Manifest, NewRuns) if new.needs_robust)
 """The features of new runs that only robust merging uses."""
@@ -261,7 +262,8 @@ class RunSettings:
     def data_table(self, *, is_bytes: bool) -> dict[str, Any]:
         """Return the ``[data]`` table. ``is_bytes`` says whether the model has no tokenizer."""
         further = self.data_fields()
-        is_sharded = further.get("source") == "files" or bool(further.keys() & {"val_tokens", "packing", "scripts"})
+        needs_shards = further.keys() & {"val_tokens", "packing", "scripts", "hold_out"}
+        is_sharded = further.get("source") == "files" or bool(needs_shards)
         val_data, text_field = absolute(self.values.get("data.val_path")), self.values.get("data.text_field")
         if "weights" in further and {*self.data, *self.values.get("data.path", ())} & {*NAMED_DATA}:
             raise UsageError("weights are for folders, files and Hub data sets; stdlib and private cannot be mixed")
@@ -273,6 +275,8 @@ class RunSettings:
         if is_bytes and table["source"] == "stdlib":  # It has no BOS, and many of its files are held out anyway.
             further.pop("sampling", None)
             further.pop("mix_mb", None)
+        elif table["source"] == "stdlib" and further.get("sampling") == 3:
+            further["sampling"] = 2
         if further.get("source", table["source"]) != table["source"]:
             raise UsageError(
                 f"data.source = {further['source']} does not suit {', '.join(self.data)}, whose source is "
@@ -299,5 +303,5 @@ class RunSettings:
         if fields.get("sampling") == 1:  # Older nodes would reject the key.
             del fields["sampling"]
         elif "sampling" not in fields and is_whole and limit >= SAMPLING_PROTOCOL:
-            fields["sampling"] = 2
+            fields["sampling"] = 3 if limit >= SPARING_PROTOCOL and reader == NEWEST_READER else 2
         return fields | ({"examples": True} if is_whole else {}) | ({"reader": reader} if reader else {})

@@ -129,7 +129,7 @@ def survey_notes(survey: Survey) -> Notes:
     notes = Notes(_sizes(survey), _losses(survey))
     counts = survey.selection.counts()
     notes.add(Notes.caution(counts))
-    if not survey.selection.skipped and all(file.split == "train" for file in survey.selection.files):
+    if not survey.selection.skipped and not survey.selection.used_for("validation"):
         notes.details.append(counts)  # A command that states the number of files elsewhere may save this line.
     if skipped := survey.selection.skipped:
         examples = [f"{name} ({reason})" for name, reason in list(skipped.items())[:3]]
@@ -156,9 +156,13 @@ def _losses(survey: Survey) -> list[str]:
 def _sizes(survey: Survey) -> list[str]:
     lines = []
     for split, title in (("train", "training data"), ("validation", "validation data")):
-        files = [file for file in survey.selection.files if file.split == split]
+        files = survey.selection.used_for(split)
         count = survey.count(split)
         documents = "" if count is None else f"{several(count, 'document')} in "
         amount = f"{documents}{several(len(files), 'file')}, {human_bytes(sum(file.size for file in files))}"
-        lines.append(f"{title}: {amount if files else 'held out from the training data'}")
+        lines.append(f"{title}: {amount if files else _automatic_validation(survey)}")
     return lines
+
+
+def _automatic_validation(survey: Survey) -> str:
+    return "part of the training data, and trained too" if survey.trains_all else "held out from the training data"

@@ -66,7 +66,7 @@ def unused_settings(manifest: Manifest) -> list[str]:
             for key, value in (("loss_on", data.loss_on), ("overlong", data.overlong))
             if value is not None
         ]
-        if data.hold_out is False:
+        if data.hold_out is False and not data.spares_files:
             found.append("data.hold_out is for examples, and part of a long text is held out anyway; use --val-data")
     return found + expert_warnings(manifest) + _name_warnings(manifest.name)
 

@@ -250,7 +250,9 @@ def test_bos_starts_text_in_memory():
     assert [token for batch in samples.validation() for token in batch.tokens[:, 1:].flat] == list(range(501, 600))
 
 
-@pytest.mark.parametrize(("given", "sampling"), [({}, 2), ({"protocol": 7}, None), ({"data.sampling": 1}, None)])
+@pytest.mark.parametrize(
+    ("given", "sampling"), [({}, 3), ({"protocol": 9}, 2), ({"protocol": 7}, None), ({"data.sampling": 1}, None)]
+)
 def test_a_run_keeps_the_sampling_with_which_it_began(tmp_path, given, sampling):
     put(tmp_path, {f"{name}.jsonl": jsonl(rows(name, 50)) for name in "ab"})
     table = RunSettings({"data.path": ["a.jsonl"], **given}).data_table(is_bytes=True)

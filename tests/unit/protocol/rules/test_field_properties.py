@@ -96,6 +96,7 @@ def test_the_first_versions():
         Feature(8, "round", "minority"),
         Feature(8, "state", "selective"),
         Feature(8, "tuning", "until"),
+        Feature(10, "data", "sampling", above=2),
         Feature(9, "codec", "name", "int2"),
         *(Feature(9, "data", key, is_any_value=True) for key in ("rehearsal", "fill", "hold_out")),
         Feature(7, "round", "reclaim"),

@@ -1,0 +1,160 @@
+"""Chooses the rows and excerpts that a run with ``data.sampling = 3`` holds out. No file loses more than a tenth.
+
+Signing makes the choice and records it in the index, so nodes only look up digests. docs/spec/samples.md specifies it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from .formats.copies import Stretches, choose_rows, cut_out, row_digest, text_digest
+from .formats.documents import Chunk
+from .index import Index
+from .mixing.excerpts import FILE_SHARE, USABLE, between_words, choose_excerpts
+from .mixing.validation import PLACES
+from .schedule import HELD_OUT_SHARE, Part, Schedule
+
+SAMPLED_TEXTS = 8
+SAMPLED_CHARACTERS = 2048
+"""The tokens per character are estimated from so many characters of :data:`SAMPLED_TEXTS` texts."""
+
+
+class _Held(NamedTuple):
+    """A row, or the excerpts of one text."""
+
+    part: Part
+    characters: int
+    tokens: int
+    stretches: Stretches | None = None
+
+
+class Sparing:
+    """Collects the choice for each source, and writes it into the index.
+
+    Args:
+        index: The index without any choice.
+        chunks_of: Returns the content of a part.
+        tokens_of: Returns the tokens of a chunk, or 0 if it is left out.
+    """
+
+    def __init__(self, index: Index, chunks_of: Callable[[Part], list[Chunk]], tokens_of: Callable[[Chunk], int]):
+        self._index = index
+        self._chunks_of = chunks_of
+        self._tokens_of = tokens_of
+        self._held: dict[str, _Held] = {}
+        self._contents: dict[int, Counter[str]] = defaultdict(Counter)
+        """For each file that was read, by its number, the copies of each row and text in it."""
+        self._lengths: Counter[int] = Counter()
+        self._schedules: dict[int, Schedule] = {}
+        """The sources that have no other validation data than what is chosen here."""
+
+    def add(self, source: int, schedule: Schedule, parts: Sequence[Part]) -> None:
+        """Choose from those validation parts of a source that signing reads."""
+        if len(parts) == len(schedule.validation):
+            self._schedules[source] = schedule
+        places = -(-PLACES // max(len(schedule.validation), 1))
+        for part in parts:
+            self._choose(part, schedule.quota, places)
+
+    def index(self, *, trains_all: bool) -> Index:
+        """Return the index with the choice. With ``trains_all``, the run trains on what it names too."""
+        self._return_excess()
+        too_small = [source for source, schedule in self._schedules.items() if not self._is_usable(schedule)]
+        for source in too_small:
+            schedule = self._schedules[source]
+            self._held = {digest: held for digest, held in self._held.items() if held.part not in schedule.validation}
+
+        shards = list(self._index.shards)
+        for held in () if trains_all else self._held.values():
+            shard = shards[held.part.shard]
+            tokens = max(shard.tokens - held.tokens, shard.parts)  # A part without tokens is no validation part.
+            shards[held.part.shard] = msgspec.structs.replace(shard, tokens=tokens)
+
+        for source in too_small:
+            schedule = self._schedules[source]
+            for part in schedule.validation:
+                self._name_trained(part, schedule.quota)
+        chosen = sorted(self._held.items())
+        return msgspec.structs.replace(
+            self._index,
+            shards=shards,
+            held_out=[digest for digest, held in chosen if held.stretches is None],
+            excerpts={digest: held.stretches for digest, held in chosen if held.stretches is not None},
+            too_small=too_small,
+        )
+
+    def _choose(self, part: Part, quota: int, places: int) -> None:
+        chunks = self._chunks_of(part)
+        lengths: Counter[int] = Counter()
+        for chunk in chunks:
+            lengths[chunk.file] += chunk.length
+            self._contents[chunk.file][_digest(chunk)] += 1
+        self._lengths.update(lengths)
+
+        # A text file is one row, so it never passes this test.
+        rows = [chunk for chunk in chunks if row_digest(chunk) and FILE_SHARE * chunk.length <= lengths[chunk.file]]
+        row_quota = quota * sum(row.length for row in rows) // max(lengths.total(), 1)
+        known = {digest for digest, held in self._held.items() if held.stretches is None}
+        chosen = choose_rows(rows, row_quota, 1 / HELD_OUT_SHARE, self._tokens_of, known)
+        by_digest = {_digest(row): row for row in rows} if chosen else {}
+        for digest in chosen:
+            held = _Held(part, by_digest[digest].length, self._tokens_of(by_digest[digest]))
+            self._held.setdefault(digest, held)
+            quota -= held.tokens
+
+        texts = {_digest(chunk): chunk for chunk in chunks if not chunk.is_example}
+        self._choose_excerpts(part, [text for digest, text in texts.items() if digest not in by_digest], quota, places)
+
+    def _choose_excerpts(self, part: Part, texts: Sequence[Chunk], quota: int, places: int) -> None:
+        if not texts:
+            return
+        step = -(-len(texts) // SAMPLED_TEXTS)
+        samples = [text.only([range(SAMPLED_CHARACTERS)]) for text in texts[::step]]
+        within_quota = quota * sum(sample.length for sample in samples) // max(sum(map(self._tokens_of, samples)), 1)
+        lengths = [text.length for text in texts]
+        wanted = min(sum(lengths) // HELD_OUT_SHARE, within_quota)
+        for number, excerpts in choose_excerpts(lengths, wanted, places).items():
+            text = texts[number]
+            stretches = [between_words(text.text, " ", excerpt) for excerpt in excerpts]
+            _, excerpt = cut_out(text, stretches)
+            self._held.setdefault(_digest(text), _Held(part, excerpt.length, self._tokens_of(excerpt), stretches))
+
+    def _return_excess(self) -> None:
+        """Give back what takes a file beyond its share. A row or text is missing from every file that has a copy."""
+        for file, copies in self._contents.items():
+            room = self._lengths[file] // FILE_SHARE
+            for digest in [digest for digest in copies if digest in self._held]:
+                lost = copies[digest] * self._held[digest].characters
+                if lost > room:
+                    del self._held[digest]
+                else:
+                    room -= lost
+
+    def _is_usable(self, schedule: Schedule) -> bool:
+        """Return whether a source has a row to score, or enough text. Its copy may be in another source."""
+        shards = {part.shard for part in schedule.validation}
+        members = self._index.members()
+        files = {member.number for shard in shards for member in members[shard]}
+        present = {digest for file in files for digest in self._contents[file] if digest in self._held}
+        found = [self._held[digest] for digest in present]
+        enough = min(USABLE, schedule.quota // 2)
+        return any(held.stretches is None for held in found) or sum(held.characters for held in found) >= enough
+
+    def _name_trained(self, part: Part, quota: int) -> None:
+        """Name whole rows and texts of a source that can spare nothing. They give its loss, and are trained too."""
+        chunks = {_digest(chunk): chunk for chunk in self._chunks_of(part)}
+        for digest, chunk in sorted(chunks.items()):
+            if tokens := self._tokens_of(chunk):
+                stretches = None if chunk.is_example else [(0, chunk.length)]
+                self._held.setdefault(digest, _Held(part, chunk.length, tokens, stretches))
+                quota -= tokens
+            if quota <= 0:
+                break
+
+
+def _digest(chunk: Chunk) -> str:
+    return row_digest(chunk) or text_digest(chunk)

@@ -1,0 +1,212 @@
+"""No file loses more than a tenth of itself to validation, and the commands say what the batches hold."""
+
+import gzip
+import itertools
+import json
+import re
+
+import numpy as np
+import pytest
+
+from atoll.__main__ import run
+from atoll.node.data import load
+from atoll.node.data.cache import ShardCache
+from atoll.node.data.index import Index
+from atoll.node.data.pinning import open_index, recipe_of, sharded_table, survey_of
+from atoll.node.data.samples import ArraySamples
+from atoll.node.data.shards import ShardSamples, ShardTokenizer, schedule_for
+from atoll.node.data.tokens.tokenizer import ByteTokenizer
+from atoll.node.models.data_config import DataConfig
+from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.protocol.base.errors import DataError
+from tests.support.mock_hub import NAME
+
+from .data_hub import hub  # noqa: F401
+from .inputs import jsonl, put
+
+BYTES, CONTEXT = ByteTokenizer(), 256
+WORD = re.compile(r"w\d{6}")
+_numbers = itertools.count()
+
+
+def prose(words):
+    """Return text of 8 bytes a word, in which no word has occurred before."""
+    return "".join(f"w{next(_numbers):06d} " for _ in range(words))
+
+
+def texts(name, count, words):
+    return {f"{name}{number:03d}.md": prose(words) for number in range(count)}
+
+
+def questions(count):
+    return jsonl({"question": prose(3), "answer": prose(8)} for _ in range(count)).decode()
+
+
+CHAPTERS = texts("chapter", 16, 1000)
+NOTES = {f"{name}.md": prose(20) for name in ("about", "contacts", "emergencies", "hours")}
+TEXTS = {
+    "chapters and notes": CHAPTERS | NOTES,
+    "notes among long files": texts("a", 2, 6000) | texts("b", 60, 20) | texts("c", 2, 6000),
+    "one long file": texts("book", 1, 12_000),
+    "many short files": texts("page", 130, 140) | texts("z", 1, 150_000 // 8 * 7),
+    "only short files": texts("note", 100, 60),
+}
+FOLDERS = TEXTS | {
+    "questions beside documents": CHAPTERS | {"faq.jsonl": questions(40)},
+    "questions beside long documents": texts("book", 3, 6000) | NOTES | {"faq.jsonl": questions(5)},
+    "a table of text beside documents": CHAPTERS
+    | {"facts.jsonl": jsonl({"text": prose(9)} for _ in range(40)).decode()},
+    "small tables": {f"{number}.jsonl": questions(12) for number in range(12)},
+}
+
+
+@pytest.fixture(autouse=True)
+def in_a_folder(monkeypatch, tmp_path):
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
+    monkeypatch.chdir(tmp_path)
+
+
+def config_of(path="data", **fields):
+    return DataConfig(
+        **sharded_table(path) | {"examples": True, "packing": "best-fit", "reader": 4, "sampling": 3} | fields
+    )
+
+
+def sides(config, tmp_path):
+    """Return the words that the first epoch predicts, and those of the validation set."""
+    if config.source == "text":
+        corpus = load(config, CONTEXT)
+        samples = ArraySamples(corpus.train, corpus.validation, CONTEXT, 0)
+        units = samples.units.windows
+    else:
+        index, paths = open_index(config, BYTES, context=CONTEXT)
+        cache = ShardCache(tmp_path / "state")
+        cache.set_index(index.encode(), recipe_of(config, None, CONTEXT))
+        prepare = ShardTokenizer(config, index, paths, cache, BYTES, CONTEXT).prepare
+        samples = ShardSamples(schedule_for(config, index, CONTEXT, is_bytes=True), cache, prepare)
+        units = samples.schedule.units
+
+    def words(*batches):
+        rows = (row.astype(np.uint8).tobytes().decode("latin-1") for batch in batches for row in batch.tokens)
+        return set(WORD.findall("|".join(rows)))
+
+    return words(samples.batch(np.arange(units))), words(*samples.validation())
+
+
+def trained_shares(files, trained):
+    return {name: np.mean([word in trained for word in WORD.findall(text)]) for name, text in files.items()}
+
+
+def check_spared(files, trained, held):
+    # A word is not found if the border of a sequence divides it, which happens to one in 32.
+    assert min(trained_shares(files, trained).values()) >= 0.83
+    assert len(held) >= 0.02 * len(trained) or 8 * len(held) > 30_000
+    assert not trained & held
+
+
+@pytest.mark.parametrize("case", FOLDERS)
+def test_every_file_is_trained(tmp_path, case):
+    put(tmp_path / "data", FOLDERS[case])
+    check_spared(FOLDERS[case], *sides(config_of(), tmp_path))
+
+
+@pytest.mark.parametrize("case", TEXTS)
+def test_every_file_of_a_text_in_memory_is_trained(tmp_path, case):
+    put(tmp_path / "data", TEXTS[case])
+    check_spared(TEXTS[case], *sides(DataConfig(source="text", path="data", sampling=3), tmp_path))
+
+
+def test_every_file_of_a_mixture_is_trained(tmp_path):
+    first, second = CHAPTERS | NOTES, texts("book", 4, 1000) | {"faq.jsonl": questions(40)}
+    put(tmp_path / "first", first)
+    put(tmp_path / "second", second)
+    check_spared(first | second, *sides(config_of(["first", "second"], weights="3,1"), tmp_path))
+
+
+def test_files_that_share_a_shard_of_many_parts_are_trained(tmp_path, monkeypatch):
+    monkeypatch.setattr("atoll.node.data.index.SHARD_BYTES", 30_000)
+    files = NOTES | {"z.txt": prose(30_000)}
+    put(tmp_path / "data", NOTES | {"z.txt.gz": gzip.compress(files["z.txt"].encode())})
+    assert survey_of(config_of(), BYTES, CONTEXT).index.shards[0].parts > 1
+    trained, held = sides(config_of(), tmp_path)
+    assert held
+    assert not held & (trained | set(WORD.findall("".join(NOTES.values()))))
+
+
+def test_the_notes_of_a_folder_on_the_hub_are_trained(hub, tmp_path):  # noqa: F811
+    files = {name.replace(".md", ".txt"): text for name, text in (CHAPTERS | NOTES).items()}
+    hub.files.clear()
+    hub.files |= {name: text.encode() for name, text in files.items()}
+    config = config_of(f"hf://{NAME}")
+    survey = survey_of(config, BYTES, CONTEXT)
+    check_spared(files, *sides(config.model_copy(update={"revision": survey.revision}), tmp_path))
+
+
+def test_a_small_file_keeps_the_rows_that_a_large_one_also_has(tmp_path):
+    rows = questions(200).splitlines(keepends=True)
+    files = {"all.jsonl": "".join(rows)} | {f"one{number}.jsonl": rows[number] for number in range(100)}
+    put(tmp_path / "data", files)
+    trained, held = sides(config_of(), tmp_path)
+    assert held
+    assert not held & (trained | set(WORD.findall("".join(rows[:100]))))
+
+
+def test_an_excerpt_is_missing_from_every_copy_of_its_file(tmp_path):
+    put(tmp_path / "data", CHAPTERS | {f"copy-{name}": text for name, text in CHAPTERS.items()})
+    check_spared(CHAPTERS, *sides(config_of(), tmp_path))
+
+
+@pytest.mark.parametrize("case", ["chapters and notes", "questions beside documents"])
+def test_without_holding_out_text_is_trained_too(tmp_path, case):
+    put(tmp_path / "data", FOLDERS[case])
+    trained, held = sides(config_of(hold_out=False), tmp_path)
+    assert len(held & trained) >= 0.95 * len(held) > 0
+
+
+@pytest.mark.parametrize("files", [NOTES, texts("tiny", 300, 8), {"faq.jsonl": questions(5)}])
+def test_files_that_can_spare_nothing_are_trained_whole_with_a_warning(tmp_path, capsys, files):
+    put(tmp_path / "data", files)
+    trained, held = sides(config_of(), tmp_path)
+    assert min(trained_shares(files, trained).values()) >= 0.85
+    assert held
+    for command in (["data", "show", "data"], ["manifest", "new", "--data", "data", "--context", "256"]):
+        assert run(command) == 0
+        assert "".join(capsys.readouterr()).count("too short to spare a validation set") == 1
+
+
+@pytest.mark.parametrize("case", ["chapters and notes", "notes among long files", "questions beside long documents"])
+def test_an_older_run_counts_and_names_the_files_that_it_never_trains(tmp_path, capsys, case):
+    files = FOLDERS[case]
+    put(tmp_path / "data", files)
+    trained, _ = sides(config_of(sampling=2), tmp_path)
+    untrained = {name for name, share in trained_shares(files, trained).items() if not share}
+    command = ["data", "show", "data", "--tokenizer", "bytes", "--context", "256", "--set", "data.sampling=2"]
+    assert run([*command, "--json"]) == 0
+    shown = json.loads(capsys.readouterr().out)
+    counted = {file["name"] for file in shown["files"] if file["split"] == "validation"}
+    assert counted
+    assert counted <= untrained
+    assert len(untrained - counted) <= 2  # An excerpt may end in a file's first word.
+    assert run(command) == 0
+    said = capsys.readouterr().out
+    assert f"files: {len(files) - len(counted)} trained, {len(counted)} for validation" in said
+    assert f"never trains on, 100% of {min(counted)}" in said
+
+
+def test_an_older_run_with_text_in_memory_names_the_files_that_it_never_trains(tmp_path, capsys):
+    put(tmp_path / "data", texts("a", 1, 6000) | {"b.md": prose(9)} | texts("c", 31, 6000))
+    for protocol, warns in ((9, True), (10, False)):
+        assert run(["manifest", "new", "--data", "data", "--set", f"protocol={protocol}", "--force"]) == 0
+        assert ("never trains on, 100% of b.md" in capsys.readouterr().err) == warns
+
+
+@pytest.mark.parametrize(("given", "sampling"), [({}, 3), ({"protocol": 9}, 2), ({"data.reader": 3}, 2)])
+def test_a_new_run_spares_files_unless_that_is_ruled_out(given, sampling):
+    assert RunSettings(given).data_fields()["sampling"] == sampling
+
+
+def test_an_index_with_disordered_excerpts_is_refused(tmp_path):
+    put(tmp_path / "data", CHAPTERS)
+    index = json.loads(survey_of(config_of(), BYTES, CONTEXT).index.encode())
+    with pytest.raises(DataError, match="excerpts are not in order"):
+        Index.decode(json.dumps(index | {"excerpts": {"00": [[5, 9], [0, 7]]}}).encode())
