@@ -12,8 +12,8 @@ from atoll.protocol.base.units import several
 LARGE_LOSS = 0.25
 """The share of a file above which its loss is warned of."""
 TOO_SMALL = (
-    "the files are too short to spare a validation set, so all is trained, and the validation loss says nothing about "
-    "new data; give separate data with --val-data, or join many short files into one table"
+    "the files are too short or too repetitive to spare a validation set, so all is trained, and the validation loss "
+    "says nothing about new data; give separate data with --val-data, or join many short files into one table"
 )
 
 

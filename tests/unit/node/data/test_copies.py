@@ -161,4 +161,6 @@ def test_repeated_lines_of_one_text_are_warned_of_unless_there_is_validation_dat
 def test_a_held_out_row_that_is_much_of_the_data_is_warned_of(tmp_path, capsys, different, warns):
     put(tmp_path, {"a.jsonl": jsonl(map(KINDS["examples"], words(different, copies=24)))})
     assert run(["data", "show", "a.jsonl"]) == 0
+    assert ("to spare a validation set" in "".join(capsys.readouterr())) == warns
+    assert run(["data", "show", "a.jsonl", "--set", "data.sampling=2"]) == 0
     assert ("at least 33% of the data is never trained" in "".join(capsys.readouterr())) == warns

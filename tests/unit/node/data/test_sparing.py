@@ -171,10 +171,10 @@ def test_files_that_can_spare_nothing_are_trained_whole_with_a_warning(tmp_path,
     assert held
     for command in (["data", "show", "data"], ["manifest", "new", "--data", "data", "--context", "256"]):
         assert run(command) == 0
-        assert "".join(capsys.readouterr()).count("too short to spare a validation set") == 1
+        assert "".join(capsys.readouterr()).count("to spare a validation set") == 1
 
 
-@pytest.mark.parametrize("case", ["chapters and notes", "notes among long files", "questions beside long documents"])
+@pytest.mark.parametrize("case", ["chapters and notes", "notes among long files", "questions beside documents"])
 def test_an_older_run_counts_and_names_the_files_that_it_never_trains(tmp_path, capsys, case):
     files = FOLDERS[case]
     put(tmp_path / "data", files)
