@@ -167,8 +167,8 @@ def tables_using(feature):
         return {"round": rules, "inner": {"batch": 1}, "access": {"steerable": True}, "tuning": tuning}
     if feature.section == "budget":
         return {"round": rules, "inner": {"batch": 1}, "budget": {"by": "tokens"}}
-    if feature.key == "reader" and feature.above:
-        return {"data": {"reader": feature.above + 1}}
+    if feature.section == "data" and feature.above:
+        return {"data": {feature.key: feature.above + 1}}
     if feature.key == "nodes":
         return {"round": {"nodes": 2}, "inner": {"batch": 1}}
     is_boolean = OPTIONAL.get((feature.section, feature.key)) is False
