@@ -97,6 +97,7 @@ def test_the_first_versions():
         Feature(8, "round", "minority"),
         Feature(8, "state", "selective"),
         Feature(8, "tuning", "until"),
+        Feature(10, "data", "sampling", above=2),
         Feature(9, "codec", "name", "int2"),
         *(Feature(9, "data", key, is_any_value=True) for key in ("rehearsal", "fill", "hold_out")),
         Feature(7, "round", "reclaim"),
@@ -169,8 +170,8 @@ def tables_using(feature):
         return {"round": rules, "inner": {"batch": 1}, "access": {"steerable": True}, "tuning": tuning}
     if feature.section == "budget":
         return {"round": rules, "inner": {"batch": 1}, "budget": {"by": "tokens"}}
-    if feature.key == "reader" and feature.above:
-        return {"data": {"reader": feature.above + 1}}
+    if feature.section == "data" and feature.above:
+        return {"data": {feature.key: feature.above + 1}}
     if feature.key == "nodes":
         return {"round": {"nodes": 2}, "inner": {"batch": 1}}
     is_boolean = OPTIONAL.get((feature.section, feature.key)) is False
