@@ -42,5 +42,5 @@ def loss_warnings(lost: Mapping[str, float]) -> list[str]:
         shown.append(f"much of {several(len(names) - len(shown), 'more file')}")
     return [
         f"this run holds out for validation, and never trains on, {', '.join(shown)}; give separate data with "
-        "--val-data, or make a new run of protocol 10, in which no file loses more than a tenth"
+        "--val-data, or make a new run with data.sampling = 3, in which no file loses more than a tenth"
     ]

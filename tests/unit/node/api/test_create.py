@@ -59,7 +59,7 @@ def test_every_run_has_the_features_of_a_new_run(create, options):
 def test_a_run_with_peers_and_a_batch_size_has_a_hosted_runs_rules(create):
     manifest = create(nn.Linear(2, 2), peers=5, batch_size=16, fragments=2)
     rules = manifest.round
-    assert (manifest.protocol, manifest.budget.by, rules.every) == (8, "tokens", 5 * 16 * 50)
+    assert (manifest.protocol, manifest.budget.by, rules.every) == (10, "tokens", 5 * 16 * 50)
     assert manifest.trains_through
     assert (rules.reclaim, rules.helpers, rules.is_checked, manifest.outer.group_scaling) == (True,) * 4
 

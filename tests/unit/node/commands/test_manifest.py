@@ -268,7 +268,8 @@ def test_what_follows_from_a_change_after_signing(hand: Path, corpus: Path, caps
     """Whoever changes a signed manifest is told how to have it computed once more."""
     sign = ["manifest", "sign", str(hand), "--key", str(hand.with_name("k"))]
     assert run(sign) == 0
-    assert without_epochs(capsys.readouterr().err) == ""
+    (warning,) = without_epochs(capsys.readouterr().err).splitlines()
+    assert "never trains on" in warning  # A manifest that names no sampling has that of the first release.
     hand.write_text(hand.read_text().replace("width = 32", "width = 48"))
     assert run(sign) == 3
     remedy = 'write parameters = "auto", chunk = "auto", theta0 = "auto" in [state], and sign again'

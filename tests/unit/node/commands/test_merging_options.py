@@ -30,8 +30,8 @@ def new(text, options):
 @pytest.mark.parametrize(
     ("options", "wanted"),
     [
-        ("", (8, True, True)),
-        ("--no-robust", (8, False, True)),
+        ("", (10, True, True)),
+        ("--no-robust", (10, False, True)),
         ("--no-group-scaling --codec lowrank --protocol 3", (3, True, False)),
         (
             "--no-robust --no-group-scaling --set access.steerable=false --set round.pace=slowest "

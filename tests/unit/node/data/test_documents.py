@@ -82,7 +82,8 @@ CASES = {
 def test_the_documents_are_those_of_the_clean_file(tmp_path, files, expected):
     found = survey(put(tmp_path, files))
     assert contents(found) == expected
-    assert (found.count("train"), found.broken) == (len(expected), {})
+    trained = [file for file in found.selection.files if file.split == "train"]
+    assert (sum(found.documents[file.name] for file in trained), found.broken) == (len(expected), {})
     assert {file.name for file in found.selection.files} | set(found.selection.skipped) == set(files)
 
 

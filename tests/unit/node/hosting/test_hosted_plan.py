@@ -53,7 +53,7 @@ def test_plan_and_host_give_the_same_run_and_state_its_rounds(host, words, capsy
     capsys.readouterr()
     report = host(*words, "--skip-check", "--verbose").out
     planned, served = read_draft("planned.toml", digest=False), Manifest.load("server/run.toml")
-    assert served.protocol == (9 if served.tuning.server else planned.protocol)  # The permission includes int2.
+    assert served.protocol == planned.protocol
     for table in ("model", "round", "outer", "codec", "budget", "inner"):
         assert getattr(planned, table) == getattr(served, table)
     assert f"tokens/s; {served.budget.rounds} rounds" in report

@@ -67,7 +67,7 @@ def test_no_released_node_accepts_a_name_that_it_lacks(name):
     if name in ("muon", "adamw", "adamw8bit"):
         assert version == 1
     else:
-        assert version > 8, "0.7.0 speaks protocol 8, and would call the manifest invalid"
+        assert version > 9, "0.8.0 speaks protocol 9, and would call the manifest invalid"
         assert version <= NEWEST_PROTOCOL, "raise NEWEST_PROTOCOL in protocol/rules/versions.py"
 
 

@@ -17,7 +17,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from atoll.protocol.base.canonical_json import canonical_json, number
 from atoll.protocol.base.errors import ManifestError, SignatureError, VersionError
 from atoll.protocol.base.validation_errors import explain
-from atoll.protocol.rules.manifest import MAX_MANIFEST, Manifest, Scalars, suggested_chunk
+from atoll.protocol.rules.manifest import MAX_MANIFEST, NEWEST_PROTOCOL, Manifest, Scalars, suggested_chunk
 from atoll.protocol.wire.identity import Ed25519Signer, base58_encode, peer_id_of
 
 from .known_manifest import KNOWN, OWNER
@@ -401,7 +401,7 @@ def test_every_problem_is_named() -> None:
         assert part in text
 
 
-@pytest.mark.parametrize("version", [0, 10, 99])
+@pytest.mark.parametrize("version", [0, NEWEST_PROTOCOL + 1, 99])
 def test_another_protocol_version(version: int) -> None:
     with pytest.raises(VersionError, match=f"speaks protocol version {version}, and this atoll speaks 1"):
         Manifest.from_dict(changed(protocol=version, novelty={"x": 1}))
