@@ -26,6 +26,7 @@ from atoll.protocol.wire.identity import Signer, load_identity
 from atoll.protocol.wire.ticket import LATEST, Entry, Invitation, make_issue, make_revocation
 
 from .drafts.protection import unchecked_speed
+from .drafts.unused_settings import unused_speed
 from .expiry import UNKNOWN_END, ticket_lifetime
 
 Row = dict[str, Any]
@@ -80,6 +81,8 @@ class TicketOffice:
         return self._row(invitation.ticket.id) | {"invitation": text, "warnings": self._speed_warnings(speed)}
 
     def _speed_warnings(self, speed: int) -> list[str]:
+        if unused := unused_speed(self.manifest, speed):
+            return [unused]
         weakness = unchecked_speed(self.manifest, speed)
         if weakness is None:
             return []

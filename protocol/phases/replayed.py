@@ -23,7 +23,7 @@ from atoll.protocol.wire.transport import Transport
 
 from .attested import AttestedStates, state_after
 
-MAX_BYTES = 1 << 30
+MAX_BYTES = 2 << 30
 """The largest state, of all stages together, that is downloaded to save one round."""
 MAX_SECONDS = 300.0
 

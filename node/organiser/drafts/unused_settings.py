@@ -47,6 +47,8 @@ def unused_settings(manifest: Manifest) -> list[str]:
             for key, off in (("check", "false"), ("allowance", "0"))
             if getattr(manifest.round, key)
         ]
+    if unused := unused_speed(manifest, manifest.round.allowance):
+        found.append(unused)
     codec = manifest.codec
     if get_codec(codec.name).lossless and codec.error_feedback not in (0, 1) and not codec.rank:
         found.append(
@@ -86,3 +88,14 @@ def warn(messages: Iterable[str], where: object = None) -> None:
     for message in messages:
         prefix = "" if where is None else f"{where}: "
         print_warning(prefix + message)
+
+
+def unused_speed(manifest: Manifest, speed: int) -> str | None:
+    """Return why granting ``speed`` would do less than the organiser expects, or None."""
+    rules = manifest.round
+    if speed <= 1 or not (rules.robust and rules.strict and rules.average == "radial"):
+        return None
+    return (
+        f'a speed of {speed} does not raise the weight of an update\'s direction with round.average = "radial"; '
+        'use "mean", or set round.strict = false if you trust all members'
+    )

@@ -33,6 +33,13 @@ def test_a_protection_without_robust_merging_gets_a_warning(setting, tmp_path, m
     assert f"{setting.partition('=')[0]} has no effect without round.robust" in capsys.readouterr().err
 
 
+def test_a_speed_with_radial_merging_gets_a_warning(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    settings = ["--set", "round.allowance=4", "--set", "round.average=radial"]
+    assert run(["manifest", "new", "--data", "private", *settings]) == 0
+    assert "a speed of 4 does not raise the weight" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(("options", "causes"), [("", []), ("--set stages.count=2", ["stages"])])
 def test_new_names_a_setting_that_makes_nodes_pause(options, causes, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
