@@ -1,9 +1,9 @@
 """Tell setuptools where the packages are. All other settings are in pyproject.toml.
 
-``src/atoll`` reaches the top-level folders ``protocol``, ``node`` and ``bootstrap`` through symbolic links. When pip
-unpacks a zip archive, or git checks out without support for links, each link becomes a small text file. In that case
-the folder is mapped to its package name directly. Working links are preferred, because an editable install is then a
-plain path entry that type checkers and editors understand.
+``src/atoll`` reaches the top-level folders ``protocol``, ``monitoring``, ``node`` and ``bootstrap`` through symbolic
+links. When pip unpacks a zip archive, or git checks out without support for links, each link becomes a small text file.
+In that case the folder is mapped to its package name directly. Working links are preferred, because an editable install
+is then a plain path entry that type checkers and editors understand.
 """
 
 from pathlib import Path
@@ -12,7 +12,7 @@ from setuptools import find_packages, setup
 
 packages = find_packages("src")
 package_dir = {"": "src"}
-for name in ("protocol", "node", "bootstrap"):
+for name in ("protocol", "monitoring", "node", "bootstrap"):
     if f"atoll.{name}" in packages:
         continue
     if not Path(name, "__init__.py").is_file():

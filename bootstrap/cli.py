@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from atoll.monitoring.options import WatchOptions
 from atoll.options import (
     AnnounceOption,
     ContactOption,
@@ -31,8 +32,7 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.libp2p.daemon.ports import ALL_INTERFACES
 from atoll.protocol.libp2p.streams.rate_options import read_caps, read_relay_rate
-from atoll.protocol.watch.options import WatchOptions
-from atoll.protocol.watch.recruiting import Recruiting
+from atoll.protocol.watch.page_texts import Recruiting
 
 from .archive import ArchiveOptions, parse_size
 from .relay_options import HelperOption, RelayOption, RelayRateOption
@@ -123,7 +123,7 @@ def bootstrap(
 
       atoll bootstrap -m run.toml --announce run.example.org:31337 --http 8080
     """
-    from atoll.protocol.watch.alerts.receivers import read_urls
+    from atoll.monitoring.alerts.receivers import read_urls
     from atoll.protocol.wire.address import announce_addresses, listen_addresses, read_address
 
     from .entry import BootstrapOptions, load_run, run_bootstrap

@@ -10,13 +10,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from atoll.monitoring.service import round_bytes
 from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER, RunSize, server_disk, written_bytes
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.membership.server_disks import Forecast, describe_forecast, describe_full_disk, space_if_full
 from atoll.protocol.phases.gossip import PhaseGossip
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.service import round_bytes
 
 FIRST_LOOK = 10.0
 """Seconds after the start. Measuring a large folder would slow down the first answers to the peers that are waiting."""

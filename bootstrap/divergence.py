@@ -8,12 +8,12 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import islice
 
+from atoll.monitoring.poller import ASKED, ask
+from atoll.monitoring.view.vote import Vote
 from atoll.protocol.archive.archive import Archive
 from atoll.protocol.archive.reader import Key
 from atoll.protocol.base.errors import PeerMisbehaved, TransportError
 from atoll.protocol.watch.messages import STATUS_LIMIT, GetStatus, Status, public_reason
-from atoll.protocol.watch.poller import ASKED, ask
-from atoll.protocol.watch.view.vote import Vote
 from atoll.protocol.wire.transport import PeerId, Transport
 
 ROUNDS = 3

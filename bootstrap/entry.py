@@ -22,6 +22,9 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import atoll
+from atoll.monitoring.options import LOOPBACK, WatchOptions, url_of
+from atoll.monitoring.options import listen as listen_for_page
+from atoll.monitoring.service import Watch
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import DataChanged, DataError, ResourceError, WrongRun
 from atoll.protocol.base.event_log import EVENT_FILE, EventLog
@@ -38,9 +41,6 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.sync.files import FileServer, files_beside
-from atoll.protocol.watch.options import LOOPBACK, WatchOptions, url_of
-from atoll.protocol.watch.options import listen as listen_for_page
-from atoll.protocol.watch.service import Watch
 from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
 from atoll.protocol.wire.identity import Ed25519Signer, open_identity
 from atoll.protocol.wire.local_address import keep_local_address
@@ -201,6 +201,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         if options.upnp:
             page_port = urlsplit(str(watch.url)).port if options.watch.is_page_public else None
             await stack.enter_async_context(own.behind_router(options.announce, page_port, _say, partial(_warn, log)))
+        from atoll.monitoring.stored import stored_results
         from atoll.protocol.archive.results import serve_results
         from atoll.protocol.archive.stated_license import serve_license
         from atoll.protocol.membership.admission import TicketAdmission, open_admission
@@ -208,7 +209,6 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         from atoll.protocol.phases.gossip import PhaseGossip, fetch_phases
         from atoll.protocol.sync.server import serve_manifest
         from atoll.protocol.watch.credit_keeper import CreditKeeper
-        from atoll.protocol.watch.history import HISTORY_FILE
         from atoll.protocol.watch.proof_keeper import ProofKeeper
 
         from .disk_watch import DiskWatch
@@ -236,7 +236,9 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         if options.archive is not None:
             await stack.enter_async_context(CreditKeeper(gossip, signer, run.folder, is_archive=True))
         await stack.enter_async_context(ProofKeeper(gossip, signer, run.folder, is_bootstrap=True))
-        await serve_results(transport, run.folder / HISTORY_FILE, partial(phases.admits, passes=transport.passes))
+        await serve_results(
+            transport, partial(stored_results, run.folder), partial(phases.admits, passes=transport.passes)
+        )
         await serve_license(transport, run.folder, partial(phases.admits, passes=transport.passes))
         files = FileServer(transport, partial(phases.admits, passes=transport.passes))
         if run.files is not None:

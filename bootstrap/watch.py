@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from atoll.monitoring.service import describe_event
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.refusal_log import Events
-from atoll.protocol.watch.service import describe_event
 
 
 def monitor_events(log: EventLog, say: Callable[[str], None], *, is_url_shown: bool = False) -> Events:

@@ -22,6 +22,7 @@ WORKDIR /source
 COPY pyproject.toml setup.py README.md LICENSE ./
 COPY src src
 COPY protocol protocol
+COPY monitoring monitoring
 COPY node node
 COPY bootstrap bootstrap
 RUN python3 -m pip wheel --no-cache-dir --no-deps --wheel-dir /wheels .

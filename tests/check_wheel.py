@@ -10,7 +10,7 @@ import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 
-PACKAGES = ("protocol", "node", "bootstrap")
+PACKAGES = ("protocol", "monitoring", "node", "bootstrap")
 ROOT = Path(__file__).resolve().parent.parent
 
 
@@ -37,7 +37,7 @@ def faults(installed: Path | zipfile.Path) -> list[str]:
     if not (metadata / "licenses/LICENSE").exists():
         found.append("the LICENSE is missing")
 
-    # In a checkout without symbolic links, the links to the three packages are plain files.
+    # In a checkout without symbolic links, the links to the packages are plain files.
     expected = set(files(ROOT / "src" / "atoll", "atoll/")) - {f"atoll/{package}" for package in PACKAGES}
     for package in PACKAGES:
         expected |= set(files(ROOT / package, f"atoll/{package}/"))

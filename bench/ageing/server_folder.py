@@ -9,6 +9,8 @@ from pathlib import Path
 
 import msgspec
 
+from atoll.monitoring.history import History
+from atoll.monitoring.updates import CommitRow
 from atoll.protocol.archive.history import BUDGET, HISTORY_FOLDER, STORE_FOLDER, ArchiveStore
 from atoll.protocol.archive.quota import RunQuota
 from atoll.protocol.archive.restore_points import Segment
@@ -20,8 +22,6 @@ from atoll.protocol.rules.counting.budget import has_passed
 from atoll.protocol.rules.counting.work import credited
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.credits import CREDITS_FILE, Place, Tally
-from atoll.protocol.watch.history import History
-from atoll.protocol.watch.updates import CommitRow
 from atoll.protocol.wire.messages import Body, Commit, hash_of
 
 ROUND_SECONDS = 90.0

@@ -131,7 +131,7 @@ def learn_by_date(first: Manifest, volunteers: int, seconds: float, seed: int) -
         patch.object(steered, "_Judge", Judge),
         patch.object(steered, "start_params", lambda _: start.copy()),
         patch.object(asyncio, "to_thread", _inline),
-        patch("atoll.node.organiser.steering.aside", _inline),
+        patch("atoll.node.organiser.steering.live_run.aside", _inline),
         patch("atoll.node.planning.live.commands.aside", _inline),
     ):
         run.network.run(main())

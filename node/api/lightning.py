@@ -10,8 +10,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from atoll.installation import pip_install
 from atoll.protocol.base.errors import UsageError
-from atoll.protocol.base.installation import pip_install
 
 from .callback import RunCallback, own_hooks
 from .rate_curve import read_curve

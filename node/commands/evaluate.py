@@ -14,9 +14,9 @@ from typing import Annotated, Any
 import typer
 
 from atoll.hub_code import DOWNLOADERS
+from atoll.installation import pip_install
 from atoll.options import option
 from atoll.protocol.base.errors import AtollError, ConfigError, ResourceError, UsageError
-from atoll.protocol.base.installation import pip_install
 
 from .options.arguments import DeviceOption
 

@@ -7,6 +7,8 @@ from typing import Annotated
 
 import typer
 
+from atoll.monitoring.options import OFF, WatchOptions
+from atoll.monitoring.results.publication import EVERY_MINUTES
 from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.joining import address_to_join, run_state, where_to_listen
 from atoll.node.runtime.options import ObserverOptions
@@ -14,8 +16,6 @@ from atoll.options import HttpOption, ListenOption, MaxDownloadOption, MaxUpload
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.libp2p.streams.rate_options import read_caps
-from atoll.protocol.watch.options import OFF, WatchOptions
-from atoll.protocol.watch.results.publication import EVERY_MINUTES
 
 from .data import ValDataOption
 from .options.arguments import (

@@ -26,8 +26,8 @@ from .plan import AttendanceOption, ExpectedHoursOption, KeepOption, ServerTraff
 from .ticket import DEFAULT_KEY
 
 if TYPE_CHECKING:
-    from atoll.node.organiser.steering import Steering
     from atoll.node.organiser.steering.changes import Change
+    from atoll.node.organiser.steering.live_run import Steering
     from atoll.node.organiser.steering.proposal import Message, Proposal, Upload, Verdict
 
     Outcome = Proposal | Message | Upload | Verdict
@@ -77,7 +77,7 @@ class _SteerOptions:
 def _steer(options: _SteerOptions, propose: Callable[[Steering], Awaitable[Outcome]]) -> int:
     """Show a proposal, ask for confirmation, carry it out and report."""
     from atoll.node.organiser.drafts.summaries import survey_notes
-    from atoll.node.organiser.steering import open_steering
+    from atoll.node.organiser.steering.live_run import open_steering
     from atoll.node.organiser.steering.proposal import Verdict
     from atoll.protocol.base.disk import temporary_folder
 

@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
+from atoll.monitoring.options import WatchOptions
 from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import UsageError
-from atoll.protocol.watch.options import WatchOptions
 
 from .data import (
     ChatTemplateOption,

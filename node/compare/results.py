@@ -57,6 +57,7 @@ REAL_SOURCES = (
     "node/sizing/**/*.py",
     "node/training/**/*.py",
     "bootstrap/**/*.py",
+    "monitoring/**/*.py",
     "protocol/**/*.py",
 )
 """Glob patterns of the source files that the result of a run with real nodes depends on."""

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from atoll.installation import hf
 from atoll.node.hub.access import REPOSITORY, REVISION, download_checked, hub_errors, retried
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError, DataUnavailable
-from atoll.protocol.base.installation import hf
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import SCHEME as SCHEME
 from atoll.protocol.sync.file_list import Piece, split_paths

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import msgspec
 
+from atoll.monitoring.compute.advice import Advice, write_advice
 from atoll.protocol.base.child_process import ChildFailed
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.printable import printable
-from atoll.protocol.watch.compute.advice import Advice, write_advice
 
 from .tuner import Note, Request, Tuner
 

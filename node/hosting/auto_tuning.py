@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from atoll.monitoring.attendance.record import RunDate
 from atoll.node.organiser.drafts.data_checks import epoch_of
 from atoll.node.organiser.steering.permission import permission_for
 from atoll.node.planning.dates import Deadline, format_date, is_time_alone
@@ -18,7 +19,6 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.tables.tuning_section import TUNED_KEYS
 from atoll.protocol.rules.versions import TUNING_PROTOCOL
-from atoll.protocol.watch.attendance.record import RunDate
 
 from .folder import Settings
 from .options import DateOptions

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from atoll.monitoring.alerts.messages import Message
+from atoll.monitoring.alerts.receivers import open_receivers, read_urls
 from atoll.protocol.base.errors import NetworkError, UsageError
-from atoll.protocol.watch.alerts.messages import Message
-from atoll.protocol.watch.alerts.receivers import open_receivers, read_urls
 
 from .folder import HostFolder
 

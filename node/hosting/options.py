@@ -13,12 +13,12 @@ from typing import Any, Self, get_type_hints
 
 import msgspec
 
+from atoll.monitoring.options import EVERYWHERE, WatchOptions, parse_endpoint
 from atoll.node.data.pinning import absolute
 from atoll.node.data.sources import split_weights
 from atoll.node.planning.traffic_budget import TrafficBudget
 from atoll.protocol.sync.file_list import SCHEME
-from atoll.protocol.watch.options import EVERYWHERE, WatchOptions, parse_endpoint
-from atoll.protocol.watch.recruiting import Recruiting
+from atoll.protocol.watch.page_texts import Recruiting
 from atoll.protocol.wire.address import listen_addresses, read_address
 
 from . import HTTP_PORT, PORT

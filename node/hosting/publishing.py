@@ -7,14 +7,14 @@ import sys
 
 from msgspec.structs import replace
 
+from atoll.monitoring.options import OFF
+from atoll.monitoring.results.publication import EVERY_MINUTES, FILE, write_publication
+from atoll.node.hub.repository import claim_repository
 from atoll.node.organiser.exports.hub_upload import check_upload
 from atoll.node.runtime.model_jobs.publisher import KEEP, PublishOptions, describe_storage, is_private_in, resumed
-from atoll.node.runtime.model_jobs.repository import claim_repository
 from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.options import OFF
-from atoll.protocol.watch.results.publication import EVERY_MINUTES, FILE, write_publication
 
 from .folder import HostFolder
 from .options import ServerOptions

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from atoll.node.monitor.run_client import RunClient
-from atoll.node.organiser.steering import Steering
+from atoll.node.organiser.steering.live_run import Steering
 from atoll.node.organiser.steering.permission import tune_as_server
 from atoll.protocol.base.disk import temporary_folder
 from atoll.protocol.base.errors import AtollError, ManifestError

@@ -15,6 +15,9 @@ from typing import Any
 
 import msgspec
 
+from atoll.monitoring.attendance.record import RunDate, write_date
+from atoll.monitoring.compute.server_traffic import ServerLimits, write_limits
+from atoll.monitoring.results.answers import ANSWERS_FILE, PROMPTS_FILE
 from atoll.node.monitor.events import EVENT_FILE, last_event
 from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
 from atoll.protocol.base.child_process import (
@@ -32,9 +35,6 @@ from atoll.protocol.base.errors import AtollError, ResourceError
 from atoll.protocol.phases.log import FILE, FOLDER, PhaseLog
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.signed_manifest import load_signed
-from atoll.protocol.watch.attendance.record import RunDate, write_date
-from atoll.protocol.watch.compute.server_traffic import ServerLimits, write_limits
-from atoll.protocol.watch.results.answers import ANSWERS_FILE, PROMPTS_FILE
 from atoll.protocol.wire.address import Multiaddr, RunAddress, read_address
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.ticket import without_secrets

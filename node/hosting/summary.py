@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from atoll.monitoring.options import EVERYWHERE, parse_endpoint
+from atoll.monitoring.recruiting import describe_model, has_own_loop, install_command, join_command
 from atoll.node.models.config import DataConfig
 from atoll.node.planning.server import ServerPlan
 from atoll.protocol.base.units import human_bytes, several
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import GRANTERS_PROTOCOL
 from atoll.protocol.sync.file_list import split_paths
-from atoll.protocol.watch.options import EVERYWHERE, parse_endpoint
-from atoll.protocol.watch.page_texts import PageTexts
-from atoll.protocol.watch.recruiting import Recruiting, describe_model, has_own_loop, install_command, join_command
+from atoll.protocol.watch.page_texts import PageTexts, Recruiting
 from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
 
 from .auto_tuning import TuningStatus

@@ -18,8 +18,8 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+from atoll.installation import hf
 from atoll.protocol.base.errors import AtollError, DiskFull, ModelUnavailable, NetworkError, ResourceError
-from atoll.protocol.base.installation import hf
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.state_folder import state_home
 from atoll.protocol.sync.file_list import hash_range

@@ -11,7 +11,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from atoll.protocol.base.installation import hf
+from atoll.installation import hf
 
 _OAUTH_PREFIX = "hf_oauth_"
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 
+from atoll.installation import pip_install
 from atoll.protocol.base.errors import NetworkError
-from atoll.protocol.base.installation import pip_install
 
 VARIABLES = ("http_proxy", "https_proxy", "all_proxy")
 SCHEMES = ("http", "https", "socks5", "socks5h")

@@ -23,9 +23,9 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 
+from atoll.installation import hf
 from atoll.node.hub.access import OnProgress, cache_home, check_space, download_files, list_files
 from atoll.protocol.base.errors import ConfigError, DiskFull, ResourceError, StateError
-from atoll.protocol.base.installation import hf
 
 from .layer_files import SINGLE_WEIGHTS as SINGLE_WEIGHTS
 from .layer_files import WEIGHTS_INDEX as WEIGHTS_INDEX

@@ -6,7 +6,7 @@ from itertools import accumulate
 
 from rich.text import Text
 
-from atoll.protocol.watch.compute.use import KINDS, ComputeUse
+from atoll.monitoring.compute.use import KINDS, ComputeUse
 
 from .event_lines import several
 

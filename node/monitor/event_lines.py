@@ -8,12 +8,12 @@ from itertools import zip_longest
 from typing import Any
 
 import atoll
+from atoll.installation import how_to_update
+from atoll.monitoring.results.drift import DRIFT, HIGH_DRIFT
 from atoll.protocol.base.errors import Lack
 from atoll.protocol.base.event_log import is_missing
-from atoll.protocol.base.installation import how_to_update
 from atoll.protocol.base.units import format_count, format_duration, human_bytes
 from atoll.protocol.base.units import several as several
-from atoll.protocol.watch.results.drift import DRIFT, HIGH_DRIFT
 
 from .divergence import describe_divergence
 from .join_diagnostics import in_words

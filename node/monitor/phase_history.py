@@ -6,14 +6,14 @@ import time
 from pathlib import Path
 from typing import Any
 
+from atoll.monitoring.phase_rows import changes_of, describe_action, describe_change
+from atoll.monitoring.recruiting import unit_of
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import format_progress
 from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.watch.phase_rows import changes_of, describe_action, describe_change
-from atoll.protocol.watch.recruiting import unit_of
 from atoll.protocol.wire.address import RunAddress
 
 from .event_lines import describe_announcement

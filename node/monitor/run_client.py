@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, cast
 
 import msgspec
 
+from atoll.monitoring.recruiting import unit_of
+from atoll.monitoring.view.model import LIVE
 from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TransportError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.membership.admission import open_admission, refusal_of
@@ -23,8 +25,6 @@ from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.watch.lies import LieRow, ask_lies
 from atoll.protocol.watch.links import Link
 from atoll.protocol.watch.messages import known_reachability
-from atoll.protocol.watch.recruiting import unit_of
-from atoll.protocol.watch.view.model import LIVE
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.ticket import LATEST, Invitation
@@ -35,13 +35,13 @@ from .join_diagnostics import Reasons, in_words, tell_reasons
 from .snapshot import OVERDUE, TRAINERS, Snapshot, with_stages
 
 if TYPE_CHECKING:
+    from atoll.monitoring.follower import Follower
     from atoll.protocol.libp2p.transport import HivemindTransport
     from atoll.protocol.phases.log import PhaseLog
     from atoll.protocol.rules.manifest import Manifest
-    from atoll.protocol.watch.attendance.outlook import Outlook
-    from atoll.protocol.watch.compute.proxy import Proxy
-    from atoll.protocol.watch.follower import Follower
     from atoll.protocol.watch.messages import Status
+    from atoll.protocol.watch.outlook import Outlook
+    from atoll.protocol.watch.proxy import Proxy
     from atoll.protocol.wire.anchor import Anchor
     from atoll.protocol.wire.identity import Signer
     from atoll.protocol.wire.peer_records import Record
@@ -129,8 +129,8 @@ class RunClient:
         Raises:
             NetworkError: No peer sent it. For a while, later calls then fail without asking again.
         """
+        from atoll.monitoring.follower import AGAIN
         from atoll.protocol.sync.server import manifest_of
-        from atoll.protocol.watch.follower import AGAIN
 
         if self._manifest is not None:
             return self._manifest
@@ -247,10 +247,10 @@ class RunClient:
 
     async def read(self, timeout: float) -> Snapshot:
         """Read all valid peer records of the newest phase, waiting up to ``timeout`` seconds for the first."""
+        from atoll.monitoring.phase_rows import announcement_row
+        from atoll.monitoring.poller import bootstrap_records
         from atoll.protocol.archive.restore_points import ask_ranges
         from atoll.protocol.pipeline.census import read_records, take_census
-        from atoll.protocol.watch.phase_rows import announcement_row
-        from atoll.protocol.watch.poller import bootstrap_records
 
         deadline, patience = time.monotonic() + timeout, min(timeout, PATIENCE)
         while True:
@@ -304,7 +304,7 @@ class RunClient:
 
     async def outlook(self) -> Outlook | None:
         """Return the server's outlook. It is unsigned, and may be that of another phase than the newest."""
-        from atoll.protocol.watch.attendance.serving import ask_outlook
+        from atoll.protocol.watch.outlook import ask_outlook
 
         if (proxy := self._proxy()) is not None:
             await proxy.vouch(POLL_TIMEOUT)
@@ -316,7 +316,7 @@ class RunClient:
 
     async def _with_last_vote(self, snapshot: Snapshot) -> Snapshot:
         """If no node votes, add what the servers' pages remember."""
-        from atoll.protocol.watch.results.last_vote import is_divergence_remembered
+        from atoll.protocol.watch.last_vote import is_divergence_remembered
 
         if snapshot.diverged is None and await is_divergence_remembered(self._transport, self.bootstrap):
             return replace(snapshot, was_diverged=True)
@@ -350,8 +350,8 @@ class RunClient:
 
     async def _with_reports(self, snapshot: Snapshot) -> Snapshot:
         """Add what only the peers themselves know: why they wait, how their links keep up, and any divergence."""
+        from atoll.monitoring.poller import ask_report
         from atoll.protocol.watch.messages import GetReport, GetStatus, public_reason
-        from atoll.protocol.watch.poller import ask_report
         from atoll.protocol.wire.connection import has_relay
 
         statuses: dict[str, Status] = {}
@@ -403,7 +403,7 @@ class RunClient:
 
     def _proxy(self) -> Proxy | None:
         """Return the way past the run's access list, if it has one and this client has a key."""
-        from atoll.protocol.watch.compute.proxy import Proxy
+        from atoll.protocol.watch.proxy import Proxy
 
         manifest = self._manifest if self._log is None else self._log.newest.manifest
         if self.key is None or manifest is None or manifest.access.admit != "list" or not self.bootstrap:
@@ -417,10 +417,10 @@ class RunClient:
 
     async def _with_rules(self, snapshot: Snapshot, timeout: float) -> Snapshot:
         """Add what needs the manifest or a commit log: the anchor, the quorum and the single-peer commits."""
+        from atoll.monitoring.follower import Follower
         from atoll.protocol.pipeline.network import chain_transports
         from atoll.protocol.rules.group_share import capacity
         from atoll.protocol.sync.anchor_gossip import newest_anchor
-        from atoll.protocol.watch.follower import Follower
 
         from .survey import Surveyor
 

@@ -8,25 +8,25 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from atoll.protocol.watch.attendance.outlook import Outlook
+from atoll.monitoring.suspects import Suspect, removal_of, suspects
+from atoll.monitoring.updates import PeerRow
+from atoll.monitoring.view import judgements
+from atoll.monitoring.view.model import RunView
+from atoll.monitoring.view.page import outlook_json
 from atoll.protocol.watch.lies import LieRow
 from atoll.protocol.watch.links import Link, link_fields
 from atoll.protocol.watch.messages import known_reachability
-from atoll.protocol.watch.suspects import Suspect, removal_of, suspects
-from atoll.protocol.watch.updates import PeerRow
-from atoll.protocol.watch.view import judgements
-from atoll.protocol.watch.view.model import RunView
-from atoll.protocol.watch.view.page import outlook_json
+from atoll.protocol.watch.outlook import Outlook
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.connection import Connection, connection_of, has_relay
 from atoll.protocol.wire.messages import GENESIS, Head, better
 from atoll.protocol.wire.peer_records import is_helper
 
 if TYPE_CHECKING:
+    from atoll.monitoring.updates import AnnouncementRow
     from atoll.protocol.pipeline.census import Census
     from atoll.protocol.rules.offenders import Riding
     from atoll.protocol.rules.phases import Phase
-    from atoll.protocol.watch.updates import AnnouncementRow
     from atoll.protocol.wire.anchor import Anchor
     from atoll.protocol.wire.peer_records import Record
 
@@ -114,7 +114,7 @@ class Snapshot:
 
     def view(self, now: float | None = None) -> RunView:
         """Return the view on which the run is judged at the Unix time ``now``, by default when it was read."""
-        from atoll.protocol.watch.phase_rows import phase_row
+        from atoll.monitoring.phase_rows import phase_row
 
         peers = self._present(now, stage=None)
         for number, stage in enumerate(self.stages):

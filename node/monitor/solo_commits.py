@@ -1,6 +1,6 @@
-"""The released names for counting single-peer commits, which :mod:`atoll.protocol.watch.follower` does."""
+"""The released names for counting single-peer commits, which :mod:`atoll.monitoring.follower` does."""
 
-from atoll.protocol.watch.follower import AGAIN, ASKED, Follower
+from atoll.monitoring.follower import AGAIN, ASKED, Follower
 
 __all__ = ["AGAIN", "ASKED", "LoneCommits"]
 

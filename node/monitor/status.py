@@ -16,6 +16,12 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from atoll.monitoring.phase_rows import phase_row
+from atoll.monitoring.suspects import describe_suspects
+from atoll.monitoring.view.judgements import date_status, has_diverged, is_paused_by_server, remaining_seconds
+from atoll.monitoring.view.model import RunView
+from atoll.monitoring.view.sentences import describe_date, describe_return
+from atoll.monitoring.view.vote import Vote
 from atoll.protocol.archive.restore_points import describe_ranges
 from atoll.protocol.base.errors import Lack, NetworkError, StateError, UsageError
 from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
@@ -23,12 +29,6 @@ from atoll.protocol.base.file_lock import is_locked
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.state_folder import LOCK_FILE
 from atoll.protocol.base.units import format_progress, format_rate
-from atoll.protocol.watch.phase_rows import phase_row
-from atoll.protocol.watch.suspects import describe_suspects
-from atoll.protocol.watch.view.judgements import date_status, has_diverged, is_paused_by_server, remaining_seconds
-from atoll.protocol.watch.view.model import RunView
-from atoll.protocol.watch.view.sentences import describe_date, describe_return
-from atoll.protocol.watch.view.vote import Vote
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.peer_records import Record, is_helper
 

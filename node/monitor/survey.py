@@ -6,16 +6,16 @@ import statistics
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from atoll.monitoring.compute.use import ComputeUse, compute_use
+from atoll.monitoring.compute.volunteers import Volunteer, volunteer_of
+from atoll.monitoring.compute.window import rules_of
+from atoll.monitoring.compute.witnesses import Testimony, ask_witnesses, commits_to_ask
+from atoll.monitoring.follower import Follower
+from atoll.monitoring.poller import ask_commits
+from atoll.monitoring.suspects import Suspect
+from atoll.monitoring.updates import CommitRow
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.compute.use import ComputeUse, compute_use
-from atoll.protocol.watch.compute.volunteers import Volunteer, volunteer_of
-from atoll.protocol.watch.compute.window import rules_of
-from atoll.protocol.watch.compute.witnesses import Testimony, ask_witnesses, commits_to_ask
-from atoll.protocol.watch.follower import Follower
 from atoll.protocol.watch.messages import Status
-from atoll.protocol.watch.poller import ask_commits
-from atoll.protocol.watch.suspects import Suspect
-from atoll.protocol.watch.updates import CommitRow
 from atoll.protocol.wire.peer_records import Record, is_helper
 from atoll.protocol.wire.transport import PeerId, Transport
 

@@ -7,10 +7,10 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from atoll.monitoring.options import WatchOptions
+from atoll.monitoring.service import Watch, may_watch
 from atoll.protocol.base.shutdown import ending
 from atoll.protocol.watch.feed import Feed
-from atoll.protocol.watch.options import WatchOptions
-from atoll.protocol.watch.service import Watch, may_watch
 from atoll.protocol.wire.address import RunAddress
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from atoll.node.data.formats.report import LeftOut, Report
 from atoll.node.data.formats.shapes import normalised
 from atoll.node.models.data_config import DataConfig, parse_columns
 from atoll.protocol.base.printable import printable, repair_text
-from atoll.protocol.watch.results.answers import Prompt
+from atoll.protocol.watch.prompts import Prompt
 
 Cells = dict[str, Any]
 Roles = dict[str, str]

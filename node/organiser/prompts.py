@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from atoll.monitoring.options import OFF
 from atoll.node.models.config import DataConfig
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import NetworkError, TransportError, UsageError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import split_paths
-from atoll.protocol.watch.options import OFF
-from atoll.protocol.watch.results.answers import MAX_BYTES, MAX_EXAMPLE, MAX_PROMPTS, MAX_TEXT, MAX_TURNS, Prompt
+from atoll.protocol.watch.prompts import MAX_BYTES, MAX_EXAMPLE, MAX_PROMPTS, MAX_TEXT, MAX_TURNS, Prompt
 
 if TYPE_CHECKING:
     from atoll.node.data.formats.report import Report
@@ -144,7 +144,7 @@ async def replace_prompts(
         NetworkError: No server answers.
     """
     from atoll.node.monitor.run_client import RunClient
-    from atoll.protocol.watch.results.prompt_requests import send_prompts
+    from atoll.protocol.watch.prompts import send_prompts
     from atoll.protocol.wire.address import RunAddress, peer_of
     from atoll.protocol.wire.identity import load_identity
 

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from atoll.monitoring.follower import Follower
+from atoll.monitoring.suspects import Suspect, describe_suspects, removal_of, suspects
 from atoll.node.models.catalog import local_initial
 from atoll.node.monitor.console import several
 from atoll.node.monitor.run_client import PATIENCE, RunClient, Snapshot
@@ -32,9 +34,7 @@ from atoll.protocol.rules.phases import Phase
 from atoll.protocol.storage.anchor_proofs import ANCHOR_FILE, read_anchor
 from atoll.protocol.watch.credit_keeper import ask_credits
 from atoll.protocol.watch.credits import Credits, Ledger, Place, Tally, read_tallies
-from atoll.protocol.watch.follower import Follower
 from atoll.protocol.watch.lies import earliest
-from atoll.protocol.watch.suspects import Suspect, describe_suspects, removal_of, suspects
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.anchor import Anchor
 from atoll.protocol.wire.connection import can_connect

@@ -7,9 +7,9 @@ import time
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
+from atoll.monitoring.attendance.forecast import Attendance
+from atoll.monitoring.attendance.hours import ALWAYS, Hours
 from atoll.protocol.base.errors import UsageError
-from atoll.protocol.watch.attendance.forecast import Attendance
-from atoll.protocol.watch.attendance.hours import ALWAYS, Hours
 
 from .units import SECONDS
 

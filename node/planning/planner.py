@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
+from atoll.monitoring.attendance.hours import ALWAYS, Hours, read_hours
 from atoll.node.data.mixing.traffic import DataCost
 from atoll.node.data.mixture import Epoch
 from atoll.node.data.row_cache import remembering
@@ -30,7 +31,6 @@ from atoll.protocol.base.rates import Caps
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
 from atoll.protocol.rules.versions import NEWEST_PROTOCOL
-from atoll.protocol.watch.attendance.hours import ALWAYS, Hours, read_hours
 
 from . import DEFAULT_NODES, DOWNTIME, MAX_TICKET_GROUP, RTT, flaws, given_settings, report, units
 from .budget import Budgets, date_lines, is_short_of_data

@@ -11,10 +11,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from atoll.monitoring.attendance.hours import ALWAYS, Hours
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.protocol.codecs import DENSITIES
 from atoll.protocol.codecs.sparse import KEPT
-from atoll.protocol.watch.attendance.hours import ALWAYS, Hours
 
 from .flaws import needed_rounds
 from .formats import Format, dense_codecs, is_sparse_useful

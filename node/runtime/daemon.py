@@ -14,6 +14,10 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import Any
 
+from atoll.monitoring.curves import METRIC
+from atoll.monitoring.results.answers import write_prompts
+from atoll.monitoring.results.drift import DRIFT
+from atoll.monitoring.results.epochs import write_epoch
 from atoll.node.data.cache import FOLDER as DATA_FOLDER
 from atoll.node.data.loader import open_samples
 from atoll.node.data.mixture import Mixture
@@ -36,10 +40,6 @@ from atoll.protocol.pipeline.whole import WholeModel
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.storage.store import Store
-from atoll.protocol.watch.curves import METRIC
-from atoll.protocol.watch.results.answers import write_prompts
-from atoll.protocol.watch.results.drift import DRIFT
-from atoll.protocol.watch.results.epochs import write_epoch
 from atoll.protocol.wire.address import RunAddress
 
 from .cadence import Cadence
@@ -48,9 +48,8 @@ from .checks.arrangement import arrange, cards_of, is_open, link_finding
 from .checks.preflight import prepare
 from .checks.resources import check_resources
 from .exporter import EXPORTS, LEAVING, MAX_CONTRIBUTORS, Waiting
-from .follower import ModelFollower, base_model
-from .following import ALIVE_EVERY, FINAL_TIMEOUTS, follow, open_data, show_alive
 from .member import run_member
+from .model_follower import ModelFollower, base_model
 from .model_jobs.answering import Answering, has_unanswered_prompts
 from .model_jobs.job import LOSS_WITHIN, Losses, ModelJob
 from .model_jobs.publisher import Publisher, PublishOptions, describe_storage
@@ -71,6 +70,7 @@ from .session import (
     started,
     telling_failure,
 )
+from .session_phases import ALIVE_EVERY, FINAL_TIMEOUTS, follow, open_data, show_alive
 
 __all__ = [
     "CUT_OFF", "EXPORTS", "IDLE", "IN_ORDER", "LEAVING", "MAX_CONTRIBUTORS", "PROGRESS_EVERY", "UseOfTime", "Waiting",

@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from atoll.monitoring.options import WatchOptions
 from atoll.node.islands.loop_channel import (
     MAX_LINE,
     Attach,
@@ -49,16 +50,15 @@ from atoll.protocol.base.shutdown import aside, run_to_end
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.watch.options import WatchOptions
 from atoll.protocol.wire.messages import better
 
 from .batch_check import BatchCheck
 from .checks.preflight import has_to_compile, prepare
 from .contributors import names_of
-from .following import export_base, final_state, follow
 from .names import public_name
 from .peer_runner import run_peer, saving_every
 from .session import Session, log_exit, open_chains, open_session, started, telling_failure
+from .session_phases import export_base, final_state, follow
 
 POLL = 0.2
 """Seconds between two checks of the parent process and of the other peers."""

@@ -8,10 +8,10 @@ import time
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from atoll.monitoring.attendance.hours import read_node_hours
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.rates import LINE_BYTES
 from atoll.protocol.base.units import human_bytes
-from atoll.protocol.watch.attendance.hours import read_node_hours
 
 if TYPE_CHECKING:
     from .options import NodeOptions
@@ -68,7 +68,7 @@ class OwnerLimits:
 
         It depends on the node's part in the averaging. With an open port among ten homes, it can be that of five nodes.
         """
-        from atoll.protocol.watch.compute.work import traffic_in
+        from atoll.monitoring.compute.work import traffic_in
 
         for chain in self._session.chains:
             head = chain.store.seen.id
@@ -83,7 +83,7 @@ class OwnerLimits:
 
     def _reserve(self) -> float:
         """Return the bytes of the round in flight, and of those that take the node's last work."""
-        from atoll.protocol.watch.service import round_bytes
+        from atoll.monitoring.service import round_bytes
 
         manifest = self._session.manifest
         self._read_newest_round()

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from atoll.monitoring.board import PACE_STEPS
 from atoll.node.monitor.console import below_quorum
 from atoll.node.monitor.offline import OfflineDetector
 from atoll.protocol.base.shutdown import aside
@@ -15,10 +16,8 @@ from atoll.protocol.engine.peer import Peer
 from atoll.protocol.libp2p.peers.peer_cache import PeerBook
 from atoll.protocol.membership.names import NameBook
 from atoll.protocol.rules.counting.padding import fill_of
-from atoll.protocol.watch.attendance.outlook import Outlook
-from atoll.protocol.watch.attendance.serving import ask_outlook
-from atoll.protocol.watch.board import PACE_STEPS
 from atoll.protocol.watch.credits import read_tallies
+from atoll.protocol.watch.outlook import Outlook, ask_outlook
 from atoll.protocol.wire.connection import is_circuit
 
 from .session import Session

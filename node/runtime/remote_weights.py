@@ -37,10 +37,10 @@ from atoll.protocol.wire.transport import PeerId
 from .checks.preflight import prepare
 from .contributors import whole_checkpoint
 from .fetching.model_download import fetch_model
-from .follower import base_model
-from .following import follow
+from .model_follower import base_model
 from .peer_runner import build_peer, run_together
 from .session import Session, open_chains, open_session
+from .session_phases import follow
 
 LISTEN = ("/ip4/127.0.0.1/tcp/0",)
 """The peer only dials out, but libp2p has to listen somewhere."""

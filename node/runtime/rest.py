@@ -18,10 +18,10 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.peer_records import Record, State
 
-from .following import ALIVE_EVERY, show_alive
 from .obstacles import Obstacle
 from .options import Finish
 from .session import Session
+from .session_phases import ALIVE_EVERY, show_alive
 from .trainer_keeper import TrainerKeeper
 
 STANDBY = "standby"

@@ -14,8 +14,8 @@ from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.wire.transport import PeerId
 
 from .fetching.data_feed import DataFeed
-from .following import open_data
 from .session import Session
+from .session_phases import open_data
 
 OPTIMIZER_FILE = "optimizer.state"
 

@@ -22,6 +22,7 @@ from typing import Any
 from rich.console import Console
 from rich.live import Live
 
+from atoll.monitoring.service import describe_event
 from atoll.node.data import pinning
 from atoll.node.data.apart import check_apart
 from atoll.node.models.config import DataConfig, read_model_table
@@ -39,7 +40,6 @@ from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.base.units import format_duration
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import split_paths
-from atoll.protocol.watch.service import describe_event
 
 from . import table
 from .budget import SLOW_DEMO, Costs, Plan, demo_rounds, plan_rounds

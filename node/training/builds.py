@@ -6,8 +6,8 @@ import shutil
 import subprocess
 from typing import NamedTuple
 
-from atoll.protocol.base.installation import WHEELS as WHEELS
-from atoll.protocol.base.installation import pip_install
+from atoll.installation import WHEELS as WHEELS
+from atoll.installation import pip_install
 
 SMI_TIMEOUT = 10.0
 """Seconds that ``nvidia-smi`` may take. It hangs when a card has failed."""

@@ -13,9 +13,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from atoll.installation import pip_install
 from atoll.node.models.config import InnerConfig
 from atoll.protocol.base.errors import ResourceError
-from atoll.protocol.base.installation import pip_install
 
 LEAST = 4096
 """bitsandbytes keeps 32-bit state for tensors with fewer elements than this."""

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import sqlite3
 from collections.abc import Callable, Iterable
-from pathlib import Path
 from typing import Annotated
 
 import msgspec
@@ -25,7 +23,6 @@ MAX_SERIES = 256
 VALIDATION = "loss/validation"
 """The name of the validation loss. Those of the metrics begin with ``metrics/``."""
 _ORDER_OF_DATA = ("weights", "positions", "epoch_units")
-_LAST_STEP = (1 << 63) - 1
 
 Results = dict[str, list[tuple[int, float]]]
 """For each series, its first and its last outer step with their values. A series with one value has one pair."""
@@ -52,30 +49,15 @@ def validated_since(phase: Phase, outer_step: int) -> int:
     return since
 
 
-def stored_results(database: Path, first: int, last: int) -> Results:
-    """Return the results between two outer steps from a monitor's history, which may be missing or in use."""
-    results: Results = {}
-    query = "SELECT outer_step, value FROM losses WHERE is_validation = ? AND outer_step BETWEEN ? AND ? ORDER BY 1"
-    location = f"{database.absolute().as_uri()}?mode=ro&nolock=1"
-    with contextlib.suppress(sqlite3.Error), contextlib.closing(sqlite3.connect(location, uri=True)) as db:
-        series = [(VALIDATION, 1)]
-        with contextlib.suppress(sqlite3.Error):  # An old history has no metrics.
-            series += db.execute("SELECT name, number FROM series ORDER BY 1 LIMIT ?", (MAX_SERIES - 1,))
-        for name, number in series:
-            values = number, min(first, _LAST_STEP), min(last, _LAST_STEP)
-            ends = {*db.execute(f"{query} LIMIT 1", values), *db.execute(f"{query} DESC LIMIT 1", values)}
-            if ends:
-                results[name] = sorted(ends)
-    return results
-
-
-async def serve_results(transport: Transport, database: Path, admits: Callable[[PeerId], bool]) -> None:
-    """Start answering :func:`ask_results` from a monitor's history, one request at a time."""
+async def serve_results(
+    transport: Transport, read: Callable[[int, int], Results], admits: Callable[[PeerId], bool]
+) -> None:
+    """Start answering :func:`ask_results`, one request at a time. ``read`` gets the two outer steps, and may block."""
     turn = asyncio.Lock()
 
     async def reply(peer: PeerId, steps: tuple[int, int]) -> bytes:
         async with turn:
-            return encode(await transport.offload(stored_results, database, *steps))
+            return encode(await transport.offload(read, *steps))
 
     await serve_requests(transport, PROTOCOL, tuple[Natural, Natural], reply, admits=admits, limit=32, timeout=TIMEOUT)
 

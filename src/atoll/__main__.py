@@ -33,6 +33,7 @@ from . import __version__, hub_code
 from .bootstrap import cli as bootstrap_cli
 from .completion import completion
 from .env import env_app
+from .installation import how_to_update
 from .node.commands import app as node_cli
 from .node.commands import host as host_cli
 from .node.commands.options.advice import fit_advice
@@ -41,7 +42,6 @@ from .node.monitor.command_warnings import begin_command, reworded_by
 from .protocol.base.disk import temporary_home
 from .protocol.base.errors import AtollError
 from .protocol.base.host_limits import small_pools, thread_shortage
-from .protocol.base.installation import how_to_update
 from .protocol.base.printable import printable
 from .protocol.base.state_folder import state_home
 from .suspension import suspend_children_too

@@ -30,7 +30,7 @@ def install(
 
       atoll env install lm-eval 'python-dateutil<3'
     """
-    from atoll.protocol.base.installation import add_packages
+    from atoll.installation import add_packages
 
     add_packages(packages)
     return 0

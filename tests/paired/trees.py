@@ -11,7 +11,7 @@ from pathlib import Path, PurePosixPath
 from blake3 import blake3
 
 ROOT = Path(__file__).resolve().parents[2]
-PRODUCT = ("src", "protocol", "node", "bootstrap")
+PRODUCT = ("src", "protocol", "monitoring", "node", "bootstrap")
 SIMULATOR = ("protocol/sim", "tests/churn", "tests/simulated")
 """The folders whose own modules decide what a seed does and how it is scored."""
 SUPPORT = ("tests/__init__.py", "tests/commands.py", "bench/support/__init__.py", "bench/support/options.py")
@@ -89,7 +89,8 @@ def _working_files(paths: tuple[str, ...]) -> Files:
 
 def _committed_files(commit: str) -> Files:
     files: Files = {}
-    with tarfile.open(fileobj=io.BytesIO(_git("archive", commit, *PRODUCT))) as archive:
+    folders = _git("ls-tree", "--name-only", commit, *PRODUCT).decode().split()  # Older commits have fewer.
+    with tarfile.open(fileobj=io.BytesIO(_git("archive", commit, *folders))) as archive:
         for member in archive:
             if member.issym():
                 files[member.name] = PurePosixPath(member.linkname)

@@ -31,7 +31,7 @@ FIXTURES = {
 
 def extract(version, folder):
     """Extract the sources of a release from git, and return the folder to put on ``PYTHONPATH``."""
-    command = ["git", "archive", COMMITS[version], "src", "protocol", "node", "bootstrap"]
+    command = ["git", "archive", COMMITS[version], "--", ".", ":!tests", ":!docs", ":!bench"]
     archive = subprocess.run(command, cwd=TREE, capture_output=True, check=True)
     folder.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)

@@ -12,8 +12,8 @@ import urllib.request
 
 import msgspec
 
-from atoll.protocol.watch.options import url_of
-from atoll.protocol.watch.updates import Settings
+from atoll.monitoring.options import url_of
+from atoll.monitoring.updates import Settings
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 # Chromium may resolve no name, so a page that needs the internet fails.
@@ -57,7 +57,7 @@ class MonitorProcess:
         with theirs, socket.create_server(("127.0.0.1", 0)) as listener:
             self.url = url_of(listener)
             self.popen = subprocess.Popen(
-                [sys.executable, "-m", "atoll.protocol.watch.process"], stdin=theirs,
+                [sys.executable, "-m", "atoll.monitoring.process"], stdin=theirs,
                 pass_fds=[listener.fileno()], env=os.environ | (env or {}),
             )  # fmt: skip
             self.send(Settings(run, os.fsencode(folder), "peer", listener.fileno(), **settings))

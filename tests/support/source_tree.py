@@ -9,7 +9,7 @@ from pathlib import Path
 
 import atoll
 
-PACKAGES = ("protocol", "node", "bootstrap")
+PACKAGES = ("protocol", "monitoring", "node", "bootstrap")
 INSTALLED = Path(atoll.__file__).resolve().parent
 
 

@@ -180,7 +180,7 @@ def test_every_side_tool_is_reached_through_the_environment_of_atoll():
     code = [path for folder in ("examples", "node", "protocol", "bootstrap") for path in (TREE / folder).rglob("*.py")]
     texts = {path: path.read_text("utf-8") for path in (*pages, TREE / "examples/README.md", *code)}
     found = [f"{path.relative_to(TREE)}: {line}" for path, text in texts.items() for line in SIDE_TOOL.findall(text)]
-    assert found == [], "write `atoll env install` or `atoll env run`; in a message, use protocol/base/installation.py"
+    assert found == [], "write `atoll env install` or `atoll env run`; in a message, use src/atoll/installation.py"
 
     lock = (TREE / "constraints.txt").read_text("utf-8")
     added = [

@@ -63,7 +63,8 @@ def allowed(top: str, package: str) -> set[str]:
 @pytest.mark.parametrize(
     ("package", "forbidden"),
     [
-        ("protocol", ("node", "bootstrap")),
+        ("protocol", ("monitoring", "node", "bootstrap", "installation")),
+        ("monitoring", ("node", "bootstrap", "protocol.libp2p", "protocol.sim")),
         ("node", ("bootstrap", "protocol.sim")),
         ("bootstrap", ("node", "protocol.sim")),
     ],
@@ -99,28 +100,40 @@ def test_a_part_of_the_engine_imports_only_the_parts_before_it():
         assert used <= set(ENGINE[: ENGINE.index(part) + 1]), path
 
 
-def test_protocol_knows_no_models_or_devices():
-    for path in sources("protocol"):
+MODELS_AND_TERMINALS = {"torch", "matplotlib", "rich", "typer"}
+WEB_AND_DATABASES = {"starlette", "uvicorn", "sqlite3", "apprise", "wandb", "tensorboardX", "prometheus_client"}
+
+
+@pytest.mark.parametrize(
+    ("package", "libraries"),
+    [("protocol", MODELS_AND_TERMINALS | WEB_AND_DATABASES), ("monitoring", MODELS_AND_TERMINALS)],
+    ids=["protocol", "monitoring"],
+)
+def test_a_package_imports_no_library_for_another_job(package, libraries):
+    for path in sources(package):
         roots = {name.split(".")[0] for name in imports(path)}
-        assert not roots & {"torch", "matplotlib", "rich", "typer"}, f"{path} imports {sorted(roots)}"
+        assert not roots & libraries, f"{path} imports {sorted(roots & libraries)}"
 
 
-# The files or folders of protocol/ that may import these modules. They do not run in the simulation (which keeps its
-# disk in memory), implement it, or only name a type, hold a lock or compute the same result on any number of threads.
+# The files or folders of protocol/ and monitoring/ that may import these modules. They do not run in the simulation
+# (which keeps its disk in memory), implement it, or only name a type, hold a lock or compute the same result on any
+# number of threads.
 MACHINE_ACCESS = {
     "time": (
-        "libp2p/", "base/disk", "base/event_log", "wire/identity", "watch/board", "watch/loggers", "watch/web",
-        "watch/alerts/receivers", "base/file_lock",
+        "libp2p/", "base/disk", "base/event_log", "wire/identity", "base/file_lock", "monitoring/board",
+        "monitoring/loggers", "monitoring/web", "monitoring/alerts/receivers",
     ),
-    "datetime": ("base/validation_errors", "wire/ticket", "watch/attendance/hours", "watch/attendance/forecast",
-                 "watch/compute/server_traffic"),
+    "datetime": (
+        "base/validation_errors", "wire/ticket", "monitoring/attendance/hours", "monitoring/attendance/forecast",
+        "monitoring/compute/server_traffic",
+    ),
     "random": ("libp2p/", "sim/", "wire/transport"),
     "secrets": ("libp2p/", "base/file_lock", "wire/identity", "wire/ticket"),
     "uuid": (),
     "threading": (
         "storage/checkpoints", "storage/commit_log", "storage/anchor_proofs", "base/disk", "base/event_log",
         "base/shutdown", "base/child_process", "codecs/kernels.py", "diloco/radial", "averaging/replica",
-        "watch/loggers", "averaging/evidence", "libp2p/workers", "archive/ancestry", "watch/alerts/receivers",
+        "averaging/evidence", "libp2p/workers", "archive/ancestry", "monitoring/loggers", "monitoring/alerts/receivers",
     ),
     "concurrent": ("libp2p/", "diloco/global_state"),
 }  # fmt: skip
@@ -128,7 +141,7 @@ MACHINE_ACCESS = {
 
 def test_the_protocol_takes_time_randomness_and_threads_from_its_transport():
     """Otherwise one seed would not determine one simulated run."""
-    for path in sources("protocol"):
-        file = path.relative_to(INSTALLED / "protocol").as_posix()
+    for path in (*sources("protocol"), *sources("monitoring")):
+        file = path.relative_to(INSTALLED).as_posix().removeprefix("protocol/")
         for root in {name.split(".")[0] for name in imports(path)} & set(MACHINE_ACCESS):
             assert file.startswith(MACHINE_ACCESS[root]), f"{file} imports {root}: use the transport's"

@@ -7,6 +7,8 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from atoll.monitoring.attendance.hours import read_node_hours
+from atoll.monitoring.options import WatchOptions
 from atoll.node.islands.ranks.world_options import Endpoint, WorldOptions, read_nnodes
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.monitor.console import LogStyle
@@ -14,8 +16,6 @@ from atoll.node.runtime.joining import DEFAULT_LISTEN, address_to_join, read_add
 from atoll.node.runtime.options import Encode, Finish, NodeOptions, Offload
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.libp2p.streams.rate_options import read_caps
-from atoll.protocol.watch.attendance.hours import read_node_hours
-from atoll.protocol.watch.options import WatchOptions
 
 if TYPE_CHECKING:
     from atoll.node.sizing.precision import Precision

@@ -8,14 +8,14 @@ import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from atoll.monitoring.attendance.record import RunDate
+from atoll.monitoring.compute.server_traffic import ServerLimits, read_limits
 from atoll.node.models.config import DataConfig
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.exports.hub_upload import check_upload
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.sync.file_list import split_paths
-from atoll.protocol.watch.attendance.record import RunDate
-from atoll.protocol.watch.compute.server_traffic import ServerLimits, read_limits
 from atoll.protocol.wire.address import Multiaddr, announce_addresses
 
 from .. import notifying, service

@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 
+from atoll.monitoring.recruiting import install_command
 from atoll.node.models.files import looking_in
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.command_warnings import print_warning
@@ -15,8 +16,7 @@ from atoll.protocol.membership.names import NameBook
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.files import files_beside
-from atoll.protocol.watch.page_texts import PageTexts
-from atoll.protocol.watch.recruiting import Recruiting, install_command
+from atoll.protocol.watch.page_texts import PageTexts, Recruiting
 from atoll.protocol.wire.address import Multiaddr, RunAddress
 
 from .. import needs

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 from dataclasses import replace
 
+from atoll.monitoring.options import WatchOptions
+from atoll.monitoring.results.epochs import write_epoch
 from atoll.node.models.config import DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.command_warnings import print_warning
@@ -14,8 +16,6 @@ from atoll.protocol.base.errors import AtollError, NetworkError, UsageError
 from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.options import WatchOptions
-from atoll.protocol.watch.results.epochs import write_epoch
 
 from .. import publishing
 from ..options import ObserverOptions, local_paths

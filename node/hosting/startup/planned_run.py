@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from atoll.monitoring.compute.server_traffic import ServerLimits, write_limits
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.drafts.new_draft import Draft
 from atoll.node.organiser.drafts.signing import sign_draft
@@ -21,7 +22,6 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.libp2p.streams.rate_options import read_caps
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.versions import NEWEST_PROTOCOL
-from atoll.protocol.watch.compute.server_traffic import ServerLimits, write_limits
 from atoll.protocol.watch.page_texts import store_planned_traffic
 
 from .. import auto_tuning, needs

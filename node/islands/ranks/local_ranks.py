@@ -14,10 +14,10 @@ from pathlib import Path
 
 import msgspec
 
+from atoll.installation import TESTED_TORCH, pip_install
 from atoll.node.training.options import ranked_gpus
 from atoll.protocol.base.child_process import ChildProcess, exit_text
 from atoll.protocol.base.errors import ResourceError
-from atoll.protocol.base.installation import TESTED_TORCH, pip_install
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.shutdown import aside
 

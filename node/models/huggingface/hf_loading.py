@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from atoll.installation import pip_install
 from atoll.protocol.base.errors import AtollError, ConfigError, ResourceError
-from atoll.protocol.base.installation import pip_install
 
 from ..files import read_settings
 from ..layer_files import EMBEDDING, HEAD, Span, layer_of

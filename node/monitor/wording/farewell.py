@@ -6,11 +6,11 @@ import os
 import shlex
 from pathlib import Path
 
+from atoll.monitoring.results.commands import EXPORT_FOLDER, export_command
 from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.credits import Credits, Tally, read_tallies
-from atoll.protocol.watch.results.commands import EXPORT_FOLDER, export_command
 from atoll.protocol.wire.address import RunAddress
 
 from ..events import last_event

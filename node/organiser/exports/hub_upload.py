@@ -11,14 +11,14 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from atoll.installation import hf
 from atoll.node.hub.access import REPOSITORY
+from atoll.node.hub.history import MANUAL, WEIGHTS, History, title_of
+from atoll.node.hub.writing import refusal_in, writing
 from atoll.node.models.files import SINGLE_WEIGHTS, read_settings
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.node.runtime.model_jobs.hub_access import refusal_in, writing
-from atoll.node.runtime.model_jobs.hub_history import MANUAL, WEIGHTS, History, title_of
 from atoll.protocol.base.errors import AtollError, NetworkError, UsageError
-from atoll.protocol.base.installation import hf
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import hash_range
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import atoll
+from atoll.monitoring.curves import METRIC
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig
 from atoll.node.models.data_config import parse_weights
@@ -16,7 +17,6 @@ from atoll.protocol.archive.results import VALIDATION
 from atoll.protocol.base.printable import printable
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.sync.file_list import SCHEME, split_paths
-from atoll.protocol.watch.curves import METRIC
 
 from .licenses import HUB_NAMES
 

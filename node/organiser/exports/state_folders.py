@@ -9,13 +9,16 @@ import sqlite3
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
+from atoll.monitoring.curves import METRIC
+from atoll.monitoring.history import HISTORY_FILE
+from atoll.monitoring.stored import stored_results
 from atoll.node.monitor.events import EVENT_FILE, read_events
 from atoll.node.runtime.contributors import logged_contributors
 from atoll.node.runtime.session import MANIFEST_FILE
 from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
 from atoll.protocol.archive.history import STORE_FOLDER
 from atoll.protocol.archive.reader import ReadOnlyDisk
-from atoll.protocol.archive.results import VALIDATION, Results, stored_results
+from atoll.protocol.archive.results import VALIDATION, Results
 from atoll.protocol.base.errors import CheckpointError, StateError, why_unreadable
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.membership.names import read_names
@@ -26,8 +29,6 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.stages import stage_folder
 from atoll.protocol.storage.checkpoints import Checkpoints
 from atoll.protocol.storage.store import Store
-from atoll.protocol.watch.curves import METRIC
-from atoll.protocol.watch.history import HISTORY_FILE
 from atoll.protocol.wire.identity import Ed25519Signer
 
 
@@ -82,7 +83,7 @@ def _leaderboard_names(folder: Path) -> dict[str, str]:
 def known_results(folders: Sequence[Path], first: int, last: int) -> Results:
     """Return the results between two outer steps, from a monitor's history or else from an observer's event log."""
     for folder in folders:
-        if results := stored_results(folder / HISTORY_FILE, first, last):
+        if results := stored_results(folder, first, last):
             return results
     series: dict[str, dict[int, float]] = {}
     for folder in (*folders, *(folder / OBSERVER_FOLDER for folder in folders)):

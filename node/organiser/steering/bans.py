@@ -21,7 +21,7 @@ from atoll.protocol.wire.ticket import Ticket
 from atoll.protocol.wire.transition import MAX_MESSAGE
 
 from ..verify import verify_chains
-from . import Steering
+from .live_run import Steering
 from .proposal import Proposal
 
 SHORTEST = 6

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from atoll.monitoring.phase_rows import settings_of
 from atoll.node.data.pinning import absolute
 from atoll.node.data.released_choice import released_sources
 from atoll.node.data.selection import as_released
@@ -22,7 +23,6 @@ from atoll.protocol.rules.phases import FIXED, check_change
 from atoll.protocol.rules.tables.tuning_section import TUNED_KEYS
 from atoll.protocol.rules.versions import lowest_version
 from atoll.protocol.sync.file_list import split_paths
-from atoll.protocol.watch.phase_rows import settings_of
 from atoll.protocol.wire.address import RunAddress, is_page_url, trim_address
 
 from ..drafts.given import Given

@@ -2,37 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections.abc import Sequence
 from dataclasses import asdict
-from functools import partial
-from typing import TYPE_CHECKING
 
-from atoll.node.data.index import Index
-from atoll.node.data.mixture import Mixture
-from atoll.node.data.pinning import read_pinned
-from atoll.node.data.shards import schedule_for
-from atoll.node.models.config import DataConfig, read_model_table
-from atoll.node.models.module_config import is_module
 from atoll.node.monitor.console import several
-from atoll.protocol.base.errors import AtollError, UsageError
 from atoll.protocol.base.printable import printable
-from atoll.protocol.base.shutdown import aside
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.sync.file_list import MAX_LIST
-from atoll.protocol.sync.files import fetch_file
 from atoll.protocol.wire.ticket import LATEST, format_time
 
-from ..drafts.data_checks import epoch_of
 from ..drafts.fine_tuning import padding_warnings
-from ..drafts.manifest_draft import reads_bytes
 from ..expiry import DAY, MAX_PREDICTED, UNKNOWN_END, Expiry, Pace, expiries, measure_pace
 from .changes import Change
+from .live_run import Steering
 from .proposal import Proposal
-
-if TYPE_CHECKING:
-    from . import Steering
 
 NAMED = 10
 """The most tickets that a warning names. ``--json`` has all."""
@@ -51,7 +34,7 @@ async def propose_extension(
         proposal = await steering.extend(change, rounds=rounds, tokens=tokens)
         proposal.warnings += padding_warnings(tokens, proposal.fill)
     else:
-        epoch = await epoch_tokens(steering, await steering.revised(change))
+        epoch = await steering.epoch_tokens(await steering.revised(change))
         proposal = await steering.extend(change, rounds=rounds, tokens=math.ceil(epochs * epoch))
         proposal.notes.insert(0, f"an epoch has {epoch * proposal.fill:,.0f} tokens")
     end = await predict_end(steering, proposal)
@@ -86,31 +69,6 @@ async def with_end(steering: Steering, proposal: Proposal, end: int | None) -> P
     proposal.warnings += describe_expiring(expiring, end, now)
     proposal.fields |= {"predicted_end": end, "expiring": [asdict(expiry) for expiry in expiring]}
     return proposal
-
-
-async def epoch_tokens(steering: Steering, settings: Manifest) -> int:
-    """Return the tokens of an epoch. The organiser's computer may lack the data, so its index comes from a server."""
-    data = DataConfig.from_table(settings.data)
-    if not is_module(settings.model) and data.source != "private":
-        context = read_model_table(settings.model).context
-        with contextlib.suppress(AtollError):
-            if not data.is_sharded:
-                if (epoch := await aside(partial(epoch_of, settings))) is not None:
-                    return epoch.tokens
-            elif (content := await _index_of(steering, data)) is not None:
-                schedule = schedule_for(data, Index.decode(content), context, is_bytes=reads_bytes(settings.model))
-                return schedule.epoch().tokens if isinstance(schedule, Mixture) else schedule.units * context
-    raise UsageError(
-        "--epochs needs the size of the data, which neither this machine nor a server knows; give --tokens or --rounds"
-    )
-
-
-async def _index_of(steering: Steering, data: DataConfig) -> bytes | None:
-    if (content := read_pinned(data)) is not None:
-        return content
-    file = steering.folder / "index"
-    await fetch_file(steering.client.transport, steering.bootstrap(), str(data.files), file, limit=MAX_LIST)
-    return read_pinned(data, file)
 
 
 def seconds_left(pace: Pace, before: Manifest, after: Manifest) -> float:

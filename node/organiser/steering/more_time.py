@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
+from atoll.monitoring.attendance.timetable import DECAY_FROM
 from atoll.node.models.config import DataConfig, InnerConfig
 from atoll.node.monitor.console import several
 from atoll.protocol.base.errors import NetworkError, UsageError
@@ -17,18 +17,15 @@ from atoll.protocol.base.units import format_duration
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.tables.tuning_section import DATE_PROTOCOL
-from atoll.protocol.watch.attendance.outlook import Outlook
-from atoll.protocol.watch.attendance.serving import DECAY_FROM
+from atoll.protocol.watch.outlook import Outlook
 from atoll.protocol.wire.ticket import format_time
 
 from ..expiry import MAX_PREDICTED, measure_pace
 from .changes import Change, revise
 from .extension import predict_end, step_seconds, with_end
+from .live_run import Steering
 from .permission import POLL_EVERY, describe_permission, permission_for
 from .proposal import RESTART, Proposal
-
-if TYPE_CHECKING:
-    from . import Steering
 
 MAX_GROWTH = 16
 """The factor by which a stated pace may multiply the owner's last budget, unless ``tuning.max_tokens`` allows more."""

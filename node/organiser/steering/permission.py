@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from atoll.monitoring.phase_rows import settings_of
 from atoll.node.models.config import DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.protocol.base.errors import ManifestError, NetworkError, TransportError, UsageError
@@ -17,7 +18,6 @@ from atoll.protocol.rules.manifest_sections import MAX_SAFE_INTEGER
 from atoll.protocol.rules.permission.bounds import most_tokens_left
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.tables.tuning_section import MAX_CHANGES
-from atoll.protocol.watch.phase_rows import settings_of
 from atoll.protocol.wire.delegation import SLACK
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.ticket import format_time
@@ -27,12 +27,9 @@ from atoll.protocol.wire.transport import PeerId
 from ..drafts.data_checks import epoch_limit
 from ..expiry import DAY
 from .changes import Change, revise, with_same_budget
-from .extension import epoch_tokens
+from .live_run import Steering
 from .proposal import Proposal
 from .withdrawal import propose_withdrawal as propose_withdrawal
-
-if TYPE_CHECKING:
-    from . import Steering
 
 WITHOUT_DATE = 365 * DAY
 """The seconds for which the permission lasts in a run without a date."""
@@ -96,7 +93,7 @@ async def propose_permission(steering: Steering, *, server: str | None, until: f
         raise UsageError(f"--server: {server[:80]!r} is not a server of this run; name one of {', '.join(servers)}")
     epoch = None
     with contextlib.suppress(UsageError):
-        epoch = await epoch_tokens(steering, manifest)
+        epoch = await steering.epoch_tokens(manifest)
     fields = permission_for(manifest, server, steering.client.wall(), until, epoch)
     fields["max_tokens"] = max(fields["max_tokens"], manifest.tuning.max_tokens)
     proposal = await steering.set(Change(tuple(f"tuning.{key}={value}" for key, value in fields.items())))

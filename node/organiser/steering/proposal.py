@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from msgspec.structs import replace
 
+from atoll.monitoring.phase_rows import Changes, describe_change, describe_consequence, differences, settings_of
+from atoll.monitoring.recruiting import unit_of
 from atoll.node.data.mixture import WINDOWS, positions_after
 from atoll.node.data.pinning import with_epoch_units
 from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
@@ -15,13 +17,13 @@ from atoll.node.models.module_config import is_module
 from atoll.node.training.schedule import continue_schedule, rate
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.units import format_progress
+from atoll.protocol.phases.attested import start_of
+from atoll.protocol.phases.unconfirmed import UNCONFIRMED
 from atoll.protocol.rules.allotments import epoch_units
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, PhaseState
 from atoll.protocol.sync.file_list import split_paths
-from atoll.protocol.watch.phase_rows import Changes, describe_change, describe_consequence, differences, settings_of
-from atoll.protocol.watch.recruiting import unit_of
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.transition import Base, Kind, Transition
 
@@ -254,6 +256,48 @@ class Proposal:
 
 
 @dataclass
+class Withdrawal(Proposal):
+    """A proposal that is signed even if the run can learn nothing afterwards.
+
+    Args:
+        is_confirmed: Whether the run may train on from the bases. If not, it pauses with them.
+        not_before: The earliest Unix time of the transition.
+        propose_again: Returns the withdrawal for the run as it is by then.
+    """
+
+    is_confirmed: bool = True
+    not_before: int = 0
+    propose_again: Callable[[], Awaitable[Withdrawal]] = field(kw_only=True)
+
+    @property
+    def has_finished(self) -> bool:
+        reached = max(base.head.outer_step for base in self.bases)
+        return self.is_confirmed and reached >= self.phase.manifest.outer_steps
+
+    def scheduled(self) -> Manifest | None:
+        return self.settings
+
+    def transition(self, now: float) -> Transition:
+        bases = self.bases
+        if self.has_finished or not self.is_confirmed:
+            # New settings need a base with steps left, and nodes train from it if a server withholds the halt.
+            bases = starts_of(self.phase)
+        return self.phase.next_transition("set", bases, now=max(now, self.not_before), settings=self.settings)
+
+    def halt(self, changed: Phase, now: float) -> Transition:
+        is_placeholder = not self.is_confirmed and self.phase.state == "running"
+        reason = UNCONFIRMED if is_placeholder else ""
+        return changed.next_transition(self.halt_kind, self.bases, now=now, reason=reason)
+
+    def describe_halt(self) -> str:
+        if self.has_finished:
+            return f"the run has finished, and is marked as {self.status}; `atoll run extend` adds rounds"
+        if self.phase.state == "running":
+            return "this pauses the run until `atoll run resume`"
+        return super().describe_halt()
+
+
+@dataclass
 class Message:
     """An announcement that is not signed yet."""
 
@@ -315,6 +359,11 @@ class Verdict:
     def to_json(self) -> dict[str, Any]:
         fields = {"run_id": self.phase.first.run_id.hex(), "action": "none", "phase": self.phase.number}
         return fields | {"status": self.phase.state, "changes": {}, "warnings": self.warnings} | self.fields
+
+
+def starts_of(phase: Phase) -> list[Base]:
+    """Return the states from which the last running phase began, which the owner or the members have signed."""
+    return [start_of(chain) for chain in phase.manifest.chains]
 
 
 def _data(manifest: Manifest) -> DataConfig:

@@ -4,61 +4,16 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from functools import partial
 
 from atoll.protocol.base.errors import NetworkError, UsageError
-from atoll.protocol.phases.attested import start_of
 from atoll.protocol.phases.unconfirmed import UNCONFIRMED, unconfirmed_pause
-from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.ticket import format_time
-from atoll.protocol.wire.transition import Base, Transition
+from atoll.protocol.wire.transition import Base
 
-from .proposal import RESTART, Proposal
-
-if TYPE_CHECKING:
-    from . import Steering
-
-
-@dataclass
-class Withdrawal(Proposal):
-    """A proposal that is signed even if the run can learn nothing afterwards.
-
-    Args:
-        is_confirmed: Whether the run may train on from the bases. If not, it pauses with them.
-        not_before: The earliest Unix time of the transition.
-    """
-
-    is_confirmed: bool = True
-    not_before: int = 0
-
-    @property
-    def has_finished(self) -> bool:
-        reached = max(base.head.outer_step for base in self.bases)
-        return self.is_confirmed and reached >= self.phase.manifest.outer_steps
-
-    def scheduled(self) -> Manifest | None:
-        return self.settings
-
-    def transition(self, now: float) -> Transition:
-        bases = self.bases
-        if self.has_finished or not self.is_confirmed:
-            # New settings need a base with steps left, and nodes train from it if a server withholds the halt.
-            bases = _starts(self.phase)
-        return self.phase.next_transition("set", bases, now=max(now, self.not_before), settings=self.settings)
-
-    def halt(self, changed: Phase, now: float) -> Transition:
-        is_placeholder = not self.is_confirmed and self.phase.state == "running"
-        reason = UNCONFIRMED if is_placeholder else ""
-        return changed.next_transition(self.halt_kind, self.bases, now=now, reason=reason)
-
-    def describe_halt(self) -> str:
-        if self.has_finished:
-            return f"the run has finished, and is marked as {self.status}; `atoll run extend` adds rounds"
-        if self.phase.state == "running":
-            return "this pauses the run until `atoll run resume`"
-        return super().describe_halt()
+from .live_run import Steering
+from .proposal import RESTART, Withdrawal, starts_of
 
 
 async def propose_withdrawal(steering: Steering) -> Withdrawal:
@@ -82,6 +37,7 @@ async def propose_withdrawal(steering: Steering) -> Withdrawal:
         given=["tuning.server"],
         warnings=warnings,
         is_confirmed=bool(confirmed),
+        propose_again=partial(propose_withdrawal, steering),
     )
     if phase.state == "running" and not confirmed:
         withdrawal.status = "paused"
@@ -143,12 +99,7 @@ async def _placeholders(steering: Steering, phase: Phase) -> Sequence[Base]:
     try:
         return await steering.offered()
     except NetworkError:
-        return _starts(phase)
-
-
-def _starts(phase: Phase) -> list[Base]:
-    """Return the states from which the last running phase began, which the owner or the members have signed."""
-    return [start_of(chain) for chain in phase.manifest.chains]
+        return starts_of(phase)
 
 
 def _end_pausing(withdrawal: Withdrawal, server: str, expires: int) -> None:

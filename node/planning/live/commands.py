@@ -11,25 +11,25 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
+from atoll.monitoring.attendance.forecast import Attendance
+from atoll.monitoring.attendance.hours import DAY
+from atoll.monitoring.compute.volunteers import SEATED
+from atoll.monitoring.compute.window import Window
+from atoll.monitoring.compute.witnesses import FEWEST_ROUNDS
+from atoll.monitoring.recruiting import has_own_loop
 from atoll.node.models.config import DataConfig
 from atoll.node.monitor.console import several
 from atoll.node.monitor.run_client import RunClient, Snapshot
 from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.drafts.data_checks import epoch_of
-from atoll.node.organiser.steering import Steering
 from atoll.node.organiser.steering.changes import Change
+from atoll.node.organiser.steering.live_run import Steering
 from atoll.node.organiser.steering.proposal import Proposal, Verdict
 from atoll.node.runtime.checks.peer_files import fetch_data_list
 from atoll.protocol.base.errors import AtollError, NetworkError, UsageError
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.watch.attendance.forecast import Attendance
-from atoll.protocol.watch.attendance.hours import DAY
-from atoll.protocol.watch.compute.volunteers import SEATED
-from atoll.protocol.watch.compute.window import Window
-from atoll.protocol.watch.compute.witnesses import FEWEST_ROUNDS
-from atoll.protocol.watch.recruiting import has_own_loop
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import load_identity
 

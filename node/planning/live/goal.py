@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from atoll.monitoring.attendance.hours import ALWAYS, Hours, read_hours
+from atoll.monitoring.attendance.record import RECORD_FILE, TokenRecord, has_attendance, read_date, read_record
 from atoll.node.models.config import manifest_fields
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.validation_errors import nearest
-from atoll.protocol.watch.attendance.hours import ALWAYS, Hours, read_hours
-from atoll.protocol.watch.attendance.record import RECORD_FILE, TokenRecord, has_attendance, read_date, read_record
 
 from ..dates import Deadline
 from ..traffic_budget import TrafficBudget

@@ -7,6 +7,8 @@ import statistics
 from collections.abc import Sequence
 from typing import Any
 
+from atoll.monitoring.compute.witnesses import WITNESSES
+from atoll.monitoring.recruiting import unit_of
 from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.models.config import InnerConfig
 from atoll.node.monitor.compute_bar import compute_bar
@@ -18,8 +20,6 @@ from atoll.protocol.base.units import format_progress, format_rate, human_bytes
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.pace import acceptable
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.watch.compute.witnesses import WITNESSES
-from atoll.protocol.watch.recruiting import unit_of
 
 from ..relay_streams import RELAY_STREAMS
 from ..units import count, duration

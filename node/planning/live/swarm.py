@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from atoll.monitoring.compute.volunteers import Volunteer, without_extremes
 from atoll.node.monitor.survey import Survey
 from atoll.protocol.rules.cost import Link, completed
-from atoll.protocol.watch.compute.volunteers import Volunteer, without_extremes
 
 from ..machines import Gpu, Machine
 from ..units import RATES

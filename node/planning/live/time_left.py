@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from atoll.protocol.watch.attendance.forecast import EARLY, Attendance
-from atoll.protocol.watch.attendance.hours import DAY, SLOT
+from atoll.monitoring.attendance.forecast import EARLY, Attendance
+from atoll.monitoring.attendance.hours import DAY, SLOT
 
 SOON = DAY / 4
 """The seconds for which a change that is not urgent may have to wait, and for which an unusual speed is to last."""

@@ -8,14 +8,14 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
+from atoll.monitoring.phase_rows import settings_of
+from atoll.monitoring.recruiting import has_own_loop
 from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.drafts.scaling import is_pretraining
 from atoll.node.organiser.steering.changes import revise
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.phase_rows import settings_of
-from atoll.protocol.watch.recruiting import has_own_loop
 
 from ..formats import is_sparse_useful
 from ..learning import token_value

@@ -21,6 +21,10 @@ from typing import Any
 import msgspec
 
 import atoll
+from atoll.installation import how_to_update
+from atoll.monitoring.phase_rows import announcement_row, phase_row
+from atoll.monitoring.recruiting import describe_traffic
+from atoll.monitoring.service import round_bytes
 from atoll.node.islands.device_survey import Survey, run_self_test, survey_devices
 from atoll.node.islands.ranks.local_ranks import local_devices
 from atoll.node.models.config import read_model_table
@@ -43,7 +47,6 @@ from atoll.protocol.base.errors import (
 from atoll.protocol.base.file_lock import LOCKS as LOCKS
 from atoll.protocol.base.file_lock import is_locked
 from atoll.protocol.base.host_limits import available_memory, cores
-from atoll.protocol.base.installation import how_to_update
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.state_folder import LOCK_FILE
 from atoll.protocol.libp2p.daemon.ports import reserve
@@ -57,10 +60,7 @@ from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import check_not_banned
-from atoll.protocol.watch.page_texts import PageTexts
-from atoll.protocol.watch.phase_rows import announcement_row, phase_row
-from atoll.protocol.watch.recruiting import Recruiting, describe_traffic
-from atoll.protocol.watch.service import round_bytes
+from atoll.protocol.watch.page_texts import PageTexts, Recruiting
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import load_identity
 

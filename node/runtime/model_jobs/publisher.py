@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from atoll.monitoring.results.publication import Publication, read_publication, write_publication
+from atoll.node.hub.repository import Upload, claim_repository, make_room, newest_upload, prune, tag_newest
+from atoll.node.hub.writing import NO_ROOM
 from atoll.node.models.config import HFModelConfig, read_model_table
 from atoll.protocol.base.child_process import ChildFailed
 from atoll.protocol.base.errors import AtollError, NetworkError, ResourceError, StateError
 from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.watch.messages import public_reason
-from atoll.protocol.watch.results.publication import Publication, read_publication, write_publication
 
 from ..obstacles import without_places
-from .hub_access import NO_ROOM
 from .job import Losses, ModelJob, remove, tail_of
-from .repository import Upload, claim_repository, make_room, newest_upload, prune, tag_newest
 
 if TYPE_CHECKING:
     from atoll.protocol.pipeline.whole import WholeModel

@@ -28,8 +28,8 @@ REPOSITORY = "reef/tide"
 HURRY = """
 import os, shutil, sys
 
-if "atoll.protocol.watch.process" in sys.orig_argv:
-    from atoll.protocol.watch.alerts import conditions, tracker
+if "atoll.monitoring.process" in sys.orig_argv:
+    from atoll.monitoring.alerts import conditions, tracker
 
     tracker.QUIET, tracker.SUMMARY_EVERY, conditions.STALLED_AFTER = 5.0, 120.0, 180.0
     for kind, seconds in dict(diverging=30, blocked=5, few_nodes=90, disk=1, expiry=1, upload=1).items():

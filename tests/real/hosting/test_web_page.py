@@ -15,7 +15,7 @@ import pytest
 from atoll.protocol.wire.identity import load_or_create_identity
 
 from ...support.browser import CHROMIUM, chromium, fetch, open_page
-from ...unit.protocol.watch.runs import tensorboard_scalars
+from ...unit.monitoring.runs import tensorboard_scalars
 from ..harness import LEAVE, LOOPBACK, Process, lies_at, place, small_manifest, text_folder
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")
@@ -62,7 +62,7 @@ def test_a_run_with_an_access_list_is_watched_from_start_to_finish(tmp_path: Pat
 
         # The monitor process is restarted after a crash. While the node's is frozen, rounds go on.
         def monitor_of(process):
-            return next(pid for pid, command in process.below().items() if "watch.process" in command)
+            return next(pid for pid, command in process.below().items() if "monitoring.process" in command)
 
         os.kill(monitor_of(bootstrap), signal.SIGKILL)
         bootstrap.wait_for("warning", source="monitor")

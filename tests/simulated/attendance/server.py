@@ -9,6 +9,15 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
+from atoll.monitoring.alerts.tracker import Alerts
+from atoll.monitoring.attendance import record, recorder
+from atoll.monitoring.attendance.recorder import Recorder
+from atoll.monitoring.attendance.timetable import timetable_of
+from atoll.monitoring.board import Board
+from atoll.monitoring.history import History
+from atoll.monitoring.phase_rows import phase_row
+from atoll.monitoring.service import describe_run
+from atoll.monitoring.updates import Update
 from atoll.node.hosting import adviser, retune
 from atoll.node.hosting.tuner import Dates, Tuner
 from atoll.node.organiser.steering import permission
@@ -16,16 +25,7 @@ from atoll.node.planning.live import commands, forecast, report
 from atoll.node.planning.live.choices import choices
 from atoll.node.planning.live.goal import Goal
 from atoll.node.planning.prediction import predict
-from atoll.protocol.watch.alerts.tracker import Alerts
-from atoll.protocol.watch.attendance import record, recorder
-from atoll.protocol.watch.attendance.recorder import Recorder
-from atoll.protocol.watch.attendance.serving import timetable_of
-from atoll.protocol.watch.board import Board
-from atoll.protocol.watch.history import History
-from atoll.protocol.watch.phase_rows import phase_row
-from atoll.protocol.watch.service import describe_run
-from atoll.protocol.watch.updates import Update
-from tests.unit.protocol.watch.runs import peer
+from tests.unit.monitoring.runs import peer
 
 from .histories import DAY, HOUR
 from .network import ModelledSteering

@@ -9,6 +9,12 @@ from functools import cache
 from types import SimpleNamespace
 from unittest.mock import patch
 
+from atoll.monitoring.compute import witnesses
+from atoll.monitoring.compute.use import compute_use
+from atoll.monitoring.compute.volunteers import Volunteer
+from atoll.monitoring.compute.window import Window, rules_of
+from atoll.monitoring.compute.work import Work
+from atoll.monitoring.updates import CommitRow
 from atoll.node.models.config import InnerConfig
 from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.drafts.new_draft import make_draft
@@ -22,13 +28,7 @@ from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.schedule import rate
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.watch.compute import witnesses
-from atoll.protocol.watch.compute.use import compute_use
-from atoll.protocol.watch.compute.volunteers import Volunteer
-from atoll.protocol.watch.compute.window import Window, rules_of
-from atoll.protocol.watch.compute.work import Work
 from atoll.protocol.watch.links import Link
-from atoll.protocol.watch.updates import CommitRow
 from atoll.protocol.wire.identity import Ed25519Signer
 
 from .histories import DAY

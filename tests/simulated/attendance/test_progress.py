@@ -8,15 +8,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from atoll.monitoring.board import Board
+from atoll.monitoring.history import History
+from atoll.monitoring.poller import Poller
+from atoll.monitoring.service import describe_run
 from atoll.node.monitor.wording.lines import Wording
 from atoll.node.organiser.steering.changes import Change
 from atoll.node.runtime.progress import FORECAST_EVERY, ProgressReporter
-from atoll.protocol.watch.attendance.outlook import Outlook
-from atoll.protocol.watch.attendance.serving import serve_outlook
-from atoll.protocol.watch.board import Board
-from atoll.protocol.watch.history import History
-from atoll.protocol.watch.poller import Poller
-from atoll.protocol.watch.service import describe_run
+from atoll.protocol.watch.outlook import Outlook, serve_outlook
 
 from ..steered import SIGNER
 from ..support.terminal import nothing_aside, play  # noqa: F401

@@ -8,6 +8,8 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec.structs import replace
 
+from atoll.monitoring.options import WatchOptions
+from atoll.monitoring.service import DATE_FILE, Watch
 from atoll.node.organiser.expiry import DAY, Pace
 from atoll.node.organiser.steering.changes import Change
 from atoll.node.organiser.steering.extension import propose_extension
@@ -17,10 +19,7 @@ from atoll.node.planning.live.goal import Goal
 from atoll.protocol.base.errors import NetworkError, TransportError, UsageError
 from atoll.protocol.membership.clock_skew import serve_clock
 from atoll.protocol.watch import page_texts
-from atoll.protocol.watch.attendance.outlook import Outlook
-from atoll.protocol.watch.attendance.serving import ask_outlook, serve_outlook
-from atoll.protocol.watch.options import WatchOptions
-from atoll.protocol.watch.service import DATE_FILE, Watch
+from atoll.protocol.watch.outlook import Outlook, ask_outlook, serve_outlook
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.requests import ask
 from atoll.protocol.wire.ticket import format_time

@@ -5,6 +5,11 @@ import asyncio
 import msgspec
 import pytest
 
+from atoll.monitoring.board import Board
+from atoll.monitoring.history import History
+from atoll.monitoring.phase_rows import phase_row
+from atoll.monitoring.service import describe_run
+from atoll.monitoring.updates import Update
 from atoll.node.hosting.retune import apply
 from atoll.node.hosting.tuner import Outcome, Request
 from atoll.node.monitor.phase_history import describe_history, history_of
@@ -14,11 +19,6 @@ from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.phases.consenting import Answer, ask_consent
 from atoll.protocol.phases.gossip import fetch_phases
 from atoll.protocol.phases.log import PhaseLog
-from atoll.protocol.watch.board import Board
-from atoll.protocol.watch.history import History
-from atoll.protocol.watch.phase_rows import phase_row
-from atoll.protocol.watch.service import describe_run
-from atoll.protocol.watch.updates import Update
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.transition import open_sealed, seal, seal_proposal
 

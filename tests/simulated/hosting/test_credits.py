@@ -131,8 +131,8 @@ def make_run(tmp_path, monkeypatch):
 
     monkeypatch.setattr(credit_keeper, "aside", inline)
     monkeypatch.setattr("atoll.node.runtime.fetching.model_download.aside", inline)
-    monkeypatch.setattr("atoll.node.runtime.following.on_signals", lambda stop: contextlib.nullcontext())
-    monkeypatch.setattr("atoll.node.runtime.following.gc.collect", int)
+    monkeypatch.setattr("atoll.node.runtime.session_phases.on_signals", lambda stop: contextlib.nullcontext())
+    monkeypatch.setattr("atoll.node.runtime.session_phases.gc.collect", int)
 
     def make(stages):
         first = new_manifest(

@@ -7,19 +7,19 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from atoll.monitoring.alerts.conditions import DAY, HOUR
+from atoll.monitoring.attendance.record import RunDate
+from atoll.monitoring.attendance.timetable import timetable_of
+from atoll.monitoring.board import Board
+from atoll.monitoring.history import History
+from atoll.monitoring.poller import Poller
+from atoll.monitoring.service import describe_run
 from atoll.node.organiser.expiry import Pace
 from atoll.node.organiser.steering.changes import Change
 from atoll.node.organiser.steering.more_time import propose_more_time
 from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.membership.names import NameBook, serve_names
-from atoll.protocol.watch.alerts.conditions import DAY, HOUR
-from atoll.protocol.watch.attendance.outlook import Outlook
-from atoll.protocol.watch.attendance.record import RunDate
-from atoll.protocol.watch.attendance.serving import serve_outlook, timetable_of
-from atoll.protocol.watch.board import Board
-from atoll.protocol.watch.history import History
-from atoll.protocol.watch.poller import Poller
-from atoll.protocol.watch.service import describe_run
+from atoll.protocol.watch.outlook import Outlook, serve_outlook
 
 from ..steered import SIGNER
 from ..support.terminal import NOTHING, nothing_aside, play  # noqa: F401

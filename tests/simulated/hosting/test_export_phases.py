@@ -11,6 +11,8 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from atoll.monitoring.history import HISTORY_FILE, History
+from atoll.monitoring.stored import stored_results
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.node.models.export import save
@@ -28,7 +30,6 @@ from atoll.protocol.archive.results import serve_results
 from atoll.protocol.archive.stated_license import FILE, StatedLicense, serve_license
 from atoll.protocol.base.errors import CheckpointError
 from atoll.protocol.diloco.global_state import GlobalState
-from atoll.protocol.watch.history import HISTORY_FILE, History
 
 from ...real.harness import text_folder
 from ..lanes import staged_manifest
@@ -46,8 +47,8 @@ def run(tmp_path, monkeypatch):
         return function()
 
     monkeypatch.setattr("atoll.node.runtime.fetching.model_download.aside", inline)
-    monkeypatch.setattr("atoll.node.runtime.following.on_signals", lambda stop: contextlib.nullcontext())
-    monkeypatch.setattr("atoll.node.runtime.following.gc.collect", int)
+    monkeypatch.setattr("atoll.node.runtime.session_phases.on_signals", lambda stop: contextlib.nullcontext())
+    monkeypatch.setattr("atoll.node.runtime.session_phases.gc.collect", int)
     first = new_manifest(
         data=text_folder(tmp_path / "text"),
         model=MODEL,
@@ -88,7 +89,7 @@ def test_any_archived_step_and_the_mean_are_exported_across_phases(run, monkeypa
 
     async def main():
         await run.train(13)
-        await serve_results(run.roles.gossip.transport, run.folder / HISTORY_FILE, bool)
+        await serve_results(run.roles.gossip.transport, partial(stored_results, run.folder), bool)
         await serve_license(run.roles.gossip.transport, run.folder, bool)
         await run.change("set", outer={"lr": 0.3})
         await run.train(2)

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from atoll.monitoring.service import may_watch
 from atoll.node.planning.live.commands import SETTLING_ROUNDS, examine
-from atoll.protocol.watch.compute.proxy import serve_proxy
-from atoll.protocol.watch.service import may_watch
+from atoll.protocol.watch.proxy import serve_proxy
 from atoll.protocol.wire.identity import FastSigner
 
 from ..steered import SIGNER

@@ -5,17 +5,17 @@ from types import SimpleNamespace
 
 import pytest
 
+from atoll.monitoring.board import Board
+from atoll.monitoring.history import History
+from atoll.monitoring.poller import Poller
+from atoll.monitoring.service import describe_run
 from atoll.node.monitor.phase_history import describe_history, history_of
-from atoll.node.organiser.steering import Steering
 from atoll.node.organiser.steering.changes import Change
 from atoll.node.organiser.steering.extension import propose_extension
+from atoll.node.organiser.steering.live_run import Steering
 from atoll.node.runtime.checks.doctor import check_phases
 from atoll.protocol.base.errors import ManifestError, NetworkError, UsageError
 from atoll.protocol.phases.base_choice import BaseFinder
-from atoll.protocol.watch.board import Board
-from atoll.protocol.watch.history import History
-from atoll.protocol.watch.poller import Poller
-from atoll.protocol.watch.service import describe_run
 
 from ..lanes import staged_manifest
 from ..steered import SIGNER
@@ -211,7 +211,7 @@ def test_a_change_before_the_first_commit_warns_of_the_work_that_a_lost_server_k
         for proposal in (await steering.pause(), await steering.set(Change.read(["outer.lr=0.5"]))):
             assert ["abandons all earlier work" in warning for warning in proposal.warnings] == [True]
 
-    monkeypatch.setattr("atoll.node.organiser.steering.fetch_names", names)
+    monkeypatch.setattr("atoll.node.organiser.steering.live_run.fetch_names", names)
     play(manifest(budget={"rounds": 40}), scenario, nodes=1)
 
 

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from atoll.node.organiser.steering import Steering
 from atoll.node.organiser.steering.changes import Change
+from atoll.node.organiser.steering.live_run import Steering
 from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.membership.admission import EVERY, open_admission
 from atoll.protocol.phases.gossip import PhaseGossip, fetch_phases

@@ -7,15 +7,15 @@ from types import SimpleNamespace
 
 import pytest
 
+from atoll.monitoring.board import Board
+from atoll.monitoring.history import History
+from atoll.monitoring.poller import Poller
+from atoll.monitoring.service import describe_run
 from atoll.node.organiser.steering.bans import propose_ban
 from atoll.node.organiser.steering.proposal import Verdict
 from atoll.node.planning.live.commands import propose_tuning
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.counting.work import credited
-from atoll.protocol.watch.board import Board
-from atoll.protocol.watch.history import History
-from atoll.protocol.watch.poller import Poller
-from atoll.protocol.watch.service import describe_run
 from atoll.protocol.wire.identity import FastSigner
 
 from ..lanes import staged_manifest

@@ -9,8 +9,8 @@ from rich.console import Console
 
 from atoll.node.monitor.run_client import RunClient
 from atoll.node.monitor.status import render
-from atoll.node.organiser.steering import Steering
 from atoll.node.organiser.steering.changes import Change
+from atoll.node.organiser.steering.live_run import Steering
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import FastSigner
 
@@ -23,7 +23,7 @@ NOTHING = Change()
 
 @pytest.fixture(autouse=True)
 def nothing_aside(monkeypatch, no_threads):
-    monkeypatch.setattr("atoll.node.organiser.steering.aside", asyncio.to_thread)
+    monkeypatch.setattr("atoll.node.organiser.steering.live_run.aside", asyncio.to_thread)
 
 
 class Terminal:

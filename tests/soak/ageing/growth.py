@@ -15,7 +15,7 @@ ROLES = {
     "p2pd": "p2pd",
     "-m atoll bootstrap": "server",
     "-m atoll observe": "observer",
-    "watch.process": "monitor",
+    "monitoring.process": "monitor",
     "trainer.child": "trainer",
     "data.worker": "data worker",
 }

@@ -18,16 +18,16 @@ from safetensors.numpy import load_file
 
 from atoll.__main__ import run
 from atoll.bootstrap.archive import read_delegation
+from atoll.monitoring.board import Board
+from atoll.monitoring.history import History
+from atoll.monitoring.metrics import RunCollector
+from atoll.monitoring.updates import RunInfo
 from atoll.node.models import export
 from atoll.node.monitor.events import read_events
 from atoll.protocol.membership.ticket_book import TicketBook
 from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.store import Store
-from atoll.protocol.watch.board import Board
-from atoll.protocol.watch.history import History
-from atoll.protocol.watch.metrics import RunCollector
-from atoll.protocol.watch.updates import RunInfo
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.ticket import is_genuine

@@ -19,6 +19,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from atoll.bootstrap.archive import read_delegation
+from atoll.monitoring.history import History
 from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.files import looking_in
@@ -31,7 +32,6 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.checkpoints import blank_state
 from atoll.protocol.storage.store import Store
 from atoll.protocol.watch.credits import read_credits
-from atoll.protocol.watch.history import History
 from atoll.protocol.wire.identity import Ed25519Signer
 
 from ...real.harness import START

@@ -18,23 +18,23 @@ from safetensors.numpy import load_file
 
 from atoll.__main__ import run
 from atoll.bootstrap.archive import read_delegation
+from atoll.monitoring.alerts.tracker import Alerts
+from atoll.monitoring.history import History
+from atoll.monitoring.results.answers import read_answers, read_prompts
 from atoll.node.data.loader import open_samples
 from atoll.node.hosting.folder import HostFolder
 from atoll.node.hosting.notifying import checked_urls, stored_values
+from atoll.node.hub.repository import claim_repository, newest_upload
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.files import looking_in
 from atoll.node.monitor.events import read_events
 from atoll.node.organiser.drafts.manifest_verify import verify
 from atoll.node.runtime.model_jobs.publisher import PublishOptions, resumed
-from atoll.node.runtime.model_jobs.repository import claim_repository, newest_upload
 from atoll.protocol.archive.reader import Reader, ReadOnlyDisk, key_of
 from atoll.protocol.rules.allotments import allot
 from atoll.protocol.rules.counting.lease_accounts import LeaseAccounts
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.alerts.tracker import Alerts
 from atoll.protocol.watch.credits import read_credits
-from atoll.protocol.watch.history import History
-from atoll.protocol.watch.results.answers import read_answers, read_prompts
 
 from ...real.harness import START
 from ...releases.driver import free_address

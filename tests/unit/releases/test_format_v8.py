@@ -14,6 +14,10 @@ import numpy as np
 import pytest
 
 from atoll.bootstrap.archive import read_delegation
+from atoll.monitoring.attendance.hours import read_hours
+from atoll.monitoring.attendance.record import read_date, read_record
+from atoll.monitoring.compute.server_traffic import read_traffic
+from atoll.monitoring.history import History
 from atoll.node.data.loader import open_samples
 from atoll.node.hosting.auto_tuning import adopt_signed_date
 from atoll.node.hosting.folder import HostFolder
@@ -24,11 +28,7 @@ from atoll.node.monitor.events import read_events
 from atoll.node.organiser.drafts.manifest_verify import verify
 from atoll.protocol.base.errors import PageDown
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.attendance.hours import read_hours
-from atoll.protocol.watch.attendance.record import read_date, read_record
-from atoll.protocol.watch.compute.server_traffic import read_traffic
 from atoll.protocol.watch.credits import read_credits
-from atoll.protocol.watch.history import History
 
 from ...real.harness import START
 from ...releases.driver import free_address

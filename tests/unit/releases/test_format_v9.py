@@ -13,6 +13,9 @@ import numpy as np
 import pytest
 
 from atoll.__main__ import run
+from atoll.monitoring.compute.server_traffic import read_limits, read_month_use, read_traffic
+from atoll.monitoring.history import History
+from atoll.monitoring.results.epochs import read_epoch
 from atoll.node.data.loader import open_samples
 from atoll.node.hosting.folder import HostFolder
 from atoll.node.lookup import directions, resolver
@@ -23,12 +26,8 @@ from atoll.node.organiser.drafts.given import Tables
 from atoll.node.runtime import joining, server_moves
 from atoll.protocol.libp2p.peers import shortcuts
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.compute.server_traffic import read_limits, read_month_use, read_traffic
 from atoll.protocol.watch.credits import read_credits
-from atoll.protocol.watch.history import History
-from atoll.protocol.watch.page_texts import PageTexts
-from atoll.protocol.watch.recruiting import Recruiting
-from atoll.protocol.watch.results.epochs import read_epoch
+from atoll.protocol.watch.page_texts import PageTexts, Recruiting
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.local_address import listener_of
 

@@ -13,7 +13,7 @@ from atoll.__main__ import app, run
 from atoll.node.commands.options.advice import FLAG, commands_of, fit_advice, flags_of, foreign_flags
 from atoll.node.commands.options.help import explain
 from atoll.node.monitor.command_warnings import print_warning, with_warnings
-from atoll.node.organiser import steering
+from atoll.node.organiser.steering import live_run
 from atoll.node.organiser.steering.changes import Change, revise
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.rules.manifest import Manifest
@@ -26,6 +26,7 @@ APP = typer.main.get_command(app)
 COMMANDS = dict(commands_of(APP))
 SPEAKERS = {
     "bootstrap": ["bootstrap"],
+    "monitoring": ["host"],
     "node/compare": ["compare"],
     "node/hosting": ["host"],
     "node/monitor": ["node", "status"],
@@ -86,7 +87,9 @@ def test_reports_name_no_option_of_another_command(folder):
 @pytest.mark.slow
 def test_every_advised_command_has_the_options_that_it_is_given():
     wrong = []
-    for place, text in (found for folder in ("node", "bootstrap", "protocol") for found in texts_in(folder)):
+    for place, text in (
+        found for folder in ("node", "bootstrap", "monitoring", "protocol") for found in texts_in(folder)
+    ):
         for line in re.findall(r"(?:^ *|`)(atoll [^`\n&>]+)", text):
             name = max((name for name in COMMANDS if f"{line} ".startswith(f"{name} ")), key=len)
             if name != "atoll" and set(FLAG.findall(line)) - flags_of(COMMANDS[name]):
@@ -150,7 +153,7 @@ def test_errors_and_warnings_are_fitted(monkeypatch, capsys):
         raise DataError("name one with --chat-template")
 
     reported = {}
-    monkeypatch.setattr(steering, "open_steering", refuse)
+    monkeypatch.setattr(live_run, "open_steering", refuse)
     assert run(["run", "set", ADDRESS, "inner.lr=0.01"]) == DataError.exit_code
     assert capsys.readouterr().err.splitlines() == [
         "atoll: warning: correct data.columns=VALUE",

@@ -10,8 +10,8 @@ import zipfile
 
 import pytest
 
+from atoll import installation
 from atoll.__main__ import run
-from atoll.protocol.base import installation
 
 
 def write_wheel(folder, name, version, *requirements):

@@ -44,7 +44,11 @@ def test_epochs_set_the_budget_and_are_stated_with_what_is_lost(capsys):
         assert "of 200 examples to the context of 48 tokens" in output
         assert "memorises" not in output
     manifest = written()
-    assert (manifest["protocol"], manifest["data"]["packing"], manifest["access"]["steerable"]) == (10, "best-fit", True)
+    assert (manifest["protocol"], manifest["data"]["packing"], manifest["access"]["steerable"]) == (
+        10,
+        "best-fit",
+        True,
+    )
     assert manifest["data"]["fill"] < 0.9
 
 

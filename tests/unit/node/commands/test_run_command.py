@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from atoll.__main__ import run
-from atoll.node.organiser import steering
+from atoll.node.organiser.steering import live_run
 from atoll.node.organiser.steering.proposal import Verdict
 
 ADDRESS = f"atoll:{'ab' * 32}@/ip4/127.0.0.1/tcp/1/p2p/12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5"
@@ -27,7 +27,7 @@ def signed(monkeypatch):
         return {"followed": 2}
 
     opened = SimpleNamespace(pause=pause, carry_out=carry_out)
-    monkeypatch.setattr(steering, "open_steering", lambda *_, **__: contextlib.nullcontext(opened))
+    monkeypatch.setattr(live_run, "open_steering", lambda *_, **__: contextlib.nullcontext(opened))
     return found
 
 

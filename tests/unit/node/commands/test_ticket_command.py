@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from atoll.monitoring.service import describe_run
 from atoll.node.commands.ticket import _table, parse_duration
 from atoll.node.organiser.tickets import TicketOffice
 from atoll.protocol.base.errors import ManifestError, NetworkError, UsageError
 from atoll.protocol.membership.ticket_book import TicketBook
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.service import describe_run
 from atoll.protocol.wire.address import RunAddress
 from tests.simulated.swarm import manifest
 from tests.simulated.tickets import OWNER, with_tickets

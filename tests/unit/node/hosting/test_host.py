@@ -29,8 +29,7 @@ from atoll.protocol.archive.reader import ReadOnlyDisk
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.page_texts import PageTexts
-from atoll.protocol.watch.recruiting import Recruiting
+from atoll.protocol.watch.page_texts import PageTexts, Recruiting
 from atoll.protocol.wire.identity import load_identity
 from tests.support.hosting import SMALL, corpus, free_port
 
@@ -231,7 +230,7 @@ def test_the_services_resume_the_folder_with_nothing_to_edit(host, signed, tmp_p
     assert (found.server, service["command"]) == (None, ["host", "--state", state])
     mounts = {one["source"]: one["read_only"] for one in service["volumes"]}
     assert mounts == {state: False, str(tmp_path / "text"): True}
-    assert Path(state, "image/atoll/protocol/watch/static/index.html").is_file()
+    assert Path(state, "image/atoll/monitoring/static/index.html").is_file()
     requirements = Path(state, "image/requirements.txt").read_text()
     assert "hivemind==" in requirements
     assert "urllib3==" in requirements, "indirect dependencies are pinned too"

@@ -5,9 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from atoll.monitoring.results.answers import read_prompts
 from atoll.node.organiser.prompts import read_prompt_file
 from atoll.protocol.base.errors import UsageError
-from atoll.protocol.watch.results.answers import Prompt, Turn, read_prompts
+from atoll.protocol.watch.prompts import Prompt, Turn
 from tests.support.mock_hub_uploads import logged_in
 
 QUESTION, ANSWER = {"role": "user", "content": "Wie spät?"}, {"role": "assistant", "content": "6"}

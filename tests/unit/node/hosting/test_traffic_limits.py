@@ -4,11 +4,11 @@ import asyncio
 import json
 from pathlib import Path
 
+from atoll.monitoring.compute.server_traffic import ServerLimits, read_limits, write_limits
 from atoll.node.hosting import adviser
 from atoll.node.hosting.tuner import INTERVAL, Tuner
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.watch.compute.server_traffic import ServerLimits, read_limits, write_limits
 from tests.simulated.swarm import manifest
 
 DEMO = ["--preset", "demo", "--gpu", "cpu", "--skip-check", "--data", "private"]

@@ -7,14 +7,14 @@ from itertools import pairwise
 
 import pytest
 
+from atoll.monitoring.alerts.messages import describe_news
+from atoll.monitoring.alerts.tracker import Alerts
+from atoll.monitoring.compute.advice import read_advice, read_notes
+from atoll.monitoring.phase_rows import phase_row
 from atoll.node.hosting import adviser
 from atoll.node.hosting.tuner import Dates, Outcome, Request, Tuner
 from atoll.node.organiser.steering.permission import permission_for
 from atoll.protocol.rules.phases import Phase, base_at
-from atoll.protocol.watch.alerts.messages import describe_news
-from atoll.protocol.watch.alerts.tracker import Alerts
-from atoll.protocol.watch.compute.advice import read_advice, read_notes
-from atoll.protocol.watch.phase_rows import phase_row
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import Head
 from tests.simulated.swarm import manifest

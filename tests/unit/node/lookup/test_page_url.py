@@ -19,6 +19,8 @@ import pytest
 
 import atoll
 from atoll.__main__ import run
+from atoll.monitoring.service import describe_run, published_address
+from atoll.monitoring.web import create_app
 from atoll.node.hub.access import hub_errors
 from atoll.node.lookup import download, resolver
 from atoll.node.lookup import page as page_module
@@ -30,8 +32,6 @@ from atoll.protocol.base.errors import AddressError, NetworkError, PageDown, Sta
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.libp2p.peers import shortcuts
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.service import describe_run, published_address
-from atoll.protocol.watch.web import create_app
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.local_address import keep_local_address, listener_of

@@ -2,28 +2,30 @@
 
 import asyncio
 import contextlib
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
+from atoll.monitoring import phase_rows, poller
+from atoll.monitoring.alerts.conditions import HOUR, MINUTE
+from atoll.monitoring.attendance.outlook import Timetable
+from atoll.monitoring.history import HISTORY_FILE, History
+from atoll.monitoring.metrics import RunCollector
+from atoll.monitoring.stored import was_diverged
+from atoll.monitoring.view.vote import Vote
 from atoll.node.monitor.run_client import RunClient, Snapshot
 from atoll.node.swarm.ledger import Ledger, NodeRow
 from atoll.protocol.base.errors import TransportError
 from atoll.protocol.sim.network import SimNetwork
-from atoll.protocol.watch import phase_rows, poller
-from atoll.protocol.watch.alerts.conditions import HOUR, MINUTE
-from atoll.protocol.watch.attendance.outlook import Timetable
-from atoll.protocol.watch.history import HISTORY_FILE, History
+from atoll.protocol.watch.last_vote import serve_last_vote
 from atoll.protocol.watch.messages import Details, Status
-from atoll.protocol.watch.metrics import RunCollector
-from atoll.protocol.watch.results.last_vote import serve_last_vote
-from atoll.protocol.watch.view.vote import Vote
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import GENESIS
 from tests.simulated.swarm import manifest
-from tests.unit.protocol.watch.alerted import STEERED, Run
-from tests.unit.protocol.watch.runs import commit, peer_id
+from tests.unit.monitoring.alerted import STEERED, Run
+from tests.unit.monitoring.runs import commit, peer_id
 
 from .snapshots import snapshot, told
 
@@ -227,7 +229,9 @@ def test_without_voters_the_status_says_what_the_page_remembers(
         shown.extend(told(await RunClient._with_last_vote(client, read), NOW))
 
     async def main():
-        await network.host("server").run(lambda transport: serve_last_vote(transport, tmp_path, bool))
+        await network.host("server").run(
+            lambda transport: serve_last_vote(transport, partial(was_diverged, tmp_path), bool)
+        )
         await network.host("status").run(look)
 
     network.run(main())

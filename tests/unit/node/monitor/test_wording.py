@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from rich.console import Console
 
+from atoll.monitoring.phase_rows import describe_consequence
 from atoll.node.monitor.console import ConsoleEcho, LogStyle
 from atoll.node.monitor.status import render
 from atoll.node.monitor.wording.farewell import farewell
@@ -22,7 +23,6 @@ from atoll.protocol.base.units import format_progress
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.credits import CREDITS_FILE, Place, Tally
 from atoll.protocol.watch.links import Link
-from atoll.protocol.watch.phase_rows import describe_consequence
 from atoll.protocol.wire.messages import GENESIS
 from tests.simulated.steered import steerable
 from tests.simulated.swarm import manifest

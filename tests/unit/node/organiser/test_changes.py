@@ -8,16 +8,16 @@ import pytest
 from msgspec.structs import replace
 
 import atoll
-from atoll.node.organiser import steering
+from atoll.monitoring.phase_rows import differences, phase_row, settings_of
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
-from atoll.node.organiser.steering import check_owner
+from atoll.node.organiser.steering import live_run
 from atoll.node.organiser.steering.changes import Change, revise, with_same_budget
+from atoll.node.organiser.steering.live_run import check_owner
 from atoll.node.organiser.steering.proposal import Proposal
 from atoll.protocol.base.errors import AtollError, UsageError
 from atoll.protocol.phases.base_choice import agreed, describe_ranges
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.watch.phase_rows import differences, phase_row, settings_of
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.transition import Base
@@ -159,10 +159,10 @@ def test_a_run_with_its_own_training_loop_can_be_extended(tmp_path):
 
 def test_the_current_data_is_handed_over_again_without_a_new_phase(made, monkeypatch, tmp_path):
     log = PhaseLog(made().sign(OWNER), OWNER)
-    monkeypatch.setattr(steering, "check_sharing", AsyncMock(return_value=[]))
-    monkeypatch.setattr(steering, "hand_over", hand_over := AsyncMock())
-    monkeypatch.setattr(steering.Steering, "look", AsyncMock(return_value=log.newest))
-    run = steering.Steering(Mock(), Mock(peer_ids=["seed"]), OWNER, log, tmp_path, 1.0)
+    monkeypatch.setattr(live_run, "check_sharing", AsyncMock(return_value=[]))
+    monkeypatch.setattr(live_run, "hand_over", hand_over := AsyncMock())
+    monkeypatch.setattr(live_run.Steering, "look", AsyncMock(return_value=log.newest))
+    run = live_run.Steering(Mock(), Mock(peer_ids=["seed"]), OWNER, log, tmp_path, 1.0)
     proposal = asyncio.run(run.set(Change.read(data=[log.first.data["path"]])))
     assert asyncio.run(run.carry_out(proposal, 0.0, print)) == {"signed": False}
     assert (hand_over.call_args.args[2].data, log.newest.number) == (log.first.data, 0)

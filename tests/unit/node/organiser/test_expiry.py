@@ -9,7 +9,7 @@ import pytest
 from atoll.node.organiser import expiry
 from atoll.node.organiser.expiry import DAY, Expiry, Pace, pace_of, ticket_lifetime
 from atoll.node.organiser.steering.extension import describe_expiring, seconds_left
-from atoll.protocol.watch.attendance.outlook import Outlook
+from atoll.protocol.watch.outlook import Outlook
 
 
 def commits(*rows):

@@ -9,6 +9,7 @@ import yaml
 from huggingface_hub import ModelCard
 
 from atoll.__main__ import run
+from atoll.monitoring.history import HISTORY_FILE, History
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.node.models.export import save
@@ -20,7 +21,6 @@ from atoll.node.organiser.exports.state_folders import known_results
 from atoll.protocol.archive.stated_license import StatedLicense
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.history import HISTORY_FILE, History
 from tests.unit.node.data.inputs import put
 from tests.unit.node.models.hf_models import checkpoint, pinned
 from tests.unit.node.models.model_hub import NAME, hub, move_to  # noqa: F401

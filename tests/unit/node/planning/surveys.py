@@ -5,6 +5,12 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
+from atoll.monitoring.compute import witnesses
+from atoll.monitoring.compute.use import compute_use
+from atoll.monitoring.compute.volunteers import Volunteer
+from atoll.monitoring.compute.window import Window, rules_of
+from atoll.monitoring.compute.work import Work
+from atoll.monitoring.updates import CommitRow
 from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.drafts.new_draft import make_draft
 from atoll.node.planning.live.swarm import CARD
@@ -12,13 +18,7 @@ from atoll.node.planning.machines import Machine
 from atoll.node.planning.planner import PlanOptions, plan_for_host
 from atoll.node.planning.prediction import Job, Settings, predict
 from atoll.node.sizing.shape import ModelShape
-from atoll.protocol.watch.compute import witnesses
-from atoll.protocol.watch.compute.use import compute_use
-from atoll.protocol.watch.compute.volunteers import Volunteer
-from atoll.protocol.watch.compute.window import Window, rules_of
-from atoll.protocol.watch.compute.work import Work
 from atoll.protocol.watch.links import Link
-from atoll.protocol.watch.updates import CommitRow
 
 MBIT = 1e6 / 8
 SPEED = 150_000.0

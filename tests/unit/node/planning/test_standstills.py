@@ -6,12 +6,12 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from atoll.monitoring.compute import witnesses
+from atoll.monitoring.compute.use import compute_use
+from atoll.monitoring.compute.window import Window
 from atoll.node.planning.live.commands import TooEarly, trusted_survey
 from atoll.node.planning.live.time_left import TimeLeft
 from atoll.node.planning.live.tuning import tune
-from atoll.protocol.watch.compute import witnesses
-from atoll.protocol.watch.compute.use import compute_use
-from atoll.protocol.watch.compute.window import Window
 
 from .surveys import Home, planned, survey_of
 

@@ -6,12 +6,12 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from atoll.monitoring.compute.use import compute_use
 from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.hosting.adviser import advice_in
 from atoll.node.organiser.steering.changes import revise, with_same_budget
 from atoll.node.planning.live import report
 from atoll.node.planning.live.tuning import WORTH, WORTH_REVERSING, tune
-from atoll.protocol.watch.compute.use import compute_use
 from atoll.protocol.watch.links import Link
 
 from .surveys import Home, planned, survey_of

@@ -15,7 +15,7 @@ import pytest
 
 from atoll.node.monitor.divergence import DivergenceDetector
 from atoll.node.runtime import daemon, obstacles, peer_runner
-from atoll.node.runtime.follower import ModelFollower
+from atoll.node.runtime.model_follower import ModelFollower
 from atoll.protocol.base.errors import DataUnavailable, ModelUnavailable, UsageError
 from atoll.protocol.pipeline.whole import WholeModel
 from atoll.protocol.rules.commits import Position

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from atoll.__main__ import run
+from atoll.monitoring.attendance.hours import read_node_hours
 from atoll.node.monitor.console import ConsoleEcho, LogStyle
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.runtime import owner_limits
@@ -20,7 +21,6 @@ from atoll.node.runtime.owner_limits import OwnerLimits
 from atoll.node.runtime.rest import Rest, Resting
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.cost import Load
-from atoll.protocol.watch.attendance.hours import read_node_hours
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import GENESIS, Member, Part, Seal
 

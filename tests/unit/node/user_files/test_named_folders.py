@@ -8,6 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 from atoll.bootstrap.sharing import PhaseFiles
+from atoll.monitoring.results.answers import Answers, write_answers, write_prompts
+from atoll.monitoring.results.epochs import write_epoch
 from atoll.node.compare.command import _free_report_names
 from atoll.node.compare.results import Results
 from atoll.node.data.cache import ShardCache
@@ -21,8 +23,7 @@ from atoll.protocol.base.file_lock import FileLock
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.libp2p.daemon.p2pd import sweep
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.results.answers import Answers, Prompt, write_answers, write_prompts
-from atoll.protocol.watch.results.epochs import write_epoch
+from atoll.protocol.watch.prompts import Prompt
 
 from .folders import FIXTURES, contents, put
 

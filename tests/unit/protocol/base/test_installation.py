@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from atoll.protocol.base import installation
-from atoll.protocol.base.installation import TESTED_TORCH, hf, how_to_update, pip_install
+from atoll import installation
+from atoll.installation import TESTED_TORCH, hf, how_to_update, pip_install
 
 ROOT = Path(__file__).parents[4]
 

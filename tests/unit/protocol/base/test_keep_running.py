@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from atoll.monitoring.options import WatchOptions
+from atoll.monitoring.service import Watch
 from atoll.protocol.base.child_process import keep_running
-from atoll.protocol.watch.options import WatchOptions
-from atoll.protocol.watch.service import Watch
 
 
 def run_without_waiting(work):

@@ -1,0 +1,164 @@
+"""One pure function for each question about a run. Whatever shows or acts on an answer gets it here."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Literal
+
+from atoll.protocol.base.units import share_done
+from atoll.protocol.watch import links
+
+from ..curves import is_rising
+from .model import MonitorView, RunView
+from .vote import Vote
+
+DRIFT = 0.05
+SPARE_ROUNDS = 3
+"""A forecast may miss the date by :data:`DRIFT` of the time until then and by so many rounds, and still be on time."""
+
+DateStatus = Literal["on_time", "early", "late", "unknown"]
+
+
+def state_of(view: RunView) -> str:
+    """Return ``paused``, ``stopped``, ``finished``, ``waiting`` or ``training``."""
+    if view.phase is not None and view.phase.status != "running":
+        return view.phase.status
+    if view.is_complete:
+        return "finished"
+    if _has_too_few_nodes(view) or view.problems:
+        return "waiting"
+    return "training"
+
+
+def is_training(view: RunView) -> bool:
+    return state_of(view) == "training"
+
+
+def is_running(view: RunView) -> bool:
+    """Return whether the run trains, or would with enough nodes."""
+    return state_of(view) in ("training", "waiting")
+
+
+def is_over(view: RunView) -> bool:
+    return state_of(view) in ("finished", "stopped")
+
+
+def nodes_for_round(view: RunView) -> int:
+    """Return the number of nodes that could join a round, in the thinnest stage."""
+    if view.stages == 1:
+        return len(view.live)
+    nodes = Counter(peer.stage for peer in view.live)
+    return min(nodes[stage] for stage in range(view.stages))
+
+
+def _has_too_few_nodes(view: RunView) -> bool:
+    return view.quorum is not None and nodes_for_round(view) < view.quorum
+
+
+def is_below_quorum(view: RunView) -> bool | None:
+    """Return whether the run waits for more nodes, or None if its quorum is unknown."""
+    if view.quorum is None:
+        return None
+    return is_running(view) and _has_too_few_nodes(view)
+
+
+def is_paused_by_server(view: RunView) -> bool:
+    """Return whether the server has paused the run, which it does only for a divergence."""
+    return view.phase is not None and view.phase.is_delegated
+
+
+def has_diverged(view: RunView) -> bool | None:
+    """Return whether the run has diverged, or None if nobody can tell."""
+    if is_paused_by_server(view):
+        return True
+    result = Vote.among(view.peers).is_diverged
+    return view.was_diverged if result is None else result
+
+
+def pace_setter(view: RunView) -> str | None:
+    """Return the peer whose link sets the pace of the rounds, if any does."""
+    shares = None if view.compute is None else view.compute.shares
+    return links.pace_setter((peer.link for peer in view.live), shares)
+
+
+def is_resting(view: RunView) -> bool:
+    """Return whether the run waits for nodes at a time at which that is to be expected, such as an ordinary night."""
+    return state_of(view) == "waiting" and view.outlook is not None and view.outlook.resumes_at is not None
+
+
+def expected_end(view: RunView) -> float | None:
+    """Return the Unix time at which the run will finish, if its nodes come as usual."""
+    if view.outlook is None or not (is_training(view) or is_resting(view)):
+        return None
+    return view.outlook.end
+
+
+def remaining_seconds(view: RunView) -> float | None:
+    end = expected_end(view)
+    if view.outlook is None or end is None:
+        return None
+    return max(end - view.outlook.time, 0.0)
+
+
+def date_status(view: RunView) -> DateStatus | None:
+    """Return whether the run will end on its date, or None if it has none or is over.
+
+    A run that stands still is late if it could not keep its date even if it went on now.
+    """
+    outlook = view.outlook
+    if outlook is None or outlook.until is None or is_over(view):
+        return None
+    margin = DRIFT * max(outlook.until - outlook.time, 0.0) + SPARE_ROUNDS * outlook.round_seconds
+    if (outlook.end or outlook.time) > outlook.until + margin:
+        return "late"
+    end = expected_end(view)
+    if end is None or outlook.aim is None:
+        return "unknown"
+    return "early" if end < outlook.aim - margin else "on_time"
+
+
+# --- what only a monitor can tell
+
+
+def done_share(view: MonitorView) -> float:
+    """Return the share of the run that is done, from 0 to 1."""
+    if view.phase is None:
+        return share_done(view.outer_step, view.run.outer_steps)
+    return share_done(view.outer_step, view.run.outer_steps, view.phase.outer_step, view.phase.done)
+
+
+def has_loss_risen(view: MonitorView) -> bool:
+    """Return whether a curve is far above its lowest value. That is only a suspicion, since one peer can fake it.
+
+    The training loss rises with harder data too, so it is left to the nodes, which see their data. A user's own loop
+    does not judge its loss.
+    """
+    losses = [view.validation_loss]
+    if view.run.about.own_loop:
+        losses.append(view.train_loss)
+    return any(loss is not None and is_rising(loss.value, loss.lowest) for loss in losses)
+
+
+def is_skipping_steps(view: MonitorView) -> bool:
+    """Return whether most nodes have just had a gradient that was not finite. If that lasts, they vote accordingly."""
+    skipping = sum(peer.is_finite is False for peer in view.live)
+    return 2 * skipping > len(view.live)
+
+
+def may_be_diverging(view: MonitorView) -> bool:
+    """Return whether the run has diverged, or shows a sign of it that the nodes do not confirm."""
+    return has_diverged(view) or has_loss_risen(view) or is_skipping_steps(view)
+
+
+def throughput(view: MonitorView) -> float | None:
+    """Return the averaged tokens per second, which fall while a round is overdue."""
+    if not is_training(view):
+        return 0.0
+    if view.pace is None:
+        return None
+    overdue_after = 2 * view.pace.step_seconds
+    return view.pace.tokens_per_second * overdue_after / max(_since_last_step(view), overdue_after)
+
+
+def _since_last_step(view: MonitorView) -> float:
+    return max(view.updated - (view.last_step_time or 0.0), 0.0)

@@ -1,0 +1,225 @@
+"""Gives a view the released shape of ``/api/run`` (docs/reference/monitoring.md). Nothing is judged here."""
+
+from __future__ import annotations
+
+import re
+import statistics
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from atoll.protocol.rules.shares import LIMITS
+from atoll.protocol.watch.links import link_fields
+from atoll.protocol.wire.connection import connection_of
+
+from ..recruiting import describe_bandwidth, describe_hardware
+from ..results.answers import shown_answers
+from ..results.drift import DRIFT, MEANING
+from ..results.publication import shown_publication
+from ..updates import PeerRow, PhaseRow
+from . import judgements
+from .model import LIVE, AbortedRound, CommittedRound, Leader, Loss, MonitorView, RunView
+from .sentences import describe_date, describe_next_round, describe_protection, describe_run_progress
+
+VERSIONS = 10
+PHASES = 50
+"""The number of recent phases that are shown."""
+ROLES = {"serving": "bootstrap", "observing": "observer"}
+
+Json = dict[str, Any]
+
+
+def run_json(view: MonitorView) -> Json:
+    """Return the response of ``/api/run`` with all peers."""
+    return _run(view) | _progress(view) | _results(view) | _volunteers(view) | _server(view)
+
+
+def outlook_json(view: RunView) -> Json:
+    """Return the fields about the run's end, which ``atoll status --json`` has too."""
+    return {
+        "eta_seconds": _rounded(judgements.remaining_seconds(view)),
+        "until": None if view.outlook is None else view.outlook.until,
+        "date_status": judgements.date_status(view),
+        "date_summary": describe_date(view),
+        "resting": judgements.is_resting(view),
+    }
+
+
+def leaders_json(leaders: Iterable[Leader]) -> list[Json]:
+    return [msgspec.structs.asdict(leader) | {"share": _rounded(leader.share)} for leader in leaders]
+
+
+def count_versions(view: MonitorView) -> dict[str, int]:
+    """Return the number of peers with each of the most common versions of atoll."""
+    return dict(Counter(peer.version for peer in view.peers if peer.version).most_common(VERSIONS))
+
+
+def _run(view: MonitorView) -> Json:
+    run = view.run
+    return {
+        "run_id": run.run_id,
+        "name": run.name,
+        "state": judgements.state_of(view),
+        "parameters": run.parameters,
+        "quorum": run.quorum,
+        "join": run.join,
+        "unit": run.unit,
+        "fill": run.fill,
+        "about": _about(view),
+        "phase": len(view.phases),
+        "phases": [_phase(phase, view.names_by_short_id) for phase in view.phases[-PHASES:]],
+        "announcement": msgspec.to_builtins(view.announcement),
+        "alerts": msgspec.to_builtins(view.alerts),
+        "updated": round(view.updated, 1),
+    }
+
+
+def _progress(view: MonitorView) -> Json:
+    return {
+        "progress": describe_run_progress(view),
+        "done": judgements.done_share(view),
+        "outer_step": view.outer_step,
+        "outer_steps": view.run.outer_steps,
+        "tokens": view.tokens,
+        "tokens_per_sample": _rounded(view.tokens_per_sample),
+        "tokens_per_second": _rounded(judgements.throughput(view)),
+        "seconds_per_outer_step": None if view.pace is None else _rounded(view.pace.step_seconds),
+        **outlook_json(view),
+        "last_step_time": None if view.last_step_time is None else round(view.last_step_time, 1),
+        "next_round": None if judgements.is_over(view) else describe_next_round(view),
+        "rounds": [_round(row) for row in view.rounds],
+        "aborted_rounds": view.aborted_rounds,
+        "compute": None if view.compute is None else view.compute.to_json(),
+    }
+
+
+def _results(view: MonitorView) -> Json:
+    drift = view.metrics.get(DRIFT)
+    return {
+        **_loss("train_loss", view.train_loss),
+        **_loss("validation_loss", view.validation_loss),
+        "drift": None if drift is None else _rounded(drift[1]),
+        "drift_meaning": None if drift is None else f"{MEANING} It was measured at outer step {drift[0]:,}.",
+        "non_finite_peers": sum(peer.is_finite is False for peer in view.peers),
+        "diverged_peers": sum(bool(peer.divergence) for peer in view.peers),
+        "diverging": judgements.may_be_diverging(view),
+        "metrics": [{"name": name, "outer_step": step, "value": value} for name, (step, value) in view.metrics.items()],
+        "curve_version": view.curve_version,
+        "metric_version": view.metric_version,
+        "published": shown_publication(view.publication),
+        "answers": shown_answers(view.answers, view.outer_step),
+        "verdict": msgspec.to_builtins(view.verdict),
+        "export": view.run.export if judgements.is_over(view) else None,
+    }
+
+
+def _volunteers(view: MonitorView) -> Json:
+    peers = [_peer(peer, view) for peer in view.peers]
+    peers.sort(key=lambda row: (row["role"] != "node", -row["tokens"], row["name"], row["peer"]))
+    pacer = judgements.pace_setter(view)
+    return {
+        "nodes": len(view.live),
+        "seats_taken": 0 < view.run.seats <= len(view.live) and not judgements.is_over(view),
+        "protection": describe_protection(view) if judgements.is_training(view) else None,
+        "peer_count": len(peers),
+        "peers": peers,
+        "versions": count_versions(view),
+        "pace_setter": next(({"peer": row.peer, "name": row.name} for row in view.live if row.peer == pacer), None),
+        "slow_nodes": sum(peer.link is not None and peer.link.is_slow for peer in view.live),
+        "contributor_count": len(view.contributors),
+        "leaderboard": leaders_json(view.leaders),
+        "leaderboard_complete": view.credited_tokens >= view.tokens,
+        "offenders": view.offenders,
+        "suspects": view.suspects,
+    }
+
+
+def _server(view: MonitorView) -> Json:
+    advice = None
+    if view.advice is not None:
+        advice = {"gain": _rounded(view.advice.gain), "summary": view.advice.summary, "command": view.run.tune}
+    return {
+        "relay": msgspec.to_builtins(view.relay),
+        "full_disks": view.full_disks,
+        "anchored_step": view.anchored_step,
+        "restorable": view.restorable,
+        "advice": advice,
+    }
+
+
+def _loss(name: str, loss: Loss | None) -> Json:
+    if loss is None:
+        return {name: None, f"best_{name}": None}
+    return {name: _rounded(loss.value), f"best_{name}": _rounded(loss.lowest)}
+
+
+def _round(row: CommittedRound | AbortedRound) -> Json:
+    fields: Json = msgspec.to_builtins(row)
+    fields["time"] = round(row.time, 1)
+    if isinstance(row, CommittedRound):
+        fields["seconds"] = _rounded(row.seconds)
+    return fields
+
+
+def _about(view: MonitorView) -> Json:
+    """Return what the page tells volunteers, with the needs that the present nodes report."""
+    about = view.run.about
+    hardware, bandwidth = about.hardware, None
+    needs = [peer.needs for peer in view.live if peer.needs is not None]
+    if hardware is None and needs:
+        typical = describe_hardware(*map(statistics.median_low, zip(*needs, strict=True)))
+        hardware = f"{typical}, going by the present nodes"
+    if about.round_bytes is not None:
+        links = [peer.link for peer in view.live if peer.link is not None]
+        step_seconds = None if view.pace is None else view.pace.step_seconds
+        bandwidth = describe_bandwidth(about.round_bytes, links, view.compute, step_seconds, about.planned_traffic)
+        if any(peer.stage is not None for peer in view.live):
+            bandwidth += ". The activations between the stages come on top of the rounds"
+    return msgspec.structs.asdict(about) | {"hardware": hardware, "bandwidth": bandwidth}
+
+
+def _peer(peer: PeerRow, view: MonitorView) -> Json:
+    contributor = view.contributors.get(peer.peer)
+    standing = view.standings.get(peer.peer)
+    counted, limit = view.counted.get(peer.peer, (None, ""))
+    role = "observer" if peer.is_observer else ROLES.get(peer.state, "node")
+    has_work = role == "node" and (contributor is not None or peer.state in LIVE)
+    return {
+        "peer": peer.peer,
+        "name": peer.name,
+        "role": role,
+        "state": peer.state,
+        "reason": peer.reason or None,
+        "device": peer.device or None,
+        "connection": connection_of(peer.reachable, peer.is_relayed),
+        "outer_step": peer.outer_step,
+        "tokens": contributor.tokens if contributor else 0,
+        "tokens_per_second": _rounded(peer.tokens_per_second),
+        "helper": peer.is_helper,
+        "loss": _rounded(peer.loss),
+        "version": peer.version,
+        "stage": peer.stage,
+        "box": peer.box or peer.peer,
+        "clipped": standing.clipped if standing else None,
+        "offender": standing is not None and standing.is_offender,
+        **link_fields(peer.link, peer.upload, peer.download, has_work=has_work),
+        "counted": counted,
+        "limit": LIMITS.get(limit),
+    }
+
+
+def _phase(phase: PhaseRow, names_by_short_id: Mapping[str, str]) -> Json:
+    """Return the row of a phase. Its summary has the ends of peer ids, which give way to the names that are known."""
+
+    def name_of(short_id: re.Match[str]) -> str:
+        return names_by_short_id.get(short_id[0]) or short_id[0]
+
+    fields = {key: getattr(phase, key) for key in ("number", "status", "action", "outer_step", "tokens", "time")}
+    return fields | {"summary": re.sub(r"…\w{6}\b", name_of, phase.summary), "tuned": phase.is_tuned}
+
+
+def _rounded(value: float | None) -> float | None:
+    """Round to five significant digits, which keeps responses small."""
+    return None if value is None else float(f"{value:.5g}")

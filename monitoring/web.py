@@ -1,0 +1,105 @@
+"""The read-only web application: the page, the JSON API and ``/metrics`` (docs/reference/monitoring.md)."""
+
+from __future__ import annotations
+
+import re
+import time
+from importlib import resources
+from typing import Any
+
+import msgspec
+from prometheus_client import CollectorRegistry
+from prometheus_client.exposition import choose_encoder
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.middleware import Middleware
+from starlette.middleware.gzip import GZipMiddleware
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from atoll.protocol.wire.address import PageAddress
+
+from .board import LEADERS, Board
+from .metrics import RunCollector
+
+FILES = {
+    "/": ("index.html", "text/html"),
+    "/app.js": ("app.js", "text/javascript"),
+    "/chart.js": ("chart.js", "text/javascript"),
+    "/common.js": ("common.js", "text/javascript"),
+    "/style.css": ("style.css", "text/css"),
+    "/icon.svg": ("icon.svg", "image/svg+xml"),
+}
+HEADERS = {"Cache-Control": "no-cache", "X-Content-Type-Options": "nosniff"}
+POLICY = {"Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'none'"}
+"""Browsers load nothing from other hosts and run no inline script, even if a peer's text got into the markup."""
+MAX_LOSSES = 10_000
+"""The most values of each kind in one response of ``/api/losses``."""
+
+
+def create_app(board: Board) -> Starlette:
+    """Return the application. Its handlers are coroutines, so that only the event loop's thread uses the board."""
+    registry = CollectorRegistry()
+    registry.register(RunCollector(board))
+    static = resources.files("atoll.monitoring") / "static"
+
+    def file_route(path: str, name: str, media_type: str) -> Route:
+        content = (static / name).read_bytes()
+
+        async def file(request: Request) -> Response:
+            return Response(content, media_type=media_type, headers=HEADERS | POLICY)
+
+        return Route(path, file)
+
+    async def run(request: Request) -> Response:
+        view = board.view()
+        peers = view["peers"]
+        if search := request.query_params.get("search", "").casefold():
+            peers = [peer for peer in peers if search in peer["name"].casefold() or search in peer["peer"].casefold()]
+        offset, limit = _number(request, "offset", 0), _number(request, "limit", len(peers))
+        page = {"peers": peers[offset : offset + limit], "peer_count": len(peers), "time": round(time.time(), 1)}
+        return _json(view | page | {"leaderboard": board.leaderboard(_number(request, "leaders", LEADERS))})
+
+    async def address(request: Request) -> Response:
+        return _json(PageAddress(board.run.address, board.run.admit, board.run.listener))
+
+    async def metric_curves(request: Request) -> Response:
+        return _json(board.metric_curves())
+
+    async def curve(request: Request) -> Response:
+        return _json(board.curves())
+
+    async def losses(request: Request) -> Response:
+        first, limit = _number(request, "from", 0), min(_number(request, "limit", MAX_LOSSES), MAX_LOSSES)
+        read = board.history.losses
+        return _json({"train": read(False, first, limit), "validation": read(True, first, limit)})
+
+    async def metrics(request: Request) -> Response:
+        encoder, content_type = choose_encoder(request.headers.get("accept", ""))
+        return Response(encoder(registry), headers=HEADERS | {"Content-Type": content_type})
+
+    async def on_error(request: Request, error: Exception) -> Response:
+        assert isinstance(error, HTTPException)
+        response = _json({"error": error.detail}, error.status_code)
+        response.headers.update(error.headers or {})
+        return response
+
+    routes = [Route("/api/run", run), Route("/api/curve", curve), Route("/api/losses", losses)]
+    routes += [Route("/api/metrics", metric_curves), Route("/api/address", address)]
+    routes += [Route("/metrics", metrics), *(file_route(path, *entry) for path, entry in FILES.items())]
+    compression = Middleware(GZipMiddleware, compresslevel=6)
+    return Starlette(routes=routes, middleware=[compression], exception_handlers={HTTPException: on_error})
+
+
+def _json(value: dict[str, Any] | PageAddress, status: int = 200) -> Response:
+    return Response(msgspec.json.encode(value), status, HEADERS, "application/json")
+
+
+def _number(request: Request, name: str, default: int) -> int:
+    text = request.query_params.get(name)
+    if text is None:
+        return default
+    if not re.fullmatch(r"[0-9]{1,15}", text):
+        raise HTTPException(400, f"{name} must be a non-negative integer of at most 15 digits")
+    return int(text)

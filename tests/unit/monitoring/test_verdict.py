@@ -1,0 +1,121 @@
+"""The verdict on the curves of a model that really trains, and the limit of its advice."""
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from atoll.monitoring.history import History
+from atoll.monitoring.results.epochs import may_teach_facts, read_epoch, read_epoch_limit, write_epoch
+from atoll.monitoring.results.verdict import verdict_of
+from atoll.monitoring.service import describe_run
+from atoll.monitoring.updates import PhaseRow
+from atoll.node.models.config import InnerConfig
+from atoll.node.training.schedule import rate
+from tests.simulated.swarm import manifest
+
+ROUNDS, WORDS, BATCH = 20, 48, 192
+FALLING = [4.0, 3.0, 2.2, 1.6, 1.3, 1.2]
+
+
+def run_with(rounds=ROUNDS, **inner):
+    run = manifest().replace(protocol=7, access={"steerable": True}, inner=inner, budget={"rounds": rounds})
+    return describe_run(run, "ADDRESS")
+
+
+def judge(run, losses, phases=(), tokens=0):
+    history = History(None, run.run_id)
+    for step, loss in enumerate(losses):
+        history.set_loss(True, step, loss)
+    verdict = verdict_of(run, history.curves, phases, (), len(losses) - 1, tokens)
+    history.close()
+    return verdict
+
+
+def train(inner, steps, samples, peak, seed=0):
+    """Return the exact losses of a bigram model on a Markov chain: of a run, and then of the advised extension."""
+    chance = np.random.default_rng(seed)
+    truth = chance.dirichlet(np.full(WORDS, 0.3), WORDS).ravel() / WORDS
+    data = chance.choice(WORDS**2, samples, p=truth)
+    config = InnerConfig(**inner)
+    logits, losses = np.zeros((WORDS, WORDS)), []
+    for step, progress in enumerate(np.r_[0:steps, steps // 2 : steps + 1] / steps):
+        predicted = np.exp(logits) / np.exp(logits).sum(1, keepdims=True)
+        if step % (steps // ROUNDS) == 0:
+            losses.append(float(-truth @ np.log(predicted).ravel()))
+        counts = np.bincount(chance.choice(data, BATCH), minlength=WORDS**2).reshape(WORDS, WORDS)
+        logits -= peak * rate(config, progress) * (predicted * counts.sum(1, keepdims=True) - counts)
+    return losses
+
+
+@pytest.mark.slow_after(3)
+@pytest.mark.parametrize("decay", ["linear", "cosine", "wsd"])
+@pytest.mark.parametrize(
+    ("steps", "samples", "peak", "trend"),
+    [(40, 200_000, 0.15, "falling"), (1000, 200_000, 1.2, "level"), (400, 1000, 0.3, "risen")],
+    ids=["too short", "long enough", "overfitted"],
+)
+def test_only_a_run_that_an_extension_improves_is_told_to_extend(decay, steps, samples, peak, trend):
+    inner = {"decay": decay, "final_lr": 0.0 if decay == "linear" else 0.1}
+    losses = train(inner, steps, samples, peak)
+    assert (losses[-1] < 0.99 * losses[ROUNDS]) == (trend == "falling")
+    verdict = judge(run_with(**inner), losses[: ROUNDS + 1])
+    assert (verdict.trend, "extend" in str(verdict.command)) == (trend, trend == "falling")
+    extended = run_with(30, **inner, schedule_start=2 / 3, schedule_done=0.5)
+    assert judge(extended, losses).trend == trend
+
+
+def test_a_loss_near_zero_has_nothing_left_to_gain():
+    assert judge(run_with(5), [4.2, 1.5, 0.3, 0.02, 0.002, 0.001]).trend == "level"
+
+
+@pytest.mark.parametrize("round_tokens", [0, 600])
+def test_the_advice_ends_at_four_epochs_of_the_present_data(round_tokens):
+    def command(epoch, phases=(), rounds=5):
+        run = replace(run_with(rounds), epoch_tokens=epoch, round_tokens=round_tokens)
+        verdict = judge(run, FALLING, phases, tokens=3000)
+        assert verdict.trend == "falling"
+        return verdict.command
+
+    assert "--rounds 3 " in command(3000)
+    assert "--rounds 1 " in command(1000)
+    assert command(800) is None
+    assert "--rounds 1 " in command(800, [PhaseRow(1, "1", "running", "set", 1, 600, 0.0, "", has_new_data=True)])
+    stop = PhaseRow(1, "1", "stopped", "stop", 5, 3000, 0.0, "")
+    assert "resume" in command(1500, [stop], rounds=10)
+    assert command(1400, [stop], rounds=10) is None
+
+
+def test_a_run_that_was_planned_with_many_epochs_gets_advice_that_suits_it():
+    run = replace(run_with(5), epoch_tokens=400, may_teach_facts=True)
+    falling = judge(run, FALLING, tokens=3200)
+    assert ("8.0 passes" in falling.text, "memorises" in falling.text, falling.command) == (True, False, None)
+    risen = [3.0, 1.5, 1.0, 1.1, 1.2, 1.3]
+    assert "check its answers" in judge(run, risen, tokens=3200).text
+    assert "check its answers" not in judge(run, risen, tokens=1200).text
+    assert "check its answers" not in judge(replace(run, may_teach_facts=False), risen, tokens=3200).text
+
+
+def test_few_examples_are_extended_and_resumed_up_to_their_own_limit(tmp_path):
+    signed = manifest().replace(data={"files": "a"})
+    write_epoch(tmp_path, signed, 500, 10)
+    assert read_epoch_limit(tmp_path, signed.replace(data={"files": "b"})) == 4
+    limit = read_epoch_limit(tmp_path, signed)
+    run = replace(run_with(5), epoch_tokens=500, round_tokens=600, epoch_limit=limit)
+    assert "--rounds 3 " in judge(run, FALLING, tokens=3000).command
+
+    # Its ten epochs were rounded up to whole rounds.
+    run = replace(run_with(10), epoch_tokens=599, round_tokens=600, epoch_limit=limit)
+    stop = PhaseRow(1, "1", "stopped", "stop", 5, 3000, 0.0, "")
+    assert "resume" in judge(run, FALLING, [stop], tokens=3000).command
+
+
+def test_plain_text_gets_no_advice_for_facts():
+    tuned = manifest().replace(model={"source": "hf"}, data={"examples": True})
+    assert not may_teach_facts(tuned)
+    assert may_teach_facts(tuned.replace(data={"packing": "single"}))
+
+
+def test_a_server_knows_the_epoch_until_the_data_changes(tmp_path):
+    run = manifest().replace(data={"files": "a"})
+    write_epoch(tmp_path / "observer", run, 1472)
+    assert (read_epoch(tmp_path, run), read_epoch(tmp_path, run.replace(data={"files": "b"}))) == (1472, 0)
