@@ -21,7 +21,7 @@ from atoll.protocol.rules.averaged_chunk import pack
 from atoll.protocol.rules.commits import bitmap
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import FastSigner
-from atoll.protocol.wire.messages import GENESIS, Member, Part, Seal
+from atoll.protocol.wire.messages import GENESIS, Member, Partition, Roster
 
 SIZE = 4096
 FORMATS = {
@@ -76,7 +76,9 @@ class Chunk:
         run = with_protocol(run, protocol)
         steps = steps or [20] * count
         members = [Member(str(n), bytes(16), 10 * taken, taken, 0, 0.0, 0.0, True) for n, taken in enumerate(steps)]
-        seal = Seal(run.run_id, 1, 0, GENESIS, "0", bytes(16), members, [Part(0, 0, run.layout.count)], False, 60.0)
+        seal = Roster(
+            run.run_id, 1, 0, GENESIS, "0", bytes(16), members, [Partition(0, 0, run.layout.count)], False, 60.0
+        )
         self._notaries = [Notary(run, seal, FastSigner(member.peer)) for member in members]
         self._outsider = Notary(run, seal, FastSigner("anybody"))
         self.gauge = gauge = self._outsider.gauge

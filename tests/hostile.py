@@ -25,7 +25,7 @@ from blake3 import blake3
 
 from atoll.protocol.averaging.all_reduce import PROTOCOL, Hello, Progress, Sent, Welcome
 from atoll.protocol.averaging.island import Snapshot
-from atoll.protocol.averaging.roster_builder import Calling, make_seal
+from atoll.protocol.averaging.roster_builder import Calling, make_roster
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.base.errors import TransportError
 from atoll.protocol.codecs import averages_codec
@@ -36,8 +36,8 @@ from atoll.protocol.rules.averaged_chunk import pack
 from atoll.protocol.rules.commits import bitmap, members_in
 from atoll.protocol.sim.links import HEADER, Piece
 from atoll.protocol.sim.stream import SimStream
-from atoll.protocol.wire.control_messages import Call
-from atoll.protocol.wire.messages import Commit, Member, Part, Seal, decode, encode, hash_of, seal_bytes
+from atoll.protocol.wire.control_messages import Invite
+from atoll.protocol.wire.messages import Commit, Member, Partition, Roster, decode, encode, hash_of, signed_roster_bytes
 from atoll.protocol.wire.transport import Stream
 
 HONEST = ["p0", "p1", "p2"]
@@ -73,7 +73,7 @@ class Wire:
     """The hostile peer's end of one reduce stream."""
 
     round: Round
-    part: Part
+    part: Partition
     stream: Stream
     hello: Hello
     hashed: Sent = field(default_factory=Sent)
@@ -116,7 +116,7 @@ class Wire:
         return bytearray(averages_codec(around.replica.codec.name).encode(sent))
 
     def packed(self, index: int, inside: Sequence[int], payload: bytes | bytearray, weight: int | None = None) -> bytes:
-        members = self.round.seal.members
+        members = self.round.roster.members
         total = sum(members[i].weight for i in inside) if weight is None else weight
         return pack(index, bitmap(inside, len(members)), total, payload)
 
@@ -373,26 +373,26 @@ async def pickle_without_a_frame(wire: Wire) -> None:
     await wire.bytes(bomb(wire) + bytes(100))
 
 
-def _with_seal(wire: Wire, seal: Seal) -> Hello:
-    signature = wire.round.around.signer.sign(seal_bytes(hash_of(seal)))
+def _with_seal(wire: Wire, seal: Roster) -> Hello:
+    signature = wire.round.around.signer.sign(signed_roster_bytes(hash_of(seal)))
     return msgspec.structs.replace(wire.hello, seal=seal, signature=signature)
 
 
 async def another_roster(wire: Wire) -> None:
     """One that its coordinator did not sign, or, as the coordinator, one that breaks the rules."""
-    seal = wire.round.seal
+    seal = wire.round.roster
     await wire.stream.send(encode(_with_seal(wire, msgspec.structs.replace(seal, round=seal.round, limit=1e6))))
 
 
 async def roster_without_it(wire: Wire) -> None:
-    seal = wire.round.seal
+    seal = wire.round.roster
     me = wire.round.around.transport.peer_id
     others = [member for member in seal.members if member.peer != me]
     await wire.stream.send(encode(_with_seal(wire, msgspec.structs.replace(seal, members=others))))
 
 
 async def part_of_another(wire: Wire) -> None:
-    other = next(part for part in wire.round.seal.parts if part.reducer != wire.part.reducer)
+    other = next(part for part in wire.round.roster.parts if part.reducer != wire.part.reducer)
     await wire.stream.send(encode(msgspec.structs.replace(wire.hello, first=other.first, count=other.count)))
 
 
@@ -506,13 +506,13 @@ async def average_twice(wire: Wire) -> None:
 
 async def wrong_weight(wire: Wire) -> None:
     index, me = wire.part.first, wire.round.me
-    own = wire.round.seal.members[me].weight
+    own = wire.round.roster.members[me].weight
     await wire.frame(AVERAGE, index, wire.packed(index, [me], wire.mean(index), 100 * own))
 
 
 async def wrong_contributors(wire: Wire) -> None:
     """A bit for a member that does not exist."""
-    index, members = wire.part.first, wire.round.seal.members
+    index, members = wire.part.first, wire.round.roster.members
     data = bytearray(wire.averaged(index))
     data[14] |= 1 << len(members)
     await wire.frame(AVERAGE, index, data)
@@ -521,7 +521,7 @@ async def wrong_contributors(wire: Wire) -> None:
 async def contributions_that_never_came(wire: Wire) -> None:
     """The welcome takes no contribution, the average counts it all the same."""
     index = wire.part.first
-    everyone = [i for i, member in enumerate(wire.round.seal.members) if member.weight]
+    everyone = [i for i, member in enumerate(wire.round.roster.members) if member.weight]
     await wire.frame(AVERAGE, index, wire.packed(index, everyone, wire.mean(index)))
 
 
@@ -674,12 +674,12 @@ class HostileRound(Round):
     def _reduces(self) -> bool:
         return not self.case.as_member
 
-    def _made_wire(self, part: Part, stream: Stream, hello: Hello) -> Wire:
+    def _made_wire(self, part: Partition, stream: Stream, hello: Hello) -> Wire:
         wire = Wire(self, part, stream, hello, marker=self.marker)
         self.wires.append(wire)
         return wire
 
-    async def _exchange(self, part: Part, progress: Progress) -> None:
+    async def _exchange(self, part: Partition, progress: Progress) -> None:
         if self._reduces:
             await self._exchange_honestly(part, progress)
             return
@@ -699,7 +699,7 @@ class HostileRound(Round):
             self.state.faults.distrusted.add(part.reducer)
         self.closed.append(wire)
 
-    async def _average(self, part: Part) -> None:
+    async def _average(self, part: Partition) -> None:
         """What it holds itself is sound, so that it can propose and sign like everyone."""
         wire = self._made_wire(part, None, None)  # type: ignore[arg-type]
         for index in range(part.first, part.first + part.count):
@@ -740,7 +740,7 @@ def overstate(peer: Peer, factor: int) -> Callable[[], None]:
     """It enters with so many times its weight. Returns what makes it honest again."""
     enter = peer._island_control.enter
 
-    async def lying(call: Call) -> tuple[Member, Snapshot]:
+    async def lying(call: Invite) -> tuple[Member, Snapshot]:
         member, snapshot = await enter(call)
         return msgspec.structs.replace(member, weight=member.weight * factor), snapshot
 
@@ -754,12 +754,12 @@ def overstate(peer: Peer, factor: int) -> Callable[[], None]:
 def seal_heavily(peer: Peer, factor: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """As the coordinator it seals itself with so many times its weight."""
 
-    def lying(calling: Calling, own: Member, **rest: Any) -> Seal:
+    def lying(calling: Calling, own: Member, **rest: Any) -> Roster:
         if rest["coordinator"] == peer.transport.peer_id:
             own = msgspec.structs.replace(own, weight=own.weight * factor)
-        return make_seal(calling, own, **rest)
+        return make_roster(calling, own, **rest)
 
-    monkeypatch.setattr("atoll.protocol.engine.matchmaking.coordinator.make_seal", lying)
+    monkeypatch.setattr("atoll.protocol.engine.matchmaking.coordinator.make_roster", lying)
 
 
 @dataclass
@@ -775,7 +775,7 @@ class Attack:
     once: bool = True
     began: Callable[[HostileRound], None] = lambda current: None
 
-    def round(self, around: Any, seal: Seal, signature: bytes, roster_id: bytes, theta: Any) -> Round:
+    def round(self, around: Any, seal: Roster, signature: bytes, roster_id: bytes, theta: Any) -> Round:
         """In place of :class:`Round`: the hostile peer's, when its time has come."""
         weighed = all(member.weight for member in seal.members) and len(seal.members) == len(HONEST) + 1
         # What a coordinator can do besides is for the tests of control messages.
@@ -796,7 +796,7 @@ class Attack:
 
 def constant_where_it_is_told(current: HostileRound, x: np.ndarray) -> None:
     """What it brings by its word, written over what it would have brought: to the parts of others, or to its own."""
-    for part in current.seal.parts:
+    for part in current.roster.parts:
         if (part.reducer != current.me) == (current.case.act is constant):
             for index in range(part.first, part.first + part.count):
                 x[current.around.layout.span(index)] = CONSTANT

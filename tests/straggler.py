@@ -10,7 +10,7 @@ import pytest
 
 from atoll.protocol.averaging import all_reduce as reduce
 from atoll.protocol.averaging.all_reduce import Hello, Progress
-from atoll.protocol.wire.messages import Seal
+from atoll.protocol.wire.messages import Roster
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
 
 
@@ -31,7 +31,7 @@ class Straggler:
         self.go_on = asyncio.Event()
         patch.setattr("atoll.protocol.averaging.reducing.partition_work.exchange", self._take_part)
 
-    def _pick(self, seal: Seal, roster: bytes) -> None:
+    def _pick(self, seal: Roster, roster: bytes) -> None:
         able = [PeerId(m.peer) for m in seal.members if m.peer in self._peers and m.peer != seal.coordinator]
         if not self.roster and len(seal.members) > 2 and able:
             self.peer, self.roster = able[-1], roster

@@ -21,7 +21,7 @@ from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.load_balancing import split_parts
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Ed25519Signer
-from atoll.protocol.wire.messages import ChunkEntry, Commit, Member, Seal, Vote, decode, encode, hash_of, vote_bytes
+from atoll.protocol.wire.messages import ChunkEntry, Commit, Member, Roster, Vote, decode, encode, hash_of, vote_bytes
 
 from .new_run import CONTEXT, INNER_STEPS, MEMBERS, UNITS
 
@@ -78,7 +78,7 @@ class Chain:
         if parent.head.height % NEWCOMER_EVERY == NEWCOMER_EVERY - 1:
             self._signers[self._random.integers(MEMBERS)] = self._newcomer()
 
-        seal = self._seal()
+        seal = self._roster()
         contributors = [number for number, member in enumerate(seal.members) if member.weight]
         chunks = []
         for part in seal.parts:
@@ -101,7 +101,7 @@ class Chain:
             return Member(peer, NONCE, UNITS * CONTEXT, INNER_STEPS, UNITS, UPLOAD, DOWNLOAD, True)
         return Member(peer, NONCE, 0, 0, self._manifest.round.first_lease, UPLOAD, DOWNLOAD, True)
 
-    def _seal(self) -> Seal:
+    def _roster(self) -> Roster:
         manifest = self._manifest
         head = self._replica.position.head
         members = [self._member(signer.peer_id) for signer in self._signers]
@@ -109,11 +109,11 @@ class Chain:
         parts = [] if is_for_leases else self._parts
         deadline = deadline_seconds(members, manifest.layout.wire(0, 0), manifest.codec.format, manifest.round.silence)
         coordinator = members[0].peer
-        return Seal(
+        return Roster(
             manifest.run_id, head.round + 1, 0, head, coordinator, NONCE, members, parts, is_for_leases, deadline
         )
 
-    def _average(self, seal: Seal, index: int, reducer: int, contributors: list[int]) -> bytes:
+    def _average(self, seal: Roster, index: int, reducer: int, contributors: list[int]) -> bytes:
         manifest = self._manifest
         mean = 1e-3 * self._random.standard_normal(manifest.layout.size(index), np.float32)
         weight = manifest.merging.total(seal.members, contributors)

@@ -80,7 +80,7 @@ class BenchPeer:
         from atoll.protocol.membership.messenger import Messenger, message_limit
         from atoll.protocol.rules.manifest import Manifest, suggested_chunk
         from atoll.protocol.storage.store import Store
-        from atoll.protocol.sync.server import Donor
+        from atoll.protocol.sync.server import StateServer
         from atoll.protocol.wire.identity import load_or_create_identity
         from atoll.protocol.wire.transport import PeerId
 
@@ -132,7 +132,7 @@ class BenchPeer:
         self.pusher = Pusher(self.transport)
         await self.transport.serve(STREAMS, self.pusher.serve)
         await self.transport.serve(BARE, self.pusher.serve)
-        donor = Donor(self.transport, Store(MemoryDisk(), self.manifest.run_id, layout), recent=self._recent)
+        donor = StateServer(self.transport, Store(MemoryDisk(), self.manifest.run_id, layout), recent=self._recent)
         await donor.start()
         self.rates = Rates(self.transport.now())
         self.prober = Prober(
@@ -253,7 +253,7 @@ class BenchPeer:
         rates: bytes per second of each peer's link, up and down, as the roster states them; unknown, and equal parts,
         without. learn: whether the peer takes what it sees of this round into account in what it states. is_mean:
         whether to take the plain mean, whatever the options say."""
-        from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
+        from atoll.protocol.averaging.roster_builder import Calling, Shown, make_roster
         from atoll.protocol.averaging.round import Round
         from atoll.protocol.averaging.round_state import Surroundings
         from atoll.protocol.sync.fetcher import Fetcher
@@ -270,7 +270,7 @@ class BenchPeer:
         fetcher = Fetcher(self.transport, manifest, self.layout, self.signer, report=self._refused)
         calling = Calling(bytes([number] * 16), number, GENESIS, set(), seen=Shown(manifest, self.layout, self.signer))
         calling.entered = {PeerId(member.peer): member for member in members[1:]}
-        seal = make_seal(
+        seal = make_roster(
             calling, members[0], coordinator=PeerId(members[0].peer), manifest=manifest, layout=self.layout
         )
         around = Surroundings(

@@ -12,7 +12,7 @@ from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.rules.averaged_chunk import clipping_of, hash_chunk, unpack
 from atoll.protocol.rules.commits import bitmap
 from atoll.protocol.rules.group_share import groups_of
-from atoll.protocol.wire.messages import NO_DIGEST, Body, ChunkEntry, Limit, Member, Part, Seal, extended
+from atoll.protocol.wire.messages import NO_DIGEST, Body, ChunkEntry, Limit, Member, Partition, Roster, extended
 from atoll.protocol.wire.transport import Transport
 
 from .scheduler import Entry
@@ -66,7 +66,7 @@ def average(
 
     async def reduce() -> None:
         await _LocalReducer(
-            cast(Transport, _NoNetwork()), wire, replica.codec, members, outsider, Part(outsider, 0, wire.count),
+            cast(Transport, _NoNetwork()), wire, replica.codec, members, outsider, Partition(outsider, 0, wire.count),
             merging=replica.manifest.merging.of(fragment), silence=1.0, cutoff=1.0,
             sink=lambda index, chunk, digest: chunks.append(chunk), refused=lambda member, reason, fault: None,
             floor=lambda: 0.0, silent=lambda member: 0.0,
@@ -91,15 +91,15 @@ def commit_body(replica: Replica, fragment: int, step: int, members: list[Member
     """
     head = replica.position.head
     limit = Limit(0.0, replica.rank) if replica.rank else 0.0
-    seal = Seal(NO_DIGEST, head.round + 1, fragment, head, members[0].peer, bytes(16), members, [], False, limit)
+    roster = Roster(NO_DIGEST, head.round + 1, fragment, head, members[0].peer, bytes(16), members, [], False, limit)
     everyone = bitmap(range(len(members)), len(members))
     body = Body(
-        run=NO_DIGEST, round=seal.round, fragment=fragment, height=head.height + 1,
-        outer_step=(step - 1) * replica.layout.fragments + fragment + 1, parent=head.id, state=NO_DIGEST, seal=seal,
+        run=NO_DIGEST, round=roster.round, fragment=fragment, height=head.height + 1,
+        outer_step=(step - 1) * replica.layout.fragments + fragment + 1, parent=head.id, state=NO_DIGEST, seal=roster,
         chunks=[ChunkEntry(hash_chunk(chunk), everyone) for chunk in chunks], leases=[], cursor=0, tokens=0, weight=0,
     )  # fmt: skip
     merging, clipped = replica.manifest.merging.of(fragment), b""
     if merging.robust:
         averages = [unpack(chunk, merging.pieces(index), True) for index, chunk in enumerate(chunks)]
         clipped = clipping_of(averages, len(members), replica.layout.fragment(fragment))
-    return extended(body, clipped, groups_of(seal, replica.position.groups, replica.manifest))
+    return extended(body, clipped, groups_of(roster, replica.position.groups, replica.manifest))

@@ -2,8 +2,8 @@
 
 from atoll.monitoring.follower import AGAIN, ASKED, Follower
 
-__all__ = ["AGAIN", "ASKED", "LoneCommits"]
+__all__ = ["AGAIN", "ASKED", "SinglePeerCommits"]
 
 
-class LoneCommits(Follower):
+class SinglePeerCommits(Follower):
     up_to = Follower.lone_commits

@@ -27,9 +27,9 @@ from pathlib import Path
 import msgspec
 from blake3 import blake3
 
-from atoll.protocol.averaging.contribution import Witness
+from atoll.protocol.averaging.contribution import AuditHook
 from atoll.protocol.base.digest import BytesLike
-from atoll.protocol.wire.messages import Seal, decode, encode
+from atoll.protocol.wire.messages import Roster, decode, encode
 
 FOLDER = "contributions"
 SUFFIX = ".kept"
@@ -64,9 +64,9 @@ class Contributions:
         self._warn = warn
         self._broken = False
 
-    def __call__(self, seal: Seal, roster_id: bytes, me: int, steps: int, tokens: int) -> Witness:
-        member = seal.members[me]
-        name = f"{seal.round:012d}-{roster_id.hex()[:16]}-{member.peer[-12:]}{SUFFIX}"
+    def __call__(self, roster: Roster, roster_id: bytes, me: int, steps: int, tokens: int) -> AuditHook:
+        member = roster.members[me]
+        name = f"{roster.round:012d}-{roster_id.hex()[:16]}-{member.peer[-12:]}{SUFFIX}"
         file = _File(self._folder / name, self._failed, asyncio.get_running_loop())
         if not self._broken:
             file.begin(Stated(roster_id, member.peer, member.nonce, steps, tokens))

@@ -132,7 +132,7 @@ class Ledger:
         """Maps a round to every (source, digest) pair that was logged for it."""
         self.evaluations: list[Evaluation] = []
         self.voids: list[tuple[int, str]] = []
-        self._void_rosters: set[str] = set()
+        self._aborted_rosters: set[str] = set()
         self.later_stages: dict[int, Ledger] = {}
         """In a run with stages, the rounds of each stage but the first, whose rounds are in this ledger."""
         self.planned: int | None = None
@@ -293,12 +293,12 @@ class Ledger:
             )
         )
 
-    def _on_void(self, row: NodeRow, event: Event, t: float) -> None:
+    def _on_aborted(self, row: NodeRow, event: Event, t: float) -> None:
         number, reason = _whole(event.get("round")) or 0, str(event.get("reason", ""))
         # Every member logs it; a group that was never sealed has no roster id.
         name = str(event.get("roster") or f"{number} {reason}")
-        if name not in self._void_rosters:
-            self._void_rosters.add(name)
+        if name not in self._aborted_rosters:
+            self._aborted_rosters.add(name)
             self.voids.append((number, reason))
 
     def _on_refused(self, row: NodeRow, event: Event, t: float) -> None:

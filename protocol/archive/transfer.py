@@ -40,7 +40,7 @@ from atoll.protocol.sync.messages import (
     Response,
 )
 from atoll.protocol.sync.messages import PROTOCOL as SYNC
-from atoll.protocol.sync.server import Donor
+from atoll.protocol.sync.server import StateServer
 from atoll.protocol.wire.messages import Body, Commit, Natural, decode, encode, hash_of
 from atoll.protocol.wire.transport import PeerId, Transport
 
@@ -75,8 +75,8 @@ class GetAverage(GetChunk, frozen=True, tag="average?"):
     index: Natural
 
 
-class HistoryServer(Donor):
-    """Serves a history with the rate and stream limits of a :class:`Donor`, which documents the keyword arguments."""
+class HistoryServer(StateServer):
+    """Serves a history with the rate and stream limits of a :class:`StateServer`, which documents the keywords."""
 
     _REQUESTS = GetHeads | GetCommits | GetAverage | GetHashes | GetBlob
 

@@ -39,7 +39,17 @@ from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.rules.averaged_chunk import Averaged, check, hash_chunk, largest_limit
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.rules.pace import Course
-from atoll.protocol.wire.messages import AnySeal, Digest, Member, Natural, Part, Signature, decode, encode, shorten_seal
+from atoll.protocol.wire.messages import (
+    AnyRoster,
+    Digest,
+    Member,
+    Natural,
+    Partition,
+    Signature,
+    decode,
+    encode,
+    shorten_roster,
+)
 from atoll.protocol.wire.transport import Stream, Transport
 
 from .contribution import Contribution
@@ -78,7 +88,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     It carries the signed roster, so the reducer can start even if the coordinator's message has not reached it yet.
     """
 
-    seal: AnySeal
+    seal: AnyRoster
     signature: Signature
     first: Natural
     count: Natural
@@ -86,7 +96,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     """The index of the first averaged chunk that the member still needs."""
 
     def __post_init__(self) -> None:
-        shorten_seal(self)
+        shorten_roster(self)
 
 
 class Welcome(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -134,7 +144,7 @@ class Progress:
     """Whether this member has sent the end frame on the current stream."""
 
     @classmethod
-    def of(cls, part: Part) -> Progress:
+    def of(cls, part: Partition) -> Progress:
         return cls(part.first, part.first, part.first + part.count)
 
     @property
@@ -188,7 +198,7 @@ async def exchange(
         PeerMisbehaved: The reducer violated the protocol.
     """
     progress.written = False
-    order = course or Course(Part(0, hello.first, hello.count))
+    order = course or Course(Partition(0, hello.first, hello.count))
     first_owed = order.start(me)  # A slow member contributes only to the last positions.
     await stream.send(encode(hello))
     async with asyncio.timeout(silence + waits.EXCHANGE(silence)):

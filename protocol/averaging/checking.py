@@ -58,7 +58,7 @@ class Checker:
         assert around.checks is not None
         self._state = state
         self._checks = around.checks
-        self.notary = Notary(around.manifest, state.seal, around.signer)
+        self.notary = Notary(around.manifest, state.roster, around.signer)
         self._key = around.transport.nonce()
         """The secret from which this member's sample follows."""
         self._pending: set[bytes] = set()
@@ -86,7 +86,7 @@ class Checker:
         ``reducer``, the result holds for the slowest link that the round waits for.
         """
         state = self._state
-        members = state.seal.members
+        members = state.roster.members
         size = max(state.wire.payload_sizes(state.around.replica.codec))
         # Only two links carry the evidence, so a third member's slow link gives a liar no more time.
         upload = state.times.rate
@@ -104,7 +104,7 @@ class Checker:
         # Only sealed partitions are examined for free riders. The first reducer of a reassigned one may have passed
         # contributions on, so a copy could arrive before its original.
         examined: set[int] = set()
-        if course.part in state.seal.parts:
+        if course.part in state.roster.parts:
             positions = chunks_of(course.part)[::-EXAMINE_EVERY]
             examined = {course.chunk(position) for position in positions}
         return Attester(self.notary, state.me, shelf, examined, state.around.previous)
@@ -156,7 +156,7 @@ class Checker:
     def hear_doubt(self, accuser: int, digest: bytes) -> None:
         """Check an average that another member doubts, now or when it arrives."""
         state = self._state
-        if not self._checks.is_credible(state.peers[accuser], state.seal.base.height):
+        if not self._checks.is_credible(state.peers[accuser], state.roster.base.height):
             return
         if digest not in self._accusers:  # Joining another member's doubt causes no further check.
             self._doubts[accuser] += 1
@@ -243,10 +243,10 @@ class Checker:
         """Return whether every average of a body comes from a reducer that was assigned to it and is not doubted."""
         state = self._state
         assigned = {
-            (part.reducer, index)
-            for part in (*state.seal.parts, *state.reassigned)
-            if part.reducer not in state.presence.doubted
-            for index in chunks_of(part)
+            (partition.reducer, index)
+            for partition in (*state.roster.parts, *state.reassigned)
+            if partition.reducer not in state.presence.doubted
+            for index in chunks_of(partition)
         }
         attested_by = state.averages.attested_by
         return all((attested_by.get(entry.hash), index) in assigned for index, entry in enumerate(body.chunks))
@@ -378,13 +378,13 @@ class Checker:
         state = self._state
         self._passed.add(digest)
         for accuser in sorted(self._accusers.pop(digest, ())):
-            commits = self._checks.discredit(state.peers[accuser], state.seal.base.height)
-            reason = f"doubts a correct average of round {state.seal.round}, and is ignored for {commits} commits"
+            commits = self._checks.discredit(state.peers[accuser], state.roster.base.height)
+            reason = f"doubts a correct average of round {state.roster.round}, and is ignored for {commits} commits"
             state.around.events("warning", message=f"{state.peers[accuser]} {reason}")
 
     def _convict(self, lie: Lie, digest: bytes, data: bytes, signed: list[bytes]) -> None:
         """Record the proof of a false average, and give up on its reducer."""
-        self._checks.convict(lie, encode(Proof(self._state.seal, data, signed)))
+        self._checks.convict(lie, encode(Proof(self._state.roster, data, signed)))
         self._doubt(digest, lie.reason, Fault.HOSTILE)
 
     def _doubt(self, digest: bytes, reason: str, fault: Fault) -> None:

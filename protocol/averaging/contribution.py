@@ -1,6 +1,6 @@
 """The interface through which a round reads this peer's contribution, and an audit hook that observes it.
 
-A :class:`Contribution` encodes one chunk at a time, when that chunk is needed. An optional :class:`Witness` is told
+A :class:`Contribution` encodes one chunk at a time, when that chunk is needed. An optional :class:`AuditHook` is told
 what this peer sent and how it computed its averages, so that a round can be checked afterwards. The protocol does not
 depend on it. Averages are float32 sums in order of arrival (docs/spec/protocol.md, Averaged chunks), so the hook is
 also told that order.
@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from atoll.protocol.base.digest import BytesLike
-from atoll.protocol.wire.messages import Seal
+from atoll.protocol.wire.messages import Roster
 
 
 class Contribution(Protocol):
@@ -28,7 +28,7 @@ class Contribution(Protocol):
         """
 
 
-class Witness(Protocol):
+class AuditHook(Protocol):
     """An audit hook for one roster. It is called from any thread, must not raise, and must not keep a payload's
     buffer."""
 
@@ -48,12 +48,12 @@ class Witness(Protocol):
         """
 
 
-Witnesses = Callable[[Seal, bytes, int, int, int], Witness]
+Witnesses = Callable[[Roster, bytes, int, int, int], AuditHook]
 """A factory for the audit hook of a roster. It takes the seal, the roster id, this peer's index in the roster, and the
 inner steps and tokens that this peer counted at the freeze."""
 
 
-def watched(contribution: Contribution, witness: Witness) -> Contribution:
+def watched(contribution: Contribution, witness: AuditHook) -> Contribution:
     """Wrap a contribution so that ``witness`` sees each chunk before it is returned."""
 
     def payload(index: int, out: bytearray | None = None) -> BytesLike:

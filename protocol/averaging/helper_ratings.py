@@ -10,7 +10,7 @@ from typing import NamedTuple
 from atoll.protocol.base import waits
 from atoll.protocol.rules.cost import Load, links_of
 from atoll.protocol.rules.load_balancing import TOP
-from atoll.protocol.wire.messages import MAX_HELPERS, Helper, Member, Part
+from atoll.protocol.wire.messages import MAX_HELPERS, Helper, Member, Partition
 from atoll.protocol.wire.transport import PeerId
 
 from .round import Round
@@ -83,24 +83,24 @@ class HelperRatings:
 
     def note(self, current: Round) -> None:
         """Learn from a round in which this member was not slow."""
-        for part in current.seal.parts:
-            if part.reducer < len(current.seal.members):
+        for partition in current.roster.parts:
+            if partition.reducer < len(current.roster.members):
                 continue
-            peer = current.peers[part.reducer]
-            seconds = current.work.finished_after(part)
+            peer = current.peers[partition.reducer]
+            seconds = current.work.finished_after(partition)
             if seconds is not None and peer not in current.state.faults.spoilers:
-                self._ratings[peer] = self._rate_partition(current, part, seconds)
+                self._ratings[peer] = self._rate_partition(current, partition, seconds)
             elif peer in current.state.faults.observed or peer in current.state.faults.spoilers:
                 self._ratings[peer] = _Rating(0.0)
 
-    def _rate_partition(self, current: Round, part: Part, seconds: float) -> _Rating:
+    def _rate_partition(self, current: Round, partition: Partition, seconds: float) -> _Rating:
         """Return the new rating of a helper that has delivered its partition within ``seconds`` of the seal."""
-        seal = current.seal
+        roster = current.roster
         manifest = current.around.manifest
-        peer = current.peers[part.reducer]
-        load = Load.of(manifest.layout.wire(seal.fragment, seal.rank), manifest.codec.format, seal.members)
-        receivers = len(seal.members) - len(seal.slow)
-        bytes_sent = receivers * load.average * part.count / load.chunks
+        peer = current.peers[partition.reducer]
+        load = Load.of(manifest.layout.wire(roster.fragment, roster.rank), manifest.codec.format, roster.members)
+        receivers = len(roster.members) - len(roster.slow)
+        bytes_sent = receivers * load.average * partition.count / load.chunks
         sharing = current.account().load  # It exceeds 1 if other rounds in flight have shared the links.
         reached = bytes_sent * sharing / max(seconds, 1e-3)
 
@@ -108,7 +108,7 @@ class HelperRatings:
         # It has to wait for the portions of slow members, like any reducer.
         expected_seconds = max(LATE_FACTOR * times.ideal, times.unhelped, times.ideal + times.spare)
         is_vouched = self._is_vouched(peer)
-        if is_vouched and current.lacks_member(part):
+        if is_vouched and current.lacks_member(partition):
             expected_seconds += current.state.silence  # A stranger could leave a member out just to have this excuse.
         if seconds > sharing * expected_seconds + waits.LATENCY(current.state.silence):
             return _Rating(reached, CAREFUL_ROUNDS)
@@ -117,11 +117,11 @@ class HelperRatings:
         before = self._ratings.get(peer)
         if before is not None and before.careful_rounds:
             return _Rating(max(before.rate, reached), before.careful_rounds - 1)
-        sealed_rate = seal.helpers[part.reducer - len(seal.members)].rate
+        sealed_rate = roster.helpers[partition.reducer - len(roster.members)].rate
         if is_vouched:
             return _Rating(min(GROWTH * max(sealed_rate, reached), _MAX_RATE))
         # The coordinator's rate in the seal is no evidence for a stranger.
-        kept = before.rate if before is not None else min(sealed_rate, TOP * _median_rate(seal.members))
+        kept = before.rate if before is not None else min(sealed_rate, TOP * _median_rate(roster.members))
         return _Rating(max(kept, GROWTH * reached))
 
     def forget(self, peer: PeerId) -> None:

@@ -18,11 +18,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.protocol.base import waits
-from atoll.protocol.base.errors import RoundVoid
+from atoll.protocol.base.errors import RoundAborted
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.overlap import left
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.round_slots import place, reach
+from atoll.protocol.rules.round_slots import reach, slot_after
 from atoll.protocol.wire.control_messages import Ballot, Report
 from atoll.protocol.wire.messages import Body, Commit, Head, better
 from atoll.protocol.wire.transport import PeerId
@@ -90,12 +90,12 @@ class Flight:
     is_copied: bool = False
     """Whether training resumed before the commit could be applied, so that the round holds a copy of the weights."""
     commit: Commit | None = None
-    void: RoundVoid | None = None
+    void: RoundAborted | None = None
     task: asyncio.Task[None] | None = None
 
     @property
-    def place(self) -> int:
-        return self.round.place
+    def slot(self) -> int:
+        return self.round.slot
 
     def end(self, reason: str) -> None:
         """Abort the round, unless its outcome is already known."""
@@ -203,14 +203,14 @@ class Flights:
 
     def at(self, place: int) -> Flight | None:
         """Return the round in flight for this outer-step slot, if any."""
-        return next((flight for flight in self._all if flight.place == place), None)
+        return next((flight for flight in self._all if flight.slot == place), None)
 
     def next(self, head: Head) -> int | None:
         """Return the outer-step slot of the next round to start, or None if no more rounds may be in flight."""
         if not self.several:
             return head.outer_step
         places = range(head.outer_step, head.outer_step + reach(head.outer_step, self._manifest))
-        taken = {flight.place for flight in self._all}
+        taken = {flight.slot for flight in self._all}
         return next((at for at in places if at not in taken), None)
 
     def landing(self, head: Head) -> Flight | None:
@@ -230,7 +230,7 @@ class Flights:
         """
 
         def is_lost(flight: Flight) -> bool:
-            if flight.place < head.outer_step:
+            if flight.slot < head.outer_step:
                 return True
             if flight.commit is None:
                 return False
@@ -273,7 +273,7 @@ class Flights:
 
     def wanted(self) -> int:
         """Return the sample units that the rounds in flight will lease to this peer if they commit."""
-        own_entries = [flight.round.seal.members[flight.round.me] for flight in self._all]
+        own_entries = [flight.round.roster.members[flight.round.me] for flight in self._all]
         return sum(min(entry.want, self._manifest.round.max_lease) for entry in own_entries)
 
     def read(self, peer: PeerId, report: Report) -> Report:
@@ -284,7 +284,7 @@ class Flights:
         if not self.several or not report.ready:
             return report
         for flight in self._all:
-            if peer in flight.round.peers and report.round < flight.round.seal.round:
+            if peer in flight.round.peers and report.round < flight.round.roster.round:
                 eta = self._manifest.round.inner_steps / self._layout.fragments * report.step_time
                 return msgspec.structs.replace(report, ready=False, eta=eta)
         return report
@@ -298,9 +298,9 @@ class Flights:
         """
         latest = float("-inf")
         for flight in self._all:
-            if flight.place < at:
+            if flight.slot < at:
                 sealed_end = flight.round.state.started + flight.round.state.times.deadline
-                slots_between = min(at - flight.place, self.width - 1)
+                slots_between = min(at - flight.slot, self.width - 1)
                 latest = max(latest, sealed_end + waits.VOTE(silence) * slots_between)
         return latest
 
@@ -335,7 +335,7 @@ class Flights:
     def new_head(self, head: Head) -> None:
         """Drop the in-doubt rounds whose slot the new head has passed. Those for later slots may still commit."""
         if self.several:
-            self.keep_in_doubt([limbo for limbo in self.limbo if limbo.round.place >= head.outer_step])
+            self.keep_in_doubt([limbo for limbo in self.limbo if limbo.round.slot >= head.outer_step])
         else:
             self.keep_in_doubt([])
 
@@ -365,7 +365,7 @@ class Flights:
         """Decide how to respond to an invitation for a valid ``fragment`` that builds on ``base``."""
         if not self.knows(base, head):
             return Answer.WAIT if self.several and better(base, head) else Answer.REFUSE
-        at = place(base, fragment, self._layout)
+        at = slot_after(base, fragment, self._layout)
         if at < head.outer_step:
             return Answer.REFUSE
         return Answer.BUSY if self.at(at) is not None else Answer.ENTER

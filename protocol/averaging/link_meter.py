@@ -14,7 +14,7 @@ from typing import NamedTuple
 from atoll.protocol.base import waits
 from atoll.protocol.membership.bandwidth import Account, Reading
 from atoll.protocol.rules.commits import members_in
-from atoll.protocol.wire.messages import Commit, Seal, size_of
+from atoll.protocol.wire.messages import Commit, Roster, size_of
 
 # The released names of two waits.
 LATE = 1 / waits.LATENCY.part
@@ -81,9 +81,9 @@ class LinkMeter:
         allowed: The seconds within which a slow member's portion must arrive.
     """
 
-    def __init__(self, seal: Seal, me: int, silence: float, allowed: float = math.inf) -> None:
+    def __init__(self, roster: Roster, me: int, silence: float, allowed: float = math.inf) -> None:
         self._allowed = max(allowed, _MIN_SECONDS)
-        self._seal = seal
+        self._roster = roster
         self._me = me
         self._silence = silence
         self._receipts: dict[int, _Sample] = {}
@@ -105,7 +105,7 @@ class LinkMeter:
 
     @property
     def _chunk_count(self) -> int:
-        return sum(part.count for part in self._seal.parts)
+        return sum(partition.count for partition in self._roster.parts)
 
     @property
     def _seconds_to_commit(self) -> float:
@@ -117,14 +117,14 @@ class LinkMeter:
         The receipts together never count for more than the ``sent`` bytes that the round's streams have taken so far.
         Otherwise one reducer could choose the rate that this member states.
         """
-        if not any(part.reducer == reducer for part in self._seal.parts):
+        if not any(partition.reducer == reducer for partition in self._roster.parts):
             return
         self._receipts.setdefault(reducer, _Sample(max(at, _MIN_SECONDS), min(self._confirmed_bytes + size, sent)))
 
     def received(self, total: int, at: float) -> None:
         """Record that the round's streams have brought ``total`` bytes so far."""
         first = self._first_average
-        if self._me not in self._seal.slow:
+        if self._me not in self._roster.slow:
             self._download = max(self._download, total / max(at, _MIN_SECONDS))
         elif first is None:
             # A slow member's averages may start only when the others have theirs, so it counts from its first one.
@@ -143,7 +143,7 @@ class LinkMeter:
             is_fruitless: Whether it was aborted because most of its averages were empty.
             has_lost_reducer: Whether one of its reducers has failed.
         """
-        is_slow = self._me in self._seal.slow
+        is_slow = self._me in self._roster.slow
         due = self._chunks_due()
         delivered = self._chunks_delivered(commit)
         is_portion = 0 < due < self._chunk_count
@@ -168,12 +168,12 @@ class LinkMeter:
             upload = self._unacknowledged_rate(account, due)
         elif is_slow and is_download_late and delivered == due == self._chunk_count:
             # Its whole contribution was in time, and the receipts have only waited in its slow downlink.
-            upload = max(upload, self._seal.members[self._me].upload / account.load)
+            upload = max(upload, self._roster.members[self._me].upload / account.load)
         elif not (is_upload_late or is_download_late or is_slow):
             # This member kept up, so its link is at least as fast as the round needed.
             download = max(download, self._round_rate(account, self._mean_partition()))
             # A round that went as planned says nothing against the rates that it was planned with.
-            stated = self._seal.members[self._me]
+            stated = self._roster.members[self._me]
             if self._is_as_planned():
                 download = max(download, stated.download / account.load)
             if due:
@@ -197,9 +197,9 @@ class LinkMeter:
         sender, the two cases look alike. So do an outage and senders that are all slow, but a better reading of the
         last rounds or the next one overrules those.
         """
-        seal = self._seal
-        is_reducer = any(part.reducer == self._me for part in seal.parts)
-        senders = {number for number, member in enumerate(seal.members) if member.weight} - {self._me, *seal.slow}
+        roster = self._roster
+        is_reducer = any(partition.reducer == self._me for partition in roster.parts)
+        senders = {number for number, member in enumerate(roster.members) if member.weight} - {self._me, *roster.slow}
         is_late = account.seconds > LONGEST_ON_TIME * self._allowed + waits.LATENCY(self._silence)
         was_busy = account.received / account.load >= BUSY * self._download * account.seconds
         return is_reducer and len(senders) > 1 and is_late and was_busy
@@ -212,22 +212,22 @@ class LinkMeter:
 
         Such members have small partitions and long queues. A sole reducer gets no receipt at all.
         """
-        members = self._seal.members
+        members = self._roster.members
         half = members[self._me].upload / 2
         are_slower = all(reducer < len(members) and 0 < members[reducer].upload < half for reducer in self._receipts)
         return are_slower and self.committed_at <= LONGEST_ON_TIME * self._allowed
 
     def _chunks_due(self) -> int:
         """Return how many chunks this member had to contribute: none, its portion, or all."""
-        if not self._seal.members[self._me].weight:
+        if not self._roster.members[self._me].weight:
             return 0
-        return self._seal.slow.get(self._me, self._chunk_count)
+        return self._roster.slow.get(self._me, self._chunk_count)
 
     def _chunks_delivered(self, commit: Commit | None) -> int:
         """Return how many chunks of the commit include this member's contribution."""
         if commit is None:
             return 0
-        member_count = len(self._seal.members)
+        member_count = len(self._roster.members)
         return sum(self._me in members_in(entry.contributors, member_count) for entry in commit.body.chunks)
 
     def _chunks_emptied_by_others(self, commit: Commit, is_portion: bool) -> int:
@@ -237,8 +237,12 @@ class LinkMeter:
         """
         chunks = commit.body.chunks
         if not is_portion:
-            own_parts = [part for part in self._seal.parts if part.reducer == self._me]
-            chunks = [entry for part in own_parts for entry in chunks[part.first : part.first + part.count]]
+            own_parts = [partition for partition in self._roster.parts if partition.reducer == self._me]
+            chunks = [
+                entry
+                for partition in own_parts
+                for entry in chunks[partition.first : partition.first + partition.count]
+            ]
         return sum(not any(entry.contributors) for entry in chunks)
 
     def _acknowledged_rate(self, is_portion: bool) -> float:
@@ -249,13 +253,13 @@ class LinkMeter:
         if is_portion:
             # A portion counts as a whole, because all of it has to arrive in time. Each stream begins with the roster.
             last = receipts[-1]
-            return (last.total_bytes + len(receipts) * size_of(self._seal)) / last.seconds
+            return (last.total_bytes + len(receipts) * size_of(self._roster)) / last.seconds
         # The last receipts may come from reducers whose own links are slow, and the first from one that lies. So take
         # the best rate from the median receipt on: of five receipts, the third, fourth or fifth.
         # Helpers can be most of the reducers, and slower than the members. The members' few receipts therefore count
         # alone too, but only to keep the stated rate.
-        of_members = [receipt for reducer, receipt in self._receipts.items() if reducer < len(self._seal.members)]
-        kept_rate = min(_best_from_median(of_members), self._seal.members[self._me].upload)
+        of_members = [receipt for reducer, receipt in self._receipts.items() if reducer < len(self._roster.members)]
+        kept_rate = min(_best_from_median(of_members), self._roster.members[self._me].upload)
         return max(_best_from_median(receipts), kept_rate)
 
     def _late_portion_rate(self, account: Account, due: int, delivered: int) -> float:
@@ -265,9 +269,9 @@ class LinkMeter:
         the portion therefore counts as delivered. Part of its time is latency, so the result is no lower than the
         rate with which the next portion is as large as what has arrived.
         """
-        streams = min(due, len(self._seal.parts))
-        size = max(delivered, due / 2) * account.contribution + streams * size_of(self._seal)
-        in_proportion = self._seal.members[self._me].upload / account.load * delivered / due
+        streams = min(due, len(self._roster.parts))
+        size = max(delivered, due / 2) * account.contribution + streams * size_of(self._roster)
+        in_proportion = self._roster.members[self._me].upload / account.load * delivered / due
         return max(size / min(self._allowed, self._seconds_to_commit), in_proportion)
 
     def _unacknowledged_rate(self, account: Account, due: int) -> float:
@@ -275,9 +279,9 @@ class LinkMeter:
 
         Not even the first chunk of each stream has reached its reducer before the commit.
         """
-        streams = min(due, len(self._seal.parts))
+        streams = min(due, len(self._roster.parts))
         bound = streams * account.contribution / self._seconds_to_commit
-        stated = self._seal.members[self._me].upload
+        stated = self._roster.members[self._me].upload
         return min(bound, stated) if stated else bound
 
     def _kept_up_upload(self, account: Account) -> float:
@@ -291,9 +295,9 @@ class LinkMeter:
         usual = self._round_rate(account, mean_partition)
         if account.seconds <= self._silence:
             return usual
-        own_partition = sum(part.count for part in self._seal.parts if part.reducer == self._me)
+        own_partition = sum(partition.count for partition in self._roster.parts if partition.reducer == self._me)
         shown = self._round_rate(account, min(own_partition, mean_partition))
-        stated = self._seal.members[self._me].upload / account.load
+        stated = self._roster.members[self._me].upload / account.load
         return max(shown, min(usual, stated))
 
     def _mean_partition(self) -> float:
@@ -302,17 +306,17 @@ class LinkMeter:
         If each member took its own, a larger partition would raise its stated rate, which would enlarge its next
         partition, until one member reduced everything.
         """
-        seal = self._seal
-        is_reachable = seal.members[self._me].reachable
-        awaited = [number for number in range(len(seal.members)) if number not in seal.slow]
-        alike = [number for number in awaited if seal.members[number].reachable == is_reachable]
-        return sum(part.count for part in seal.parts if part.reducer in alike) / len(alike)
+        roster = self._roster
+        is_reachable = roster.members[self._me].reachable
+        awaited = [number for number in range(len(roster.members)) if number not in roster.slow]
+        alike = [number for number in awaited if roster.members[number].reachable == is_reachable]
+        return sum(partition.count for partition in roster.parts if partition.reducer in alike) / len(alike)
 
     def _round_rate(self, account: Account, partition: float) -> float:
         """Return the rate that the round has needed of a member that reduces ``partition`` chunks."""
-        seal = self._seal
+        roster = self._roster
         contribution_bytes = (self._chunk_count - partition) * account.contribution
-        average_bytes = partition * (len(seal.members) - len(seal.slow) - 1) * account.average
+        average_bytes = partition * (len(roster.members) - len(roster.slow) - 1) * account.average
         # A sole reducer holds all averages long before it has sent them.
-        seconds = self.committed_at if len(seal.parts) == 1 else account.seconds
+        seconds = self.committed_at if len(roster.parts) == 1 else account.seconds
         return (contribution_bytes + average_bytes) / max(seconds, _MIN_SECONDS)

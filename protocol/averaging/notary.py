@@ -23,7 +23,7 @@ from atoll.protocol.rules.averaged_chunk import ATTESTED, pack
 from atoll.protocol.rules.commits import bitmap
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Signer
-from atoll.protocol.wire.messages import Seal, hash_of
+from atoll.protocol.wire.messages import Roster, hash_of
 from atoll.protocol.wire.transport import PeerId
 
 from .evidence import Shelf
@@ -42,14 +42,14 @@ class _Signed(NamedTuple):
 class Notary:
     """The signatures of one roster. Its methods are thread-safe, and hash a chunk only once."""
 
-    def __init__(self, manifest: Manifest, seal: Seal, signer: Signer) -> None:
-        self.seal = seal
-        self.gauge = Gauge(manifest, seal)
-        self.expected = expected_members(seal)
+    def __init__(self, manifest: Manifest, roster: Roster, signer: Signer) -> None:
+        self.roster = roster
+        self.gauge = Gauge(manifest, roster)
+        self.expected = expected_members(roster)
         self.coefficient_size = coefficient_size(manifest.protocol)
         """The bytes of an attested coefficient, or 0 in a run whose reducers attest none."""
         self._fewest = manifest.round.contributors
-        self._roster_id = hash_of(seal)
+        self._roster_id = hash_of(roster)
         self._signer = signer
 
     def is_enough(self, inside: Collection[int]) -> bool:
@@ -67,7 +67,7 @@ class Notary:
     def is_signed(self, member: int, index: int, digest: bytes, signature: bytes) -> bool:
         """Return whether a member has signed a contribution with this hash."""
         message = contribution_bytes(self._roster_id, index, digest)
-        return self._signer.verify(PeerId(self.seal.members[member].peer), message, signature)
+        return self._signer.verify(PeerId(self.roster.members[member].peer), message, signature)
 
     def attest(self, average: bytes, reducer: int, inputs: bytes, marks: bytes = b"") -> tuple[bytes, bytes]:
         """Add this peer's attestation to an averaged chunk, and return the result with its hash."""
@@ -90,7 +90,7 @@ class Notary:
         view = memoryview(data)
         hashed = blake3(view[:start])
         message = average_bytes(self._roster_id, hashed.digest(), attestation.inputs, attestation.marks)
-        peers = self.seal.peers
+        peers = self.roster.peers
         peer = PeerId(peers[attestation.reducer]) if attestation.reducer < len(peers) else None
         if peer is None or sender not in (None, peer) or not self._signer.verify(peer, message, attestation.signature):
             raise PeerMisbehaved("an average that its reducer has not signed", sender)

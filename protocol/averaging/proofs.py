@@ -25,10 +25,10 @@ from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.diloco.radial import NORM_BYTES
 from atoll.protocol.rules.attestation import coefficient_size, detach, inputs_digest
 from atoll.protocol.rules.averaged_chunk import Averaged, check, index_of, largest_limit
-from atoll.protocol.rules.commits import check_seal
+from atoll.protocol.rules.commits import check_roster
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Signer
-from atoll.protocol.wire.messages import MAX_MEMBERS, AnySeal, decode, shorten_seal
+from atoll.protocol.wire.messages import MAX_MEMBERS, AnyRoster, decode, shorten_roster
 
 from .aggregators import robust_aggregator
 from .evidence import SUFFIX, split_coefficients, split_signed
@@ -55,12 +55,12 @@ _MEMBER_BYTES = 1024
 class Proof(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """An attested average and the frames of evidence that refute it. They are left out if it is invalid in itself."""
 
-    seal: AnySeal
+    seal: AnyRoster
     average: bytes
     contributions: Annotated[list[bytes], msgspec.Meta(max_length=MAX_MEMBERS)]
 
     def __post_init__(self) -> None:
-        shorten_seal(self)
+        shorten_roster(self)
 
 
 class Lie(NamedTuple):
@@ -99,7 +99,7 @@ def open_proof(data: bytes, chain: Manifest, verifier: Signer) -> Lie:
         raise PeerMisbehaved(f"a proof of {len(data)} bytes, where {proof_limit(chain)} are allowed")
     proof = decode(data, Proof)
     try:
-        check_seal(proof.seal, chain, chain.layout)
+        check_roster(proof.seal, chain, chain.layout)
     except PeerMisbehaved as error:  # The sender is to blame, and not the coordinator that the roster names.
         raise PeerMisbehaved(f"a proof with an invalid roster: {error}") from None
     notary = Notary(chain, proof.seal, verifier)
@@ -116,19 +116,19 @@ def find_lie(notary: Notary, data: bytes, signed: Sequence[bytes]) -> Lie | None
     Raises:
         PeerMisbehaved: These are not the contributions that the reducer has attested, so they show nothing.
     """
-    seal = notary.seal
+    roster = notary.roster
     gauge = notary.gauge
     index = index_of(data)
     _, attestation = detach(data)
 
     def lie(reason: str) -> Lie:
-        return Lie(seal.peers[attestation.reducer], seal.round, seal.base.outer_step, f"chunk {index} {reason}")
+        return Lie(roster.peers[attestation.reducer], roster.round, roster.base.outer_step, f"chunk {index} {reason}")
 
     if index >= gauge.layout.count:
         return lie("is not in the fragment")
     codec = gauge.layout.codec_of(index, gauge.codec)
     try:
-        averaged = check(data, index, seal.members, codec, gauge.layout.size(index), gauge.merging)
+        averaged = check(data, index, roster.members, codec, gauge.layout.size(index), gauge.merging)
     except PeerMisbehaved:
         return lie("is malformed")
     inside = gauge.inside(averaged)

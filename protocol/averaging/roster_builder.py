@@ -16,7 +16,7 @@ from atoll.protocol.rules.deadline import ASSUMED, deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.pace import Pacing, Slack, choose_pace, most_slow
 from atoll.protocol.rules.versions import MERGING_PROTOCOL
-from atoll.protocol.wire.control_messages import Ballot, Enter
+from atoll.protocol.wire.control_messages import Ballot, Join
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import (
     Head,
@@ -24,9 +24,9 @@ from atoll.protocol.wire.messages import (
     Limit,
     Member,
     Pace,
-    Part,
+    Partition,
     Portion,
-    Seal,
+    Roster,
     Vote,
     hash_of,
     helped,
@@ -36,7 +36,7 @@ from atoll.protocol.wire.transport import PeerId
 
 RATE_TOLERANCE = 0.25
 """Measured rates within this share of the median count as equal, so that noise does not unbalance the partitions."""
-SEAL_BYTES = 300
+ROSTER_BYTES = 300
 """The approximate size in bytes of a signed seal without its members."""
 
 _SelectReducers = Callable[[Sequence[int]], list[int]]
@@ -106,7 +106,7 @@ class Calling:
     helpers: dict[PeerId, float | None] = field(default_factory=dict, kw_only=True)
     """The rate that each invited helper has offered, or None until it answers."""
 
-    def enter(self, peer: PeerId, message: Enter) -> None:
+    def enter(self, peer: PeerId, message: Join) -> None:
         """Add a peer that joins. A repeated message, or one that describes a different peer, adds nobody.
 
         Raises:
@@ -142,7 +142,7 @@ class Calling:
         return self.expected <= self.answered
 
 
-def make_seal(
+def make_roster(
     calling: Calling,
     own: Member,
     *,
@@ -157,7 +157,7 @@ def make_seal(
     relay: Relay | None = None,
     helpers: Sequence[Helper] = (),
     swarm_size: int = 0,
-) -> Seal:
+) -> Roster:
     """Build the roster from the coordinator's entry ``own`` and the peers that joined.
 
     The cost model chooses the partitions. Should more peers join than were invited, those with the most tokens stay.
@@ -185,7 +185,7 @@ def make_seal(
 
     deadline = deadline_seconds(members, wire, manifest.codec.format, rules.silence, rules.in_flight)
     limit: float | Limit = Limit(deadline, rank) if rank else deadline
-    parts: list[Part] = []
+    parts: list[Partition] = []
     if any(member.weight for member in members):  # Otherwise there is nothing to average.
         routes = Routes.of(members, relay or Relay(), helpers)
         select_reducers = _reducer_selector(members, manifest, unfit, is_relayed)
@@ -209,7 +209,7 @@ def make_seal(
         parts = cut(shares, 0, wire.count)
 
     parts, used_helpers = _drop_unused_helpers(parts, helpers, len(members))
-    seal = Seal(
+    roster = Roster(
         run=manifest.run_id,
         round=calling.round,
         fragment=fragment,
@@ -221,7 +221,7 @@ def make_seal(
         leases=leases,
         limit=limit,
     )
-    return helped(seal, used_helpers)
+    return helped(roster, used_helpers)
 
 
 # --- reducers
@@ -282,21 +282,21 @@ def _usable_helpers(helpers: Sequence[Helper], members: Sequence[Member], unfit:
 
 
 def _drop_unused_helpers(
-    parts: Sequence[Part], helpers: Sequence[Helper], member_count: int
-) -> tuple[list[Part], tuple[Helper, ...]]:
+    parts: Sequence[Partition], helpers: Sequence[Helper], member_count: int
+) -> tuple[list[Partition], tuple[Helper, ...]]:
     """Return the renumbered partitions and the helpers that have one, because a valid seal lists no others.
 
     The helpers' indices follow those of the members. If a roster of three uses only its second helper, that helper's
     index changes from 4 to 3.
     """
     used: list[Helper] = []
-    renumbered: list[Part] = []
-    for part in parts:
-        reducer = part.reducer
-        if part.reducer >= member_count:
+    renumbered: list[Partition] = []
+    for partition in parts:
+        reducer = partition.reducer
+        if partition.reducer >= member_count:
             reducer = member_count + len(used)
-            used.append(helpers[part.reducer - member_count])
-        renumbered.append(Part(reducer, part.first, part.count))
+            used.append(helpers[partition.reducer - member_count])
+        renumbered.append(Partition(reducer, partition.first, partition.count))
     return renumbered, tuple(used)
 
 
@@ -332,7 +332,7 @@ def _find_slow_members(
         contributors=rules.contributors,
         idle=without_work,
         routes=routes,
-        roster=size_of(members) + SEAL_BYTES,
+        roster=size_of(members) + ROSTER_BYTES,
         is_remnant=is_remnant,
     )
 

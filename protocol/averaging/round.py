@@ -21,11 +21,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.protocol.base import waits
-from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid
+from atoll.protocol.base.errors import PeerMisbehaved, RoundAborted
 from atoll.protocol.membership.bandwidth import Account
 from atoll.protocol.rules.averaged_chunk import includes, is_empty
-from atoll.protocol.wire.control_messages import Ballot, Control, Doubt, Ping, Reassign, Receipt, Voided
-from atoll.protocol.wire.messages import Commit, Part, Seal
+from atoll.protocol.wire.control_messages import Aborted, Ballot, Control, Doubt, Ping, Reassign, Receipt
+from atoll.protocol.wire.messages import Commit, Partition, Roster
 from atoll.protocol.wire.transport import PeerId, Stream
 
 from .agreement.empty_averages import blame_empty_reducers, why_fruitless
@@ -43,7 +43,7 @@ from .round_state import Surroundings as Surroundings
 
 
 class Round:
-    """Takes a sealed roster to a commit. :meth:`run` returns the commit or raises :class:`RoundVoid`.
+    """Takes a sealed roster to a commit. :meth:`run` returns the commit or raises :class:`RoundAborted`.
 
     Args:
         around: The peer's services.
@@ -57,7 +57,7 @@ class Round:
     def __init__(
         self,
         around: Surroundings,
-        seal: Seal,
+        seal: Roster,
         signature: bytes,
         roster_id: bytes,
         theta: NDArray[np.float32] | Encoded | None,
@@ -72,11 +72,11 @@ class Round:
 
         # What the engine identifies a round by, and waits for.
         self.around = around
-        self.seal = seal
+        self.roster = seal
         self.roster_id = roster_id
         self.peers = state.peers
         self.me = state.me
-        self.place = state.place
+        self.slot = state.slot
         self.outcome = state.outcome
 
         self.is_fruitless = False
@@ -123,8 +123,8 @@ class Round:
         state = self.state
         self.outcome.add_done_callback(lambda _: state.presence.give_up_on_silent())
         try:
-            for part in self.seal.parts:
-                self.work.take(part)
+            for partition in self.roster.parts:
+                self.work.take(partition)
             state.spawn(self._ping())
             state.spawn(self._lead())
             if self.checker is not None and not state.is_helper:
@@ -137,14 +137,14 @@ class Round:
             reason = f"no commit within {state.times.deadline:.1f} s"
             if self.outcome.done() and not self.outcome.cancelled():
                 reason = "the commit's chunks did not arrive in time"
-            self._say_void(reason)
-            raise RoundVoid(reason) from None
-        except RoundVoid as void:
-            self._say_void(str(void))
+            self._say_aborted(reason)
+            raise RoundAborted(reason) from None
+        except RoundAborted as void:
+            self._say_aborted(str(void))
             raise
         except PeerMisbehaved as error:
-            self._say_void(str(error))
-            raise RoundVoid(str(error)) from None
+            self._say_aborted(str(error))
+            raise RoundAborted(str(error)) from None
         finally:
             await self._end()
 
@@ -220,8 +220,8 @@ class Round:
     async def _complete(self, commit: Commit) -> None:
         await self.gatherer.complete(commit, self.voter.votes_for(commit.body))
 
-    def _say_void(self, reason: str) -> None:
-        self.around.messenger.post_all(self.peers, Voided(self.roster_id, reason[:200]))
+    def _say_aborted(self, reason: str) -> None:
+        self.around.messenger.post_all(self.peers, Aborted(self.roster_id, reason[:200]))
 
     async def _end(self) -> None:
         state = self.state
@@ -269,7 +269,7 @@ class Round:
         """Handle a control message about this roster. Messages from peers outside it are ignored."""
         state = self.state
         # A helper neither leads nor votes. It may only confirm a contribution, or leave.
-        allowed = self.peers if isinstance(message, Receipt | Voided) else state.members
+        allowed = self.peers if isinstance(message, Receipt | Aborted) else state.members
         if peer not in allowed:
             return
         sender = self.peers.index(peer)
@@ -285,7 +285,7 @@ class Round:
         elif isinstance(message, Receipt):
             sent, _ = self.carried
             state.meter.acknowledged(sender, message.size, state.now() - state.started, sent=sent)
-        elif isinstance(message, Voided):
+        elif isinstance(message, Aborted):
             state.presence.gone.add(sender)
         state.changed.pulse()
 
@@ -315,13 +315,13 @@ class Round:
     @property
     def has_lost_reducer(self) -> bool:
         """Whether a partition was reassigned, or the round has no commit and one of its reducers is gone."""
-        is_any_gone = not all(self.state.presence.is_alive(part.reducer) for part in self.seal.parts)
+        is_any_gone = not all(self.state.presence.is_alive(partition.reducer) for partition in self.roster.parts)
         return bool(self.state.reassigned) or (is_any_gone and not self.has_commit)
 
-    def lacks_member(self, part: Part) -> bool:
+    def lacks_member(self, partition: Partition) -> bool:
         """Return whether the averages of a partition omit a member that its reducer had to wait for."""
         averages = self.state.averages
-        digests = averages.chunks[part.first : part.first + part.count]
+        digests = averages.chunks[partition.first : partition.first + partition.count]
         arrived = [averages.held[digest] for digest in digests if digest is not None]
         awaited = self.state.awaited_contributors()
         return any(not includes(data, member) for data in arrived if not is_empty(data) for member in awaited)
@@ -330,7 +330,7 @@ class Round:
         """Return whether the coordinator was alive but neither proposed nor voted in time."""
         state = self.state
         coordinator = state.presence.leader_order[0]
-        if self.peers[coordinator] != self.seal.coordinator:
+        if self.peers[coordinator] != self.roster.coordinator:
             return False  # The coordinator may be slow, and does not lead.
         if coordinator == self.me or coordinator in self.voter.voters():
             return False
@@ -352,7 +352,7 @@ class Round:
     def hindered(self) -> bool:
         """Return whether the coordinator spoiled or delayed the round, as a reducer or with its link."""
         state = self.state
-        coordinator = self.peers.index(PeerId(self.seal.coordinator))
+        coordinator = self.peers.index(PeerId(self.roster.coordinator))
         if coordinator == self.me:
             return False
         ended = state.now() if state.reducing else state.averages.whole_since
@@ -361,7 +361,7 @@ class Round:
         if silent_for > state.silence:
             ended = min(ended, state.now() - silent_for)
         has_delayed = ended - state.after_stall(state.started) > state.times.hindered and self.me not in state.slow
-        return has_delayed or self.seal.coordinator in state.faults.spoilers or coordinator in state.presence.doubted
+        return has_delayed or self.roster.coordinator in state.faults.spoilers or coordinator in state.presence.doubted
 
 
 async def _cancel(tasks: list[asyncio.Task[None]]) -> None:

@@ -13,20 +13,20 @@ from numpy.typing import NDArray
 
 from atoll.protocol.base import waits
 from atoll.protocol.base.aio import Wakeup
-from atoll.protocol.base.errors import Fault, RoundVoid
+from atoll.protocol.base.errors import Fault, RoundAborted
 from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.membership.messenger import Messenger
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.round_slots import place_of
+from atoll.protocol.rules.round_slots import slot_of
 from atoll.protocol.rules.round_times import times_of
 from atoll.protocol.wire.identity import Signer
-from atoll.protocol.wire.messages import Body, Commit, Part, Seal
+from atoll.protocol.wire.messages import Body, Commit, Partition, Roster
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .checks import Checks
-from .contribution import Contribution, Witness
+from .contribution import AuditHook, Contribution
 from .device_encoder import Encoded
 from .link_meter import LinkMeter
 from .reducing.averages import Averages
@@ -57,7 +57,7 @@ class Surroundings:
     """Runs the clean-up that remains after a commit, which takes a few seconds at most."""
     carried: Callable[[], tuple[int, int]] | None = None
     """Returns the bytes sent and received by all of this peer's rounds. None if only one round runs at a time."""
-    witness: Witness | None = None
+    witness: AuditHook | None = None
     """An audit hook that is told what this peer sends and averages in this round."""
     checks: Checks | None = None
     """The evidence and the known liars, which outlast a round. A run with ``round.check`` needs it."""
@@ -70,9 +70,9 @@ class Surroundings:
     """The seconds for which the round can wait for a link of unknown speed, because nobody stops training for it."""
 
 
-def chunks_of(part: Part) -> range:
+def chunks_of(partition: Partition) -> range:
     """Return the indices of a partition's chunks."""
-    return range(part.first, part.first + part.count)
+    return range(partition.first, partition.first + partition.count)
 
 
 @dataclass
@@ -98,13 +98,13 @@ class RoundState:
     def __init__(
         self,
         around: Surroundings,
-        seal: Seal,
+        seal: Roster,
         signature: bytes,
         roster_id: bytes,
         theta: NDArray[np.float32] | Encoded | None,
     ) -> None:
         self.around = around
-        self.seal = seal
+        self.roster = seal
         self.signature = signature
         self.roster_id = roster_id
         self.peers = list(map(PeerId, seal.peers))
@@ -120,7 +120,7 @@ class RoundState:
         self.wire = around.layout.wire(seal.fragment, seal.rank)
         """The layout of the fragment's chunks on the wire."""
         self.merging = around.manifest.merging.of(seal.fragment)
-        self.place = place_of(seal, around.layout)
+        self.slot = slot_of(seal, around.layout)
         """The round's outer-step slot: the outer step of the head that its commit must build on."""
 
         self.silence = around.manifest.round.silence
@@ -130,9 +130,9 @@ class RoundState:
 
         self.presence = Presence(seal, self.me, around.manifest, around.messenger, self.started)
         self.meter = LinkMeter(seal, self.me, self.silence, self.times.ideal + self.times.spare)
-        self.averages = Averages(sum(part.count for part in seal.parts), self.started)
+        self.averages = Averages(sum(partition.count for partition in seal.parts), self.started)
         self.faults = Faults()
-        self.reassigned: set[Part] = set()
+        self.reassigned: set[Partition] = set()
         """The partitions that a leader has reassigned, including those that a later generation has overruled."""
         self.outcome: asyncio.Future[Commit] = asyncio.get_running_loop().create_future()
         self.is_over = False
@@ -162,7 +162,7 @@ class RoundState:
     def abort(self, reason: str) -> None:
         """Abort the round, unless its outcome is already known."""
         if not self.outcome.done():
-            self.outcome.set_exception(RoundVoid(reason))
+            self.outcome.set_exception(RoundAborted(reason))
 
     def leader(self) -> int:
         """Return the current leader: the first live member in the leader order that has failed no check."""
@@ -174,7 +174,9 @@ class RoundState:
 
     def awaited_contributors(self) -> list[int]:
         """Return the members that have work and are not slow. Every reducer waits for them."""
-        return [number for number, member in enumerate(self.seal.members) if member.weight and number not in self.slow]
+        return [
+            number for number, member in enumerate(self.roster.members) if member.weight and number not in self.slow
+        ]
 
     def is_mostly_empty(self, are_empty: Sequence[bool]) -> bool:
         """Return whether a commit with these chunks would use up an outer step for too little."""
@@ -185,7 +187,7 @@ class RoundState:
     def contribution(self) -> Contribution | None:
         """Return this member's contribution, or None if it has none."""
         if self._contribution is None and self.theta is not None:
-            self._contribution = self.around.replica.sender(self.theta, self.seal.fragment)
+            self._contribution = self.around.replica.sender(self.theta, self.roster.fragment)
         return self._contribution
 
     def release(self) -> None:
@@ -215,4 +217,4 @@ class RoundState:
         if fault is Fault.LOCAL:
             self.around.events("warning", message=f"the round goes on without {peer}: {reason}")
         else:
-            self.around.events("refused", peer=peer, reason=reason, fault=fault.value, round=self.seal.round)
+            self.around.events("refused", peer=peer, reason=reason, fault=fault.value, round=self.roster.round)

@@ -251,7 +251,7 @@ class VersionError(AtollError):
     exit_code = 8
 
 
-class RoundVoid(AtollError):
+class RoundAborted(AtollError):
     """A round was aborted without a commit. An aborted round changes nothing."""
 
 

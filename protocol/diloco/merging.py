@@ -59,7 +59,7 @@ class Merging:
     radial: Radial | None = None
     fragment: int = 0
     robust: bool = False
-    speed_of: Callable[[Any], int] | None = None
+    allowance_of: Callable[[Any], int] | None = None
     checked: bool = False
     is_divided: bool = False
     has_leeway: bool = False
@@ -117,10 +117,10 @@ class Merging:
         With allowances, only the contributors set the median. Entries of absent members, which a coordinator can make
         up, therefore have no effect.
         """
-        if self.speed_of is None:
+        if self.allowance_of is None:
             weights = self.roster_weights(members)
             return [weights[i] for i in inside]
-        allowances = [self.speed_of(members[i]) for i in inside]
+        allowances = [self.allowance_of(members[i]) for i in inside]
         limits = allowances if self.is_divided else [min(allowance, WEIGHT_LIMIT) for allowance in allowances]
         return counted_within([self.weight(members[i]) for i in inside], limits)
 
@@ -130,8 +130,8 @@ class Merging:
         With a divided batch, a fast member takes larger steps instead of more. If it could claim more, it could make
         the whole average several times too long, so a strict run grants it only weight.
         """
-        assert self.speed_of is not None
-        return 1 if self.is_strict and self.is_divided else self.speed_of(member)
+        assert self.allowance_of is not None
+        return 1 if self.is_strict and self.is_divided else self.allowance_of(member)
 
     def total(self, members: Sequence[Stated], inside: Sequence[int]) -> int:
         """Return the total weight of the members whose indices are in ``inside``."""
@@ -149,7 +149,7 @@ class Merging:
         """Return what robust merging needs to know of a chunk's contributors, of which there must be at least one."""
         stated, weights = [members[i] for i in inside], self.chunk_weights(members, inside)
         uncapped, steps = list(map(self.weight, stated)), [member.steps for member in stated]
-        if self.speed_of is None:
+        if self.allowance_of is None:
             sizes = Sizes.of(weights, uncapped, steps, self.inner_steps)
         else:
             allowed = Sizes.on_trial if self.is_strict else Sizes.allowed

@@ -284,7 +284,8 @@ def agreement(gram: Doubles) -> Doubles:
     with_others = cosines[~np.eye(count, dtype=np.bool_)].reshape(count, count - 1)
     medians = np.median(with_others, axis=1)
     usual = max(float(np.median(medians)), LEAST_COSINE)
-    return np.interp(medians / usual, AGREEING, (0, 1))
+    agreeing: Doubles = np.interp(medians / usual, AGREEING, (0, 1))
+    return agreeing
 
 
 def clip_centered(gram: Doubles | Products, sizes: Sizes) -> Clipping:

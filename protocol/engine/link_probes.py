@@ -70,7 +70,9 @@ class LinkProbes:
 
     def _is_link_idle(self) -> bool:
         """Return whether neither a round nor a download uses this peer's link."""
-        return self._context.state != "joining" and not any(flight.round.seal.parts for flight in self._context.flights)
+        return self._context.state != "joining" and not any(
+            flight.round.roster.parts for flight in self._context.flights
+        )
 
     def _partners(self) -> list[PeerId]:
         """Return peers for a probe in random order, with reachable and recently heard peers first."""

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from atoll.protocol.wire.control_messages import (
+    Aborted,
     Assist,
     Ballot,
     Busy,
-    Call,
     Committed,
     Control,
     Doubt,
-    Enter,
     Heard,
+    Invite,
+    Join,
     Ping,
     Reassign,
     Receipt,
@@ -19,8 +20,7 @@ from atoll.protocol.wire.control_messages import (
     Relayed,
     Release,
     Report,
-    Sealed,
-    Voided,
+    SignedRoster,
 )
 from atoll.protocol.wire.transport import PeerId
 
@@ -84,27 +84,27 @@ class MessageRouter:
                 self._election.answered(peer)
                 self._head_tracker.learn(peer, message.head)
                 self._context.hear_round(message)
-            case Call() if self._runner.helping.is_offered:
+            case Invite() if self._runner.helping.is_offered:
                 self._runner.helping.called(peer, message)
             case Assist():
                 self._coordinator.assisted(peer, message)
             case Relayed() if peer in self._directory.known:
                 self._directory.known[peer].relayed_share = message.share
-            case Call():
+            case Invite():
                 self._member.called(peer, message)
             case Refuse() if message.failures:
                 if message.head == self._context.head:
                     self._election.passed(peer, message.failures)
                     self._context.agenda.wake.set()
-            case Enter() | Busy() | Refuse():
+            case Join() | Busy() | Refuse():
                 if isinstance(message, Refuse):
                     self._call_state.taken_back(peer, message.call)
                 self._coordinator.answered(peer, message)
             case Release():
                 self._call_state.release(peer, message.call)
-            case Sealed():
+            case SignedRoster():
                 self._runner.offer_seal(peer, message)
-            case Ping() | Receipt() | Reassign() | Doubt() | Ballot() | Voided():
+            case Ping() | Receipt() | Reassign() | Doubt() | Ballot() | Aborted():
                 self._runner.receive(peer, message)
             case Committed():
                 self._runner.helping.committed(message.commit)

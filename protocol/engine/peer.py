@@ -35,7 +35,7 @@ from atoll.protocol.storage.store import LOST, Store
 from atoll.protocol.sync.anchor_gossip import AnchorTracker
 from atoll.protocol.sync.fetcher import Fetcher
 from atoll.protocol.sync.initial_state import InitialOffer
-from atoll.protocol.sync.server import Donor
+from atoll.protocol.sync.server import StateServer
 from atoll.protocol.wire.box import with_pass
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Head
@@ -156,7 +156,7 @@ class Peer:
             told=self._on_record,
             forgotten=self._forget,
         )
-        self.donor = Donor(
+        self.donor = StateServer(
             transport,
             store,
             admits=lambda peer: self._admits(peer) or peer == manifest.owner,

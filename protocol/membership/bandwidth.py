@@ -30,7 +30,7 @@ from typing import NamedTuple
 
 from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.rules.deadline import ASSUMED, SLOWEST, slowest_link
-from atoll.protocol.wire.messages import Seal
+from atoll.protocol.wire.messages import Roster
 
 MEASURABLE = 1 << 20
 """Minimum bytes in each direction for a transfer to count as a measurement."""
@@ -69,7 +69,7 @@ RETRY = 60.0
 class Account:
     """One member's measurements of a round."""
 
-    seal: Seal
+    seal: Roster
     me: int
     """This member's index in the roster."""
     contribution: float
@@ -122,21 +122,21 @@ def ideal_seconds(account: Account) -> list[tuple[float, float]]:
 
     A member that states no rate counts as the slowest of the others.
     """
-    seal = account.seal
-    chunk_count = sum(part.count for part in seal.parts)
-    partition_sizes = [0] * len(seal.members)
-    for part in seal.parts:
-        if part.reducer < len(seal.members):  # Otherwise it is a helper.
+    roster = account.seal
+    chunk_count = sum(part.count for part in roster.parts)
+    partition_sizes = [0] * len(roster.members)
+    for part in roster.parts:
+        if part.reducer < len(roster.members):  # Otherwise it is a helper.
             partition_sizes[part.reducer] += part.count
-    contributors = sum(member.weight > 0 for member in seal.members)
-    unknown_rate = slowest_link(seal.members)
+    contributors = sum(member.weight > 0 for member in roster.members)
+    unknown_rate = slowest_link(roster.members)
 
     times = []
-    for member, own_chunks in zip(seal.members, partition_sizes, strict=True):
+    for member, own_chunks in zip(roster.members, partition_sizes, strict=True):
         # For its own chunks, a member receives the others' contributions and sends them the averages. For the other
         # chunks, it sends its contribution if it has one, and receives the average.
         other_chunks = chunk_count - own_chunks
-        sent = own_chunks * (len(seal.members) - 1) * account.average
+        sent = own_chunks * (len(roster.members) - 1) * account.average
         other_contributors = contributors
         if member.weight > 0:
             sent += other_chunks * account.contribution

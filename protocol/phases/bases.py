@@ -24,7 +24,7 @@ from atoll.protocol.storage.store import Store
 from atoll.protocol.sync.client import ask
 from atoll.protocol.sync.fetcher import Fetcher, Start
 from atoll.protocol.sync.messages import Data, GetHashes
-from atoll.protocol.sync.server import Donor
+from atoll.protocol.sync.server import StateServer
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.transport import PeerId
@@ -59,7 +59,7 @@ class Bases:
         self._events, self._signer, self._chain = gossip.events, signer, chain
         self._transport = ScopedTransport(gossip.transport, f"base/{chain.index}/")
         self._store = Store(disks.open(bases_folder(chain.index)), chain.run_id, chain.layout, warn=self._warn)
-        self.donor = Donor(
+        self.donor = StateServer(
             self._transport,
             self._store,
             warn=self._warn,

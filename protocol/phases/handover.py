@@ -15,7 +15,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, phase_of
 from atoll.protocol.rules.stages import stage_protocol
 from atoll.protocol.storage.store import Store
-from atoll.protocol.sync.server import Donor
+from atoll.protocol.sync.server import StateServer
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import NO_DIGEST, Head
@@ -111,7 +111,7 @@ class Handover:
             await self._try(partial(self._open_source, source))
             if self._source is not None:
                 store, transport = self._source
-                await Donor(transport, store, admits=self.bases.donor.admits, warn=self._warn).start()
+                await StateServer(transport, store, admits=self.bases.donor.admits, warn=self._warn).start()
         await self._rebuild_base(phase)
 
     async def _rebuild_base(self, phase: Phase) -> None:

@@ -94,7 +94,7 @@ class StagePeer(Peer):
         self._note_rounds()
 
     def _note_rounds(self) -> None:
-        self.member.note_rounds([flight.place for flight in self._flights if flight.round.seal.parts])
+        self.member.note_rounds([flight.slot for flight in self._flights if flight.round.roster.parts])
 
     def _on_change(self) -> None:
         """Report readiness at once, and announce whether this peer is in a working lane."""

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.cursor import MAX_HOLDERS, MAX_RANGES, MAX_RETURNED, Allotment, Cursor, Cursors, Range
-from atoll.protocol.wire.messages import Body, Lease, Seal, Span
+from atoll.protocol.wire.messages import Body, Lease, Roster, Span
 
 from .counting.lease_accounts import LeaseAccounts
 from .group_share import tag_of
@@ -79,7 +79,7 @@ def allotted_to(peer: str, cursor: Cursor) -> list[tuple[int, int]]:
 
 
 def allot(
-    seal: Seal, cursor: int | Cursor, manifest: Manifest, accounts: LeaseAccounts | None = None
+    roster: Roster, cursor: int | Cursor, manifest: Manifest, accounts: LeaseAccounts | None = None
 ) -> tuple[list[Lease], Cursors]:
     """Return the leases that a roster's commit grants, in member order, and the cursors before and after them.
 
@@ -88,10 +88,10 @@ def allot(
     before = cursor if isinstance(cursor, Cursor) else Cursor(cursor, ())
     max_lease = manifest.round.max_lease
     wants = {}
-    for index, member in enumerate(seal.members):
+    for index, member in enumerate(roster.members):
         if count := min(member.want, max_lease, max_lease if accounts is None else accounts.room(index)):
             wants[index] = count
-    tags = [tag_of(member.peer) for member in seal.members]
+    tags = [tag_of(member.peer) for member in roster.members]
     epoch_size = epoch_units(manifest)
     # A phase without epochs uses up the ranges that it has inherited, and opens one lease's worth at a time.
     table = _AllotmentTable(before, epoch_size or max_lease, set(tags))

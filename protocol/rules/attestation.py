@@ -17,7 +17,7 @@ import msgspec
 from blake3 import blake3
 
 from atoll.protocol.base.errors import PeerMisbehaved
-from atoll.protocol.wire.messages import MAX_MEMBERS, Digest, Natural, Seal, Signature, decode, encode
+from atoll.protocol.wire.messages import MAX_MEMBERS, Digest, Natural, Roster, Signature, decode, encode
 
 from .cost import links_of
 from .versions import COEFFICIENTS_PROTOCOL
@@ -89,21 +89,21 @@ def coefficient_size(protocol: int) -> int:
     return COEFFICIENT_BYTES if protocol >= COEFFICIENTS_PROTOCOL else 0
 
 
-def expected_members(seal: Seal) -> frozenset[int]:
+def expected_members(roster: Roster) -> frozenset[int]:
     """Return the members whose contributions every chunk is expected to include.
 
     These are the members with weight, except those that have a portion and state a slow upload. The coordinator's word
     is not enough, or it could list honest members as slow until its accomplices were the majority of a chunk.
     """
-    with_weight = frozenset(number for number, member in enumerate(seal.members) if member.weight)
-    if seal.pace is None:
+    with_weight = frozenset(number for number, member in enumerate(roster.members) if member.weight)
+    if roster.pace is None:
         return with_weight
-    uploads = [link.upload for link in links_of(seal.members)]
+    uploads = [link.upload for link in links_of(roster.members)]
     # The slower of two members is compared with the other one, and not with itself.
     majority_upload = sorted(uploads, reverse=True)[len(uploads) // 2 if len(uploads) > 2 else 0]
-    chunks = sum(part.count for part in seal.parts)
+    chunks = sum(part.count for part in roster.parts)
     excused: set[int] = set()
-    for member, portion in seal.slow.items():
+    for member, portion in roster.slow.items():
         if portion < chunks and uploads[member] < SLOWER * majority_upload:
             excused.add(member)
     return with_weight - excused

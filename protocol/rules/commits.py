@@ -1,6 +1,6 @@
 """Which rosters, commit bodies and commits are valid (docs/spec/protocol.md, Rules of a commit). This is consensus.
 
-The checks build on each other. :func:`check_seal` accepts a *sound* roster, :func:`check_body` a sound body with its
+The checks build on each other. :func:`check_roster` accepts a *sound* roster, :func:`check_body` a sound body with its
 roster, and :func:`verify_commit` a sound body with enough votes. :func:`check_child` ties a body to its parent.
 """
 
@@ -26,7 +26,7 @@ from atoll.protocol.wire.messages import (
     Lease,
     Limit,
     Member,
-    Seal,
+    Roster,
     Span,
     Vote,
     extended,
@@ -51,7 +51,7 @@ from .manifest import Manifest
 from .pace import check_pace
 from .position import START as START
 from .position import Position as Position
-from .round_slots import place_of, reach
+from .round_slots import reach, slot_of
 from .versions import COUNTED_WEIGHT_PROTOCOL
 
 
@@ -60,7 +60,7 @@ def position_of(body: Body, commit_id: bytes) -> Position:
     return Position(head_of(body, commit_id), cursor_after(body), body.tokens, body.seal.rank, groups_after(body))
 
 
-def rank_before(seal: Seal, manifest: Manifest) -> int:
+def rank_before(seal: Roster, manifest: Manifest) -> int:
     """Return the previous round's rank as implied by this roster, or 0 if the rank was re-estimated in between."""
     return 0 if manifest.estimates(seal.base.outer_step) else seal.rank
 
@@ -70,13 +70,13 @@ def majority(members: int) -> int:
     return members // 2 + 1
 
 
-def votes_needed(seal: Seal, manifest: Manifest) -> int:
+def votes_needed(roster: Roster, manifest: Manifest) -> int:
     """Return the number of signatures that a commit of this roster needs.
 
     This is a majority of the roster. If the run has allowances and either ``quorum >= 3`` or ``nodes >= 4``, it is also
     at least the quorum, because a coordinator can list peers that never hear of the roster.
     """
-    return max(majority(len(seal.members)), manifest.round.contributors)
+    return max(majority(len(roster.members)), manifest.round.contributors)
 
 
 def lacks_contributors(members: Sequence[Member], manifest: Manifest, slow: Container[int] = ()) -> bool:
@@ -93,25 +93,25 @@ def within_allowances(members: Sequence[Member], manifest: Manifest) -> list[Mem
 
     One badge or entry of the access list admits a whole box, whose nodes could otherwise be a roster's majority.
     """
-    speed_of = manifest.merging.speed_of
-    if speed_of is None or manifest.access.admit == "open":
+    allowance_of = manifest.merging.allowance_of
+    if allowance_of is None or manifest.access.admit == "open":
         return list(members)
     nodes_of_box = Counter[str]()
     kept = []
     for member in members:
         box = box_of_member(member)
-        if nodes_of_box[box] < speed_of(member):
+        if nodes_of_box[box] < allowance_of(member):
             nodes_of_box[box] += 1
             kept.append(member)
     return kept
 
 
-def number_of(peer: str, seal: Seal) -> int | None:
+def number_of(peer: str, seal: Roster) -> int | None:
     """Return a peer's index in a roster, or None if it is not a member. Any incarnation of the peer matches."""
     return next((number for number, member in enumerate(seal.members) if member.peer == peer), None)
 
 
-def grant_leases(seal: Seal, cursor: int, max_lease: int) -> tuple[list[Lease], int]:
+def grant_leases(seal: Roster, cursor: int, max_lease: int) -> tuple[list[Lease], int]:
     """Return the data leases that this roster's commit grants, in member order, and the data cursor after them."""
     leases = []
     for index, member in enumerate(seal.members):
@@ -134,7 +134,7 @@ def _leases_after(body: Body, parent: Position, manifest: Manifest) -> tuple[lis
 
 
 def make_body(
-    seal: Seal,
+    seal: Roster,
     roster_id: bytes,
     parent: Position,
     state: bytes,
@@ -180,7 +180,7 @@ def _added_weight(body: Body, manifest: Manifest, layout: ChunkLayout) -> int:
     return sum(work.counted for work in work_of(body, manifest))
 
 
-def check_seal(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
+def check_roster(seal: Roster, manifest: Manifest, layout: ChunkLayout) -> None:
     """Raise :class:`PeerMisbehaved` if a finalised roster breaks the run's rules."""
     if seal.run != manifest.run_id:
         raise PeerMisbehaved("a roster of another run", seal.coordinator)
@@ -194,18 +194,18 @@ def check_seal(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
     _check_partitions(seal, layout)
 
 
-def _check_turn(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
+def _check_turn(roster: Roster, manifest: Manifest, layout: ChunkLayout) -> None:
     """Check that the roster's fragment and round number can follow its base."""
-    base = seal.base
+    base = roster.base
     due = layout.due(base.outer_step)
     # With several rounds in flight, the fragments after the due one may start too, unless the round only leases.
-    slots = 1 if seal.leases else reach(base.outer_step, manifest)
-    slots_ahead = (seal.fragment - due) % layout.fragments
-    if seal.fragment >= layout.fragments or slots_ahead >= slots:
+    slots = 1 if roster.leases else reach(base.outer_step, manifest)
+    slots_ahead = (roster.fragment - due) % layout.fragments
+    if roster.fragment >= layout.fragments or slots_ahead >= slots:
         others = f", or one of {slots - 1} after it" if slots > 1 else ""
-        raise PeerMisbehaved(f"fragment {seal.fragment} where {due} is due{others}", seal.coordinator)
-    if not base.round < seal.round <= base.round + MAX_ROUND_GAP:
-        raise PeerMisbehaved(f"round {seal.round} on a base of round {base.round}", seal.coordinator)
+        raise PeerMisbehaved(f"fragment {roster.fragment} where {due} is due{others}", roster.coordinator)
+    if not base.round < roster.round <= base.round + MAX_ROUND_GAP:
+        raise PeerMisbehaved(f"round {roster.round} on a base of round {base.round}", roster.coordinator)
 
 
 def has_valid_scales(member: Member, manifest: Manifest) -> bool:
@@ -213,79 +213,83 @@ def has_valid_scales(member: Member, manifest: Manifest) -> bool:
     return len(member.scales) in (0, len(manifest.state.selective))
 
 
-def _check_members(seal: Seal, manifest: Manifest) -> None:
+def _check_members(roster: Roster, manifest: Manifest) -> None:
     """Check who is in the roster, and the tokens that each member states (``weight``)."""
-    count = len(seal.members)
-    if len({member.peer for member in seal.members}) != count:
-        raise PeerMisbehaved("a member is listed twice in a roster", seal.coordinator)
+    count = len(roster.members)
+    if len({member.peer for member in roster.members}) != count:
+        raise PeerMisbehaved("a member is listed twice in a roster", roster.coordinator)
     if count < manifest.round.quorum:
-        raise PeerMisbehaved(f"a roster of {count}, the manifest's quorum is {manifest.round.quorum}", seal.coordinator)
+        raise PeerMisbehaved(
+            f"a roster of {count}, the manifest's quorum is {manifest.round.quorum}", roster.coordinator
+        )
     if count > manifest.round.max_group:
-        raise PeerMisbehaved(f"a roster of {count}, the manifest allows {manifest.round.max_group}", seal.coordinator)
-    for member in seal.members:
+        raise PeerMisbehaved(f"a roster of {count}, the manifest allows {manifest.round.max_group}", roster.coordinator)
+    for member in roster.members:
         if not manifest.admits_member(member):
-            raise PeerMisbehaved(f"a roster with {member.peer}, whom the manifest does not admit", seal.coordinator)
+            raise PeerMisbehaved(f"a roster with {member.peer}, whom the manifest does not admit", roster.coordinator)
         if member.weight > manifest.round.weight_cap:
             raise PeerMisbehaved(f"weight {member.weight} above the cap {manifest.round.weight_cap}", member.peer)
         if not has_valid_scales(member, manifest):
-            raise PeerMisbehaved("scales that do not match the manifest's state.selective", seal.coordinator)
-    if len(within_allowances(seal.members, manifest)) < count:
-        raise PeerMisbehaved("a roster with more nodes of one box than its allowance", seal.coordinator)
-    if lacks_contributors(seal.members, manifest, seal.slow):
-        raise PeerMisbehaved("a roster in which fewer than a quorum contribute in full", seal.coordinator)
-    if not any(member.peer == seal.coordinator for member in seal.members):
-        raise PeerMisbehaved("a coordinator outside its roster", seal.coordinator)
-    if seal.leases and any(member.weight for member in seal.members):
-        raise PeerMisbehaved("a nonzero weight in a roster for leases only", seal.coordinator)
+            raise PeerMisbehaved("scales that do not match the manifest's state.selective", roster.coordinator)
+    if len(within_allowances(roster.members, manifest)) < count:
+        raise PeerMisbehaved("a roster with more nodes of one box than its allowance", roster.coordinator)
+    if lacks_contributors(roster.members, manifest, roster.slow):
+        raise PeerMisbehaved("a roster in which fewer than a quorum contribute in full", roster.coordinator)
+    if not any(member.peer == roster.coordinator for member in roster.members):
+        raise PeerMisbehaved("a coordinator outside its roster", roster.coordinator)
+    if roster.leases and any(member.weight for member in roster.members):
+        raise PeerMisbehaved("a nonzero weight in a roster for leases only", roster.coordinator)
 
 
-def _check_deadline(seal: Seal, manifest: Manifest, layout: ChunkLayout) -> None:
+def _check_deadline(roster: Roster, manifest: Manifest, layout: ChunkLayout) -> None:
     """Check the roster's slow members, and that its deadline is within 1 % of what follows from the stated rates."""
     rules = manifest.round
     codec = manifest.codec.format
-    wire = layout.wire(seal.fragment, seal.rank)
-    deadline = deadline_seconds(seal.members, wire, codec, rules.silence, rules.in_flight)
-    if seal.pace is not None:
+    wire = layout.wire(roster.fragment, roster.rank)
+    deadline = deadline_seconds(roster.members, wire, codec, rules.silence, rules.in_flight)
+    if roster.pace is not None:
         if rules.pace != "majority":
-            raise PeerMisbehaved("slow members, which the manifest does not allow", seal.coordinator)
-        check_pace(seal, longest=deadline, manifest=manifest)
-        deadline = deadline_seconds(seal.members, wire, codec, rules.silence, rules.in_flight, seal.slow) + seal.spare
-    elif isinstance(seal.limit, Limit) and not seal.rank:
+            raise PeerMisbehaved("slow members, which the manifest does not allow", roster.coordinator)
+        check_pace(roster, longest=deadline, manifest=manifest)
+        deadline = (
+            deadline_seconds(roster.members, wire, codec, rules.silence, rules.in_flight, roster.slow) + roster.spare
+        )
+    elif isinstance(roster.limit, Limit) and not roster.rank:
         # Without a rank or slow members, the limit must be a plain number, so that the roster has only one encoding.
-        raise PeerMisbehaved("a limit with neither a rank nor slow members", seal.coordinator)
-    if not 0.99 * deadline <= seal.deadline <= 1.01 * deadline:
-        raise PeerMisbehaved(f"a deadline of {seal.deadline:.1f} s instead of {deadline:.1f} s", seal.coordinator)
+        raise PeerMisbehaved("a limit with neither a rank nor slow members", roster.coordinator)
+    if not 0.99 * deadline <= roster.deadline <= 1.01 * deadline:
+        raise PeerMisbehaved(f"a deadline of {roster.deadline:.1f} s instead of {deadline:.1f} s", roster.coordinator)
 
 
-def _check_helpers(seal: Seal, manifest: Manifest) -> None:
-    if not seal.helpers:
+def _check_helpers(roster: Roster, manifest: Manifest) -> None:
+    if not roster.helpers:
         return
-    if not (manifest.round.helpers and all(manifest.admits(helper.peer) for helper in seal.helpers)):
-        raise PeerMisbehaved("a roster with a helper that the manifest does not allow", seal.coordinator)
-    peers = seal.peers
-    helper_indices = range(len(seal.members), len(peers))
-    reducers = {part.reducer for part in seal.parts}
+    if not (manifest.round.helpers and all(manifest.admits(helper.peer) for helper in roster.helpers)):
+        raise PeerMisbehaved("a roster with a helper that the manifest does not allow", roster.coordinator)
+    peers = roster.peers
+    helper_indices = range(len(roster.members), len(peers))
+    reducers = {part.reducer for part in roster.parts}
     if len(set(peers)) < len(peers) or not reducers.issuperset(helper_indices):
-        raise PeerMisbehaved("a helper that is listed twice, or has no partition", seal.coordinator)
+        raise PeerMisbehaved("a helper that is listed twice, or has no partition", roster.coordinator)
 
 
-def _check_partitions(seal: Seal, layout: ChunkLayout) -> None:
+def _check_partitions(roster: Roster, layout: ChunkLayout) -> None:
     """Check that the partitions cover the fragment in order. A roster without contributions has none."""
-    peer_count = len(seal.members) + len(seal.helpers)
+    peer_count = len(roster.members) + len(roster.helpers)
     covered = 0
-    for part in seal.parts:
+    for part in roster.parts:
         if part.first != covered or part.count == 0 or part.reducer >= peer_count:
-            raise PeerMisbehaved("partitions that do not cover the fragment once", seal.coordinator)
+            raise PeerMisbehaved("partitions that do not cover the fragment once", roster.coordinator)
         covered += part.count
-    chunks = layout.fragment(seal.fragment).count
-    has_contributions = any(member.weight for member in seal.members)
+    chunks = layout.fragment(roster.fragment).count
+    has_contributions = any(member.weight for member in roster.members)
     if covered != (chunks if has_contributions else 0):
-        raise PeerMisbehaved(f"partitions cover {covered} of {chunks} chunks", seal.coordinator)
+        raise PeerMisbehaved(f"partitions cover {covered} of {chunks} chunks", roster.coordinator)
 
 
 def check_body(body: Body, manifest: Manifest, layout: ChunkLayout) -> None:
     """Raise :class:`PeerMisbehaved` if a commit body is inconsistent in itself. Its parent is not checked."""
-    check_seal(body.seal, manifest, layout)
+    check_roster(body.seal, manifest, layout)
     if not _fits_roster(body, manifest):
         raise PeerMisbehaved("a body that does not fit its roster", body.seal.coordinator)
     _check_chunks(body, layout)
@@ -297,40 +301,40 @@ def check_body(body: Body, manifest: Manifest, layout: ChunkLayout) -> None:
 
 
 def _fits_roster(body: Body, manifest: Manifest) -> bool:
-    seal = body.seal
-    if body.run != seal.run or body.fragment != seal.fragment:
+    roster = body.seal
+    if body.run != roster.run or body.fragment != roster.fragment:
         return False
     if manifest.round.in_flight == 1:
-        return body.round == seal.round and body.parent == seal.base.id
+        return body.round == roster.round and body.parent == roster.base.id
     # With several rounds in flight, other commits may come between the base and the parent (see parent_of).
     return body.round == body.height
 
 
 def _check_chunks(body: Body, layout: ChunkLayout) -> None:
     """Check that a body lists every chunk of its fragment, or none if nobody has tokens, with valid contributors."""
-    seal = body.seal
-    weights = [member.weight for member in seal.members]
+    roster = body.seal
+    weights = [member.weight for member in roster.members]
     count = layout.fragment(body.fragment).count
     if len(body.chunks) != (count if any(weights) else 0):
-        raise PeerMisbehaved(f"a body of {len(body.chunks)} chunks, the fragment has {count}", seal.coordinator)
+        raise PeerMisbehaved(f"a body of {len(body.chunks)} chunks, the fragment has {count}", roster.coordinator)
     for entry in body.chunks:
         if any(weights[number] == 0 for number in members_in(entry.contributors, len(weights))):
-            raise PeerMisbehaved("a contributor of weight 0", seal.coordinator)
+            raise PeerMisbehaved("a contributor of weight 0", roster.coordinator)
 
 
 def _check_merge_record(body: Body, manifest: Manifest) -> None:
     """Check that a body records clipping, groups and free riders only as the manifest asks."""
-    seal = body.seal
-    clipped_bytes = len(seal.members) if manifest.round.robust else 0
+    roster = body.seal
+    clipped_bytes = len(roster.members) if manifest.round.robust else 0
     earlier_groups = groups_before(body) if manifest.outer.group_scaling else ()
     if (
         len(body.clipped) != clipped_bytes
-        or body.groups != groups_of(seal, earlier_groups, manifest)
+        or body.groups != groups_of(roster, earlier_groups, manifest)
         or (body.idle and not manifest.round.is_checked)
         # A body with an empty record must use the short form, so that it has only one encoding.
         or isinstance(body, ExtendedBody) != bool(body.clipped or body.groups)
     ):
-        raise PeerMisbehaved("a body whose merge record does not fit its roster or the manifest", seal.coordinator)
+        raise PeerMisbehaved("a body whose merge record does not fit its roster or the manifest", roster.coordinator)
 
 
 def _follows_from_base(body: Body, manifest: Manifest, layout: ChunkLayout) -> bool:
@@ -343,10 +347,10 @@ def _follows_from_base(body: Body, manifest: Manifest, layout: ChunkLayout) -> b
     return manifest.round.in_flight == 1 or _descends(parent, body.seal, layout)
 
 
-def _descends(parent: Head, seal: Seal, layout: ChunkLayout) -> bool:
+def _descends(parent: Head, roster: Roster, layout: ChunkLayout) -> bool:
     """Return whether ``parent`` can follow from the roster's base through the commits of earlier slots."""
-    base = seal.base
-    steps = place_of(seal, layout) - base.outer_step
+    base = roster.base
+    steps = slot_of(roster, layout) - base.outer_step
     if parent.outer_step != base.outer_step + steps:
         return False
     if parent.height == base.height:

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from atoll.protocol.codecs import averages_codec, get_codec
 from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.wire.messages import Helper, Member, Part
+from atoll.protocol.wire.messages import Helper, Member, Partition
 
 from .deadline import ASSUMED
 from .load_balancing import believed
@@ -208,25 +208,25 @@ def _shares_within(
     return shares
 
 
-def cut(shares: Mapping[int, float], first: int, count: int) -> list[Part]:
+def cut(shares: Mapping[int, float], first: int, count: int) -> list[Partition]:
     """Return partitions with these shares of the ``count`` chunks from ``first`` on.
 
     The boundaries are rounded rather than the sizes, so no chunk is lost: three equal shares of 10 chunks end at 3, 7
     and 10. A reducer whose share rounds to nothing gets no partition.
     """
-    parts: list[Part] = []
+    parts: list[Partition] = []
     start = 0
     total_share = 0.0
     for reducer, share in shares.items():
         total_share += share
         end = min(round(count * total_share), count)
         if end > start:
-            parts.append(Part(reducer, first + start, end - start))
+            parts.append(Partition(reducer, first + start, end - start))
             start = end
     return parts
 
 
-def shares_of(parts: Sequence[Part]) -> dict[int, float]:
+def shares_of(parts: Sequence[Partition]) -> dict[int, float]:
     """Return the share of each reducer of a roster.
 
     Honest members take part only if each reducer has one partition, but a sound commit may give it several.

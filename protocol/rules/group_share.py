@@ -20,7 +20,7 @@ from fractions import Fraction
 from blake3 import blake3
 
 from atoll.protocol.diloco.robust import cap_weights
-from atoll.protocol.wire.messages import MAX_GROUPS, TAG_BYTES, Body, Group, Seal
+from atoll.protocol.wire.messages import MAX_GROUPS, TAG_BYTES, Body, Group, Roster
 
 from .manifest import Manifest
 
@@ -46,7 +46,7 @@ def tag_of(peer: str, size: int = TAG_BYTES) -> bytes:
     return blake3(b"atoll group 1\0" + peer.encode()).digest(size)
 
 
-def groups_of(seal: Seal, before: tuple[Group, ...], manifest: Manifest) -> tuple[Group, ...]:
+def groups_of(seal: Roster, before: tuple[Group, ...], manifest: Manifest) -> tuple[Group, ...]:
     """Return the groups that a roster's commit lists, given those that its parent remembers."""
     tags = b"".join(tag_of(member.peer) for member in seal.members if member.weight)
     if not manifest.outer.group_scaling or not tags:
@@ -139,9 +139,9 @@ def _is_scaled(manifest: Manifest) -> bool:
     return manifest.outer.group_scaling and manifest.outer.optimizer != "delayed-nesterov" and not manifest.has_seats
 
 
-def _counted(seal: Seal, manifest: Manifest) -> list[int]:
+def _counted(roster: Roster, manifest: Manifest) -> list[int]:
     """Return the tokens that each member counts for. Nobody counts for more than the member with the second most."""
-    tokens = [member.weight for member in seal.members]
+    tokens = [member.weight for member in roster.members]
     limit = min(sorted(count for count in tokens if count)[-2:])
     limited = [min(count, limit) for count in tokens]
     return cap_weights(limited) if manifest.round.robust else limited

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from blake3 import blake3
 
-from atoll.protocol.wire.messages import Seal
+from atoll.protocol.wire.messages import Roster
 from atoll.protocol.wire.transport import PeerId
 
 
@@ -23,17 +23,17 @@ def rank(run: bytes, base: bytes, peer: PeerId) -> bytes:
     return blake3(b"atoll candidate 1\0" + run + base + peer.encode()).digest()
 
 
-def keeps_peers_out(seals: Collection[Seal], max_group: int) -> bool:
+def keeps_peers_out(rosters: Collection[Roster], max_group: int) -> bool:
     """Return whether a reachable coordinator of these rosters has missed peers, and none behind NAT has missed more.
 
     A roster misses the members of the others, unless it is full.
     """
-    everyone = {member.peer for seal in seals for member in seal.members}
+    everyone = {member.peer for roster in rosters for member in roster.members}
     most_missed = {True: 0, False: 0}
-    for seal in seals:
-        is_reachable = any(member.reachable for member in seal.members if member.peer == seal.coordinator)
-        if len(seal.members) < max_group:
-            most_missed[is_reachable] = max(most_missed[is_reachable], len(everyone) - len(seal.members))
+    for roster in rosters:
+        is_reachable = any(member.reachable for member in roster.members if member.peer == roster.coordinator)
+        if len(roster.members) < max_group:
+            most_missed[is_reachable] = max(most_missed[is_reachable], len(everyone) - len(roster.members))
     return most_missed[True] >= max(most_missed[False], 1)
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from atoll.protocol.wire.messages import Part
+from atoll.protocol.wire.messages import Partition
 
 from .deadline import ASSUMED, SLOWEST
 
@@ -69,7 +69,7 @@ def reducer_shares(rates: Sequence[float], members: int) -> list[float]:
     return shares(believed(rates), members)
 
 
-def split_parts(seal_members: Sequence[tuple[bool, float, float]], chunks: int) -> list[Part]:
+def split_parts(seal_members: Sequence[tuple[bool, float, float]], chunks: int) -> list[Partition]:
     """Divide ``chunks`` chunks into partitions for the reachable members, according to their stated bandwidths.
 
     If no member is reachable, the first one reduces everything, and the others use the connections that it opens.
@@ -88,6 +88,6 @@ def split_parts(seal_members: Sequence[tuple[bool, float, float]], chunks: int) 
         total_share += share
         end = chunks if reducer == reducers[-1] else min(round(chunks * total_share), chunks)
         if end > first:
-            parts.append(Part(reducer, first, end - first))
+            parts.append(Partition(reducer, first, end - first))
             first = end
     return parts

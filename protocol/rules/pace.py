@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from atoll.protocol.base.errors import PeerMisbehaved
-from atoll.protocol.wire.messages import Part, Seal
+from atoll.protocol.wire.messages import Partition, Roster
 
 from .cost import DIRECT, Routes, link_seconds
 from .cost import Link as Link
@@ -230,25 +230,25 @@ def most_slow(members: int, manifest: Manifest | None = None) -> int:
     return (members - 1) // 2
 
 
-def check_pace(seal: Seal, longest: float, manifest: Manifest | None = None) -> None:
+def check_pace(roster: Roster, longest: float, manifest: Manifest | None = None) -> None:
     """Raise :class:`PeerMisbehaved` if the slow members of a roster break the rules.
 
     ``longest`` is the deadline that the roster would have if it waited for them. Without the run's ``manifest``, they
     must be a minority.
     """
-    if seal.pace is None:
+    if roster.pace is None:
         return
-    slow = [portion.member for portion in seal.pace.slow]
-    chunks = sum(part.count for part in seal.parts)
+    slow = [portion.member for portion in roster.pace.slow]
+    chunks = sum(part.count for part in roster.parts)
     is_ascending = slow == sorted(set(slow))
-    if not is_ascending or slow[-1] >= len(seal.members) or len(slow) > most_slow(len(seal.members), manifest):
-        raise PeerMisbehaved("slow members that are no minority or one of two, in order", seal.coordinator)
-    if any(part.reducer in slow for part in seal.parts):
-        raise PeerMisbehaved("a slow member that reduces", seal.coordinator)
-    if not all(0 < portion.chunks <= chunks for portion in seal.pace.slow):
-        raise PeerMisbehaved(f"a slow member whose portion is not 1 to {chunks} chunks", seal.coordinator)
-    if seal.spare > 1.01 * longest:
-        raise PeerMisbehaved(f"a wait of {seal.spare:.1f} s for slow members", seal.coordinator)
+    if not is_ascending or slow[-1] >= len(roster.members) or len(slow) > most_slow(len(roster.members), manifest):
+        raise PeerMisbehaved("slow members that are no minority or one of two, in order", roster.coordinator)
+    if any(part.reducer in slow for part in roster.parts):
+        raise PeerMisbehaved("a slow member that reduces", roster.coordinator)
+    if not all(0 < portion.chunks <= chunks for portion in roster.pace.slow):
+        raise PeerMisbehaved(f"a slow member whose portion is not 1 to {chunks} chunks", roster.coordinator)
+    if roster.spare > 1.01 * longest:
+        raise PeerMisbehaved(f"a wait of {roster.spare:.1f} s for slow members", roster.coordinator)
 
 
 @dataclass(frozen=True)
@@ -258,7 +258,7 @@ class Course:
     For the chunks 10 to 13 and an offset of 1, the positions 10, 11, 12 and 13 stand for the chunks 11, 12, 13 and 10.
     """
 
-    part: Part
+    part: Partition
     offset: int = 0
     """The chunk that comes first, counted from the start of the partition."""
     slow: frozenset[int] = frozenset()
@@ -279,22 +279,22 @@ class Course:
         return self.starts.get(member, self.part.first)
 
 
-def course_of(seal: Seal, part: Part, turn: int) -> Course:
+def course_of(roster: Roster, part: Partition, turn: int) -> Course:
     """Return the course of a sealed or reassigned partition. ``turn`` counts the fragment's earlier outer steps."""
-    if seal.pace is None:
+    if roster.pace is None:
         return Course(part)
-    chunks = sum(sealed.count for sealed in seal.parts)
+    chunks = sum(sealed.count for sealed in roster.parts)
     end = part.first + part.count
     # A portion is spread over the partitions in proportion to their sizes. The shift varies which ones round up.
     shift = _spread(turn, _ROOT_OF_TWO, chunks)
     starts = {}
-    for member, portion in seal.slow.items():
+    for member, portion in roster.slow.items():
         if portion < chunks:
             in_earlier_parts = (part.first * portion + shift) // chunks
             in_this_part = (end * portion + shift) // chunks - in_earlier_parts
             starts[member] = end - in_this_part
     offset = _spread(turn, _GOLDEN_RATIO, part.count)
-    return Course(part, offset, frozenset(seal.slow), starts, seal.spare)
+    return Course(part, offset, frozenset(roster.slow), starts, roster.spare)
 
 
 def _spread(turn: int, multiplier: int, count: int) -> int:

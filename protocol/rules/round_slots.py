@@ -9,12 +9,12 @@ Several rounds in flight).
 from __future__ import annotations
 
 from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.wire.messages import Head, Seal
+from atoll.protocol.wire.messages import Head, Roster
 
 from .manifest import Manifest
 
 
-def place(base: Head, fragment: int, layout: ChunkLayout) -> int:
+def slot_after(base: Head, fragment: int, layout: ChunkLayout) -> int:
     """Return a round's slot: the first outer step, from ``base`` on, at which it is ``fragment``'s turn.
 
     The round's commit must build on a head with this outer step.
@@ -22,9 +22,9 @@ def place(base: Head, fragment: int, layout: ChunkLayout) -> int:
     return base.outer_step + (fragment - base.outer_step) % layout.fragments
 
 
-def place_of(seal: Seal, layout: ChunkLayout) -> int:
+def slot_of(seal: Roster, layout: ChunkLayout) -> int:
     """Return the slot of a finalised roster."""
-    return place(seal.base, seal.fragment, layout)
+    return slot_after(seal.base, seal.fragment, layout)
 
 
 def reach(outer_step: int, manifest: Manifest) -> int:

@@ -11,7 +11,7 @@ import math
 from typing import NamedTuple
 
 from atoll.protocol.base import waits
-from atoll.protocol.wire.messages import Seal
+from atoll.protocol.wire.messages import Roster
 
 from .cost import Link, Load, Relay, Routes, busy_seconds, ideal_time, links_of, shares_of
 from .deadline import SLOWEST, slowest_link
@@ -45,34 +45,34 @@ class Times(NamedTuple):
     """A longer round counts against its coordinator, whose own link is far busier than it had to be."""
 
 
-def times_of(seal: Seal, manifest: Manifest, relay: Relay, usual: float) -> Times:
+def times_of(roster: Roster, manifest: Manifest, relay: Relay, usual: float) -> Times:
     """Return the times of a sound roster. ``usual`` is the seconds between two rounds, as this peer has seen them."""
     rules = manifest.round
-    members = seal.members
+    members = roster.members
     # The sealed deadline is 4 × silence + 4 × in_flight × transfer time + spare time. Solve it for the transfer time.
-    sealed_travel = max(seal.deadline - seal.spare - 4 * rules.silence, 0.0) / (4 * rules.in_flight)
-    sealed_rate = slowest_link(members, seal.slow)
-    if not (seal.parts and sealed_travel):
-        return Times(seal.deadline, seal.spare, sealed_travel, sealed_rate)
+    sealed_travel = max(roster.deadline - roster.spare - 4 * rules.silence, 0.0) / (4 * rules.in_flight)
+    sealed_rate = slowest_link(members, roster.slow)
+    if not (roster.parts and sealed_travel):
+        return Times(roster.deadline, roster.spare, sealed_travel, sealed_rate)
 
-    load = Load.of(manifest.layout.wire(seal.fragment, seal.rank), manifest.codec.format, members)
+    load = Load.of(manifest.layout.wire(roster.fragment, roster.rank), manifest.codec.format, members)
     links = _raised_to(SLOWEST, links_of(members))
-    for slow in seal.slow:
+    for slow in roster.slow:
         # One of two members must get the averages to vote. Hardly any downlink is slower than its uplink.
         if not members[slow].download:
             links[slow] = Link(links[slow].upload, links[slow].upload)
-    routes = Routes.of(members, relay, seal.helpers)
-    awaited = [number for number in range(len(members)) if number not in seal.slow]
+    routes = Routes.of(members, relay, roster.helpers)
+    awaited = [number for number in range(len(members)) if number not in roster.slow]
     dialable = [number for number in awaited if members[number].reachable or members[number].peer in relay.reserved]
     reducers = dialable or awaited
-    busy = busy_seconds(links, load, awaited, shares_of(seal.parts), routes)
+    busy = busy_seconds(links, load, awaited, shares_of(roster.parts), routes)
     ideal = max(busy.values())
     unhelped = ideal_time(links, load, awaited, reducers, routes.unhelped())
 
     # A slow relay or a single reducer gets the time that it needs. So do the members if the helpers fail.
-    needed = max(ideal, unhelped if seal.helpers else 0.0)
+    needed = max(ideal, unhelped if roster.helpers else 0.0)
     travel = needed if needed > ROUNDING * sealed_travel else sealed_travel
-    spare = seal.spare
+    spare = roster.spare
     hindered = math.inf
 
     if rules.pace == "majority":
@@ -81,15 +81,15 @@ def times_of(seal: Seal, manifest: Manifest, relay: Relay, usual: float) -> Time
         longest = STRETCH * ideal_time(_raised_to(median_rate, links), load, awaited, reducers, routes.unhelped())
         travel = min(travel, longest + usual)
         spare = min(spare, longest + usual + rules.silence)
-        if manifest.trains_through and seal.slow:
+        if manifest.trains_through and roster.slow:
             # The seal reaches a slow member later than a reducer, so its last chunk would often come just too late.
             spare += waits.LATENCY(rules.silence)
-        coordinator = seal.peers.index(seal.coordinator)
+        coordinator = roster.peers.index(roster.coordinator)
         if busy.get(coordinator, 0.0) > longest:
             hindered = longest + 2 * rules.silence
 
     return Times(
-        deadline=seal.deadline + 4 * rules.in_flight * (travel - sealed_travel) + (spare - seal.spare),
+        deadline=roster.deadline + 4 * rules.in_flight * (travel - sealed_travel) + (spare - roster.spare),
         spare=spare,
         travel=travel,
         rate=sealed_rate * sealed_travel / travel,

@@ -51,8 +51,8 @@ def lost_between(
             # The fork point is unknown, but the chains have forked if any commit was found to differ.
             return Lost(commits, tokens, commits > 0 or height in new)
         commits += 1
-        seal = known.body.seal
-        for member, count in zip(seal.members, averaged_of(seal, known.body.chunks, layout), strict=True):
+        roster = known.body.seal
+        for member, count in zip(roster.members, averaged_of(roster, known.body.chunks, layout), strict=True):
             tokens += count if member.peer == peer else 0
         commit_id, height = known.body.parent, height - 1
     return Lost(commits, tokens, False)

@@ -69,7 +69,6 @@ __all__ = [
     "Chain",
     "Data",
     "Declined",
-    "Donor",
     "GetBlob",
     "GetChain",
     "GetChunk",
@@ -85,6 +84,7 @@ __all__ = [
     "Request",
     "Response",
     "Source",
+    "StateServer",
     "T",
     "Wait",
     "ask",
@@ -99,7 +99,7 @@ __all__ = [
 
 
 class Source(Protocol):
-    """The data that a :class:`Donor` serves, usually a ``Store``. Its methods are called in a worker thread."""
+    """The data that a :class:`StateServer` serves, usually a ``Store``. Its methods are called in a worker thread."""
 
     def offered(self) -> Head: ...
     def checkpoint_heads(self) -> list[Head]: ...
@@ -115,7 +115,7 @@ class Source(Protocol):
 
 @dataclass(frozen=True)
 class Limits:
-    """Rate, stream and time limits of a :class:`Donor`."""
+    """Rate, stream and time limits of a :class:`StateServer`."""
 
     rate: float = 32e6
     """Bytes per second over all clients. 0 means unlimited."""
@@ -166,7 +166,7 @@ class _Use(NamedTuple):
     """True for the checkpoint at ``head``, False for that commit's averages."""
 
 
-class Donor:
+class StateServer:
     """Serves one run's state to the peers that the access rule admits.
 
     Args:

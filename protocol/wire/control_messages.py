@@ -10,18 +10,18 @@ from .messages import (
     MAX_MEMBERS,
     AnyBody,
     AnyMember,
-    AnySeal,
+    AnyRoster,
     Commit,
     Digest,
     Head,
     Natural,
-    Part,
+    Partition,
     Peer,
     Ratio,
     Signature,
     Vote,
     shorten_body,
-    shorten_seal,
+    shorten_roster,
     with_scales,
 )
 
@@ -54,7 +54,7 @@ class Heard(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     round: Natural
 
 
-class Call(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="call"):
+class Invite(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="call"):
     """The coordinator's invitation to join a round."""
 
     call: Nonce
@@ -79,8 +79,8 @@ class Ballot(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
         shorten_body(self)
 
 
-class Enter(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="enter"):
-    """Accepts a :class:`Call`: the sender has taken its snapshot and joins the round."""
+class Join(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="enter"):
+    """Accepts a :class:`Invite`: the sender has taken its snapshot and joins the round."""
 
     call: Nonce
     member: AnyMember
@@ -92,27 +92,27 @@ class Enter(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
 
 
 class Relayed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="relayed"):
-    """The share of the sender's connections to other peers behind NAT that need a relay. It precedes :class:`Enter`."""
+    """The share of the sender's connections to other peers behind NAT that need a relay. It precedes :class:`Join`."""
 
     share: Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
 class Assist(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="assist"):
-    """A helper's answer to a :class:`Call`: it will reduce at up to ``rate`` bytes per second, or any rate if 0."""
+    """A helper's answer to a :class:`Invite`: it will reduce at up to ``rate`` bytes per second, or any rate if 0."""
 
     call: Nonce
     rate: Ratio
 
 
 class Busy(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="busy"):
-    """Declines a :class:`Call` because the sender has already joined another coordinator's round."""
+    """Declines a :class:`Invite` because the sender has already joined another coordinator's round."""
 
     call: Nonce
     coordinator: Peer
 
 
 class Refuse(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="refuse"):
-    """Declines a :class:`Call` because the sender is at another head or its island cannot take part.
+    """Declines a :class:`Invite` because the sender is at another head or its island cannot take part.
 
     A coordinator sends it to the peers that have joined when it withdraws its call.
     """
@@ -141,14 +141,14 @@ class Release(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
     call: Nonce
 
 
-class Sealed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="sealed"):
+class SignedRoster(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="sealed"):
     """The final roster, signed by its coordinator."""
 
-    seal: AnySeal
+    seal: AnyRoster
     signature: Signature
 
     def __post_init__(self) -> None:
-        shorten_seal(self)
+        shorten_roster(self)
 
 
 class Ping(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="ping"):
@@ -169,7 +169,7 @@ class Reassign(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
 
     roster: Digest
     generation: Natural
-    parts: Annotated[list[Part], msgspec.Meta(max_length=4096)]
+    parts: Annotated[list[Partition], msgspec.Meta(max_length=4096)]
 
 
 class Doubt(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="doubt"):
@@ -179,7 +179,7 @@ class Doubt(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     average: Digest
 
 
-class Voided(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="voided"):
+class Aborted(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="voided"):
     """The sender has left this roster's round, and has already sent every vote that it signed for it."""
 
     roster: Digest
@@ -195,20 +195,20 @@ class Committed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
 Control = (
     Report
     | Heard
-    | Call
-    | Enter
+    | Invite
+    | Join
     | Relayed
     | Assist
     | Busy
     | Refuse
     | Release
-    | Sealed
+    | SignedRoster
     | Ping
     | Receipt
     | Reassign
     | Doubt
     | Ballot
-    | Voided
+    | Aborted
     | Committed
 )
 """Any message on a control stream."""

@@ -130,8 +130,8 @@ class Helper(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     """Whether the coordinator knows it as one of the organiser's servers."""
 
 
-class Part(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A partition: ``reducer``, an index in :attr:`Seal.peers`, averages ``count`` chunks from ``first`` on."""
+class Partition(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A partition: ``reducer``, an index in :attr:`Roster.peers`, averages ``count`` chunks from ``first`` on."""
 
     reducer: Natural
     first: Natural
@@ -163,7 +163,7 @@ class Limit(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     """The rank of the low-rank factors in this round, or 0 if the manifest's rank applies."""
 
 
-class Seal(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+class Roster(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """A roster as its coordinator finalised it. Its hash is the roster id, which the round's later messages carry."""
 
     run: Digest
@@ -173,7 +173,7 @@ class Seal(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     coordinator: Peer
     nonce: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
     members: Annotated[list[AnyMember], msgspec.Meta(min_length=1, max_length=MAX_MEMBERS)]
-    parts: Annotated[list[Part], msgspec.Meta(max_length=MAX_MEMBERS)]
+    parts: Annotated[list[Partition], msgspec.Meta(max_length=MAX_MEMBERS)]
     leases: bool
     """The round only hands out leases. No member took a snapshot, so every weight must be 0."""
     limit: Ratio | Limit
@@ -185,7 +185,7 @@ class Seal(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
 
     @property
     def helpers(self) -> tuple[Helper, ...]:
-        return self.helping if isinstance(self, HelpedSeal) else ()
+        return self.helping if isinstance(self, HelpedRoster) else ()
 
     @property
     def peers(self) -> list[str]:
@@ -218,7 +218,7 @@ class Seal(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
         return self.limit.rank if isinstance(self.limit, Limit) else 0
 
 
-class HelpedSeal(Seal, frozen=True):
+class HelpedRoster(Roster, frozen=True):
     """A seal with one more element, which only a round with helpers has."""
 
     helping: Annotated[tuple[Helper, ...], msgspec.Meta(max_length=MAX_HELPERS)] = ()
@@ -228,24 +228,24 @@ class HelpedSeal(Seal, frozen=True):
 # shorten_seal so that a seal without the last element is encoded without it again. The same holds for bodies
 # and members.
 if TYPE_CHECKING:
-    AnySeal = Seal
+    AnyRoster = Roster
 else:
-    AnySeal = HelpedSeal
+    AnyRoster = HelpedRoster
 
 
-def shorten_seal(message: Any) -> None:
-    """Replace the ``seal`` of a frozen message with a plain :class:`Seal` if it has no helpers."""
-    seal = message.seal
-    if isinstance(seal, HelpedSeal) and not seal.helping:
-        plain = Seal(*msgspec.structs.astuple(seal)[:-1])
+def shorten_roster(message: Any) -> None:
+    """Replace the ``seal`` of a frozen message with a plain :class:`Roster` if it has no helpers."""
+    roster = message.seal
+    if isinstance(roster, HelpedRoster) and not roster.helping:
+        plain = Roster(*msgspec.structs.astuple(roster)[:-1])
         msgspec.structs.force_setattr(message, "seal", plain)
 
 
-def helped(seal: Seal, helpers: tuple[Helper, ...]) -> Seal:
+def helped(roster: Roster, helpers: tuple[Helper, ...]) -> Roster:
     """Return a plain seal with helpers added, or unchanged if there are none."""
     if not helpers:
-        return seal
-    return HelpedSeal(**msgspec.structs.asdict(seal), helping=helpers)
+        return roster
+    return HelpedRoster(**msgspec.structs.asdict(roster), helping=helpers)
 
 
 class ChunkEntry(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -276,7 +276,7 @@ class Body(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     parent: Digest
     state: Digest
     """The digest of the global state before this commit is applied."""
-    seal: AnySeal
+    seal: AnyRoster
     chunks: Annotated[list[ChunkEntry], msgspec.Meta(max_length=MAX_CHUNKS)]
     """One entry per chunk of the fragment, in order. The list is empty in a lease-only commit."""
     leases: Annotated[list[Lease], msgspec.Meta(max_length=4 * MAX_MEMBERS)]
@@ -288,7 +288,7 @@ class Body(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     """The chain weight, as in :class:`Head`."""
 
     def __post_init__(self) -> None:
-        shorten_seal(self)
+        shorten_roster(self)
 
     @property
     def clipped(self) -> bytes:
@@ -409,7 +409,7 @@ def decode(data: bytes, kind: type[T], peer: str | None = None) -> T:
 def hash_of(value: Any) -> bytes:
     """Return the 32-byte BLAKE3 hash of the canonical encoding.
 
-    This is the roster id of a :class:`Seal` and the commit id of a :class:`Body`. Ids are requested often, so recent
+    This is the roster id of a :class:`Roster` and the commit id of a :class:`Body`. Ids are requested often, so recent
     results are cached by object identity. Do not mutate a value after hashing it.
     """
     slot = (id(value) >> 4) % len(_HASHED)
@@ -428,7 +428,7 @@ def vote_bytes(commit_id: bytes) -> bytes:
     return b"atoll vote 1\0" + commit_id
 
 
-def seal_bytes(roster_id: bytes) -> bytes:
+def signed_roster_bytes(roster_id: bytes) -> bytes:
     """Return the bytes that a coordinator signs to finalise a roster."""
     return b"atoll seal 1\0" + roster_id
 

@@ -211,7 +211,7 @@ def is_badge_of(data: bytes, peer: str, run_id: bytes, owner: str, granters: fro
     return badge.claim.peer == peer and encode(badge) == data and is_genuine(badge, run_id, owner, granters)
 
 
-def member_speed(allowance: int, member: Member) -> int:
+def member_allowance(allowance: int, member: Member) -> int:
     """Return the speed that counts for a member of a sound roster: its ticket's, or the run's ``allowance`` if more."""
     badge = split_pass(member.badge)[1]
     return max(_speed_of_badge(badge), allowance) if badge else allowance

@@ -510,10 +510,14 @@ RENAMED: dict[str, dict[str, str]] = {
         "share_of": "cpu_usage",
     },
     "node.islands.trainer.worker": {"SMOOTHING": "node.islands.trainer.step_report:SMOOTHING"},
+    "node.monitor.solo_commits": {"LoneCommits": "SinglePeerCommits"},
     "node.organiser.steering": {
         name: f"node.organiser.steering.live_run:{name}" for name in ("Steering", "open_steering", "check_owner")
     },
     "node.planning.prediction": {"MUON_OPERATIONS": "protocol.rules.inner_optimizers:MUON.operations"},
+    "protocol.averaging.contribution": {"Witness": "AuditHook"},
+    "protocol.averaging.roster_builder": {"make_seal": "make_roster"},
+    "protocol.base.errors": {"RoundVoid": "RoundAborted"},
     "protocol.engine.commits.apply_commit": {"Applying": "CommitApplier"},
     "protocol.engine.trigger.call_state": {"Engagement": "CallState"},
     "protocol.engine.catch_up": {"CatchingUp": "CatchUp"},
@@ -550,15 +554,35 @@ RENAMED: dict[str, dict[str, str]] = {
     "protocol.engine.heads.split_watch": {"TIMEOUTS": "protocol.base.waits:STOPPED_CHAIN.times"},
     "protocol.membership.admission": {"MORE_GUESTS": "protocol.membership.ticket_guests:MORE_GUESTS"},
     "protocol.membership.backoff": {"PutOff": "Backoff"},
+    "protocol.rules.commits": {"check_seal": "check_roster"},
     "protocol.rules.offenders": {"idle_of": "free_riders_in"},
+    "protocol.rules.round_slots": {"place": "slot_after", "place_of": "slot_of"},
     "protocol.rules.shares": {
         "Counted": "MergedShare",
         "counted_of": "merged_shares_of",
         "token_speed": "protocol.rules.counting.work:token_multiple",
     },
     "protocol.sync.anchor_gossip": {"Guide": "AnchorTracker"},
-    "protocol.wire.messages": {"MAX_SEAT": "MAX_BADGE"},
-    "protocol.wire.ticket": {"Seat": "Badge", "make_seat": "make_badge", "is_seat_of": "is_badge_of"},
+    "protocol.sync.server": {"Donor": "StateServer"},
+    "protocol.wire.control_messages": {
+        "Call": "Invite",
+        "Enter": "Join",
+        "Sealed": "SignedRoster",
+        "Voided": "Aborted",
+    },
+    "protocol.wire.messages": {
+        "MAX_SEAT": "MAX_BADGE",
+        "Part": "Partition",
+        "Seal": "Roster",
+        "HelpedSeal": "HelpedRoster",
+        "seal_bytes": "signed_roster_bytes",
+    },
+    "protocol.wire.ticket": {
+        "Seat": "Badge",
+        "make_seat": "make_badge",
+        "is_seat_of": "is_badge_of",
+        "member_speed": "member_allowance",
+    },
 }
 """For a current module, its old names: ``"NewName"``, or ``"module:NewName"`` for a value in another module."""
 
@@ -570,6 +594,7 @@ CLASSES = {
     "node.islands.trainer.worker": "Worker",
     "node.models.data_config": "DataConfig",
     "node.training.learner": "Learner",
+    "protocol.averaging.in_flight": "Flight",
     "protocol.averaging.round": "Round",
     "protocol.averaging.round_state": "RoundState",
     "protocol.engine.trigger.leader_election": "LeaderElection",

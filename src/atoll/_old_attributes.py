@@ -55,13 +55,21 @@ def _penalised(kind: str) -> _Derived:
     return _Derived(view)
 
 
+class Flight:
+    place = _moved_to("slot")
+
+
 class RoundState:
+    seal = _moved_to("roster")
+    place = _moved_to("slot")
     chunks = _moved_to("averages.chunks")
     held = _moved_to("averages.held")
     failed_reducers = _moved_to("faults.failed")
 
 
 class Round:
+    seal = _moved_to("roster")
+    place = _moved_to("slot")
     signature = _moved_to("state.signature")
     theta = _moved_to("state.theta")
     silence = _moved_to("state.silence")

@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from atoll.protocol.wire.messages import Seal
+from atoll.protocol.wire.messages import Roster
 
 PHASES = "calling", "sealed", "reducing", "signing", "applying"
 """calling: a call has been entered, and there is no seal; its coordinator has heard of it, a member has not yet told.
@@ -82,7 +82,7 @@ class Fate:
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-def role_of(seal: Seal, me: int) -> str:
+def role_of(seal: Roster, me: int) -> str:
     """What a member of a roster is in it."""
     if seal.members[me].peer == seal.coordinator:
         return "coordinator"
@@ -139,25 +139,25 @@ def instrument(fate: Fate, *, reachable: bool) -> None:
             fate.meet("sealed", role_of(sealed.seal, _place(sealed.seal, call_state._context.me)), sealed.seal.round)
 
     def begins(current: Round) -> None:
-        if current.seal.parts and role_of(current.seal, current.me) == "coordinator":
-            fate.meet("sealed", "coordinator", current.seal.round)
+        if current.roster.parts and role_of(current.roster, current.me) == "coordinator":
+            fate.meet("sealed", "coordinator", current.roster.round)
 
     def average_comes(work: PartitionWork, *_: Any) -> None:
         current = work._state
         if current.reducing:
-            fate.meet("reducing", role_of(current.seal, current.me), current.seal.round)
+            fate.meet("reducing", role_of(current.roster, current.me), current.roster.round)
 
     def vote_counts(voter: Voter, *_: Any) -> None:
         current = voter._state
-        if voter.signed is not None and current.seal.parts and not current.outcome.done():
-            fate.meet("signing", role_of(current.seal, current.me), current.seal.round)
+        if voter.signed is not None and current.roster.parts and not current.outcome.done():
+            fate.meet("signing", role_of(current.roster, current.me), current.roster.round)
 
     def applies(replica: Replica, body: Any, *_: Any, me: int | None = None, **__: Any) -> None:
         if me is not None and body.seal.parts:
             fate.meet("applying", role_of(body.seal, me), body.seal.round)
 
     after(Calling, "enter", somebody_enters)
-    before(RoundMember, "_await_seal", entered)
+    before(RoundMember, "_await_roster", entered)
     after(CallState, "resolve", seal_comes)
     before(Round, "run", begins)
     after(PartitionWork, "_hold", average_comes)
@@ -165,7 +165,7 @@ def instrument(fate: Fate, *, reachable: bool) -> None:
     before(Replica, "apply", applies)
 
 
-def _place(seal: Seal, peer: str) -> int:
+def _place(seal: Roster, peer: str) -> int:
     return next(number for number, member in enumerate(seal.members) if member.peer == peer)
 
 

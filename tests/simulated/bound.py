@@ -18,10 +18,10 @@ from typing import NamedTuple
 from atoll.protocol.codecs import averages_codec
 from atoll.protocol.rules import deadline
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.messages import Seal
+from atoll.protocol.wire.messages import Roster
 
 
-def round_seconds(seal: Seal, manifest: Manifest) -> float:
+def round_seconds(seal: Roster, manifest: Manifest) -> float:
     """D of a roster, as the documents have it, and by none of the functions with which it was sealed and checked."""
     rules, count = manifest.round, len(seal.members)
     weighed = sum(member.weight > 0 for member in seal.members)

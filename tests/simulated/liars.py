@@ -204,7 +204,7 @@ class Dishonest(Swarm):
         """Keep a copy from overtaking its original, because a real copier could not have seen that yet."""
         await asyncio.sleep(10 * self.latency)
         victim = self._victim_in(current)
-        gets_receipt = current.state.is_paced and part in current.seal.parts
+        gets_receipt = current.state.is_paced and part in current.roster.parts
         if victim is not None and gets_receipt and victim.me != part.reducer and victim.work._is_sent_to(part):
             # A reducer would leave the copier out after a failure timeout.
             while part.reducer not in victim.state.meter._receipts:

@@ -22,7 +22,7 @@ LINK = 2e6
 """Bytes per second of the link that the slowest here stand for."""
 WINDOW = 1 << 18
 """Bytes under way on a stream over that link."""
-BYTES = ("ASSUMED", "SLOWEST", "MEASURABLE", "USUAL_RELAY", "SEAL_BYTES")
+BYTES = ("ASSUMED", "SLOWEST", "MEASURABLE", "USUAL_RELAY", "ROSTER_BYTES")
 """The names of what the protocol's modules say in bytes, or bytes per second, of links and transfers."""
 SLOW, FASTER = 1 / 3, 3.0
 """Share of the peers with such a link; that of the others is so many times as fast, and they do the reducing."""
@@ -104,7 +104,7 @@ def scaled(factor: float, functions: Mapping[str, Any] | None = None) -> Iterato
 
     ``functions`` replaces those of the same names. With it, control messages do not grow relative to the links.
     """
-    names = [*BYTES, *functions] if functions else [name for name in BYTES if name != "SEAL_BYTES"]
+    names = [*BYTES, *functions] if functions else [name for name in BYTES if name != "ROSTER_BYTES"]
     found: list[tuple[Any, str, Any]] = [
         (module, name, getattr(module, name))
         for key, module in sorted(sys.modules.items()) if key.startswith("atoll.protocol.")

@@ -30,9 +30,9 @@ from atoll.protocol.sim.network import SimHost, SimTransport
 from atoll.protocol.sim.scale import UNSCALED, Scale
 from atoll.protocol.storage.store import RUN_FILE, Store
 from atoll.protocol.sync.server import Limits
-from atoll.protocol.wire.control_messages import Call, Sealed
+from atoll.protocol.wire.control_messages import Invite, SignedRoster
 from atoll.protocol.wire.identity import FastSigner, Signer
-from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Body, Commit, Head, Member, Seal, better, hash_of
+from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Body, Commit, Head, Member, Roster, better, hash_of
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .accounts import Accounts, inner_seconds
@@ -230,7 +230,7 @@ class Swarm:
         """The best head that any peer has applied."""
         self.digests: dict[str, set[str]] = {}
         self.rosters: dict[str, set[bytes]] = {}
-        self.seals: dict[str, Seal] = {}
+        self.seals: dict[str, Roster] = {}
         """Every roster that a member has seen sealed."""
         self.contributions: dict[tuple[str, str], Contribution] = {}
         self.signed: dict[tuple[str, bytes], bytes] = {}
@@ -396,7 +396,7 @@ class Swarm:
         self.lives[name].append(life)
         launch = peer._runner._launch
 
-        def launched(sealed: Sealed, snapshot: Snapshot) -> Flight:
+        def launched(sealed: SignedRoster, snapshot: Snapshot) -> Flight:
             seal, due = sealed.seal, round_seconds(sealed.seal, self.manifest)
             if self.seals.setdefault(hash_of(seal).hex(), seal) is seal and abs(seal.deadline - due) > due / 90:
                 self.violations.append(
@@ -417,7 +417,7 @@ class Swarm:
 
             enter = peer._island_control.enter
 
-            async def note(call: Call) -> tuple[Member, Snapshot]:
+            async def note(call: Invite) -> tuple[Member, Snapshot]:
                 entered = await enter(call)
                 # Until the seal other fragments may move, or all be lost; what was frozen is brought all the same.
                 theta, count = self.theta_of(life, call.fragment), island.brought_count
@@ -434,7 +434,7 @@ class Swarm:
         included. And note when it asked: the roster may be committed though it never sees the seal."""
         enter, rules = life.peer._island_control.enter, self.manifest.round
 
-        async def note(call: Call) -> tuple[Member, Snapshot]:
+        async def note(call: Invite) -> tuple[Member, Snapshot]:
             member, snapshot = await enter(call)
             rounded = 0
             if self.layout.fragments == 1:
@@ -519,11 +519,11 @@ class Swarm:
             return
         current = signed[0]
         # One round at a time for each place of the chain.
-        if len({flight.place for flight in flights}) < len(flights):
+        if len({flight.slot for flight in flights}) < len(flights):
             self.violations.append(f"{name} has two rounds in flight for one place")
         first = self.signed.setdefault((name, current.roster_id), commit_id)
         if first != commit_id:
-            self.violations.append(f"round {current.seal.round}: {name} signed two bodies for one roster")
+            self.violations.append(f"round {current.roster.round}: {name} signed two bodies for one roster")
 
     def _event(self, name: str, event: str, fields: dict[str, Any]) -> None:
         if event == "void" and not fields["roster"]:

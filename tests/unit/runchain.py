@@ -16,7 +16,7 @@ from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.load_balancing import split_parts
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import FastSigner
-from atoll.protocol.wire.messages import ChunkEntry, Commit, Member, Seal, Vote, hash_of, vote_bytes
+from atoll.protocol.wire.messages import ChunkEntry, Commit, Member, Roster, Vote, hash_of, vote_bytes
 from atoll.protocol.wire.transport import PeerId
 
 PARAMETERS, CHUNK = 600, 256
@@ -65,7 +65,7 @@ class Run:
         members = [Member(str(s.peer_id), bytes(16), weight, 4, 3, 0.0, 0.0, True) for s in self.signers]
         count = self.layout.count if weight else 0
         due = deadline_seconds(members, self.layout, self.manifest.codec.name, self.manifest.round.silence)
-        seal = Seal(
+        seal = Roster(
             self.run_id, parent.head.round + 1 + salt, 0, parent.head, members[0].peer, bytes(16), members,
             split_parts([(True, 0.0, 0.0)] * 3, count) if weight else [], False, due,
         )  # fmt: skip

@@ -14,7 +14,7 @@ import pytest
 from numpy.typing import NDArray
 
 from atoll.protocol.averaging.all_reduce import CONTRIBUTION, Hello
-from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
+from atoll.protocol.averaging.roster_builder import Calling, Shown, make_roster
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.rules.averaged_chunk import hash_chunk, pack, unpack
@@ -28,13 +28,13 @@ from atoll.protocol.wire.messages import (
     ChunkEntry,
     Commit,
     Member,
-    Seal,
+    Roster,
     Vote,
     decode,
     encode,
     hash_of,
     head_of,
-    seal_bytes,
+    signed_roster_bytes,
     vote_bytes,
 )
 
@@ -54,7 +54,7 @@ def contribution(signer: Ed25519Signer) -> NDArray[np.float32]:
     return values.astype(np.float32)
 
 
-def seal_of(call: int, round: int, base: Position, rules: Manifest, *, weighed: bool) -> Seal:
+def seal_of(call: int, round: int, base: Position, rules: Manifest, *, weighed: bool) -> Roster:
     """The roster that A seals when B has entered its call."""
     members = {
         signer.peer_id: Member(
@@ -65,7 +65,7 @@ def seal_of(call: int, round: int, base: Position, rules: Manifest, *, weighed: 
     }  # fmt: skip
     calling = Calling(bytes([call]) * 16, round, base.head, {B.peer_id}, seen=Shown(rules, LAYOUT, A))
     calling.entered[B.peer_id] = members[B.peer_id]
-    return make_seal(calling, members[A.peer_id], coordinator=A.peer_id, manifest=rules, layout=LAYOUT)
+    return make_roster(calling, members[A.peer_id], coordinator=A.peer_id, manifest=rules, layout=LAYOUT)
 
 
 def averaged(index: int) -> bytes:
@@ -87,7 +87,7 @@ class Example:
     """Two commits of a run of two: leases alone, then a first average."""
 
     rules: Manifest
-    seals: list[Seal]
+    seals: list[Roster]
     chunks: list[bytes]
     bodies: list[Body]
     commits: list[Commit]
@@ -122,7 +122,7 @@ def vectors() -> dict[str, bytes]:
     made = example()
     first, second = made.seals
     roster, commit = hash_of(second), hash_of(made.bodies[1])
-    signature = A.sign(seal_bytes(roster))
+    signature = A.sign(signed_roster_bytes(roster))
     part = next(part for part in second.parts if PEERS[part.reducer] is A)
     b = PEERS.index(B)
     vote = made.commits[1].votes[b]

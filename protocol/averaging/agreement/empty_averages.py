@@ -43,11 +43,11 @@ def empty_reducers(state: RoundState, notary: Notary | None) -> list[int]:
 
     reducers: set[int] = set()
     has_full_partition = False
-    for part in state.seal.parts:
-        in_part = digests[part.first : part.first + part.count]
+    for partition in state.roster.parts:
+        in_part = digests[partition.first : partition.first + partition.count]
         empty = [digest for digest in in_part if digest is not None and digest in state.averages.empty]
         # An attestation names the actual reducer, which is another one after a reassignment.
-        reducers.update(state.averages.attested_by.get(digest, part.reducer) for digest in empty)
+        reducers.update(state.averages.attested_by.get(digest, partition.reducer) for digest in empty)
         if not empty:
             has_full_partition = True
 
@@ -62,7 +62,7 @@ def _are_enough_contributors_alive(state: RoundState, notary: Notary | None) -> 
     # A reducer gives a member up before this peer does, if it has waited for longer or was told of the crash.
     suspicious = waits.SUSPICIOUS(state.silence)
     # A reducer that has failed a check may also withhold its contribution from the one that replaces it.
-    expected = [member for member in expected_members(state.seal) if member not in state.presence.doubted]
+    expected = [member for member in expected_members(state.roster) if member not in state.presence.doubted]
     alive = [member for member in expected if state.presence.absent_for(member) <= suspicious]
     if not alive:
         return False

@@ -15,7 +15,7 @@ from atoll.protocol.base import waits
 from atoll.protocol.base.errors import TransportError
 from atoll.protocol.rules.averaged_chunk import check_all
 from atoll.protocol.rules.deadline import ASSUMED, SLOWEST, encoded_size
-from atoll.protocol.wire.messages import Body, Commit, Part
+from atoll.protocol.wire.messages import Body, Commit, Partition
 from atoll.protocol.wire.transport import PeerId
 
 
@@ -92,25 +92,25 @@ class Gatherer:
             parts = self._work.unfinished()
             if state.has_commit and self._work.deferred:
                 # A reducer that has left the round does not answer a deferred stream, so only one that delivers counts.
-                parts = [part for part in parts if self._delivers(part)]
+                parts = [partition for partition in parts if self._delivers(partition)]
             since = max(since, state.averages.arrived_at)
             # Allow twice the time in which one chunk arrives on each of the streams, which share the link.
             patience += 2 * len(parts) * self._download_seconds / len(state.averages.chunks)
         if not parts:
             return False
-        if not all(state.is_trusted(part.reducer) for part in parts):
+        if not all(state.is_trusted(partition.reducer) for partition in parts):
             return False
         return state.now() - since < patience
 
-    def _delivers(self, part: Part) -> bool:
+    def _delivers(self, partition: Partition) -> bool:
         """Return whether a partition lacks averages, and its stream either was never deferred or has brought one."""
-        chunks = self._state.averages.chunks[part.first : part.first + part.count]
-        return None in chunks and (part.first not in self._work.deferred or any(chunks))
+        chunks = self._state.averages.chunks[partition.first : partition.first + partition.count]
+        return None in chunks and (partition.first not in self._work.deferred or any(chunks))
 
     @cached_property
     def _download_seconds(self) -> float:
         """The ideal time in which this member receives all averages. The reducers' uplinks may be the limit."""
         state = self._state
-        size = encoded_size(state.wire, state.around.manifest.codec.format, state.seal.members)
-        rate = state.seal.members[state.me].download or ASSUMED
+        size = encoded_size(state.wire, state.around.manifest.codec.format, state.roster.members)
+        rate = state.roster.members[state.me].download or ASSUMED
         return max(size / max(rate, SLOWEST), state.times.ideal)

@@ -42,7 +42,7 @@ def _lost_members(state: RoundState, voter: Voter) -> set[int]:
 
     # Two members behind NAT may never hear each other. A reachable one hears all, and says when it gives up. It
     # would wait for our own vote, however, if we refuse what others have signed.
-    hidden = {number for number, member in enumerate(state.seal.members) if not member.reachable}
+    hidden = {number for number, member in enumerate(state.roster.members) if not member.reachable}
     is_reachable_member_left = len(hidden | lost) < count
     voted = (proposal for proposal in voter.proposals.values() if proposal.votes)
     is_dissenting = any(map(voter.has_doubted_average, voted))

@@ -51,7 +51,7 @@ class Voter:
         self._checker = checker
         self._is_only_round = state.around.manifest.round.in_flight == 1
         """Whether the run has one round in flight at a time, so that no other can change the head meanwhile."""
-        self.votes_needed = votes_needed(state.seal, state.around.manifest)
+        self.votes_needed = votes_needed(state.roster, state.around.manifest)
         self.proposals: dict[bytes, Proposal] = {}
         """The proposals by commit id."""
         self.signed: bytes | None = None
@@ -132,7 +132,7 @@ class Voter:
             # If half of the members have slow downlinks, the round needs their votes although we had all averages long
             # before them.
             transfer = max(transfer, state.times.ideal)
-            if not all(member.download for member in state.seal.members):  # The ideal time is then only a guess.
+            if not all(member.download for member in state.roster.members):  # The ideal time is then only a guess.
                 transfer = max(transfer, state.around.window)
         patience = waits.VOTE(state.silence) + transfer
         if state.now() - state.after_stall(self.signed_at) <= patience:
@@ -184,15 +184,15 @@ class Voter:
             entries.append(ChunkEntry(digest, average.contributors))
 
         # The body records how much of each member was clipped, and then who is a free rider.
-        fragment = around.layout.fragment(state.seal.fragment)
+        fragment = around.layout.fragment(state.roster.fragment)
         clipped = clipping_of(averages, len(state.members), fragment) if is_robust else b""
-        clipped += idleness_of(averages, len(state.members), state.seal.helpers)
+        clipped += idleness_of(averages, len(state.members), state.roster.helpers)
 
         state_digest = await around.replica.digest(around.transport)
         if around.replica.position != position:
             return None
         return make_body(
-            state.seal, state.roster_id, position, state_digest, entries, around.manifest, around.layout, clipped
+            state.roster, state.roster_id, position, state_digest, entries, around.manifest, around.layout, clipped
         )
 
     def _is_open(self, proposal: Proposal) -> bool:
@@ -233,8 +233,8 @@ class Voter:
         """The seconds that the all-reduce takes, as far as this member can tell."""
         state = self._state
         seconds = state.averages.whole_since - state.started
-        for part in state.seal.parts:
-            if part.reducer == state.me and part.count * len(state.members) > 2 * len(state.averages.chunks):
+        for partition in state.roster.parts:
+            if partition.reducer == state.me and partition.count * len(state.members) > 2 * len(state.averages.chunks):
                 # A reducer of more than two equal shares has all averages long before it has sent them.
                 return max(seconds, state.times.ideal)
         return seconds
@@ -243,7 +243,7 @@ class Voter:
 
     def in_turn(self) -> bool:
         """Return whether all commits before this round's have been applied. Only voting waits for this."""
-        return self._is_only_round or self._state.around.replica.position.head.outer_step == self._state.place
+        return self._is_only_round or self._state.around.replica.position.head.outer_step == self._state.slot
 
     def _builds_on_head(self, body: Body) -> bool:
         return self._is_only_round or body.parent == self._state.around.replica.position.head.id
@@ -252,7 +252,7 @@ class Voter:
         """Wait until ``body`` builds on this peer's head. Return False if it never will."""
         state = self._state
         while not self._builds_on_head(body):
-            if state.around.replica.position.head.outer_step > state.place or state.outcome.done():
+            if state.around.replica.position.head.outer_step > state.slot or state.outcome.done():
                 return False
             await state.changed.wait(waits.RETRY(state.silence))
         return True
@@ -292,7 +292,7 @@ class Voter:
             return False
         check_child(body, around.replica.position, around.manifest, around.layout)
         if body.state != await around.replica.digest(around.transport):
-            raise PeerMisbehaved("a body that attests another state than this peer's", self._state.seal.coordinator)
+            raise PeerMisbehaved("a body that attests another state than this peer's", self._state.roster.coordinator)
         if self._checker is not None:
             return await self._check_averages(proposal, self._checker)
         # Without round.check, a member only compares the body with what the reducers have sent it. More of that can
@@ -328,7 +328,7 @@ class Voter:
         state = self._state
         began = state.now()
         while (index := self._first_conflict(proposal.body)) is not None:
-            reducer = next(part.reducer for part in state.seal.parts if index in chunks_of(part))
+            reducer = next(partition.reducer for partition in state.roster.parts if index in chunks_of(partition))
             proposer = state.peers.index(proposal.by)
             voters = set(proposal.votes) - {state.me, reducer}
             has_witness = bool(voters - {proposer})

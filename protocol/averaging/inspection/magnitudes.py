@@ -18,7 +18,7 @@ from atoll.protocol.diloco.robust import FEWEST, LENGTH_LIMIT, norm_of
 from atoll.protocol.rules.averaged_chunk import Averaged, unpack
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.messages import Seal
+from atoll.protocol.wire.messages import Roster
 
 from ..contribution import Contribution
 
@@ -41,10 +41,10 @@ PROBES = 5
 class Gauge:
     """Decodes and measures the chunks of one round. Its methods are CPU-heavy and thread-safe."""
 
-    def __init__(self, manifest: Manifest, seal: Seal) -> None:
-        self.members = seal.members
-        self.merging = manifest.merging.of(seal.fragment)
-        self.layout = manifest.layout.wire(seal.fragment, seal.rank)
+    def __init__(self, manifest: Manifest, roster: Roster) -> None:
+        self.members = roster.members
+        self.merging = manifest.merging.of(roster.fragment)
+        self.layout = manifest.layout.wire(roster.fragment, roster.rank)
         self.codec = get_codec(manifest.codec.format)
         self.averages = averages_codec(manifest.codec.format)
 

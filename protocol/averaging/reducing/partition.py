@@ -13,11 +13,11 @@ from atoll.protocol.codecs import Codec
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.rules.pace import Course
-from atoll.protocol.wire.messages import Member, Part
+from atoll.protocol.wire.messages import Member, Partition
 from atoll.protocol.wire.transport import Stream, Transport
 
 from ..aggregators import aggregator
-from ..contribution import Witness
+from ..contribution import AuditHook
 from ..link_meter import Burst
 from ..notary import Attester
 
@@ -32,7 +32,7 @@ class PartitionState:
         codec: Codec,
         members: Sequence[Member],
         me: int,
-        part: Part,
+        partition: Partition,
         *,
         merging: Merging,
         silence: float,
@@ -41,7 +41,7 @@ class PartitionState:
         refused: Callable[[int, str, Fault], None],
         floor: Callable[[], float],
         silent: Callable[[int], float],
-        witness: Witness | None = None,
+        witness: AuditHook | None = None,
         course: Course | None = None,
         on_burst: Callable[[int, int], None] | None = None,
         attester: Attester | None = None,
@@ -56,7 +56,7 @@ class PartitionState:
         self._merging = merging
         """The merge rule of the partition's fragment."""
         self._aggregator = aggregator(merging, codec, layout, members)
-        self.part = part
+        self.part = partition
         self._silence = silence
         self._cutoff = cutoff
         self._sink = sink
@@ -64,16 +64,16 @@ class PartitionState:
         self._floor = floor
         self._silent = silent
         self._witness = witness
-        self._course = course or Course(part)
+        self._course = course or Course(partition)
         self._on_burst = on_burst
         self._attester = attester
         self._throttle = throttle
         self._unmeasured_wait = unmeasured_wait
         self._bursts: dict[int, Burst] = {}
         self._began = transport.now()
-        self._low = part.first
+        self._low = partition.first
         """The first chunk that has not been averaged, where the window starts."""
-        self._end = part.first + part.count
+        self._end = partition.first + partition.count
         self._contributors: dict[int, list[int]] = {}
         """Per unfinished chunk, the members whose contributions were added, in that order."""
         self._locks: dict[int, asyncio.Lock] = {}

@@ -20,7 +20,7 @@ from atoll.protocol.base.errors import PeerMisbehaved, PeerSlow, TransportError
 from atoll.protocol.rules.averaged_chunk import hash_chunk
 from atoll.protocol.rules.pace import MARGIN, Course, course_of
 from atoll.protocol.wire.control_messages import Receipt
-from atoll.protocol.wire.messages import Part, size_of
+from atoll.protocol.wire.messages import Partition, size_of
 from atoll.protocol.wire.transport import Stream
 
 from .traffic import Traffic
@@ -34,7 +34,7 @@ Key = tuple[int, int]
 
 @dataclass
 class _Assignment:
-    part: Part
+    part: Partition
     task: asyncio.Task[None]
     """Reduces the partition here, or exchanges it with its reducer."""
     progressed_at: float
@@ -60,45 +60,47 @@ class PartitionWork:
         self._arrived: Counter[Key] = Counter()
         """Per partition, the number of averages that have arrived."""
 
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[Partition]:
         """Return the partitions with their current reducers, after any reassignments."""
         return [assignment.part for assignment in self._assignments.values()]
 
-    def unfinished(self) -> list[Part]:
+    def unfinished(self) -> list[Partition]:
         """Return those of :meth:`parts` whose tasks still run."""
         return [assignment.part for assignment in self._assignments.values() if not assignment.task.done()]
 
-    def progressed_at(self, part: Part) -> float:
+    def progressed_at(self, partition: Partition) -> float:
         """Return the time of the latest average of one of :meth:`parts`, or of its start."""
-        return self._assignments[part.first, part.count].progressed_at
+        return self._assignments[partition.first, partition.count].progressed_at
 
-    def finished_after(self, part: Part) -> float | None:
+    def finished_after(self, partition: Partition) -> float | None:
         """Return the seconds from the seal to the last average of a sealed partition, unless it was reassigned."""
-        key = part.first, part.count
-        is_reassigned = self._state.peers[part.reducer] in self._state.faults.failed or key not in self._assignments
-        if is_reassigned or self._arrived[key] < part.count:
+        key = partition.first, partition.count
+        is_reassigned = (
+            self._state.peers[partition.reducer] in self._state.faults.failed or key not in self._assignments
+        )
+        if is_reassigned or self._arrived[key] < partition.count:
             return None
-        return self.progressed_at(part) - self._state.started
+        return self.progressed_at(partition) - self._state.started
 
     # --- starting and ending
 
-    def take(self, part: Part) -> None:
+    def take(self, partition: Partition) -> None:
         """Start work on a partition, as its reducer or as a contributor. A helper only reduces."""
         state = self._state
-        if part.reducer == state.me:
-            task = state.spawn(self._reduce(part))
+        if partition.reducer == state.me:
+            task = state.spawn(self._reduce(partition))
         elif not state.is_helper:
-            progress = Progress.of(part)
-            task = state.spawn(self._exchange(part, progress))
+            progress = Progress.of(partition)
+            task = state.spawn(self._exchange(partition, progress))
             self._exchanges[task] = progress
         else:
             return
-        self._assignments[part.first, part.count] = _Assignment(part, task, state.now())
+        self._assignments[partition.first, partition.count] = _Assignment(partition, task, state.now())
         state.changed.pulse()
 
-    def stop(self, part: Part) -> None:
+    def stop(self, partition: Partition) -> None:
         """Give up one of :meth:`parts`."""
-        key = part.first, part.count
+        key = partition.first, partition.count
         self._assignments.pop(key).task.cancel()
         if (reducer := self._serving.pop(key, None)) is not None:
             reducer.close()
@@ -146,14 +148,14 @@ class PartitionWork:
             return contribution
         return watched(contribution, self._state.around.witness)
 
-    def _course(self, part: Part) -> Course:
+    def _course(self, partition: Partition) -> Course:
         """Return the order in which a partition is averaged, with this member's own times for the slow members."""
         state = self._state
-        turn = state.place // state.around.layout.fragments
+        turn = state.slot // state.around.layout.fragments
         window = 0.0
-        if part in state.seal.parts:
+        if partition in state.roster.parts:
             window = state.times.ideal + state.times.spare
-        course = replace(course_of(state.seal, part, turn), spare=state.times.spare, window=window)
+        course = replace(course_of(state.roster, partition, turn), spare=state.times.spare, window=window)
         return replace(course, is_trained_through=state.around.manifest.trains_through)
 
     def _hold(self, index: int, data: bytes, digest: bytes | None = None) -> None:
@@ -173,28 +175,28 @@ class PartitionWork:
 
     # --- as a reducer
 
-    def _reduce(self, part: Part) -> Coroutine[Any, Any, None]:
+    def _reduce(self, partition: Partition) -> Coroutine[Any, Any, None]:
         """Create the reducer of a partition, which serves streams from now on, and return its work."""
         state = self._state
         around = state.around
-        course = self._course(part)
+        course = self._course(partition)
         # Members time their receipts from the seal, so a partition that was reassigned later sends none.
-        sends_receipts = state.is_paced and part in state.seal.parts
+        sends_receipts = state.is_paced and partition in state.roster.parts
         window_left = state.started + around.window - state.now()
         reducer = Reducer(
             around.transport,
             state.wire,
             around.replica.codec,
-            state.seal.members,
+            state.roster.members,
             state.me,
-            part,
+            partition,
             merging=state.merging,
             silence=state.silence,
             cutoff=state.ends - waits.VOTE(state.silence),
             sink=self._hold,
             refused=state.log_refusal,
             floor=lambda: state.after_stall(state.started),
-            silent=state.presence.absent_for if part in state.seal.parts else self._absent_from_reassigned,
+            silent=state.presence.absent_for if partition in state.roster.parts else self._absent_from_reassigned,
             witness=around.witness,
             course=course,
             attester=self._checker.attester(course) if self._checker is not None else None,
@@ -202,7 +204,7 @@ class PartitionWork:
             throttle=self.throttle,
             unmeasured_wait=max(window_left, state.silence) if state.is_paced else math.inf,
         )
-        self._serving[part.first, part.count] = reducer
+        self._serving[partition.first, partition.count] = reducer
         return reducer.run(self._own())
 
     def _absent_from_reassigned(self, member: int) -> float:
@@ -237,14 +239,14 @@ class PartitionWork:
 
     # --- as a contributor
 
-    async def _exchange(self, part: Part, progress: Progress) -> None:
+    async def _exchange(self, partition: Partition, progress: Progress) -> None:
         """Exchange a partition with its reducer until all averages have arrived, reconnecting while the round lasts."""
         state = self._state
         around = state.around
-        reducer = state.peers[part.reducer]
-        if state.theta is not None and not self._is_sent_to(part) and self._would_delay_portion():
+        reducer = state.peers[partition.reducer]
+        if state.theta is not None and not self._is_sent_to(partition) and self._would_delay_portion():
             # This slow member sends nothing to this partition, so it opens the stream only after its portion is sent.
-            self.deferred.add(part.first)
+            self.deferred.add(partition.first)
             if not await self._wait_for_portion():
                 return  # The averages exist already, and are fetched by hash.
         while True:
@@ -252,7 +254,7 @@ class PartitionWork:
             try:
                 stream = await around.transport.open(reducer, REDUCE, timeout=state.silence)
                 with self.traffic.counting(stream):
-                    hello = Hello(state.seal, state.signature, part.first, part.count, progress.due)
+                    hello = Hello(state.roster, state.signature, partition.first, partition.count, progress.due)
                     await exchange(
                         stream,
                         hello,
@@ -261,21 +263,21 @@ class PartitionWork:
                         transport=around.transport,
                         layout=state.wire,
                         codec=around.replica.codec,
-                        members=state.seal.members,
+                        members=state.roster.members,
                         me=state.me,
                         merging=state.merging,
                         silence=state.silence,
                         own=self._own(),
                         sink=self._hold,
-                        course=self._course(part),
+                        course=self._course(partition),
                         notary=self._checker.notary if self._checker is not None else None,
-                        gate=self._gate(part),
+                        gate=self._gate(partition),
                     )
                 return
             except (PeerMisbehaved, PeerSlow) as error:
-                state.faults.distrusted.add(part.reducer)
+                state.faults.distrusted.add(partition.reducer)
                 state.faults.observed[reducer] = None
-                state.log_refusal(part.reducer, str(error), error.fault)
+                state.log_refusal(partition.reducer, str(error), error.fault)
                 state.changed.pulse()
                 return
             except (TransportError, TimeoutError):
@@ -288,7 +290,7 @@ class PartitionWork:
                     await stream.close()
             await asyncio.sleep(waits.RETRY(state.silence))
 
-    def _gate(self, part: Part) -> Callable[[int], Awaitable[None]] | None:
+    def _gate(self, partition: Partition) -> Callable[[int], Awaitable[None]] | None:
         """Return a function that holds a small partition back, so that it ends together with the largest.
 
         Streams share a link equally. The largest reducer would otherwise idle at first, and then be the bottleneck. For
@@ -296,13 +298,13 @@ class PartitionWork:
         ideal time has passed.
         """
         state = self._state
-        largest = max(state.seal.parts, key=lambda other: other.count)
-        is_small = largest.count >= UNEVEN_RATIO * part.count
-        if not is_small or part not in state.seal.parts or state.me in state.slow:
+        largest = max(state.roster.parts, key=lambda other: other.count)
+        is_small = largest.count >= UNEVEN_RATIO * partition.count
+        if not is_small or partition not in state.roster.parts or state.me in state.slow:
             return None
 
         async def wait(position: int) -> None:
-            share = (position - part.first) / part.count
+            share = (position - partition.first) / partition.count
             while self._arrived[largest.first, largest.count] < share * largest.count and not state.reassigned:
                 seconds_left = state.started + share * state.times.ideal - state.now()
                 if seconds_left <= 0:
@@ -315,18 +317,18 @@ class PartitionWork:
         """Return whether the rosters with which all of its streams begin exceed the margin of this member's portion."""
         state = self._state
         contribution, _ = self.traffic.mean_chunk_sizes()
-        return len(state.seal.parts) * size_of(state.seal) > (1 - MARGIN) * state.slow[state.me] * contribution
+        return len(state.roster.parts) * size_of(state.roster) > (1 - MARGIN) * state.slow[state.me] * contribution
 
     async def _wait_for_portion(self) -> bool:
         """Wait for the receipts of this slow member's portion. Return False if a proposal or the outcome came first."""
         state = self._state
-        receipts_due = sum(map(self._is_sent_to, state.seal.parts))
+        receipts_due = sum(map(self._is_sent_to, state.roster.parts))
         while state.meter.receipts < receipts_due:
             if state.outcome.done() or state.averages.proposed:
                 return False
             await state.changed.wait(state.silence)
         return True
 
-    def _is_sent_to(self, part: Part) -> bool:
+    def _is_sent_to(self, partition: Partition) -> bool:
         """Return whether this member's contribution, or its portion, has any chunk of a partition."""
-        return self._course(part).start(self._state.me) < part.first + part.count
+        return self._course(partition).start(self._state.me) < partition.first + partition.count

@@ -8,7 +8,7 @@ from atoll.protocol.membership.messenger import Messenger
 from atoll.protocol.rules.cost import slow_uplinks
 from atoll.protocol.rules.leader_order import rank
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.messages import Seal
+from atoll.protocol.wire.messages import Roster
 from atoll.protocol.wire.transport import PeerId
 
 
@@ -23,9 +23,9 @@ class Presence:
         started: When the round began. No silence counts from before that.
     """
 
-    def __init__(self, seal: Seal, me: int, manifest: Manifest, messenger: Messenger, started: float) -> None:
-        self._peers = list(map(PeerId, seal.peers))
-        self._member_count = len(seal.members)
+    def __init__(self, roster: Roster, me: int, manifest: Manifest, messenger: Messenger, started: float) -> None:
+        self._peers = list(map(PeerId, roster.peers))
+        self._member_count = len(roster.members)
         self._me = me
         self._messenger = messenger
         self._started = started
@@ -36,9 +36,9 @@ class Presence:
         """Those that have said that they leave the round, or whose tickets have ended."""
         self.doubted: set[int] = set()
         """Reducers that have failed this peer's checks. It signs none of their averages, and they do not lead."""
-        self.maybe_slow = _maybe_slow(seal, manifest)
+        self.maybe_slow = _maybe_slow(roster, manifest)
         """The members whose links are slow, or are not measured yet and were given no partition."""
-        self.leader_order = _order_leaders(seal, manifest, self.maybe_slow)
+        self.leader_order = _order_leaders(roster, manifest, self.maybe_slow)
 
     def silent_for(self, member: int) -> float:
         """Return the seconds since a member was last heard."""
@@ -65,31 +65,31 @@ class Presence:
                 self._messenger.give_up(self._peers[member])
 
 
-def _maybe_slow(seal: Seal, manifest: Manifest) -> set[int]:
-    maybe_slow = set(seal.slow)
-    if manifest.round.pace == "majority" and seal.parts:
-        unmeasured = {number for number, member in enumerate(seal.members) if not member.upload}
-        reducers = {part.reducer for part in seal.parts}
+def _maybe_slow(roster: Roster, manifest: Manifest) -> set[int]:
+    maybe_slow = set(roster.slow)
+    if manifest.round.pace == "majority" and roster.parts:
+        unmeasured = {number for number, member in enumerate(roster.members) if not member.upload}
+        reducers = {partition.reducer for partition in roster.parts}
         maybe_slow |= unmeasured - reducers
     if manifest.trains_through:  # Such a round waits for far slower links without listing them.
-        maybe_slow.update(map(seal.peers.index, slow_uplinks(seal.members)))
+        maybe_slow.update(map(roster.peers.index, slow_uplinks(roster.members)))
     return maybe_slow
 
 
-def _order_leaders(seal: Seal, manifest: Manifest, maybe_slow: set[int]) -> list[int]:
+def _order_leaders(roster: Roster, manifest: Manifest, maybe_slow: set[int]) -> list[int]:
     """Return the order in which the members lead: the coordinator, the reachable members, then the others.
 
     A hash decides within each group. Members that may be slow go to the end, even the coordinator. If nodes train
     through rounds, the reducers follow the coordinator, since it gives no partition to a member that has failed.
     Members heed only their leader, so this must stay the order that released nodes derive.
     """
-    coordinator = seal.peers.index(seal.coordinator)
-    preferred = {part.reducer for part in seal.parts if manifest.trains_through}
+    coordinator = roster.peers.index(roster.coordinator)
+    preferred = {partition.reducer for partition in roster.parts if manifest.trains_through}
 
     def priority(member: int) -> tuple[bool, bool, bytes]:
-        tie_break = rank(seal.run, seal.base.id, PeerId(seal.members[member].peer))
-        return member not in preferred, not seal.members[member].reachable, tie_break
+        tie_break = rank(roster.run, roster.base.id, PeerId(roster.members[member].peer))
+        return member not in preferred, not roster.members[member].reachable, tie_break
 
-    others = [member for member in range(len(seal.members)) if member != coordinator]
+    others = [member for member in range(len(roster.members)) if member != coordinator]
     order = [coordinator, *sorted(others, key=priority)]
     return sorted(order, key=lambda member: member in maybe_slow)

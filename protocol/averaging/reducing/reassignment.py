@@ -13,7 +13,7 @@ from atoll.protocol.rules.cost import Routes, cut, divide
 from atoll.protocol.rules.deadline import chunk_seconds, transfer_seconds
 from atoll.protocol.rules.versions import MERGING_PROTOCOL
 from atoll.protocol.wire.control_messages import Reassign
-from atoll.protocol.wire.messages import Part
+from atoll.protocol.wire.messages import Partition
 
 from .partition_work import PartitionWork
 
@@ -51,11 +51,11 @@ def _consecutive(indices: Sequence[int]) -> list[range]:
     return ranges
 
 
-def _covers(outer: Part, inner: Part) -> bool:
+def _covers(outer: Partition, inner: Partition) -> bool:
     return outer.first <= inner.first and inner.first + inner.count <= outer.first + outer.count
 
 
-def _overlaps(one: Part, other: Part) -> bool:
+def _overlaps(one: Partition, other: Partition) -> bool:
     return one.first < other.first + other.count and other.first < one.first + one.count
 
 
@@ -72,39 +72,39 @@ class Reassigner:
 
     # --- noticing failed reducers
 
-    def _is_working(self, part: Part) -> bool:
+    def _is_working(self, partition: Partition) -> bool:
         """Return whether a partition's reducer may still deliver: it is alive and has made progress recently.
 
         Being alive is not enough, because a process with hung threads or a hung disk still answers pings.
         """
         state = self._state
-        if part.reducer == state.me:
+        if partition.reducer == state.me:
             return True
-        if not state.is_trusted(part.reducer):
+        if not state.is_trusted(partition.reducer):
             return False
-        patience = self._stall_limit(part)
-        last_progress = state.after_stall(self._work.progressed_at(part))
+        patience = self._stall_limit(partition)
+        last_progress = state.after_stall(self._work.progressed_at(partition))
         stalled_for = state.now() - last_progress
-        return stalled_for <= patience and part not in self._late_parts()
+        return stalled_for <= patience and partition not in self._late_parts()
 
-    def _stall_limit(self, part: Part) -> float:
+    def _stall_limit(self, partition: Partition) -> float:
         """Return the seconds for which a partition may yield no average before it is reassigned.
 
         A reducer may wait one failure timeout for a member, plus twice a chunk's transfer time, and the spare time for
         slow members. Waiting much longer would leave another reducer no time to average the partition again.
         """
         state = self._state
-        sizes = self._sizes(part)
+        sizes = self._sizes(partition)
         whole_partition = transfer_seconds(sum(sizes), len(state.members), state.times.rate)
         one_chunk = chunk_seconds(max(sizes, default=0), len(state.members), state.times.rate)
         return waits.REDUCER(state.silence) + max(whole_partition, 3 * one_chunk) + state.times.spare
 
-    def _sizes(self, part: Part) -> list[int]:
+    def _sizes(self, partition: Partition) -> list[int]:
         codec = self._state.around.replica.codec
         chunks = self._state.wire
-        return [chunks.codec_of(index, codec).encoded_size(chunks.size(index)) for index in chunks_of(part)]
+        return [chunks.codec_of(index, codec).encoded_size(chunks.size(index)) for index in chunks_of(partition)]
 
-    def _late_parts(self) -> list[Part]:
+    def _late_parts(self) -> list[Partition]:
         """Return the partitions that progress so slowly that no other reducer could finish them in time.
 
         If several and more than half are late, none is returned, because this member or the links are the likely cause.
@@ -119,24 +119,27 @@ class Reassigner:
         allowed = 0.75 * transfer_budget
 
         chunks = state.averages.chunks
-        arrived = {part: sum(chunks[index] is not None for index in chunks_of(part)) for part in state.seal.parts}
-        done = [part for part, count in arrived.items() if count == part.count]
-        are_most_done = 2 * len(done) > len(state.seal.parts)
+        arrived = {
+            partition: sum(chunks[index] is not None for index in chunks_of(partition))
+            for partition in state.roster.parts
+        }
+        done = [partition for partition, count in arrived.items() if count == partition.count]
+        are_most_done = 2 * len(done) > len(state.roster.parts)
         start = began + waits.EXCHANGE(state.silence)
-        late: list[Part] = []
-        for part, count in arrived.items():
-            next_due = start + allowed * (count + 1) / part.count
-            if are_most_done and 2 * count < part.count and self._is_unmeasured(part.reducer):
+        late: list[Partition] = []
+        for partition, count in arrived.items():
+            next_due = start + allowed * (count + 1) / partition.count
+            if are_most_done and 2 * count < partition.count and self._is_unmeasured(partition.reducer):
                 next_due = began + state.silence  # Its partition was sized by a guess, which has proved far too high.
-            if count < part.count and now > next_due:
-                late.append(part)
-        if len(late) > 1 and 2 * len(late) > len(state.seal.parts):
+            if count < partition.count and now > next_due:
+                late.append(partition)
+        if len(late) > 1 and 2 * len(late) > len(state.roster.parts):
             return []
         return late
 
     def _is_unmeasured(self, reducer: int) -> bool:
         state = self._state
-        return state.is_paced and reducer < len(state.members) and not state.seal.members[reducer].upload
+        return state.is_paced and reducer < len(state.members) and not state.roster.members[reducer].upload
 
     def _is_only_late(self, reducer: int) -> bool:
         """Return whether a stalled reducer is not at fault, because it is still there and has promised no rate."""
@@ -148,21 +151,21 @@ class Reassigner:
         """Reassign the missing chunks of failed reducers to live members. Contributors then encode them again."""
         state = self._state
         parts = self._work.parts()
-        working = [part for part in parts if self._is_working(part)]
-        covered = {index for part in working for index in chunks_of(part)}
+        working = [partition for partition in parts if self._is_working(partition)]
+        covered = {index for partition in working for index in chunks_of(partition)}
         missing = (index for index, digest in enumerate(state.averages.chunks) if digest is None)
         orphaned = [index for index in missing if index not in covered]
         if not orphaned:
             return
-        self._blame_stalled([part for part in parts if part not in working], orphaned)
+        self._blame_stalled([partition for partition in parts if partition not in working], orphaned)
 
         new_parts = self._assign(orphaned)
         if not new_parts:
             return
         generation = next_generation(self.generation, state.presence.leader_order.index(state.me))
         message = Reassign(state.roster_id, generation, new_parts)
-        logged_parts = [[state.peers[part.reducer], part.first, part.count] for part in new_parts]
-        state.around.events("reassign", round=state.seal.round, parts=logged_parts)
+        logged_parts = [[state.peers[partition.reducer], partition.first, partition.count] for partition in new_parts]
+        state.around.events("reassign", round=state.roster.round, parts=logged_parts)
         state.around.messenger.post_all(state.peers, message)
         self._issued.append(message)
         self._apply(message)
@@ -172,29 +175,31 @@ class Reassigner:
         for message in self._issued:
             self._state.around.messenger.post_all(self._state.peers, message)
 
-    def _blame_stalled(self, stalled: Sequence[Part], orphaned: Sequence[int]) -> None:
+    def _blame_stalled(self, stalled: Sequence[Partition], orphaned: Sequence[int]) -> None:
         """Record a failure for each reducer of a ``stalled`` partition that has left chunks ``orphaned``."""
         state = self._state
         is_fruitless = state.is_mostly_empty(state.averages.are_empty())
-        for part in stalled:
-            if not any(index in chunks_of(part) for index in orphaned):
+        for partition in stalled:
+            if not any(index in chunks_of(partition) for index in orphaned):
                 continue
-            reducer = state.peers[part.reducer]
+            reducer = state.peers[partition.reducer]
             state.faults.failed[reducer] = None
             if is_fruitless:  # The reducer may have been the first to abort the round.
                 continue
-            if self._is_only_late(part.reducer):
+            if self._is_only_late(partition.reducer):
                 continue
             state.faults.observed[reducer] = None
-            if part.reducer not in state.faults.distrusted:  # A distrusted reducer has already been reported.
-                fault = Fault.SLOW if state.presence.is_alive(part.reducer) else Fault.GONE
-                state.log_refusal(part.reducer, f"its part {part.first}+{part.count} has stalled or is too slow", fault)
+            if partition.reducer not in state.faults.distrusted:  # A distrusted reducer has already been reported.
+                fault = Fault.SLOW if state.presence.is_alive(partition.reducer) else Fault.GONE
+                state.log_refusal(
+                    partition.reducer, f"its part {partition.first}+{partition.count} has stalled or is too slow", fault
+                )
 
-    def _assign(self, orphaned: Sequence[int]) -> list[Part]:
+    def _assign(self, orphaned: Sequence[int]) -> list[Partition]:
         """Return new partitions for the ``orphaned`` chunks. Short ranges go to the members in turn."""
         direct, relayed = self._replacement_reducers()
         unfinished = self._count_unfinished()
-        new_parts: list[Part] = []
+        new_parts: list[Partition] = []
         for chunks in _consecutive(orphaned):
             available = [member for member in direct if unfinished[member] < MAX_REDUCED // 2]
             if not available:
@@ -203,7 +208,7 @@ class Reassigner:
                 pieces = self._divide_among([*available, *relayed], chunks)
             else:
                 next_in_turn = available[len(new_parts) % len(available)]
-                pieces = [Part(next_in_turn, chunks.start, len(chunks))]
+                pieces = [Partition(next_in_turn, chunks.start, len(chunks))]
             new_parts += pieces
             unfinished.update(piece.reducer for piece in pieces)
         return new_parts
@@ -211,7 +216,7 @@ class Reassigner:
     def _replacement_reducers(self) -> tuple[list[int], list[int]]:
         """Return the members that can take over chunks: this leader with the reachable ones, and the relayed ones."""
         state = self._state
-        members = state.seal.members
+        members = state.roster.members
         healthy = [
             member
             for member in range(len(members))
@@ -234,19 +239,21 @@ class Reassigner:
             return relayed, []  # The relay is better than a slow link.
         return direct, relayed
 
-    def _divide_among(self, reducers: Sequence[int], chunks: range) -> list[Part]:
+    def _divide_among(self, reducers: Sequence[int], chunks: range) -> list[Partition]:
         """Divide a range of chunks by the cost model, as the coordinator divides the whole fragment."""
         state = self._state
-        members = state.seal.members
+        members = state.roster.members
         rates = rates_of(members, reducers, state.around.manifest)
         awaited = [member for member in range(len(members)) if member not in state.slow]
         shares = divide(rates, awaited, Routes.of(members, state.around.relay))
         return cut(shares, chunks.start, len(chunks))
 
-    def _count_unfinished(self, replaced: Sequence[Part] = ()) -> Counter[int]:
+    def _count_unfinished(self, replaced: Sequence[Partition] = ()) -> Counter[int]:
         """Count each reducer's unfinished partitions, except those covered by ``replaced``."""
-        kept = (part for part in self._work.unfinished() if not any(_covers(new, part) for new in replaced))
-        return Counter(part.reducer for part in kept)
+        kept = (
+            partition for partition in self._work.unfinished() if not any(_covers(new, partition) for new in replaced)
+        )
+        return Counter(partition.reducer for partition in kept)
 
     # --- every member's side
 
@@ -282,29 +289,29 @@ class Reassigner:
         self._check_workload(message.parts)
         self.generation = message.generation
 
-        moved_chunks = {index for part in message.parts for index in chunks_of(part)}
+        moved_chunks = {index for partition in message.parts for index in chunks_of(partition)}
         old_parts = self._work.parts()
-        for part in message.parts:
-            for old in [old for old in old_parts if _overlaps(old, part)]:
+        for partition in message.parts:
+            for old in [old for old in old_parts if _overlaps(old, partition)]:
                 self._note_replaced(old)
                 is_helper = old.reducer >= len(state.members)
                 if is_helper or moved_chunks.issuperset(chunks_of(old)):
                     # The leader has given up on this reducer. Anything that it still sends would be a second version.
                     old_parts.remove(old)
                     self._work.stop(old)
-            self._work.take(part)
+            self._work.take(partition)
 
-    def _check_parts(self, parts: Sequence[Part]) -> None:
+    def _check_parts(self, parts: Sequence[Partition]) -> None:
         """Raise :class:`PeerMisbehaved` unless these are members' partitions, in order and within the fragment."""
         end = 0
-        for part in parts:
-            if part.reducer >= len(self._state.members) or part.count == 0 or part.first < end:
+        for partition in parts:
+            if partition.reducer >= len(self._state.members) or partition.count == 0 or partition.first < end:
                 raise PeerMisbehaved("a reassignment whose parts overlap, or are not in order")
-            end = part.first + part.count
+            end = partition.first + partition.count
         if end > len(self._state.averages.chunks):
             raise PeerMisbehaved("a reassignment outside the fragment")
 
-    def _check_workload(self, parts: Sequence[Part]) -> None:
+    def _check_workload(self, parts: Sequence[Partition]) -> None:
         """Raise :class:`PeerMisbehaved` if these new partitions are too many, in all or for one reducer.
 
         Each partition costs a task and a stream to a peer of the leader's choice.
@@ -312,19 +319,19 @@ class Reassigner:
         assigned = len(self._work.parts())
         if assigned + len(parts) > MAX_WORK * len(self._state.members):
             raise PeerMisbehaved(f"a reassignment of {len(parts)} parts, with {assigned} already assigned")
-        per_reducer = self._count_unfinished(replaced=parts) + Counter(part.reducer for part in parts)
+        per_reducer = self._count_unfinished(replaced=parts) + Counter(partition.reducer for partition in parts)
         if max(per_reducer.values(), default=0) > MAX_REDUCED:
             raise PeerMisbehaved(f"a reassignment that gives one reducer more than {MAX_REDUCED} parts")
 
-    def _note_replaced(self, part: Part) -> None:
+    def _note_replaced(self, partition: Partition) -> None:
         """Record that a partition's reducer was replaced. It is at fault only if this peer has seen it stall too."""
         state = self._state
-        if part.reducer == state.me:
+        if partition.reducer == state.me:
             # Should this member lead later, it takes over no chunks if others can.
             state.presence.maybe_slow.add(state.me)
             return
-        reducer = state.peers[part.reducer]
+        reducer = state.peers[partition.reducer]
         state.faults.failed[reducer] = None
-        has_stalled = state.now() - self._work.progressed_at(part) > state.silence
-        if has_stalled and not self._is_only_late(part.reducer):
+        has_stalled = state.now() - self._work.progressed_at(partition) > state.silence
+        if has_stalled and not self._is_only_late(partition.reducer):
             state.faults.observed[reducer] = None

@@ -77,7 +77,7 @@ class Traffic:
         sent, received = self._on_link()
         load = max((sent + received) / max(sum(self.own()), 1), 1.0)
         return Account(
-            state.seal,
+            state.roster,
             state.me,
             contribution,
             average,
@@ -94,7 +94,7 @@ class Traffic:
         layout = state.wire
         codec = state.around.replica.codec
         averages = averages_codec(codec.name)
-        contributors = sum(member.weight > 0 for member in state.seal.members)
+        contributors = sum(member.weight > 0 for member in state.roster.members)
         contribution = sum(layout.payload_sizes(codec)) / layout.count
         average = sum(own.average_size(size, contributors) for own, size in layout.coded(averages)) / layout.count
         arrived_sizes = [len(state.averages.held[digest]) for digest in state.averages.chunks if digest is not None]

@@ -38,7 +38,7 @@ from atoll.protocol.sync.download import RETRIES
 from atoll.protocol.sync.forks import averages, place_in
 from atoll.protocol.sync.server import Declined
 from atoll.protocol.wire.cursor import leased_at
-from atoll.protocol.wire.messages import Body, Commit, Head, Member, Seal, hash_of
+from atoll.protocol.wire.messages import Body, Commit, Head, Member, Roster, hash_of
 from atoll.protocol.wire.transport import PeerId
 
 from .commit_inbox import CommitInbox
@@ -181,17 +181,17 @@ class CommitApplier:
         lowest = max(self._context.head.height - RECENT + 1, 1)
         seen = await self._transport.offload(store.chain, left.id, lowest) if left is not None else []
         own: Member | None = None
-        seals: list[Seal] = []
+        rosters: list[Roster] = []
         for entry in await self._transport.offload(store.chain, self._context.head.id, lowest):
             commit = await self._transport.offload(store.commit, entry.id)
             if commit is None or commit.body.seal.run != self._manifest.run_id:
                 continue
-            seals.append(commit.body.seal)
+            rosters.append(commit.body.seal)
             if entry not in seen:
                 self._election.note_roster(commit.body.seal)
                 self._context.rosters.note_commit(commit.body)
                 own = next((member for member in commit.body.seal.members if member.peer == self._me), own)
-        self._election.recall_links(seals)
+        self._election.recall_links(rosters)
         has_measured = left is not None and self._context.rates.download > 0
         if own is not None and self._manifest.round.pace == "majority" and not has_measured:
             self._context.rates.recall(own.upload, own.download)
@@ -321,7 +321,7 @@ class CommitApplier:
         async with asyncio.timeout(timeout):
             return await self._context.fetcher.chunks(body, list(delays), self._flights.recent, delays)
 
-    def _donors(self, seal: Seal, ideal_seconds: float) -> dict[PeerId, float]:
+    def _donors(self, roster: Roster, ideal_seconds: float) -> dict[PeerId, float]:
         """Return the peers to ask for a commit's averages, each with the seconds to wait before that.
 
         They are asked in this order:
@@ -332,21 +332,21 @@ class CommitApplier:
         4. The members with slow uplinks, because the download ends only with the last chunk.
         """
         context = self._context
-        roster = [PeerId(peer) for peer in seal.peers if peer != self._me]
-        direct = [peer for peer in roster if context.is_direct(peer)]
-        relayed = [peer for peer in roster if peer not in direct]
+        in_round = [PeerId(peer) for peer in roster.peers if peer != self._me]
+        direct = [peer for peer in in_round if context.is_direct(peer)]
+        relayed = [peer for peer in in_round if peer not in direct]
         neighbours: list[PeerId] = []
         if context.is_crowded:
             # The same peers are chosen every time, so that their connections are reused.
             nearness = partial(rank, self._manifest.run_id, self._me.encode())
-            outside = [peer for peer in self._directory.candidates() if peer not in roster]
+            outside = [peer for peer in self._directory.candidates() if peer not in in_round]
             reachable = [peer for peer in outside if not self._directory.hidden(peer)]
             neighbours = sorted(reachable, key=nearness)[:NEIGHBOURS]
             relayed = sorted(relayed, key=lambda peer: (context.messenger.failing(peer), nearness(peer)))[:NEIGHBOURS]
         one_download = ideal_seconds + waits.LATENCY(context.silence)
-        slow = slow_uplinks(seal.members)
+        slow = slow_uplinks(roster.members)
         # A helper has only the averages that it has made, until it has fetched the others itself.
-        sources = direct if context.is_crowded else [peer for peer in direct if number_of(peer, seal) is not None]
+        sources = direct if context.is_crowded else [peer for peer in direct if number_of(peer, roster) is not None]
         relay_delay = 0.0
         if any(not context.messenger.failing(peer) and peer not in slow for peer in sources):
             attempts = 1 + RETRIES if neighbours else 1

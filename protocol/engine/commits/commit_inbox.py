@@ -12,7 +12,7 @@ from atoll.protocol.engine.shared.context import Context
 from atoll.protocol.engine.trigger.call_state import CallState
 from atoll.protocol.membership.backoff import Backoff
 from atoll.protocol.rules.commits import new_votes, verify_commit, votes_needed
-from atoll.protocol.rules.round_slots import place
+from atoll.protocol.rules.round_slots import slot_after
 from atoll.protocol.wire.control_messages import Ballot, Committed
 from atoll.protocol.wire.messages import Body, Commit, Head, Vote, better, hash_of
 from atoll.protocol.wire.transport import PeerId
@@ -210,7 +210,7 @@ class CommitInbox:
             return False
         is_single_peer = len(commit.body.seal.members) == 1
         is_lease_only = not commit.body.chunks
-        return is_single_peer or (is_lease_only and bool(rival.round.seal.parts))
+        return is_single_peer or (is_lease_only and bool(rival.round.roster.parts))
 
     def takes(self, commit: Commit, base: Head, fragment: int | None) -> bool:
         """Return whether a commit on our head takes the outer-step slot of the round for ``base`` and ``fragment``."""
@@ -221,13 +221,13 @@ class CommitInbox:
         # A lease-only commit takes no slot.
         if not commit.body.chunks or fragment is None:
             return False
-        return place(base, fragment, self._layout) == self._context.head.outer_step
+        return slot_after(base, fragment, self._layout) == self._context.head.outer_step
 
     def rival(self, commit: Commit) -> Flight | None:
         """Return the round in flight that a commit on our head displaces, if any."""
         for flight in self._flights:
             # Any commit resumes a frozen island, which must not train while a round is reading its weights.
-            if flight.paused or self.takes(commit, flight.round.seal.base, flight.round.seal.fragment):
+            if flight.paused or self.takes(commit, flight.round.roster.base, flight.round.roster.fragment):
                 return flight
         return None
 

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 from collections.abc import Collection
 
-from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
+from atoll.protocol.averaging.roster_builder import Calling, Shown, make_roster
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.diloco.round_schedule import PAUSED
@@ -30,8 +30,18 @@ from atoll.protocol.engine.trigger.round_trigger import Due, RoundTrigger
 from atoll.protocol.engine.trigger.who_calls import seats_for_newcomers
 from atoll.protocol.rules.commits import lacks_contributors
 from atoll.protocol.wire.connection import has_relay
-from atoll.protocol.wire.control_messages import Assist, Busy, Call, Enter, Heard, Refuse, Release, Report, Sealed
-from atoll.protocol.wire.messages import Member, hash_of, seal_bytes
+from atoll.protocol.wire.control_messages import (
+    Assist,
+    Busy,
+    Heard,
+    Invite,
+    Join,
+    Refuse,
+    Release,
+    Report,
+    SignedRoster,
+)
+from atoll.protocol.wire.messages import Member, hash_of, signed_roster_bytes
 from atoll.protocol.wire.transport import PeerId
 
 CAUTION = 1.1
@@ -85,15 +95,15 @@ class Coordinator:
         live = self._peer_progress.live()
         own_report = live.pop(self._me)
         chosen = self._choose(due, live, began)
-        calling, call = self._invite(chosen, live, leases=due is Due.LEASES)
+        calling, invite = self._invite(chosen, live, leases=due is Due.LEASES)
         self._undecided_call = calling
         self._trigger.rest(began)
         keep_alives = asyncio.get_running_loop().create_task(self._send_keep_alives(calling))
         must_withdraw = False
         try:
-            own_entry, snapshot = await self._island_control.enter(call)
+            own_entry, snapshot = await self._island_control.enter(invite)
             must_withdraw = True
-            await self._collect(calling, call, own_entry, live, began)
+            await self._collect(calling, invite, own_entry, live, began)
             self._call_state.end_call()
             self._drop_departed(calling)
             if self._gives_way(calling, over=True):
@@ -103,9 +113,9 @@ class Coordinator:
                 return
             # Blame the candidates ahead of us only now: had we yielded, another peer would have called after all.
             self._election.pass_over(idle_candidates)
-            if await self._may_seal(calling, call, own_entry, chosen):
+            if await self._may_seal(calling, invite, own_entry, chosen):
                 self._undecided_call = None
-                sealed = self._seal(calling, own_entry)
+                sealed = self._sign_roster(calling, own_entry)
                 self._trigger.note_sealed()
                 if due is Due.LEASES:
                     self._note_lease_round({peer: live[peer] for peer in chosen} | {self._me: own_report}, began)
@@ -121,7 +131,7 @@ class Coordinator:
             self._call_state.end_call()
             self._release(calling)
             if must_withdraw:
-                await self._island_control.withdraw(call)
+                await self._island_control.withdraw(invite)
             self._call_state.be_free()
 
     # --- whom to invite
@@ -174,7 +184,7 @@ class Coordinator:
             self._trigger.called_for(peer, now)
         return drawn + [peer for peer in in_turn if peer not in drawn]
 
-    def _invite(self, chosen: list[PeerId], live: dict[PeerId, Report], *, leases: bool) -> tuple[Calling, Call]:
+    def _invite(self, chosen: list[PeerId], live: dict[PeerId, Report], *, leases: bool) -> tuple[Calling, Invite]:
         """Invite the chosen peers, and offer the remaining seats to peers that have not reported.
 
         Returns:
@@ -196,13 +206,13 @@ class Coordinator:
             seen=Shown(self._manifest, self._layout, self._context.signer),
         )
         self._call_state.begin_call(calling)
-        call = Call(calling.nonce, calling.round, fragment, head, leases)
-        self._messenger.post_all(invited, call)
+        invite = Invite(calling.nonce, calling.round, fragment, head, leases)
+        self._messenger.post_all(invited, invite)
         if self._manifest.round.helpers and not leases:
-            self._invite_helpers(calling, call)
-        return calling, call
+            self._invite_helpers(calling, invite)
+        return calling, invite
 
-    def _invite_helpers(self, calling: Calling, call: Call) -> None:
+    def _invite_helpers(self, calling: Calling, invite: Invite) -> None:
         offered = self._directory.helpers()
         if not offered:
             return
@@ -210,22 +220,22 @@ class Coordinator:
         unfit = self._runner.unfit()
         helpers = self._runner.ratings.choose(peer for peer in offered if peer not in unfit)
         calling.helpers = dict.fromkeys(helpers)
-        self._messenger.post_all(calling.helpers, call)
+        self._messenger.post_all(calling.helpers, invite)
 
     # --- the answers
 
-    def answered(self, peer: PeerId, message: Enter | Busy | Refuse) -> None:
+    def answered(self, peer: PeerId, message: Join | Busy | Refuse) -> None:
         """Handle a peer's answer to our current invitation or to an earlier one."""
         calling = self._call_state.calling
         if not isinstance(message, Busy):
             self._penalties.excuse(peer, Role.MEMBER)
         if calling is None or calling.nonce != message.call:
             # That call is over, so a peer that joins it now must not wait for a seal.
-            if isinstance(message, Enter) and not self._may_be_sealed(peer, message):
+            if isinstance(message, Join) and not self._may_be_sealed(peer, message):
                 self._messenger.post(peer, Release(message.call))
             return
         match message:
-            case Enter():
+            case Join():
                 self._admit(calling, peer, message)
             case Busy():
                 calling.busy[peer] = PeerId(message.coordinator)
@@ -238,12 +248,12 @@ class Coordinator:
                     calling.refused.add(peer)
                 calling.answer(peer)
 
-    def _may_be_sealed(self, peer: PeerId, entry: Enter) -> bool:
+    def _may_be_sealed(self, peer: PeerId, entry: Join) -> bool:
         """Return whether a member only repeats its entry, while we are deciding whether to seal its roster."""
         calling = self._undecided_call
         return calling is not None and calling.nonce == entry.call and peer in calling.entered
 
-    def _admit(self, calling: Calling, peer: PeerId, message: Enter) -> None:
+    def _admit(self, calling: Calling, peer: PeerId, message: Join) -> None:
         """Add a peer to the roster, or release it if its entry is invalid."""
         entry = message.member
         max_weight = 0 if calling.leases else self._manifest.round.weight_cap
@@ -265,18 +275,18 @@ class Coordinator:
             calling.changed.set()
 
     async def _collect(
-        self, calling: Calling, call: Call, own_entry: Member, live: dict[PeerId, Report], began: float
+        self, calling: Calling, invite: Invite, own_entry: Member, live: dict[PeerId, Report], began: float
     ) -> None:
         """Wait until the invited peers have answered, their time is up, or the call has become pointless."""
         now = self._transport.now
         frozen_at = now()
         slowest_step = max((report.step_time for report in live.values()), default=0.0)
-        deadline = self._answer_deadline(call, began, frozen_at, slowest_step)
+        deadline = self._answer_deadline(invite, began, frozen_at, slowest_step)
         repeat_at = frozen_at + waits.QUICK_POLL(self._silence)
         while now() < (until := self._awaited_until(calling, began, deadline)) and not self._context.stopping:
             calling.changed.clear()
             await self._runner.land_beside()
-            if self._inbox.overtakes(call.base, call.fragment) or self._gives_way(calling):
+            if self._inbox.overtakes(invite.base, invite.fragment) or self._gives_way(calling):
                 return
             for peer in calling.expected - calling.answered:
                 step_time = live[peer].step_time if peer in live else slowest_step
@@ -287,7 +297,7 @@ class Coordinator:
             if now() >= repeat_at:
                 # Invite the busy peers again, in case their other coordinator has released them.
                 repeat_at = now() + waits.QUICK_POLL(self._silence)
-                self._messenger.post_all(list(calling.busy), call)
+                self._messenger.post_all(list(calling.busy), invite)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(min(repeat_at, until) - now(), waits.INSTANT(self._silence))):
                     await calling.changed.wait()
@@ -307,9 +317,9 @@ class Coordinator:
             return began
         return began + waits.BRIEF(self._silence)
 
-    def _answer_deadline(self, call: Call, began: float, frozen_at: float, slowest_step: float) -> float:
+    def _answer_deadline(self, invite: Invite, began: float, frozen_at: float, slowest_step: float) -> float:
         """Return the time until which answers are awaited. Our own island was frozen at ``frozen_at``."""
-        if call.leases:
+        if invite.leases:
             return began + waits.LEASE_CALL(self._silence)
         # A peer answers only after its current sequence, which can outlast the failure timeout. Allow two inner steps.
         deadline = began + min(self._silence + 2 * slowest_step, waits.LONGEST_CALL(self._silence))
@@ -389,38 +399,38 @@ class Coordinator:
         self._messenger.post_all(calling.entered, Refuse(calling.nonce, self._context.head))
         self._election.pass_turn()
 
-    async def _may_seal(self, calling: Calling, call: Call, own_entry: Member, chosen: list[PeerId]) -> bool:
+    async def _may_seal(self, calling: Calling, invite: Invite, own_entry: Member, chosen: list[PeerId]) -> bool:
         """Act on what the answers have shown, and return whether the peers that joined should have their round."""
         self._election.note_busy(calling)
         # Votes kept from an aborted round may add up to a commit on this base. That commit then replaces our round.
         calling.seen.add(self._context.flights.seen())
         if any(self._inbox.merge(ballot) for ballot in calling.seen.ballots()):
             return False
-        if not self._is_quorum(calling, own_entry) or self._is_outdated(call):
-            self._note_failed_call(calling, call, chosen)
+        if not self._is_quorum(calling, own_entry) or self._is_outdated(invite):
+            self._note_failed_call(calling, invite, chosen)
             return False
         if self._would_be_rejected(calling.members(own_entry, self._manifest)):
             return False
         if await self._is_left_behind(roster_size=len(calling.entered) + 1):
             return False
-        return not self._is_outdated(call)  # A commit may have arrived during that wait.
+        return not self._is_outdated(invite)  # A commit may have arrived during that wait.
 
     def _is_quorum(self, calling: Calling, own_entry: Member) -> bool:
         """Return whether the peers that have joined make a valid roster with us."""
         members = calling.members(own_entry, self._manifest)
         return len(members) >= self._manifest.round.quorum and not lacks_contributors(members, self._manifest)
 
-    def _is_outdated(self, call: Call) -> bool:
+    def _is_outdated(self, invite: Invite) -> bool:
         """Return whether another commit has taken this round's slot, or this peer is leaving."""
-        return self._inbox.overtakes(call.base, call.fragment) or self._context.stopping
+        return self._inbox.overtakes(invite.base, invite.fragment) or self._context.stopping
 
-    def _note_failed_call(self, calling: Calling, call: Call, chosen: list[PeerId]) -> None:
+    def _note_failed_call(self, calling: Calling, invite: Invite, chosen: list[PeerId]) -> None:
         """Pass our turn to coordinate. If a chosen peer did not join or had no tokens, count its turn as used."""
         for peer in chosen:
             entry = calling.entered.get(peer)
             # Peers that report tokens and then bring none must not be first in line for the next call's free seats.
-            if entry is None or (not entry.weight and not call.leases):
-                self._context.rosters.had_turn(peer, call.fragment)
+            if entry is None or (not entry.weight and not invite.leases):
+                self._context.rosters.had_turn(peer, invite.fragment)
         self._election.pass_turn()
 
     def _would_be_rejected(self, members: list[Member]) -> bool:
@@ -456,10 +466,10 @@ class Coordinator:
 
     # --- the seal
 
-    def _seal(self, calling: Calling, own_entry: Member) -> Sealed:
+    def _sign_roster(self, calling: Calling, own_entry: Member) -> SignedRoster:
         """Sign the roster, send it to its members, and release the peers that it leaves out."""
         members = calling.members(own_entry, self._manifest, leases=calling.leases)
-        seal = make_seal(
+        roster = make_roster(
             calling,
             own_entry,
             coordinator=self._me,
@@ -474,11 +484,11 @@ class Coordinator:
             helpers=self._runner.ratings.believe(calling.helpers, members),
             swarm_size=len(self._directory.candidates()) + 1,
         )
-        sealed = Sealed(seal, self._context.signer.sign(seal_bytes(hash_of(seal))))
-        included = [PeerId(peer) for peer in seal.peers]
-        self._messenger.post_all(included, sealed)
+        signed_roster = SignedRoster(roster, self._context.signer.sign(signed_roster_bytes(hash_of(roster))))
+        included = [PeerId(peer) for peer in roster.peers]
+        self._messenger.post_all(included, signed_roster)
         self._release(calling, kept=included)
-        return sealed
+        return signed_roster
 
     def _release(self, calling: Calling, kept: Collection[PeerId] = ()) -> None:
         """Tell those who may be waiting for the seal that it will not come. An entry may have been lost on its way."""

@@ -20,9 +20,9 @@ from atoll.protocol.engine.trigger.call_state import CallState, Invitation
 from atoll.protocol.engine.trigger.leader_election import LeaderElection
 from atoll.protocol.engine.trigger.roster_review import EARLY, WASTEFUL, is_early, is_narrow
 from atoll.protocol.engine.trigger.round_trigger import RoundTrigger
-from atoll.protocol.rules.round_slots import place, reach
-from atoll.protocol.wire.control_messages import Busy, Call, Enter, Refuse, Relayed, Sealed, Voided
-from atoll.protocol.wire.messages import MAX_ROUND_GAP, Member, Seal, hash_of
+from atoll.protocol.rules.round_slots import reach, slot_after
+from atoll.protocol.wire.control_messages import Aborted, Busy, Invite, Join, Refuse, Relayed, SignedRoster
+from atoll.protocol.wire.messages import MAX_ROUND_GAP, Member, Roster, hash_of
 from atoll.protocol.wire.transport import PeerId
 
 GIVEN_UP = 2
@@ -58,7 +58,7 @@ class RoundMember:
         self._flights = core.flights
         self._silence = core.silence
         self._wake = core.agenda.wake
-        self._parked: dict[PeerId, Call] = {}
+        self._parked: dict[PeerId, Invite] = {}
         """Invitations that build on a commit that this peer is about to apply."""
         self._entered: dict[tuple[PeerId, bytes], bytes] = {}
         """Maps the coordinator and nonce of recently accepted invitations to their bases. No invitation is accepted
@@ -66,7 +66,7 @@ class RoundMember:
 
     # --- answering an invitation
 
-    def called(self, peer: PeerId, call: Call) -> None:
+    def called(self, peer: PeerId, call: Invite) -> None:
         """Handle an invitation: decline it, defer it, or queue it for the main loop to accept."""
         if self._island is None or self._context.stopping:
             return
@@ -78,54 +78,54 @@ class RoundMember:
         else:
             self._decline(peer, call, answer)
 
-    def _answer_to(self, peer: PeerId, call: Call) -> Answer:
+    def _answer_to(self, peer: PeerId, invite: Invite) -> Answer:
         """Return the answer that follows from an invitation's base, round number and fragment.
 
         Raises:
             PeerMisbehaved: The fragment cannot have its turn on that base.
         """
-        base = call.base
+        base = invite.base
         head = self._context.head
-        if not base.round < call.round <= base.round + MAX_ROUND_GAP:
+        if not base.round < invite.round <= base.round + MAX_ROUND_GAP:
             return Answer.REFUSE
         if not self._flights.knows(base, head):
             return self._flights.answer(base, 0, head)  # On an unknown base, the fragment does not matter.
         fragments = self._layout.fragments
         due = self._layout.due(base.outer_step)
-        turns_ahead = (call.fragment - due) % fragments
-        if call.fragment >= fragments or turns_ahead >= reach(base.outer_step, self._manifest):
-            raise PeerMisbehaved(f"a call for fragment {call.fragment} where {due} is due", peer)
+        turns_ahead = (invite.fragment - due) % fragments
+        if invite.fragment >= fragments or turns_ahead >= reach(base.outer_step, self._manifest):
+            raise PeerMisbehaved(f"a call for fragment {invite.fragment} where {due} is due", peer)
         if not self._flights.several:
             return Answer.ENTER
-        return self._flights.answer(base, call.fragment, head)
+        return self._flights.answer(base, invite.fragment, head)
 
-    def _consider(self, peer: PeerId, call: Call) -> None:
+    def _consider(self, peer: PeerId, invite: Invite) -> None:
         """Queue an invitation that fits our head, if we accept its sender as coordinator and are free."""
         assert self._island is not None
         self._head_tracker.invited_at = self._context.head
         if self._head_tracker.owes():
             return  # We must first regain a lost state. Stay silent, or the coordinator would count us as present.
-        if (peer, call.call) in self._entered:
+        if (peer, invite.call) in self._entered:
             return
         self._context.penalties.settle(peer, Role.CANDIDATE)
         is_training = self._island.progress().leased > 0
         # Refuse a call out of turn even if it only grants leases, because its commit would cancel the rightful call.
         if self._trigger.looks_for_the_run() or not self._election.may_call(peer, training=is_training):
-            self._send_refusal(peer, call)
+            self._send_refusal(peer, invite)
             return
         self._election.callers[peer] = None
         current_coordinator = self._call_state.whose
         own_call = self._call_state.calling
         if current_coordinator is None:
-            self._queue(Invitation(peer, call))
+            self._queue(Invitation(peer, invite))
             self._wake.set()
         elif current_coordinator == self._me and own_call is not None and self._election.earlier(peer, self._me):
             # Abandon our matchmaking and join theirs.
-            self._queue(Invitation(peer, call))
+            self._queue(Invitation(peer, invite))
             own_call.busy[peer] = peer
             own_call.changed.set()
         else:
-            self._messenger.post(peer, Busy(call.call, current_coordinator))
+            self._messenger.post(peer, Busy(invite.call, current_coordinator))
 
     def _queue(self, invitation: Invitation) -> None:
         """Queue an invitation. Of two coordinators the earlier in order wins, and the other is told that we are busy.
@@ -141,30 +141,30 @@ class RoundMember:
         else:
             self._messenger.post(invitation.coordinator, Busy(invitation.call.call, queued.coordinator))
 
-    def _decline(self, peer: PeerId, call: Call, answer: Answer) -> None:
+    def _decline(self, peer: PeerId, invite: Invite, answer: Answer) -> None:
         """Name the coordinator whose round in flight has the invitation's slot, or else refuse and name our head."""
         if answer is Answer.BUSY:
-            flight = self._flights.at(place(call.base, call.fragment, self._layout))
+            flight = self._flights.at(slot_after(invite.base, invite.fragment, self._layout))
             if flight is not None:
-                self._messenger.post(peer, Busy(call.call, PeerId(flight.round.seal.coordinator)))
+                self._messenger.post(peer, Busy(invite.call, PeerId(flight.round.roster.coordinator)))
                 return
-        self._head_tracker.learn(peer, call.base)
-        self._send_refusal(peer, call)
+        self._head_tracker.learn(peer, invite.base)
+        self._send_refusal(peer, invite)
 
-    def _send_refusal(self, coordinator: PeerId, call: Call) -> None:
-        self._messenger.post(coordinator, Refuse(call.call, self._context.head))
+    def _send_refusal(self, coordinator: PeerId, invite: Invite) -> None:
+        self._messenger.post(coordinator, Refuse(invite.call, self._context.head))
 
-    def _park(self, peer: PeerId, call: Call) -> None:
+    def _park(self, peer: PeerId, invite: Invite) -> None:
         """Defer an invitation until this peer has applied the commit that it builds on."""
-        self._head_tracker.learn(peer, call.base)
-        self._parked[peer] = call
-        asyncio.get_running_loop().call_later(waits.REPEAT(self._silence), self._expire_parked, peer, call)
+        self._head_tracker.learn(peer, invite.base)
+        self._parked[peer] = invite
+        asyncio.get_running_loop().call_later(waits.REPEAT(self._silence), self._expire_parked, peer, invite)
 
-    def _expire_parked(self, peer: PeerId, call: Call) -> None:
+    def _expire_parked(self, peer: PeerId, invite: Invite) -> None:
         """Refuse a deferred invitation whose base commit has not arrived in time."""
-        if self._parked.get(peer) is call:
+        if self._parked.get(peer) is invite:
             del self._parked[peer]
-            self._send_refusal(peer, call)
+            self._send_refusal(peer, invite)
 
     def unpark(self) -> None:
         """Handle the deferred invitations again, now that the head has changed."""
@@ -190,10 +190,10 @@ class RoundMember:
             own_entry, snapshot = await self._island_control.enter(call)
             must_withdraw = True
             self._send_relayed_share(coordinator)
-            sealed = await self._await_seal(coordinator, Enter(call.call, own_entry, self._flights.seen()))
-            if sealed is not None and self._review(coordinator, call, own_entry, sealed.seal):
+            signed_roster = await self._await_roster(coordinator, Join(call.call, own_entry, self._flights.seen()))
+            if signed_roster is not None and self._review(coordinator, call, own_entry, signed_roster.seal):
                 must_withdraw = False  # From here on, the round resumes the island.
-                await self._runner.run(sealed, snapshot)
+                await self._runner.run(signed_roster, snapshot)
         except ResourceError as error:
             await self._trigger.stand_back(error)
             self._send_refusal(coordinator, call)
@@ -203,8 +203,8 @@ class RoundMember:
                 await self._island_control.withdraw(call)
             self._call_state.be_free()
 
-    def _remember_entered(self, coordinator: PeerId, call: Call) -> None:
-        self._entered[(coordinator, call.call)] = call.base.id
+    def _remember_entered(self, coordinator: PeerId, invite: Invite) -> None:
+        self._entered[(coordinator, invite.call)] = invite.base.id
         # With one round at a time, each new head clears the table instead.
         if len(self._entered) > CALLS and self._flights.several:
             oldest = next(iter(self._entered))
@@ -218,16 +218,16 @@ class RoundMember:
         if share is not None:
             self._messenger.post(coordinator, Relayed(share))
 
-    async def _await_seal(self, coordinator: PeerId, entry: Enter) -> Sealed | None:
+    async def _await_roster(self, coordinator: PeerId, entry: Join) -> SignedRoster | None:
         """Send our entry and wait for the roster. Return None if the coordinator gives up or takes too long."""
-        future_seal = self._call_state.sealed
+        future_roster = self._call_state.sealed
         call = self._call_state.awaited
-        assert future_seal is not None
+        assert future_roster is not None
         assert call is not None
         entered_at = self._transport.now()
         sent_at = entered_at
         self._messenger.post(coordinator, entry)
-        while not future_seal.done():
+        while not future_roster.done():
             if self._transport.now() - sent_at > self._silence:
                 # Repeat the entry. A restarted coordinator has forgotten its call, and answers by releasing us.
                 sent_at = self._transport.now()
@@ -243,23 +243,23 @@ class RoundMember:
                 self._election.void(coordinator)
                 self._log_failed_call("its coordinator sent no list of members")
                 return None
-            await self._wait_for_news(future_seal)
-        sealed = future_seal.result()
-        if sealed is None and self._call_state.failed:
+            await self._wait_for_news(future_roster)
+        signed_roster = future_roster.result()
+        if signed_roster is None and self._call_state.failed:
             self._blame_for_failed_call(coordinator, call, self._seconds_since(entered_at))
-        return sealed
+        return signed_roster
 
-    async def _wait_for_news(self, future_seal: asyncio.Future[Sealed | None]) -> None:
+    async def _wait_for_news(self, future_roster: asyncio.Future[SignedRoster | None]) -> None:
         """Wait a little for the seal. Other rounds in flight are finished here, because the main loop is waiting."""
         if not self._flights.several:
-            await asyncio.wait([future_seal], timeout=waits.POLL(self._silence))
+            await asyncio.wait([future_roster], timeout=waits.POLL(self._silence))
             return
         self._wake.clear()
         await self._runner.land_beside()
-        if not future_seal.done():
+        if not future_roster.done():
             await self._wake.wait(waits.POLL(self._silence))
 
-    def _blame_for_failed_call(self, coordinator: PeerId, call: Call, waited: float) -> None:
+    def _blame_for_failed_call(self, coordinator: PeerId, invite: Invite, waited: float) -> None:
         """Count the ``waited`` seconds against a coordinator. It moves back if it has released us late or often."""
         self._election.held(coordinator, waited)
         if not self._call_state.given_up:
@@ -269,7 +269,7 @@ class RoundMember:
             self._log_failed_call("its coordinator abandoned it late")
             return
         # Without this count, a peer that keeps inviting and giving up would stay ahead of all honest coordinators.
-        callers_on_base = [caller for (caller, _), base_id in self._entered.items() if base_id == call.base.id]
+        callers_on_base = [caller for (caller, _), base_id in self._entered.items() if base_id == invite.base.id]
         if callers_on_base.count(coordinator) > GIVEN_UP:
             self._election.void(coordinator)
 
@@ -282,32 +282,32 @@ class RoundMember:
 
     # --- judging the roster
 
-    def _review(self, coordinator: PeerId, call: Call, own_entry: Member, seal: Seal) -> bool:
+    def _review(self, coordinator: PeerId, invite: Invite, own_entry: Member, roster: Roster) -> bool:
         """Return whether this peer stays in a valid roster. A coordinator that sealed it unfairly is penalised."""
-        listed_entry = next((member for member in seal.members if member.peer == self._me), None)
-        if listed_entry != own_entry or seal.base != call.base:
+        listed_entry = next((member for member in roster.members if member.peer == self._me), None)
+        if listed_entry != own_entry or roster.base != invite.base:
             self._context.refuse(coordinator, "it signed a roster that misstates this peer's entry")
             return False
-        objection = self._objection(seal)
+        objection = self._objection(roster)
         if objection:
-            self._leave(seal, objection)
+            self._leave(roster, objection)
             return False
         # If the roster is only somewhat early, we penalise its coordinator but stay. Honest rounds can look early too.
-        self._election.sealed(coordinator, due=not self._is_premature(seal, EARLY))
+        self._election.sealed(coordinator, due=not self._is_premature(roster, EARLY))
         return True
 
-    def _objection(self, seal: Seal) -> str:
+    def _objection(self, roster: Roster) -> str:
         """Return why this peer leaves a valid roster, or an empty string."""
-        if self._manifest.round.contributors > 1 and self._is_premature(seal, WASTEFUL):
+        if self._manifest.round.contributors > 1 and self._is_premature(roster, WASTEFUL):
             return "it was called far too early"
-        has_work = any(member.weight for member in seal.members if member.peer == self._me)
+        has_work = any(member.weight for member in roster.members if member.peer == self._me)
         # The objection to a narrow roster expires, because the omitted nodes may have left without our noticing yet.
         still_objects = self._election.ready_for() < waits.OBJECTION(self._silence)
-        if has_work and still_objects and is_narrow(self._context, seal.members, seal.coordinator):
+        if has_work and still_objects and is_narrow(self._context, roster.members, roster.coordinator):
             return "it leaves out most of the nodes that train"
         return ""
 
-    def _is_premature(self, seal: Seal, share: float) -> bool:
+    def _is_premature(self, roster: Roster, share: float) -> bool:
         """Return whether a roster has less than ``share`` of a round's work, while this peer is still doing its part.
 
         Only a peer that is still training can tell. If we are ready or paused, the roster may be small just because
@@ -315,16 +315,16 @@ class RoundMember:
         """
         assert self._island is not None
         is_working = self._election.ready_since is None and not self._island.is_paused
-        return is_working and is_early(self._context, seal.members, share)
+        return is_working and is_early(self._context, roster.members, share)
 
-    def _leave(self, seal: Seal, reason: str) -> None:
+    def _leave(self, roster: Roster, reason: str) -> None:
         """Tell a roster's peers that we leave it, and penalise its coordinator."""
-        coordinator = PeerId(seal.coordinator)
-        roster_id = hash_of(seal)
-        self._messenger.post_all(map(PeerId, seal.peers), Voided(roster_id, reason))
+        coordinator = PeerId(roster.coordinator)
+        roster_id = hash_of(roster)
+        self._messenger.post_all(map(PeerId, roster.peers), Aborted(roster_id, reason))
         self._election.void(coordinator)
         self._context.penalties.impose(coordinator, Role.COORDINATOR, reason)
-        self._context.events("void", round=seal.round, roster=roster_id.hex(), reason=reason)
+        self._context.events("void", round=roster.round, roster=roster_id.hex(), reason=reason)
 
     # --- forgetting
 

@@ -10,13 +10,13 @@ from atoll.protocol.averaging.checks import Checks
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.averaging.round_state import Surroundings
 from atoll.protocol.base import waits
-from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid
+from atoll.protocol.base.errors import PeerMisbehaved, RoundAborted
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.engine.shared.context import Context
-from atoll.protocol.rules.commits import check_seal, verify_commit
-from atoll.protocol.rules.round_slots import place
-from atoll.protocol.wire.control_messages import Assist, Call, Control, Reassign, Refuse, Sealed, Voided
-from atoll.protocol.wire.messages import Commit, Seal, hash_of, seal_bytes
+from atoll.protocol.rules.commits import check_roster, verify_commit
+from atoll.protocol.rules.round_slots import slot_after
+from atoll.protocol.wire.control_messages import Aborted, Assist, Control, Invite, Reassign, Refuse, SignedRoster
+from atoll.protocol.wire.messages import Commit, Roster, hash_of, signed_roster_bytes
 from atoll.protocol.wire.transport import PeerId
 
 SPARE_ROUNDS = 2
@@ -30,8 +30,8 @@ class HelperRound(Round):
         rate: The most bytes per second of averages to send, or 0 for no limit.
     """
 
-    def __init__(self, around: Surroundings, seal: Seal, signature: bytes, roster_id: bytes, rate: float) -> None:
-        super().__init__(around, seal, signature, roster_id, None)
+    def __init__(self, around: Surroundings, roster: Roster, signature: bytes, roster_id: bytes, rate: float) -> None:
+        super().__init__(around, roster, signature, roster_id, None)
         self._rate = rate
         self._sent_by = self.state.started
         """The time by which the bytes so far are sent at that rate."""
@@ -42,7 +42,7 @@ class HelperRound(Round):
         await asyncio.sleep(max(self._sent_by - self.around.transport.now(), 0))
 
     def receive(self, peer: PeerId, message: Control) -> None:
-        if isinstance(message, Reassign | Voided):
+        if isinstance(message, Reassign | Aborted):
             super().receive(peer, message)
 
     async def _lead(self) -> None:
@@ -62,7 +62,7 @@ class Helping:
         surround: Returns the services for the round of a seal and its roster id.
     """
 
-    def __init__(self, context: Context, checks: Checks, surround: Callable[[Seal, bytes], Surroundings]) -> None:
+    def __init__(self, context: Context, checks: Checks, surround: Callable[[Roster, bytes], Surroundings]) -> None:
         self._context = context
         self._checks = checks
         self._surround = surround
@@ -93,7 +93,7 @@ class Helping:
         rate = self.stated_rate or self._context.transport.caps.helping
         return rate / self._manifest.whole.stages.count
 
-    def called(self, peer: PeerId, call: Call) -> None:
+    def called(self, peer: PeerId, call: Invite) -> None:
         """Answer an invitation with an offer, or decline it."""
         if self._can_help(call):
             self._answered[peer] = call.call
@@ -102,18 +102,18 @@ class Helping:
         else:
             self._context.messenger.post(peer, Refuse(call.call, self._context.head))
 
-    def _can_help(self, call: Call) -> bool:
+    def _can_help(self, invite: Invite) -> bool:
         context = self._context
-        if call.leases or call.fragment >= context.layout.fragments:
+        if invite.leases or invite.fragment >= context.layout.fragments:
             return False
-        if place(call.base, call.fragment, context.layout) < context.head.outer_step:
+        if slot_after(invite.base, invite.fragment, context.layout) < context.head.outer_step:
             return False  # A commit has already taken that slot.
         return (
             self.is_willing
             and context.reachable
             and not context.stopping
             and self._can_take_another_round()
-            and self._has_room_for_evidence(call.fragment)
+            and self._has_room_for_evidence(invite.fragment)
         )
 
     def _can_take_another_round(self) -> bool:
@@ -136,44 +136,46 @@ class Helping:
         self._has_warned = not has_room
         return has_room
 
-    def offer_seal(self, sealed: Sealed) -> None:
+    def offer_seal(self, sealed: SignedRoster) -> None:
         """Start the round of a seal that follows an offer. Raises :class:`PeerMisbehaved` if it is invalid."""
         context = self._context
-        seal = sealed.seal
-        coordinator = PeerId(seal.coordinator)
-        if self._answered.get(coordinator) != seal.nonce or all(helper.peer != context.me for helper in seal.helpers):
+        roster = sealed.seal
+        coordinator = PeerId(roster.coordinator)
+        if self._answered.get(coordinator) != roster.nonce or all(
+            helper.peer != context.me for helper in roster.helpers
+        ):
             return
-        roster_id = hash_of(seal)
-        if not context.signer.verify(coordinator, seal_bytes(roster_id), sealed.signature):
+        roster_id = hash_of(roster)
+        if not context.signer.verify(coordinator, signed_roster_bytes(roster_id), sealed.signature):
             raise PeerMisbehaved("a roster whose signature does not verify")
         del self._answered[coordinator]
-        check_seal(seal, self._manifest, context.layout)
-        if len({part.reducer for part in seal.parts}) < len(seal.parts):
+        check_roster(roster, self._manifest, context.layout)
+        if len({partition.reducer for partition in roster.parts}) < len(roster.parts):
             raise PeerMisbehaved("a roster that gives one reducer several parts")
         if self._can_take_another_round():
-            current = HelperRound(self._surround(seal, roster_id), seal, sealed.signature, roster_id, self._rate)
+            current = HelperRound(self._surround(roster, roster_id), roster, sealed.signature, roster_id, self._rate)
             self._rounds[roster_id] = current
             context.flights.helped[roster_id] = current
             context.tasks.spawn(self._run(current))
 
     async def _run(self, current: HelperRound) -> None:
         context = self._context
-        seal = current.seal
+        roster = current.roster
         try:
-            with contextlib.suppress(RoundVoid):
+            with contextlib.suppress(RoundAborted):
                 await current.run()
-                reduced = sum(part.count for part in seal.parts if part.reducer == current.me)
+                reduced = sum(partition.count for partition in roster.parts if partition.reducer == current.me)
                 sent, received = current.carried
                 context.events(
                     "helped",
-                    round=seal.round,
-                    members=len(seal.members),
+                    round=roster.round,
+                    members=len(roster.members),
                     share=reduced / len(current.state.averages.chunks),
                     bytes_sent=sent,
                     bytes_received=received,
                 )
                 # The averages stay until this peer has logged the commit, which saves it their download.
-                while context.head.outer_step <= current.place and context.transport.now() < current.state.ends:  # noqa: ASYNC110
+                while context.head.outer_step <= current.slot and context.transport.now() < current.state.ends:  # noqa: ASYNC110
                     await asyncio.sleep(waits.POLL(context.silence))
         finally:
             del self._rounds[current.roster_id]
@@ -190,7 +192,7 @@ class Helping:
     def new_head(self) -> None:
         """Leave the rounds whose slot another commit has taken."""
         for current in self._rounds.values():
-            if current.place < self._context.head.outer_step:
+            if current.slot < self._context.head.outer_step:
                 current.state.abort("its helper has left")
 
     def forget(self, peer: PeerId) -> None:

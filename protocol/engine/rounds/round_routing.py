@@ -13,14 +13,14 @@ from atoll.protocol.engine.commits.commit_inbox import CommitInbox
 from atoll.protocol.engine.commits.recent_commits import RecentCommits
 from atoll.protocol.engine.shared.context import Context
 from atoll.protocol.engine.trigger.call_state import CallState
-from atoll.protocol.rules.commits import check_seal
-from atoll.protocol.wire.control_messages import Ballot, Doubt, Ping, Reassign, Receipt, Sealed, Voided
-from atoll.protocol.wire.messages import decode, hash_of, seal_bytes
+from atoll.protocol.rules.commits import check_roster
+from atoll.protocol.wire.control_messages import Aborted, Ballot, Doubt, Ping, Reassign, Receipt, SignedRoster
+from atoll.protocol.wire.messages import decode, hash_of, signed_roster_bytes
 from atoll.protocol.wire.transport import PeerId, Stream
 
 from .helping import Helping
 
-RoundMessage = Ping | Receipt | Reassign | Doubt | Ballot | Voided
+RoundMessage = Ping | Receipt | Reassign | Doubt | Ballot | Aborted
 
 EARLY_LIMIT = 256
 """The most messages that are buffered for rosters that this peer does not know yet."""
@@ -69,7 +69,7 @@ class RoundRouting:
             return
         if isinstance(message, Ping) and self._answers_pings():
             self._pinged[peer] = message.roster
-            if not self._awaits_seal():  # Otherwise the ping may have overtaken that seal.
+            if not self._awaits_roster():  # Otherwise the ping may have overtaken that seal.
                 self._leave_earlier_rosters()
         self._keep_early(self._transport.now(), peer, message)
 
@@ -79,11 +79,13 @@ class RoundRouting:
             return not self.helping.has_answered
         return self._island is not None
 
-    def _awaits_seal(self) -> bool:
+    def _awaits_roster(self) -> bool:
         call = self._call_state.awaited
         if call is None:
             return False
-        running = {(seal.coordinator, seal.nonce, seal.round) for seal in (each.round.seal for each in self._flights)}
+        running = {
+            (roster.coordinator, roster.nonce, roster.round) for roster in (each.round.roster for each in self._flights)
+        }
         return (self._call_state.whose, call.call, call.round) not in running
 
     def _leave_earlier_rosters(self) -> None:
@@ -93,14 +95,14 @@ class RoundRouting:
         """
         for peer, roster_id in self._pinged.items():
             if self._round_of(roster_id) is None:
-                self._context.messenger.post(peer, Voided(roster_id, "this peer is not in the round"))
+                self._context.messenger.post(peer, Aborted(roster_id, "this peer is not in the round"))
         self._pinged.clear()
 
     def _round_of(self, roster_id: bytes) -> Round | None:
         flight = self._flights.of(roster_id)
         return flight.round if flight is not None else self._flights.helped.get(roster_id)
 
-    def offer_seal(self, peer: PeerId, sealed: Sealed) -> None:
+    def offer_seal(self, peer: PeerId, sealed: SignedRoster) -> None:
         """Take a sealed roster as a member or as a helper. Raises :class:`PeerMisbehaved` if it is invalid."""
         if self.helping.is_offered:
             self.helping.offer_seal(sealed)
@@ -165,7 +167,7 @@ class RoundRouting:
             roster_id = hash_of(hello.seal)
             self._check_hello(peer, hello, roster_id)
             if self._round_of(roster_id) is None:
-                self.offer_seal(peer, Sealed(hello.seal, hello.signature))
+                self.offer_seal(peer, SignedRoster(hello.seal, hello.signature))
             try:
                 async with asyncio.timeout(self._silence):
                     while (current := self._round_of(roster_id)) is None:
@@ -178,14 +180,14 @@ class RoundRouting:
 
     def _check_hello(self, peer: PeerId, hello: Hello, roster_id: bytes) -> None:
         """Raise :class:`PeerMisbehaved` unless both peers are in the roster and its coordinator signed it."""
-        seal = hello.seal
-        if all(member.peer != peer for member in seal.members) or self._me not in seal.peers:
+        roster = hello.seal
+        if all(member.peer != peer for member in roster.members) or self._me not in roster.peers:
             raise PeerMisbehaved("a reduce stream for a roster that does not list both peers")
         if self._round_of(roster_id) is not None:
             return
-        if not self._signer.verify(PeerId(seal.coordinator), seal_bytes(roster_id), hello.signature):
+        if not self._signer.verify(PeerId(roster.coordinator), signed_roster_bytes(roster_id), hello.signature):
             raise PeerMisbehaved("a reduce stream for a roster that its coordinator did not sign")
-        check_seal(seal, self._manifest, self._layout)
+        check_roster(roster, self._manifest, self._layout)
 
     def forget(self, peer: PeerId) -> None:
         self._pinged.pop(peer, None)

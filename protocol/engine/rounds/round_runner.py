@@ -27,7 +27,7 @@ from atoll.protocol.averaging.round import Round
 from atoll.protocol.averaging.round_state import Surroundings
 from atoll.protocol.base import waits
 from atoll.protocol.base.disk import REFUSED
-from atoll.protocol.base.errors import RoundVoid
+from atoll.protocol.base.errors import RoundAborted
 from atoll.protocol.base.vectors import Vectors
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.engine.commits.apply_commit import CommitApplier
@@ -44,10 +44,10 @@ from atoll.protocol.engine.trigger.peer_progress import PeerProgress
 from atoll.protocol.engine.trigger.progress_reporter import ProgressReporter
 from atoll.protocol.engine.trigger.round_trigger import RoundTrigger
 from atoll.protocol.rules.cost import slow_uplinks
-from atoll.protocol.rules.round_slots import place_of
+from atoll.protocol.rules.round_slots import slot_of
 from atoll.protocol.rules.round_times import times_of
-from atoll.protocol.wire.control_messages import Sealed
-from atoll.protocol.wire.messages import Commit, Head, Member, Seal, hash_of
+from atoll.protocol.wire.control_messages import SignedRoster
+from atoll.protocol.wire.messages import Commit, Head, Member, Roster, hash_of
 from atoll.protocol.wire.transport import PeerId
 
 from .helping import Helping
@@ -133,20 +133,20 @@ class RoundRunner(RoundRouting):
         flight = self._flights.of(roster_id)
         if flight is None:
             return True
-        seal = flight.round.seal
+        roster = flight.round.roster
         head = self._context.head
-        if seal.parts and len(seal.members) > 1:
+        if roster.parts and len(roster.members) > 1:
             # This round's commit will outweigh our head, so a head that is merely higher is no reason to abort.
             head = msgspec.structs.replace(head, weight=head.weight + 1)
         # Only verified heads count. Anybody can claim a head, and a claim must not stop a round.
         plan = self._head_tracker.plan
         if plan is not None and self._context.guide.surpasses(plan.head, plan.anchored, head):
             return True
-        return self._inbox.overtakes(seal.base, seal.fragment, flight)
+        return self._inbox.overtakes(roster.base, roster.fragment, flight)
 
     # --- running a round
 
-    async def run(self, sealed: Sealed, snapshot: Snapshot) -> None:
+    async def run(self, sealed: SignedRoster, snapshot: Snapshot) -> None:
         """Run a round from its sealed roster until it is applied or aborted.
 
         If several rounds may be in flight, this returns as soon as the round has started, and the main loop finishes it
@@ -166,7 +166,7 @@ class RoundRunner(RoundRouting):
         """Resume a slow member's training once its round has a commit, since the averages may take most of a round."""
         current = flight.round
         await asyncio.wait([current.outcome])
-        is_last = current.place + 1 >= self._manifest.regular_steps
+        is_last = current.slot + 1 >= self._manifest.regular_steps
         if not (current.has_commit and current.reducing) or is_last or flight.grounded:
             return
         theta = await self._copy_frozen(current)
@@ -177,48 +177,48 @@ class RoundRunner(RoundRouting):
         flight.ahead = False
         flight.paused = False
         self._island_control.hold_on_device(theta)
-        await self._island_control.thaw(current.seal.fragment)
+        await self._island_control.thaw(current.roster.fragment)
         self._context.set_state("training")
 
     async def _copy_frozen(self, current: Round) -> Floats | Encoded | None:
         """Return a round's frozen weights in a form that training does not change, or None if there is no room."""
         if current.state.theta is None or isinstance(current.state.theta, Encoded):
             return current.state.theta
-        part = self._layout.fragment(current.seal.fragment)
+        part = self._layout.fragment(current.roster.fragment)
         return await self._transport.offload(_copied, current.state.theta, part, self._context.store.vectors)
 
-    def _launch(self, sealed: Sealed, snapshot: Snapshot) -> Flight:
+    def _launch(self, signed_roster: SignedRoster, snapshot: Snapshot) -> Flight:
         """Create the round of a sealed roster, with the contribution that this peer has frozen for it."""
         assert self._island is not None
-        seal = sealed.seal
-        roster_id = hash_of(seal)
+        roster = signed_roster.seal
+        roster_id = hash_of(roster)
         several = self._flights.several
         if not several or self._island_control.frozen:
             self._context.set_state("averaging")
-        self._context.last_round = max(self._context.last_round, seal.round)
-        self._context.rosters.anticipate(seal)
-        earliest_end = self._flights.patience(place_of(seal, self._layout), self._silence)
-        if self._attempts.outer_step != self._context.head.outer_step and seal.parts:
+        self._context.last_round = max(self._context.last_round, roster.round)
+        self._context.rosters.anticipate(roster)
+        earliest_end = self._flights.patience(slot_of(roster, self._layout), self._silence)
+        if self._attempts.outer_step != self._context.head.outer_step and roster.parts:
             self._attempts = _Attempts(self._context.head.outer_step, self._transport.now())
-        around = self._surround(seal, roster_id)
+        around = self._surround(roster, roster_id)
         # A quorum may really need a slow link. Each attempt therefore allows the next one more time.
         seconds_tried = self._transport.now() - self._attempts.since
         around.usual = max(self._context.period.shorter(), self._trigger.slack().overlap, seconds_tried)
-        deadline = times_of(seal, self._manifest, around.relay, around.usual).deadline
-        self._log_seal(seal, roster_id, snapshot, deadline, earliest_end)
+        deadline = times_of(roster, self._manifest, around.relay, around.usual).deadline
+        self._log_roster(roster, roster_id, snapshot, deadline, earliest_end)
 
         entering = self._flights.entering
         self._flights.entering = None
         assert entering is not None
         witnesses = self._context.witnesses
         if witnesses is not None:
-            me = [member.peer for member in seal.members].index(self._me)
+            me = [member.peer for member in roster.members].index(self._me)
             steps, tokens, _ = entering.brought.total
-            around.witness = witnesses(seal, roster_id, me, max(steps, 0), max(tokens, 0))
+            around.witness = witnesses(roster, roster_id, me, max(steps, 0), max(tokens, 0))
         theta: Floats | Encoded | None = self._island_control.theta()
         if several:
             theta = self._island.frozen if entering.ahead else self._island.local
-        current = Round(around, seal, sealed.signature, roster_id, theta)
+        current = Round(around, roster, signed_roster.signature, roster_id, theta)
         current.stay(earliest_end)
         started = self._transport.now()
         flight = Flight(current, entering.brought, started, entering.ahead, entering.paused, grounded=entering.grounded)
@@ -233,30 +233,32 @@ class RoundRunner(RoundRouting):
         self._announce(current)
         return flight
 
-    def _log_seal(self, seal: Seal, roster_id: bytes, snapshot: Snapshot, deadline: float, earliest_end: float) -> None:
-        """Log the ``seal`` event. ``deadline`` is in seconds from now, and ``earliest_end`` is a time."""
+    def _log_roster(
+        self, roster: Roster, roster_id: bytes, snapshot: Snapshot, deadline: float, earliest_end: float
+    ) -> None:
+        """Log the ``roster`` event. ``deadline`` is in seconds from now, and ``earliest_end`` is a time."""
         fields: dict[str, Any] = {}
-        if seal.helpers:
-            fields["helpers"] = [helper.peer for helper in seal.helpers]
+        if roster.helpers:
+            fields["helpers"] = [helper.peer for helper in roster.helpers]
         if self._island_control.ahead:
             fields["stopped"] = snapshot.stopped
-        if seal.rank:
-            fields["rank"] = seal.rank
+        if roster.rank:
+            fields["rank"] = roster.rank
         if self._island_control.encoded is not None:
             fields["device_bytes"] = self._island_control.encoded.moved
         self._events(
             "seal",
-            round=seal.round,
-            fragment=seal.fragment,
+            round=roster.round,
+            fragment=roster.fragment,
             roster=roster_id.hex(),
-            members=[member.peer for member in seal.members],
-            coordinator=seal.coordinator,
+            members=[member.peer for member in roster.members],
+            coordinator=roster.coordinator,
             deadline=deadline,
             bound=max(deadline, earliest_end - self._transport.now()) + waits.AFTER_DEADLINE(self._silence),
             **fields,
         )
 
-    def _surround(self, seal: Seal, roster_id: bytes) -> Surroundings:
+    def _surround(self, roster: Roster, roster_id: bytes) -> Surroundings:
         """Return the services that the round of a roster uses."""
         context = self._context
         return Surroundings(
@@ -273,8 +275,8 @@ class RoundRunner(RoundRouting):
             afterwards=self._spawn,
             carried=self._flights.carried if self._flights.several else None,
             checks=self.checks,
-            previous=partial(self._previous_average, context.head, seal.fragment),
-            relay=context.usable_relay_of(seal.members),
+            previous=partial(self._previous_average, context.head, roster.fragment),
+            relay=context.usable_relay_of(roster.members),
             window=context.window(),
         )
 
@@ -290,7 +292,7 @@ class RoundRunner(RoundRouting):
     async def _fly(self, flight: Flight) -> None:
         try:
             flight.commit = await flight.round.run()
-        except RoundVoid as void:
+        except RoundAborted as void:
             # The traceback would tie the round and this frame into a reference cycle.
             flight.void = void.with_traceback(None)
         self._context.agenda.wake.set()
@@ -350,7 +352,7 @@ class RoundRunner(RoundRouting):
         """Penalise the reducers and the coordinator that have failed in a finished round."""
         for peer in dict.fromkeys([*current.state.faults.observed, *current.state.faults.spoilers]):
             self._penalise_reducer(peer)
-        coordinator = PeerId(current.seal.coordinator)
+        coordinator = PeerId(current.roster.coordinator)
         if is_hindered:
             self._context.penalties.impose(coordinator, Role.COORDINATOR, "its own link has held up its round")
         if current.neglected():
@@ -361,11 +363,11 @@ class RoundRunner(RoundRouting):
         current = flight.round
         account = current.account()
         has_stalled = self._context.messenger.epoch > current.state.started  # A process stall distorts the times.
-        if current.me not in current.seal.slow and not has_stalled:
+        if current.me not in current.roster.slow and not has_stalled:
             self.ratings.note(current)
         readings = None
         if self._manifest.round.pace == "majority":
-            if not current.seal.parts or has_stalled:
+            if not current.roster.parts or has_stalled:
                 return
             commit = current.outcome.result() if current.has_commit else None
             readings = current.state.meter.readings(
@@ -385,11 +387,11 @@ class RoundRunner(RoundRouting):
     async def _handle_abort(self, flight: Flight) -> None:
         """Handle a round that was aborted here. It stays in doubt, because others may still commit it."""
         current = flight.round
-        seal = current.seal
+        roster = current.roster
         self._flights.remove(flight)
-        self._events("void", round=seal.round, roster=current.roster_id.hex(), reason=str(flight.void))
-        self._explain_aborts(seal, str(flight.void))
-        self._election.void(PeerId(seal.coordinator))
+        self._events("void", round=roster.round, roster=current.roster_id.hex(), reason=str(flight.void))
+        self._explain_aborts(roster, str(flight.void))
+        self._election.void(PeerId(roster.coordinator))
         # Copy the frozen weights. If the round commits after all, exactly this pseudo-gradient has been averaged.
         theta: Floats | Encoded | None = None
         if not flight.grounded:
@@ -398,16 +400,16 @@ class RoundRunner(RoundRouting):
         self._unfit |= current.state.faults.failed
         self._island_control.hold_on_device()
         self._next_place()
-        await self._island_control.thaw(seal.fragment)
+        await self._island_control.thaw(roster.fragment)
         for ballot in current.ballots():
             self._inbox.merge(ballot)
 
     def _keep_in_doubt(self, aborted: Limbo) -> None:
         """Keep an aborted round, and besides it at most one earlier round for the same slot."""
         committed = self._inbox.rosters()
-        slot = aborted.round.place
-        other_slots = [limbo for limbo in self._flights.limbo if limbo.round.place != slot]
-        same_slot = [limbo for limbo in self._flights.limbo if limbo.round.place == slot]
+        slot = aborted.round.slot
+        other_slots = [limbo for limbo in self._flights.limbo if limbo.round.slot != slot]
+        same_slot = [limbo for limbo in self._flights.limbo if limbo.round.slot == slot]
         # A round without a contribution or votes, such as a lease-only one, must not displace one that has them.
         worth_keeping = [limbo for limbo in same_slot if limbo.theta is not None or limbo.round.ballots()]
         previous = worth_keeping[-1:]
@@ -417,9 +419,9 @@ class RoundRunner(RoundRouting):
             if aborted.theta is not None and limbo.round.roster_id not in committed:
                 limbo.theta = None
 
-    def _explain_aborts(self, seal: Seal, reason: str) -> None:
+    def _explain_aborts(self, roster: Roster, reason: str) -> None:
         attempts = self._attempts
-        if seal.parts and not self._context.stopping:
+        if roster.parts and not self._context.stopping:
             attempts.aborted += 1
         if attempts.aborted >= attempts.warns_at:
             attempts.warns_at *= 4
@@ -437,7 +439,7 @@ class RoundRunner(RoundRouting):
                     flight.task.cancel()  # The task is only waiting for chunks.
                 await asyncio.wait([flight.task])
             flight.commit = None
-            flight.void = flight.void or RoundVoid(reason)
+            flight.void = flight.void or RoundAborted(reason)
             await self.land(flight)
 
     def unfit(self, members: Sequence[Member] = ()) -> list[PeerId]:

@@ -234,7 +234,7 @@ class Context:
         self.penalties.new_head()
         self.fetcher.unfinished = {}
         self.period.note(self.head.outer_step)
-        self.last_round = max([self.head.round, *(flight.round.seal.round for flight in self.flights)])
+        self.last_round = max([self.head.round, *(flight.round.roster.round for flight in self.flights)])
         self.elsewhere_until = float("-inf")
 
     def hear_round(self, message: Report | Heard) -> None:

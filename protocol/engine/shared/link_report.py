@@ -15,7 +15,7 @@ from atoll.protocol.rules.commits import contributed, number_of
 from atoll.protocol.rules.cost import Load, Relay, Routes, busy_seconds, links_of, shares_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.pace import HEADROOM, SPARE, acceptable, advised_download, sufficient_upload
-from atoll.protocol.wire.messages import Body, Member, Seal, size_of
+from atoll.protocol.wire.messages import Body, Member, Roster, size_of
 
 RECENT = 4
 """The number of rounds over which the share of the work and the time between rounds are taken."""
@@ -72,7 +72,7 @@ class LinkReport:
         self._height = 0
         self._steps_per_round = 1.0
         """The outer steps by which the last of them has advanced the run."""
-        self._seal: Seal | None = None
+        self._roster: Roster | None = None
         """The roster of the newest of them."""
         self._shares: deque[float] = deque(maxlen=RECENT)
         """The share of this peer's contribution that each of its last rounds has averaged."""
@@ -95,7 +95,7 @@ class LinkReport:
         self._steps_per_round = steps / rounds if self._outer_step else 1.0
         self._outer_step = body.outer_step
         self._height = body.height
-        self._seal = body.seal
+        self._roster = body.seal
 
     def applied(self, body: Body) -> None:
         """Record that this peer has applied a commit."""
@@ -143,30 +143,30 @@ class LinkReport:
 
     def _tell(self) -> None:
         """Log the ``link`` event. All rates are in bytes per second."""
-        seal = self._seal
-        if seal is None:
+        roster = self._roster
+        if roster is None:
             return
         self._told_at = self._now()
 
         # What the newest round has asked of the links
         rounds_seen = self._seen[-1].number - self._seen[0].number
         period = (self._seen[-1].at - self._seen[0].at) / rounds_seen if rounds_seen > 0 else 0.0
-        wire = self._manifest.layout.wire(seal.fragment, seal.rank)
-        load = Load.of(wire, self._manifest.codec.format, seal.members)
-        links = links_of(seal.members)
-        awaited = [member for member in range(len(links)) if member not in seal.slow]
-        routes = Routes.of(seal.members, self._relay_of(seal.members), seal.helpers)
-        transfer_seconds = max(busy_seconds(links, load, awaited, shares_of(seal.parts), routes).values())
+        wire = self._manifest.layout.wire(roster.fragment, roster.rank)
+        load = Load.of(wire, self._manifest.codec.format, roster.members)
+        links = links_of(roster.members)
+        awaited = [member for member in range(len(links)) if member not in roster.slow]
+        routes = Routes.of(roster.members, self._relay_of(roster.members), roster.helpers)
+        transfer_seconds = max(busy_seconds(links, load, awaited, shares_of(roster.parts), routes).values())
 
         # Whether our downlink keeps up
         keep_up_rate = self._rate_to_keep_up(load, period, transfer_seconds)
         known_limit = self._known_download_limit()
-        is_choked = self._is_choked(seal, load, keep_up_rate)
+        is_choked = self._is_choked(roster, load, keep_up_rate)
         is_behind = rounds_seen > 1 and 0 < known_limit < keep_up_rate and not is_choked
         share = 0.0 if is_behind and self._fetch_rate else statistics.fmean(self._shares or [1.0])
 
         # The rates that would suffice
-        spare = seal.spare or SPARE * period
+        spare = roster.spare or SPARE * period
         needed_upload = sufficient_upload(load, transfer_seconds, spare) if transfer_seconds else 0.0
         # Receipts come down while a portion goes up, so a slower download would hold the upload back.
         needed_download = self._advised_download(max(keep_up_rate, needed_upload), load, period)
@@ -185,7 +185,7 @@ class LinkReport:
             needed_download=0.0 if is_choked else acceptable(needed_download),
             behind=is_behind,
             relayed=routes.relay.share if routes.relay.peer else None,
-            pacer=_pacer(seal, {member: min(links[member]) for member in awaited}, transfer_seconds, period),
+            pacer=_pacer(roster, {member: min(links[member]) for member in awaited}, transfer_seconds, period),
         )
 
     def _rate_to_keep_up(self, load: Load, period: float, transfer_seconds: float) -> float:
@@ -202,10 +202,10 @@ class LinkReport:
             return self._fetch_rate
         return self._rates.download if self._is_slow else 0.0
 
-    def _is_choked(self, seal: Seal, load: Load, keep_up_rate: float) -> bool:
+    def _is_choked(self, roster: Roster, load: Load, keep_up_rate: float) -> bool:
         """Return whether our uplink is too slow even for control messages (:data:`CHOKED`)."""
         # Requests and votes, which carry the roster, must go up before averages come down.
-        control_bytes = size_of(seal) * (len(seal.parts) + len(seal.members))
+        control_bytes = size_of(roster) * (len(roster.parts) + len(roster.members))
         return self._is_slow and 0 < self._rates.upload < keep_up_rate * control_bytes / load.average * CHOKED
 
     def _advised_download(self, in_rounds: float, load: Load, period: float) -> float:
@@ -218,12 +218,12 @@ class LinkReport:
         return advised_download(in_rounds, load.average / period, state_bytes, rounds_per_checkpoint * period)
 
 
-def _pacer(seal: Seal, rates: dict[int, float], transfer_seconds: float, period: float) -> str | None:
+def _pacer(roster: Roster, rates: dict[int, float], transfer_seconds: float, period: float) -> str | None:
     """Return the member whose link sets the pace of the rounds, if any. ``rates`` has those that a round waits for."""
     slowest = min(rates, key=lambda member: rates[member])
     # A round that mostly waits for its slow members would not end sooner if the others were faster.
-    transfers_matter = period > 0 and transfer_seconds > max(NOTABLE * period, seal.spare)
+    transfers_matter = period > 0 and transfer_seconds > max(NOTABLE * period, roster.spare)
     stands_out = rates[slowest] < SLOWER * statistics.median_high(rates.values())
-    if transfers_matter and stands_out and seal.members[slowest].upload:
-        return seal.members[slowest].peer
+    if transfers_matter and stands_out and roster.members[slowest].upload:
+        return roster.members[slowest].peer
     return None

@@ -34,7 +34,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import ROUNDS
 from atoll.protocol.rules.shares import doubted_in, share_of, suspects_of
 from atoll.protocol.wire.control_messages import Report
-from atoll.protocol.wire.messages import Body, Member, Seal
+from atoll.protocol.wire.messages import Body, Member, Roster
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .uncounted_work import OVERSHOOT as OVERSHOOT
@@ -121,26 +121,26 @@ class PastRosters:
 
     # --- who takes part
 
-    def note(self, seal: Seal) -> None:
+    def note(self, roster: Roster) -> None:
         """Remember the members of a committed roster, and in a run with allowances also their limits and turns."""
-        self.members = seal.members
+        self.members = roster.members
         if not self._rules.is_guarded:
             return
-        self._note_contributors(seal)
-        for member in seal.members:
+        self._note_contributors(roster)
+        for member in roster.members:
             self._token_multiples[PeerId(member.peer)] = token_multiple(member, self._manifest)
             if member.weight:
-                self.had_turn(PeerId(member.peer), seal.fragment)
+                self.had_turn(PeerId(member.peer), roster.fragment)
                 if member.peer == self._context.me:
-                    self._advice.note_own_work(member, seal, self._manifest.merging.step_multiple(member))
+                    self._advice.note_own_work(member, roster, self._manifest.merging.step_multiple(member))
 
-    def _note_contributors(self, seal: Seal) -> None:
-        if seal.parts:
-            self.contributors.append({member.peer for member in seal.members if member.weight})
+    def _note_contributors(self, roster: Roster) -> None:
+        if roster.parts:
+            self.contributors.append({member.peer for member in roster.members if member.weight})
         elif not self.contributors:
             # So far there were only rounds for leases. Count the members that have taken steps as contributors, so that
             # the first roster with work can also be checked for omitting most of them.
-            training = {member.peer for member in seal.members if member.steps}
+            training = {member.peer for member in roster.members if member.steps}
             if training:
                 self.contributors.append(training)
 
@@ -225,13 +225,13 @@ class PastRosters:
 
     divide = note_commit  # The released name.
 
-    def anticipate(self, seal: Seal) -> None:
+    def anticipate(self, roster: Roster) -> None:
         """Size this peer's batch by the first roster with work, instead of waiting for the longest round of the run."""
-        if self._speeds or not seal.parts:
+        if self._speeds or not roster.parts:
             return
-        on_time = (member for member in seal.members if member.peer not in self._late_starters)
+        on_time = (member for member in roster.members if member.peer not in self._late_starters)
         self._note_speeds({member.peer: member.weight for member in on_time if member.weight})
-        self._resize_batch(seal.members)
+        self._resize_batch(roster.members)
 
     def keep_pace(self, step_time_of: Callable[[PeerId], float]) -> None:
         """Raise this peer's batch once, if it steps far faster than the members and no round has shown its speed.

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from statistics import median_high
 
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.messages import Member, Seal
+from atoll.protocol.wire.messages import Member, Roster
 
 SURPLUS = 1.5
 """A node tells its user if it keeps training this multiple of its allowance."""
@@ -26,12 +26,12 @@ class UncountedWorkAdvice:
         self._surplus_commits = 0
         """The commits in a row in which this peer was far beyond its allowance."""
 
-    def note_own_work(self, own_entry: Member, seal: Seal, allowance: int) -> None:
+    def note_own_work(self, own_entry: Member, roster: Roster, allowance: int) -> None:
         """Warn if this peer keeps doing far more than ``allowance`` times the median member's work."""
         warn_at = SURPLUS_ROUNDS * self._rules.fragments
         if self._surplus_commits == warn_at:
             return  # The user has been told.
-        median_work = median_high(self._work_of(member) for member in seal.members if member.weight)
+        median_work = median_high(self._work_of(member) for member in roster.members if member.weight)
         times_median = self._work_of(own_entry) / max(median_work, 1)
         if times_median >= SURPLUS * allowance:
             self._surplus_commits += 1

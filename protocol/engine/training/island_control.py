@@ -28,8 +28,8 @@ from atoll.protocol.diloco.overlap import Merge, Overlap
 from atoll.protocol.diloco.staleness import HALF, shorten
 from atoll.protocol.engine.shared.context import Context
 from atoll.protocol.rules.counting.lease_accounts import LEASES_HELD
-from atoll.protocol.rules.round_slots import place
-from atoll.protocol.wire.control_messages import Call
+from atoll.protocol.rules.round_slots import slot_after
+from atoll.protocol.wire.control_messages import Invite
 from atoll.protocol.wire.messages import GENESIS, Body, Member, with_scales
 
 Floats = NDArray[np.float32]
@@ -147,7 +147,7 @@ class IslandControl:
 
     # --- this peer's entry in a roster
 
-    async def enter(self, call: Call) -> tuple[Member, Snapshot]:
+    async def enter(self, call: Invite) -> tuple[Member, Snapshot]:
         """Freeze this peer's contribution and return its roster entry. A lease-only round needs no freeze.
 
         Raises:
@@ -181,10 +181,10 @@ class IslandControl:
         )
         return with_scales(entry, scales), snapshot
 
-    async def _prepare_contribution(self, call: Call) -> tuple[Snapshot, int]:
+    async def _prepare_contribution(self, invite: Invite) -> tuple[Snapshot, int]:
         """Take the snapshot that the round will average. Return its counters, and our weight in tokens."""
-        fragment = call.fragment
-        snapshot = await self._take_snapshot(call)
+        fragment = invite.fragment
+        snapshot = await self._take_snapshot(invite)
         self.note_life()
         weight, _ = self._stated_work(snapshot, fragment)
         if not weight:
@@ -192,14 +192,14 @@ class IslandControl:
                 # Steps that were skipped for non-finite gradients count no tokens. Drop them so that they trigger no
                 # round, and reset the local weights, which may have caused those gradients.
                 await self.reload(residual=True)
-                snapshot = await self._take_snapshot(call)
+                snapshot = await self._take_snapshot(invite)
             return snapshot, 0
         share = self._shorten(snapshot, fragment)
         if not await self._make_sendable(fragment, share):
             reason = "the local weights are not finite or too large; they are dropped together with their tokens"
             self._events("warning", message=reason)
             await self.reload()
-            return await self._take_snapshot(call), 0
+            return await self._take_snapshot(invite), 0
         return snapshot, weight
 
     def _stated_work(self, snapshot: Snapshot, fragment: int) -> tuple[int, int]:
@@ -218,9 +218,9 @@ class IslandControl:
 
     # --- the next lease
 
-    def _samples_wanted(self, call: Call, snapshot: Snapshot) -> int:
+    def _samples_wanted(self, invite: Invite, snapshot: Snapshot) -> int:
         """Return the sample units to ask for, besides those that we hold and that rounds in flight will grant."""
-        work = self.accounts.snapshot(snapshot, call.fragment)
+        work = self.accounts.snapshot(snapshot, invite.fragment)
         return max(self._lease_target(work) - work.leased - self._flights.wanted(), 0)
 
     def _lease_target(self, work: Snapshot) -> int:
@@ -287,7 +287,7 @@ class IslandControl:
     def _share(self, steps: int, fragment: int) -> float:
         """Return the share to which the pseudo-gradient of ``steps`` stale steps must be scaled down."""
         for in_doubt in self._context.flights.limbo:
-            if in_doubt.theta is not None and in_doubt.round.seal.fragment == fragment:
+            if in_doubt.theta is not None and in_doubt.round.roster.fragment == fragment:
                 # Do not scale: the round in doubt may still commit, and our unscaled contribution to it is then
                 # removed from the local weights.
                 return 1.0
@@ -334,7 +334,7 @@ class IslandControl:
         self.took = self._transport.now() - began
         return snapshot
 
-    async def _take_snapshot(self, call: Call) -> Snapshot:
+    async def _take_snapshot(self, invite: Invite) -> Snapshot:
         """Freeze or copy the weights that a round will average.
 
         With overlap, the weights are copied and training continues at once. The exceptions are an overlap rule that
@@ -342,13 +342,13 @@ class IslandControl:
         :meth:`_resume_ahead` resumes it.
         """
         assert self._island is not None
-        steps = self.accounts.progress(self._island.progress(), call.fragment).steps
-        must_shorten = self._share(steps, call.fragment) < 1
-        if must_shorten or self.rule.departs or not self._overlaps(call):
+        steps = self.accounts.progress(self._island.progress(), invite.fragment).steps
+        must_shorten = self._share(steps, invite.fragment) < 1
+        if must_shorten or self.rule.departs or not self._overlaps(invite):
             return await self.freeze()
         self.frozen = True  # If the snapshot fails, the island still counts as frozen.
         began = self._transport.now()
-        stretches = self._layout.fragment(call.fragment).stretches()
+        stretches = self._layout.fragment(invite.fragment).stretches()
         snapshot = await self._island.snapshot(self._steps_ahead(), stretches, self._flights.until())
         self._has_warned_of_freeze = False
         self.took = self._transport.now() - began
@@ -367,12 +367,12 @@ class IslandControl:
         steps_left = self._tokens_left() * work.steps / work.tokens
         return math.ceil(min(max(steps_left, 1), ENDLESS))
 
-    def _overlaps(self, call: Call) -> bool:
+    def _overlaps(self, invite: Invite) -> bool:
         """Return whether this peer keeps training while the round of this invitation is in flight."""
         if not self._manifest.round.overlap or self._island is None or self._island.frozen is None:
             return False
         # The last rounds do not overlap, because steps taken during them would never be averaged.
-        return place(call.base, call.fragment, self._layout) + 1 < self._manifest.regular_steps
+        return slot_after(invite.base, invite.fragment, self._layout) + 1 < self._manifest.regular_steps
 
     async def _resume_ahead(self, fragment: int) -> None:
         """Copy a frozen island's weights for the round, and resume training from where the overlap rule says."""
@@ -471,7 +471,7 @@ class IslandControl:
             else:
                 await island.resume(reload=False, spent=0.0, outer_step=outer_step, until=until)
 
-    async def withdraw(self, call: Call) -> None:
+    async def withdraw(self, call: Invite) -> None:
         """Resume training after an accepted invitation led to no round."""
         entering = self._flights.entering
         self._flights.entering = None

@@ -9,9 +9,9 @@ from atoll.protocol.averaging.roster_builder import Calling
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.engine.shared.context import Context
 from atoll.protocol.engine.shared.penalties import Role
-from atoll.protocol.rules.commits import check_seal
-from atoll.protocol.wire.control_messages import Call, Sealed
-from atoll.protocol.wire.messages import Seal, hash_of, seal_bytes
+from atoll.protocol.rules.commits import check_roster
+from atoll.protocol.wire.control_messages import Invite, SignedRoster
+from atoll.protocol.wire.messages import Roster, hash_of, signed_roster_bytes
 from atoll.protocol.wire.transport import PeerId
 
 from .leader_election import LeaderElection
@@ -22,7 +22,7 @@ class Invitation:
     """An invitation from another coordinator that this peer intends to accept."""
 
     coordinator: PeerId
-    call: Call
+    call: Invite
 
 
 class CallState:
@@ -38,9 +38,9 @@ class CallState:
         time, the field stays set until that round ends."""
         self.invitation: Invitation | None = None
         """The invitation to accept next."""
-        self.awaited: Call | None = None
+        self.awaited: Invite | None = None
         """The accepted invitation whose sealed roster is awaited."""
-        self.sealed: asyncio.Future[Sealed | None] | None = None
+        self.sealed: asyncio.Future[SignedRoster | None] | None = None
         """Resolves to that sealed roster, or to None if none will come."""
         self.failed = False
         """Whether the coordinator ended the wait, by releasing this peer, withdrawing or sealing an invalid roster."""
@@ -56,7 +56,7 @@ class CallState:
         """Stop accepting answers to this peer's invitation."""
         self.calling = None
 
-    def enter(self, coordinator: PeerId, call: Call) -> None:
+    def enter(self, coordinator: PeerId, call: Invite) -> None:
         """Record that this peer accepted an invitation and now waits for the sealed roster."""
         self.whose = coordinator
         self.awaited = call
@@ -104,19 +104,19 @@ class CallState:
     def _is_waiting(self) -> bool:
         return self.sealed is not None and not self.sealed.done()
 
-    def offer_seal(self, sender: PeerId, sealed: Sealed) -> None:
+    def offer_seal(self, sender: PeerId, sealed: SignedRoster) -> None:
         """Validate and accept a sealed roster if it is the awaited one. Another member may have forwarded it."""
         call = self.awaited
-        seal = sealed.seal
-        coordinator = PeerId(seal.coordinator)
-        if call is None or not self._awaits(coordinator, seal.nonce):
+        roster = sealed.seal
+        coordinator = PeerId(roster.coordinator)
+        if call is None or not self._awaits(coordinator, roster.nonce):
             return
-        if not self._context.signer.verify(coordinator, seal_bytes(hash_of(seal)), sealed.signature):
+        if not self._context.signer.verify(coordinator, signed_roster_bytes(hash_of(roster)), sealed.signature):
             # Keep waiting, because the coordinator's genuine seal may still arrive.
             self._context.refuse(sender, "a roster whose signature does not verify")
             return
         try:
-            self._check_seal(seal, call)
+            self._check_roster(roster, call)
         except PeerMisbehaved as error:
             self._context.refuse(coordinator, str(error))
             self._context.penalties.impose(coordinator, Role.COORDINATOR, "it has signed an invalid roster")
@@ -125,16 +125,16 @@ class CallState:
             return
         self.resolve(sealed)
 
-    def _check_seal(self, seal: Seal, call: Call) -> None:
+    def _check_roster(self, roster: Roster, invite: Invite) -> None:
         """Raise :class:`PeerMisbehaved` unless a seal is sound, and is the one that the invitation announced."""
-        check_seal(seal, self._context.manifest, self._context.layout)
-        if (seal.round, seal.leases, seal.fragment) != (call.round, call.leases, call.fragment):
+        check_roster(roster, self._context.manifest, self._context.layout)
+        if (roster.round, roster.leases, roster.fragment) != (invite.round, invite.leases, invite.fragment):
             raise PeerMisbehaved("a roster that does not match the invitation")
-        if len({part.reducer for part in seal.parts}) < len(seal.parts):
+        if len({partition.reducer for partition in roster.parts}) < len(roster.parts):
             # Each partition needs a stream from every member, so several could exceed the reducer's quota of streams.
             raise PeerMisbehaved("a roster that gives one reducer several parts")
-        if seal.rank != self._context.replica.rank:
-            raise PeerMisbehaved(f"a roster with rank {seal.rank}, expected {self._context.replica.rank}")
+        if roster.rank != self._context.replica.rank:
+            raise PeerMisbehaved(f"a roster with rank {roster.rank}, expected {self._context.replica.rank}")
 
     def _fail(self) -> None:
         """End the wait and blame the coordinator, unless the wait has already ended."""
@@ -142,7 +142,7 @@ class CallState:
             self.failed = True
             self.resolve(None)
 
-    def resolve(self, sealed: Sealed | None) -> None:
+    def resolve(self, sealed: SignedRoster | None) -> None:
         """End the wait for a sealed roster. None means that none will come."""
         if self.sealed is not None and not self.sealed.done():
             self.sealed.set_result(sealed)

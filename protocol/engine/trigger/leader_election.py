@@ -24,7 +24,7 @@ from atoll.protocol.engine.shared.penalties import Role
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.leader_order import put_back, rank
 from atoll.protocol.wire.control_messages import Refuse
-from atoll.protocol.wire.messages import Seal
+from atoll.protocol.wire.messages import Roster
 from atoll.protocol.wire.transport import PeerId
 
 from .roster_links import RosterLinks
@@ -431,17 +431,17 @@ class LeaderElection:
             if claim.coordinator == coordinator:
                 self._penalties.excuse(peer, Role.MEMBER)
 
-    def note_roster(self, seal: Seal) -> None:
+    def note_roster(self, roster: Roster) -> None:
         """Remember which members of a committed roster are reachable or slow, and pass it on to :attr:`rosters`."""
-        self.rosters.note(seal)
-        self._last_roster = {member.peer: member.reachable for member in seal.members}
-        self._links.note([seal])
-        if not seal.parts:
-            self._lease_rounds_led[PeerId(seal.coordinator)] += 1
-            self._last_deadline = self._last_deadline or self._deadline_with_work(seal)
+        self.rosters.note(roster)
+        self._last_roster = {member.peer: member.reachable for member in roster.members}
+        self._links.note([roster])
+        if not roster.parts:
+            self._lease_rounds_led[PeerId(roster.coordinator)] += 1
+            self._last_deadline = self._last_deadline or self._deadline_with_work(roster)
             return
         self._lease_rounds_led.clear()
-        self._last_deadline = seal.deadline
+        self._last_deadline = roster.deadline
 
     def has_lost_relay(self, calling: Calling, *, is_first_call: bool = False) -> bool:
         """Return whether our call from behind NAT lacks most such peers, and a reachable one should try instead.
@@ -459,16 +459,16 @@ class LeaderElection:
         hidden_entered = len(calling.entered) - len(open_ports)
         return hidden_missed > hidden_entered and 3 * hidden_missed >= len(self._last_roster)
 
-    def _deadline_with_work(self, seal: Seal) -> float:
+    def _deadline_with_work(self, roster: Roster) -> float:
         """Return the deadline that a lease-only roster would have had if all its members had contributed."""
-        members = [msgspec.structs.replace(member, weight=1) for member in seal.members]
-        wire = self._context.layout.wire(seal.fragment, seal.rank)
+        members = [msgspec.structs.replace(member, weight=1) for member in roster.members]
+        wire = self._context.layout.wire(roster.fragment, roster.rank)
         return deadline_seconds(members, wire, self._context.manifest.codec.format, self._silence)
 
-    def recall_links(self, seals: Sequence[Seal]) -> None:
+    def recall_links(self, rosters: Sequence[Roster]) -> None:
         """Judge the links by these rosters alone, so that a fork that we have left does not change our order."""
         self._links = RosterLinks(self._context)
-        self._links.note(seals)
+        self._links.note(rosters)
         self._sorted_candidates = None
 
     # --- forgetting

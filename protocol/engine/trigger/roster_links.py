@@ -10,7 +10,7 @@ from atoll.protocol.engine.shared.context import Context
 from atoll.protocol.engine.shared.past_rosters import RECENT
 from atoll.protocol.rules.cost import links_of, slow_uplinks
 from atoll.protocol.rules.leader_order import keeps_peers_out
-from atoll.protocol.wire.messages import Seal
+from atoll.protocol.wire.messages import Roster
 from atoll.protocol.wire.transport import PeerId
 
 SLOWER = 0.8
@@ -28,22 +28,22 @@ class RosterLinks:
         """The slow peers that come after the other candidates in the order (:data:`SLOWER`)."""
         self.prefers_open_ports = True
         """Whether reachable candidates come before those behind NAT."""
-        self._recent_seals: deque[Seal] = deque(maxlen=RECENT)
+        self._recent_rosters: deque[Roster] = deque(maxlen=RECENT)
 
-    def note(self, seals: Sequence[Seal]) -> None:
+    def note(self, rosters: Sequence[Roster]) -> None:
         """Take the rosters of further commits, the oldest first."""
         absent: set[PeerId] = set()
-        if seals and self._context.manifest.trains_through:
+        if rosters and self._context.manifest.trains_through:
             # A peer that restarts or leaves a fork reads only the recent rosters. If older ones changed the order, two
             # peers could wait for each other's call.
-            self._recent_seals.extend(seals)
-            seals = list(self._recent_seals)
-            absent = self.slow.difference(*(seal.peers for seal in seals if seal.parts))
+            self._recent_rosters.extend(rosters)
+            rosters = list(self._recent_rosters)
+            absent = self.slow.difference(*(roster.peers for roster in rosters if roster.parts))
             self.slow = set()
             self.demoted = set()
             self._note_reach()
-        for seal in seals:
-            self._note_links(seal)
+        for roster in rosters:
+            self._note_links(roster)
         self.slow |= absent
 
     def forget(self, peer: PeerId) -> None:
@@ -54,53 +54,53 @@ class RosterLinks:
         """Decide from the latest rosters whether reachable candidates keep their priority."""
         max_group = self._context.manifest.round.max_group
         # A newcomer that they cannot reach is in none of their rosters, so the others get a regular chance.
-        is_open_turn = len(self._recent_seals[-1].members) < max_group and self._context.head.height % RECENT == 1
-        is_doubted = is_open_turn or keeps_peers_out(self._recent_seals, max_group)
+        is_open_turn = len(self._recent_rosters[-1].members) < max_group and self._context.head.height % RECENT == 1
+        is_doubted = is_open_turn or keeps_peers_out(self._recent_rosters, max_group)
         self.prefers_open_ports = not (is_doubted and self._has_working_relay())
 
     def _has_working_relay(self) -> bool:
         """Return whether the last roster that averaged gave a partition to the relay, or to a member behind it."""
-        seal = next((seal for seal in reversed(self._recent_seals) if seal.parts), None)
-        if seal is None:
+        roster = next((roster for roster in reversed(self._recent_rosters) if roster.parts), None)
+        if roster is None:
             return False
-        relay = self._context.relay_of(seal.members)
-        return any(seal.peers[part.reducer] in {relay.peer, *relay.reserved} for part in seal.parts)
+        relay = self._context.relay_of(roster.members)
+        return any(roster.peers[partition.reducer] in {relay.peer, *relay.reserved} for partition in roster.parts)
 
-    def _note_links(self, seal: Seal) -> None:
+    def _note_links(self, roster: Roster) -> None:
         """Remember who is slow in a roster. One that only grants leases lists nobody as slow, but states rates."""
-        if not (seal.parts or self._context.manifest.trains_through):
+        if not (roster.parts or self._context.manifest.trains_through):
             return
         # The roster replaces what we knew about its members. Other peers stay as they were.
-        peers = [PeerId(member.peer) for member in seal.members]
-        if seal.parts:
-            self.slow = self.slow.difference(peers) | {peers[number] for number in seal.slow}
-        self.demoted = self.demoted.difference(peers) | self._slow_by_own_word(seal)
-        if not self._has_other_coordinator(seal):
+        peers = [PeerId(member.peer) for member in roster.members]
+        if roster.parts:
+            self.slow = self.slow.difference(peers) | {peers[number] for number in roster.slow}
+        self.demoted = self.demoted.difference(peers) | self._slow_by_own_word(roster)
+        if not self._has_other_coordinator(roster):
             self.demoted = set()
 
-    def _slow_by_own_word(self, seal: Seal) -> set[PeerId]:
+    def _slow_by_own_word(self, roster: Roster) -> set[PeerId]:
         """Return the members of a roster whose own stated rates are so low that others should coordinate.
 
         The coordinator's word is not enough, or it could move its rivals to the end by listing them as slow.
         """
-        links = links_of(seal.members)
+        links = links_of(roster.members)
         min_upload = SLOWER * median_high(link.upload for link in links)
         min_download = SLOWER * median_high(link.download for link in links)
         slow = {
             PeerId(member.peer)
-            for member, link in zip(seal.members, links, strict=True)
+            for member, link in zip(roster.members, links, strict=True)
             if member.peer in self.slow and (link.upload < min_upload or link.download < min_download)
         }
         if self._context.manifest.trains_through:
             # A round that is trained through waits for far slower links, without listing them as slow. Take the
             # lower median, because a minority that overstates its rates would gain the turns of those it demotes.
-            slow.update(map(PeerId, slow_uplinks(seal.members, median_low)))
+            slow.update(map(PeerId, slow_uplinks(roster.members, median_low)))
         return slow
 
-    def _has_other_coordinator(self, seal: Seal) -> bool:
+    def _has_other_coordinator(self, roster: Roster) -> bool:
         """Return whether a member with a fast link can be dialled, perhaps through a relay, and so can coordinate."""
         # Every peer sees who has reduced, even if it lacks the records that name the members' relay.
-        dialled = {seal.peers[part.reducer] for part in seal.parts}
-        dialled.update(self._context.relay_of(seal.members).reserved)
-        fast = [member for member in seal.members if member.peer not in self.slow | self.demoted]
+        dialled = {roster.peers[partition.reducer] for partition in roster.parts}
+        dialled.update(self._context.relay_of(roster.members).reserved)
+        fast = [member for member in roster.members if member.peer not in self.slow | self.demoted]
         return any(member.reachable or member.peer in dialled for member in fast)

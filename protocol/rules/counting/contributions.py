@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.wire.messages import Body, ChunkEntry, Seal
+from atoll.protocol.wire.messages import Body, ChunkEntry, Roster
 
 
 def bitmap(indices: Sequence[int], members: int) -> bytes:
@@ -36,13 +36,13 @@ def included_in(body: Body) -> set[int]:
     return {number for bits in distinct_bitmaps for number in members_in(bits, roster_size)}
 
 
-def contributed(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> list[float]:
+def contributed(seal: Roster, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> list[float]:
     """Return, for each member, the fraction (0 to 1) of the fragment's elements that include its contribution."""
     fragment_size = layout.fragment(seal.fragment).parameters
     return [count / fragment_size for count in elements_of(seal, chunks, layout)]
 
 
-def averaged_of(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> list[int]:
+def averaged_of(seal: Roster, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> list[int]:
     """Return the number of tokens that a commit averages for each member.
 
     This is the member's stated tokens (``weight``) times the fraction of the whole model that includes its
@@ -52,17 +52,17 @@ def averaged_of(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -
     return [int(member.weight * share) for member, share in zip(seal.members, shares, strict=True)]
 
 
-def averaged_tokens(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> int:
+def averaged_tokens(seal: Roster, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> int:
     """Return the number of tokens that a commit averages, summed over all members."""
     return sum(averaged_of(seal, chunks, layout))
 
 
-def elements_of(seal: Seal, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> list[int]:
+def elements_of(roster: Roster, chunks: Sequence[ChunkEntry], layout: ChunkLayout) -> list[int]:
     """Return, for each member, the number of the fragment's elements that include its contribution."""
-    fragment = layout.fragment(seal.fragment)
-    elements = [0] * len(seal.members)
+    fragment = layout.fragment(roster.fragment)
+    elements = [0] * len(roster.members)
     for index, entry in enumerate(chunks):
         size = fragment.size(index)
-        for member in members_in(entry.contributors, len(seal.members)):
+        for member in members_in(entry.contributors, len(roster.members)):
             elements[member] += size
     return elements

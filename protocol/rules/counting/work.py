@@ -48,8 +48,8 @@ def token_multiple(member: Member, manifest: Manifest) -> int:
     With a divided batch, as in a hosted run, this is the larger of 8 and the member's allowance. Otherwise it is the
     allowance. The multiple limits the member's tokens, but not its weight in the average.
     """
-    assert manifest.merging.speed_of is not None
-    allowance = manifest.merging.speed_of(member)
+    assert manifest.merging.allowance_of is not None
+    allowance = manifest.merging.allowance_of(member)
     return max(allowance, OPEN_SPEED if manifest.batch else 1)
 
 

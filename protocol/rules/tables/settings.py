@@ -20,7 +20,7 @@ from atoll.protocol.diloco.staleness import Stale
 from atoll.protocol.rules.field_marks import Fixed
 from atoll.protocol.rules.stages import StagesSection
 from atoll.protocol.rules.versions import COEFFICIENTS_PROTOCOL, COUNTING_PROTOCOL, NEWEST_PROTOCOL, PROTOCOL
-from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED, member_speed
+from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED, member_allowance
 
 from .access_section import AccessSection
 from .budget_section import BudgetSection
@@ -110,7 +110,7 @@ class Settings(Section):
         rules = self.round
         state = self.state
         radial = Radial(self.layout, state.layers, state.embeddings) if rules.average == "radial" else None
-        speed_of = partial(member_speed, rules.allowance) if rules.is_guarded else None
+        allowance_of = partial(member_allowance, rules.allowance) if rules.is_guarded else None
         has_floor = rules.robust and rules.minority and bool(state.selective)
         return Merging(
             rules.weights,
@@ -118,7 +118,7 @@ class Settings(Section):
             rules.inner_steps,
             radial,
             robust=rules.robust,
-            speed_of=speed_of,
+            allowance_of=allowance_of,
             checked=rules.is_checked,
             is_precise=self.protocol >= COEFFICIENTS_PROTOCOL,
             is_divided=rules.nodes > 0,

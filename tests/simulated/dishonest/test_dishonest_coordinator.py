@@ -9,7 +9,7 @@ from statistics import median
 import pytest
 from msgspec.structs import replace
 
-from atoll.protocol.averaging.roster_builder import make_seal
+from atoll.protocol.averaging.roster_builder import make_roster
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.engine.trigger.round_trigger import Due
@@ -80,11 +80,11 @@ def sealing(monkeypatch, change):
 
     def lying(calling, own, **options):
         if own.peer.removeprefix("sim-") not in LIARS or not own.weight:
-            return make_seal(calling, own, **options)
+            return make_roster(calling, own, **options)
         seals.append(change(calling, own, options))
         return seals[-1]
 
-    monkeypatch.setattr("atoll.protocol.engine.matchmaking.coordinator.make_seal", lying)
+    monkeypatch.setattr("atoll.protocol.engine.matchmaking.coordinator.make_roster", lying)
     return seals
 
 
@@ -95,7 +95,7 @@ def with_entries(change):
         honest = sorted(peer for peer in calling.entered if peer.removeprefix("sim-") not in LIARS)
         entered = {peer: member for peer, member in calling.entered.items() if peer not in honest}
         entered |= {peer: m for place, peer in enumerate(honest) if (m := change(place, calling.entered[peer]))}
-        return make_seal(type(calling)(**vars(calling) | {"entered": entered}), own, **options)
+        return make_roster(type(calling)(**vars(calling) | {"entered": entered}), own, **options)
 
     return seal
 
@@ -126,7 +126,7 @@ def test_a_commit_needs_the_votes_of_a_quorum():
 
 
 def unguarded(options):
-    """Return the options of :func:`make_seal` for a coordinator that lists any minority as slow."""
+    """Return the options of :func:`make_roster` for a coordinator that lists any minority as slow."""
     rules = options["manifest"]
     lax = rules.replace(round={"allowance": 0})
     vars(lax)["run_id"] = rules.run_id

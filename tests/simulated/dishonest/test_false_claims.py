@@ -19,16 +19,16 @@ from atoll.protocol.rules.leader_order import rank
 from atoll.protocol.sync.server import PROTOCOL as SYNC
 from atoll.protocol.sync.server import Wait
 from atoll.protocol.wire.control_messages import (
+    Aborted,
     Ballot,
     Busy,
-    Call,
     Committed,
     Heard,
+    Invite,
     Reassign,
     Release,
     Report,
-    Sealed,
-    Voided,
+    SignedRoster,
 )
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import (
@@ -37,12 +37,12 @@ from atoll.protocol.wire.messages import (
     Commit,
     Head,
     Member,
-    Part,
-    Seal,
+    Partition,
+    Roster,
     Vote,
     encode,
     hash_of,
-    seal_bytes,
+    signed_roster_bytes,
     vote_bytes,
 )
 from atoll.protocol.wire.transport import PeerId, Stream
@@ -87,7 +87,7 @@ async def be_slow_beyond_reason(swarm: Swarm, peer: Peer) -> None:
 async def enter_with(swarm: Swarm, peer: Peer, **fields: Any) -> None:
     enter = peer._island_control.enter
 
-    async def lying(call: Call) -> Any:
+    async def lying(call: Invite) -> Any:
         member, snapshot = await enter(call)
         return msgspec.structs.replace(member, **fields), snapshot
 
@@ -117,8 +117,8 @@ def own_commit(peer: Peer, salt: int, *, state: bytes | None = None, junk: bytes
     count = peer.layout.count
     rules = peer.manifest
     deadline = deadline_seconds([member], peer.layout, rules.codec.name, rules.round.silence)
-    parts = [Part(0, 0, count)] if junk is not None else []
-    seal = Seal(
+    parts = [Partition(0, 0, count)] if junk is not None else []
+    seal = Roster(
         rules.run_id, position.head.round + 1, 0, position.head, me, bytes(16), [member], parts, False, deadline
     )
     chunks = [ChunkEntry(hash_chunk(junk), bitmap([0], 1))] * count if junk is not None else []
@@ -147,10 +147,10 @@ async def meddle_with_rounds(swarm: Swarm, peer: Peer) -> None:
         if name != "p3" or event != "seal":
             return
         roster, count = bytes.fromhex(fields["roster"]), peer.layout.count
-        every = [Part(0, index, 1) for index in range(count)]
+        every = [Partition(0, index, 1) for index in range(count)]
         peer.messenger.post_all(OTHERS, Reassign(roster, 2**63 - 1, every))
         peer.messenger.post_all(OTHERS, Reassign(roster, 1, [*every, *every]))
-        peer.messenger.post_all(OTHERS, Voided(b"\7" * 32, "nonsense"))
+        peer.messenger.post_all(OTHERS, Aborted(b"\7" * 32, "nonsense"))
         peer.messenger.post_all(OTHERS, Release(bytes(16)))
         current = round_of(peer)
         for limbo in current.voter.proposals.values() if current is not None else []:
@@ -179,13 +179,13 @@ async def flood_with_bodies(swarm: Swarm, peer: Peer) -> None:
 
     def hook(name: str, event: str, fields: dict[str, Any]) -> None:
         current = round_of(peer)
-        if name != "p3" or event != "seal" or current is None or not current.seal.parts:
+        if name != "p3" or event != "seal" or current is None or not current.roster.parts:
             return
         entries = [ChunkEntry(bytes([number]) * 32, bytes(1)) for number in range(8)]
         for entry in entries:
             chunks = [entry] * peer.layout.count
             body = make_body(
-                current.seal, current.roster_id, peer.replica.position, bytes(32), chunks, peer.manifest, peer.layout
+                current.roster, current.roster_id, peer.replica.position, bytes(32), chunks, peer.manifest, peer.layout
             )
             peer.messenger.post_all(OTHERS, Ballot(current.roster_id, body, []))
 
@@ -240,7 +240,7 @@ async def say_that_a_round_goes_on(swarm: Swarm, peer: Peer) -> None:
 async def say_that_somebody_else_has_called(swarm: Swarm, peer: Peer) -> None:
     """Whoever calls is told of another's call that comes before its own: of somebody who does not exist."""
 
-    def called(coordinator: PeerId, call: Call) -> None:
+    def called(coordinator: PeerId, call: Invite) -> None:
         names = (PeerId(f"nobody {number}") for number in range(1000))
         first = min(names, key=lambda name: rank(peer.manifest.run_id, call.base.id, name))
         peer.messenger.post(coordinator, Busy(call.call, first))
@@ -252,7 +252,7 @@ async def say_that_somebody_else_has_called(swarm: Swarm, peer: Peer) -> None:
 async def say_that_an_earlier_one_has_called(swarm: Swarm, peer: Peer) -> None:
     """The same, of any peer of the run that stands before who calls."""
 
-    def called(coordinator: PeerId, call: Call) -> None:
+    def called(coordinator: PeerId, call: Invite) -> None:
         first = min([*OTHERS, peer.transport.peer_id], key=lambda p: rank(peer.manifest.run_id, call.base.id, p))
         peer.messenger.post(coordinator, Busy(call.call, first))
 
@@ -270,7 +270,7 @@ async def call_and_give_up_again_and_again(swarm: Swarm, peer: Peer) -> None:
     async def hold() -> None:
         while not peer.finished:
             nonce, head = peer.transport.nonce(), peer.head
-            peer.messenger.post_all(OTHERS, Call(nonce, head.round + 1, 0, head, False))
+            peer.messenger.post_all(OTHERS, Invite(nonce, head.round + 1, 0, head, False))
             for _ in range(39):
                 await asyncio.sleep(silence / 10)
                 peer.messenger.post_all(OTHERS, Heard(peer.head, 0))
@@ -336,12 +336,12 @@ async def seal_another_roster_for_each_with_the_last_number(swarm: Swarm, peer: 
         return due()
 
     def lie(to: Any, message: Any) -> None:
-        if not isinstance(message, Sealed):
+        if not isinstance(message, SignedRoster):
             send_all(to, message)
             return
         for number, other in enumerate([other for other in to if other != peer.transport.peer_id]):
             seal = msgspec.structs.replace(message.seal, limit=message.seal.deadline * (1 + (number + 1) / 1000))
-            peer.messenger.post(other, Sealed(seal, peer.signer.sign(seal_bytes(hash_of(seal)))))
+            peer.messenger.post(other, SignedRoster(seal, peer.signer.sign(signed_roster_bytes(hash_of(seal)))))
 
     peer._trigger.due = call  # type: ignore[method-assign]
     peer.messenger.post_all = lie  # type: ignore[method-assign]
@@ -543,9 +543,9 @@ def joint_commit(
     leases = false == "leases"
     members = [Member(member, bytes(16), 0 if leases else 100, 1, salt, 0.0, 0.0, True) for member in ids]
     deadline = deadline_seconds(members, first.layout, rules.codec.name, rules.round.silence)
-    seal = Seal(
+    seal = Roster(
         rules.run_id, position.head.round + 1, 0, position.head, ids[0], bytes(16), members,
-        [] if leases else [Part(0, 0, count)], leases, deadline,
+        [] if leases else [Partition(0, 0, count)], leases, deadline,
     )  # fmt: skip
     hashes = [bytes([index]) * 32 if junk is None else hash_chunk(junk) for index in range(0 if leases else count)]
     chunks = [ChunkEntry(digest, bitmap([0, 1], 2)) for digest in hashes]

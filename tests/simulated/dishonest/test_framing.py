@@ -25,11 +25,11 @@ def test_two_members_that_send_as_late_as_a_reducer_allows_do_not_get_it_replace
     def hold_back(work, part):
         current = work._state
         leader, me = current.presence.leader_order[0], current.peers[current.me]
-        honest = [each for each in current.seal.parts if current.peers[each.reducer] not in liars]
+        honest = [each for each in current.roster.parts if current.peers[each.reducer] not in liars]
         victim = next((each for each in honest if each.reducer != leader), None)
         if me not in liars or swarm.best.outer_step < 3 or part != victim:
             return gate(work, part)
-        attacked.add(current.seal.round)
+        attacked.add(current.roster.round)
         silence = current.silence
         allowance = (current.times.deadline - 4 * silence) / 2 / part.count
 

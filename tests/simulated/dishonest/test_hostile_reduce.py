@@ -20,13 +20,13 @@ from atoll.protocol.averaging.all_reduce import PROTOCOL, Hello
 from atoll.protocol.averaging.reducer import Reducer
 from atoll.protocol.averaging.reducing.averages import Averages
 from atoll.protocol.averaging.reducing.reassignment import MAX_REDUCED
-from atoll.protocol.averaging.roster_builder import Calling, make_seal
+from atoll.protocol.averaging.roster_builder import Calling, make_roster
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.base.errors import StreamClosed
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.sim.network import SimTransport
 from atoll.protocol.wire.control_messages import Reassign
-from atoll.protocol.wire.messages import Member, Part, Seal, encode, hash_of
+from atoll.protocol.wire.messages import Member, Partition, Roster, encode, hash_of
 from atoll.protocol.wire.transport import Stream
 
 from ...hostile import (
@@ -238,9 +238,9 @@ def test_a_non_member_that_knows_the_roster_is_refused() -> None:
     async def main() -> None:
         while not all(swarm.life(name).done for name in HONEST) and swarm.network.loop.time() < LIMIT:
             current = round_of(swarm.life("p0").peer)
-            if current is not None and current.seal.parts and not intruding:
-                part = current.seal.parts[0]
-                hello = Hello(current.seal, current.state.signature, part.first, part.count, part.first)
+            if current is not None and current.roster.parts and not intruding:
+                part = current.roster.parts[0]
+                hello = Hello(current.roster, current.state.signature, part.first, part.count, part.first)
                 intruding.append(outsider.run(lambda transport, hello=hello: intrude(transport, hello)))
             await asyncio.sleep(0.01)
 
@@ -455,7 +455,7 @@ def test_repeated_reassignments_do_not_accumulate_averages_in_memory(monkeypatch
                 await asyncio.sleep(self.state.silence / 10)
                 if not self.reducing:
                     given[0] += 1
-                    whole = Part(self.me, 0, len(self.state.averages.chunks))
+                    whole = Partition(self.me, 0, len(self.state.averages.chunks))
                     message = Reassign(self.roster_id, self.reassigner.generation + 1, [whole])
                     self.around.messenger.post_all(self.peers, message)
                     self.reassigner._apply(message)
@@ -494,14 +494,14 @@ def test_a_roster_that_gives_one_reducer_too_many_partitions_is_refused(monkeypa
     for name in [*HONEST, HOSTILE]:
         swarm.add(name)
 
-    def crowding(calling: Calling, own: Member, **rest: Any) -> Seal:
-        seal = make_seal(calling, own, **rest)
+    def crowding(calling: Calling, own: Member, **rest: Any) -> Roster:
+        seal = make_roster(calling, own, **rest)
         if seal.coordinator != swarm.hosts[HOSTILE].peer_id or not seal.parts:
             return seal
         victim = next(i for i, member in enumerate(seal.members) if swarm.name_of(member.peer) in HONEST)
-        return msgspec.structs.replace(seal, parts=[Part(victim, index, 1) for index in range(256)])
+        return msgspec.structs.replace(seal, parts=[Partition(victim, index, 1) for index in range(256)])
 
-    monkeypatch.setattr("atoll.protocol.engine.matchmaking.coordinator.make_seal", crowding)
+    monkeypatch.setattr("atoll.protocol.engine.matchmaking.coordinator.make_roster", crowding)
 
     async def main() -> None:
         while not swarm.named("refused") and swarm.network.loop.time() < LIMIT:
@@ -564,7 +564,7 @@ def test_a_reassignment_that_gives_one_reducer_too_many_partitions_is_refused(mo
         async def _lead(self) -> None:
             if self.around.transport.peer_id == hostile == self.seal.coordinator and self.seal.parts:
                 victim = next(i for i, peer in enumerate(self.peers) if peer != hostile)
-                parts = [Part(victim, index, 1) for index in range(MAX_REDUCED + 1)]
+                parts = [Partition(victim, index, 1) for index in range(MAX_REDUCED + 1)]
                 self.around.messenger.post_all(
                     self.peers, Reassign(self.roster_id, self.reassigner.generation + 1, parts)
                 )

@@ -22,8 +22,8 @@ from atoll.protocol.wire.messages import (
     Commit,
     Head,
     Member,
-    Part,
-    Seal,
+    Partition,
+    Roster,
     Vote,
     better,
     hash_of,
@@ -51,9 +51,9 @@ def forge(peer: Peer, parent: Position, state: bytes, *, weight: int = 0) -> tup
     for index in range(layout.count if weight else 0):
         payload = bytes(peer.replica.averages.encode(np.zeros(layout.size(index), np.float32)))
         chunks.append(pack(index, bitmap([0, 1], 2), 2 * weight, payload))
-    seal = Seal(
+    seal = Roster(
         rules.run_id, parent.head.round + 1, 0, parent.head, LIARS[0], bytes(16), members,
-        [Part(0, 0, layout.count)] if weight else [], not weight,
+        [Partition(0, 0, layout.count)] if weight else [], not weight,
         deadline_seconds(members, layout, rules.codec.name, rules.round.silence),
     )  # fmt: skip
     entries = [ChunkEntry(hash_chunk(data), bitmap([0, 1], 2)) for data in chunks]

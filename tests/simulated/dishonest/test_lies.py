@@ -18,7 +18,7 @@ from atoll.protocol.engine.matchmaking import coordinator
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.wire.identity import FastSigner
-from atoll.protocol.wire.messages import Limit, Pace, Part, Portion, decode, encode
+from atoll.protocol.wire.messages import Limit, Pace, Partition, Portion, decode, encode
 
 from ..fairness import penalties_of
 from ..lanes import StagedRun, staged_manifest
@@ -95,7 +95,7 @@ def test_a_member_that_encodes_on_its_device_checks_and_is_checked(thorough):
 def test_each_stage_checks_its_own_reducers(thorough, monkeypatch):
     passed, note = set(), checking.Checker._pass
     monkeypatch.setattr(
-        checking.Checker, "_pass", lambda self, digest: (passed.add(self._state.seal.run), note(self, digest))
+        checking.Checker, "_pass", lambda self, digest: (passed.add(self._state.roster.run), note(self, digest))
     )
     run = StagedRun(staged_manifest(2, robust=True, check=True))
     run.add_lanes(3)
@@ -322,17 +322,17 @@ def test_a_correct_merge_of_mostly_dishonest_contributions_gets_no_vote(unsample
 
 @pytest.mark.long
 def test_a_coordinator_cannot_thin_out_the_chunks_by_calling_members_slow(monkeypatch):
-    make_seal, run = coordinator.make_seal, run_of(round={"pace": "majority"})
+    make_roster, run = coordinator.make_roster, run_of(round={"pace": "majority"})
 
     def rigged(*args, **more):
-        seal = make_seal(*args, **more)
+        seal = make_roster(*args, **more)
         if not seal.parts or len(seal.members) < 7:
             return seal
         seconds = deadline_seconds(seal.members, run.layout.wire(0), "int8", 2.0, slow=(4, 5, 6))
         limit = Limit(Pace(seconds, 0.0, [Portion(member, 1) for member in (4, 5, 6)]), 0)
-        return msgspec.structs.replace(seal, parts=[Part(0, 0, run.layout.count)], limit=limit)
+        return msgspec.structs.replace(seal, parts=[Partition(0, 0, run.layout.count)], limit=limit)
 
-    monkeypatch.setattr(coordinator, "make_seal", rigged)
+    monkeypatch.setattr(coordinator, "make_roster", rigged)
     swarm = dishonest(7, {}, run).play(1, limit=15)
     assert any("most averages were empty" in fields["reason"] for _, _, fields in swarm.named("void"))
     assert not any(body.seal.slow for body in swarm.bodies())
@@ -363,17 +363,17 @@ def test_no_proof_can_be_made_of_a_correct_average(proven):
     average = swarm.life("p0").peer.store.chunk(digest)
     signed = [bytes(data) + suffix for data, suffix in kept]
     with pytest.raises(PeerMisbehaved, match="is correct"):
-        open_proof(encode(Proof(current.seal, average, signed)), swarm.manifest, ANYBODY)
+        open_proof(encode(Proof(current.roster, average, signed)), swarm.manifest, ANYBODY)
     other = bytes(swarm.life("p1").peer.replica.codec.encode(np.ones(64, np.float32)))
     second = other + swarm.rounds["p1"].checker.notary.sign(0, checking.blake3(other).digest()) + b"\x20"
     forged = [
-        Proof(current.seal, average, [signed[0], second, *signed[2:]]),
-        Proof(current.seal, average, signed[:-1]),
-        Proof(current.seal, average, signed[::-1]),
-        Proof(current.seal, average, false.contributions),
-        Proof(current.seal, average[:30] + bytes([average[30] ^ 1]) + average[31:], signed),
-        Proof(msgspec.structs.replace(current.seal, round=current.seal.round + 1), average, signed),
-        Proof(current.seal, b"", []),
+        Proof(current.roster, average, [signed[0], second, *signed[2:]]),
+        Proof(current.roster, average, signed[:-1]),
+        Proof(current.roster, average, signed[::-1]),
+        Proof(current.roster, average, false.contributions),
+        Proof(current.roster, average[:30] + bytes([average[30] ^ 1]) + average[31:], signed),
+        Proof(msgspec.structs.replace(current.roster, round=current.roster.round + 1), average, signed),
+        Proof(current.roster, b"", []),
     ]
     for data in [*map(encode, forged), proof[:-1], b"", bytes(proof_limit(swarm.manifest) + 1)]:
         with pytest.raises(PeerMisbehaved):

@@ -16,7 +16,7 @@ from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.rules.averaged_chunk import hash_chunk
 from atoll.protocol.rules.commits import bitmap, make_body
-from atoll.protocol.wire.control_messages import Ballot, Committed, Control, Enter, Heard, Reassign, Report, Sealed
+from atoll.protocol.wire.control_messages import Ballot, Committed, Control, Heard, Join, Reassign, Report, SignedRoster
 from atoll.protocol.wire.identity import FastSigner, Signer
 from atoll.protocol.wire.messages import (
     GENESIS,
@@ -24,8 +24,8 @@ from atoll.protocol.wire.messages import (
     Commit,
     Head,
     Member,
-    Part,
-    Seal,
+    Partition,
+    Roster,
     Vote,
     hash_of,
     vote_bytes,
@@ -69,7 +69,7 @@ def endless_step(swarm: Swarm, peer: Peer) -> None:
 def _entering(**fields: Any) -> Attack:
     def attack(swarm: Swarm, peer: Peer) -> None:
         def change(message: Control) -> list[Control]:
-            if isinstance(message, Enter):
+            if isinstance(message, Join):
                 return [msgspec.structs.replace(message, member=msgspec.structs.replace(message.member, **fields))]
             return [message]
 
@@ -92,8 +92,8 @@ async def _send_lone_commits(peer: Peer, garbage: bool) -> None:
     for want in range(6):
         position, count = peer.replica.position, peer.layout.count
         me = Member(peer.transport.peer_id, bytes(16), 100 if garbage else 0, 1, want, 0.0, 0.0, True)
-        parts = [Part(0, 0, count)] if garbage else []
-        seal = Seal(
+        parts = [Partition(0, 0, count)] if garbage else []
+        seal = Roster(
             peer.manifest.run_id, position.head.round + 1, 0, position.head, me.peer, bytes(16), [me], parts, False, 8.0
         )
         chunks = [ChunkEntry(hash_chunk(junk), bitmap([0], 1))] * count if garbage else []
@@ -110,7 +110,7 @@ def ballot_before_the_seal(swarm: Swarm, peer: Peer) -> None:
     assert logged is not None
 
     def change(message: Control) -> list[Control]:
-        if isinstance(message, Sealed):
+        if isinstance(message, SignedRoster):
             return [Ballot(hash_of(message.seal), logged.body, []), message]
         return [message]
 
@@ -132,7 +132,7 @@ def _in_its_rounds(monkeypatch: pytest.MonkeyPatch, act: Callable[[Peer, Round],
 
 
 def _reassigns(peer: Peer, current: Round) -> None:
-    takes = Reassign(current.roster_id, 2**40, [Part(current.me, 0, len(current.state.averages.chunks))])
+    takes = Reassign(current.roster_id, 2**40, [Partition(current.me, 0, len(current.state.averages.chunks))])
     if current.state.averages.chunks:
         peer.messenger.post_all(OTHERS, takes)
 
@@ -152,7 +152,7 @@ def _false_contributors(peer: Peer, current: Round) -> None:
         async def propose() -> None:
             state = await around.replica.digest(around.transport)
             body = make_body(
-                current.seal, current.roster_id, around.replica.position, state, entries, peer.manifest, peer.layout
+                current.roster, current.roster_id, around.replica.position, state, entries, peer.manifest, peer.layout
             )
             peer.messenger.post_all(OTHERS, Ballot(current.roster_id, body, []))
 
@@ -167,10 +167,10 @@ def forged_seal(swarm: Swarm, peer: Peer) -> None:
 
     def forge(coordinator: PeerId, call: Any) -> None:
         me = Member(coordinator, bytes(16), 0, 0, 0, 0.0, 0.0, True)
-        seal = Seal(peer.manifest.run_id, call.round, 0, call.base, coordinator, call.call, [me], [], False, 8.0)
+        seal = Roster(peer.manifest.run_id, call.round, 0, call.base, coordinator, call.call, [me], [], False, 8.0)
         for delay in np.arange(0.01, 0.1, 0.01):
             asyncio.get_running_loop().call_later(
-                float(delay), peer.messenger.post_all, OTHERS, Sealed(seal, bytes(32))
+                float(delay), peer.messenger.post_all, OTHERS, SignedRoster(seal, bytes(32))
             )
         called(coordinator, call)
 
@@ -230,15 +230,15 @@ def test_a_leader_cannot_split_a_fragment_into_unboundedly_many_partitions() -> 
         sent = False
         while not all(swarm.life(name).done for name in ("p0", "p1")) and swarm.network.loop.time() < 200:
             current = round_of(swarm.life("p1").peer)
-            if current is not None and current.seal.parts:
+            if current is not None and current.roster.parts:
                 most[0] = max(most[0], len(current.work.parts()))
-                leader = swarm.life(swarm.name_of(current.seal.coordinator)).peer
+                leader = swarm.life(swarm.name_of(current.roster.coordinator)).peer
                 if not sent and leader.transport.peer_id != swarm.hosts["p1"].peer_id:
                     sent = True
                     count = leader.layout.count
                     windows = [(at, size) for size in range(count - 1, 0, -1) for at in range(count - size + 1)]
                     for generation, (at, size) in enumerate(windows, 1):
-                        message = Reassign(current.roster_id, generation, [Part(current.me, at, size)])
+                        message = Reassign(current.roster_id, generation, [Partition(current.me, at, size)])
                         leader.messenger.post(swarm.hosts["p1"].peer_id, message)
             await asyncio.sleep(0.01)
         assert sent
@@ -257,7 +257,7 @@ def test_only_a_peers_first_answer_to_an_invitation_is_kept() -> None:
     member = Member(OTHERS[0], bytes(16), 0, 0, 0, 0.0, 0.0, True)
     for steps in range(20):
         body = run.commit(salt=steps)[0].body
-        entry = Enter(bytes(16), msgspec.structs.replace(member, steps=steps), [Ballot(hash_of(body.seal), body, [])])
+        entry = Join(bytes(16), msgspec.structs.replace(member, steps=steps), [Ballot(hash_of(body.seal), body, [])])
         calling.enter(OTHERS[0], entry)
     assert calling.entered == {OTHERS[0]: member}
     assert len(calling.seen.ballots()) == 1
@@ -294,7 +294,7 @@ def test_votes_shown_during_matchmaking_are_merged_and_verified_once() -> None:
     for name, shown in entries.items():
         member = Member(name, bytes(16), 0, 0, 0, 0.0, 0.0, True)
         try:
-            calling.enter(PeerId(name), Enter(bytes(16), member, shown))
+            calling.enter(PeerId(name), Join(bytes(16), member, shown))
         except PeerMisbehaved:
             refused.append(name)
     assert refused == ["liar", "many", "none", "other"]

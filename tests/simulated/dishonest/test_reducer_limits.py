@@ -22,7 +22,7 @@ from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.rules.averaged_chunk import unpack
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.sim.network import SimNetwork, SimTransport
-from atoll.protocol.wire.messages import GENESIS, Member, Part, Seal, decode
+from atoll.protocol.wire.messages import GENESIS, Member, Partition, Roster, decode
 from atoll.protocol.wire.transport import Stream
 
 CHUNK, COUNT = 4096, 60
@@ -41,8 +41,10 @@ class Group:
         self.network = SimNetwork(latency=0.001, window=1 << 14, piece=1 << 12, offload_seconds=lambda *_: 0.001)
         self.hosts = {name: self.network.host(name) for name in NAMES}
         self.members = [Member(str(h.peer_id), bytes(16), 10, 1, 0, 0.0, 0.0, True) for h in self.hosts.values()]
-        self.part = Part(0, 0, COUNT)
-        self.seal = Seal(ROSTER, 1, 0, GENESIS, self.members[0].peer, bytes(16), self.members, [self.part], False, 60.0)
+        self.part = Partition(0, 0, COUNT)
+        self.seal = Roster(
+            ROSTER, 1, 0, GENESIS, self.members[0].peer, bytes(16), self.members, [self.part], False, 60.0
+        )
         self.merging = Merging("tokens", 100, 1)
         self.frame = 5 + self.codec.encoded_size(CHUNK)
         self.averages: dict[str, list[bytes]] = {name: [] for name in NAMES}

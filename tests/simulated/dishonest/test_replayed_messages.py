@@ -26,21 +26,21 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.anchor_gossip import exchange
 from atoll.protocol.sync.server import Heads, Request, Response
 from atoll.protocol.wire.control_messages import (
+    Aborted,
     Ballot,
     Busy,
-    Call,
     Control,
-    Enter,
     Heard,
+    Invite,
+    Join,
     Reassign,
     Refuse,
     Release,
     Report,
-    Sealed,
-    Voided,
+    SignedRoster,
 )
 from atoll.protocol.wire.identity import FastSigner
-from atoll.protocol.wire.messages import Head, Part, encode
+from atoll.protocol.wire.messages import Head, Partition, encode
 from atoll.protocol.wire.peer_records import seal_record
 from atoll.protocol.wire.stream_quota import PLACES
 from atoll.protocol.wire.transport import PeerId, Standing
@@ -132,7 +132,7 @@ async def say_again(swarm: Haunted, heard: list[Control]) -> None:
     """All control messages, and what a leader might have sent for the same rosters."""
     old = [message for message in heard if not isinstance(message, Report | Heard)]
     for roster in dict.fromkeys(message.roster for message in old if isinstance(message, Ballot)):
-        old += [Reassign(roster, 1, [Part(0, 0, swarm.layout.count)]), Voided(roster, "")]
+        old += [Reassign(roster, 1, [Partition(0, 0, swarm.layout.count)]), Aborted(roster, "")]
     while True:
         for message in old:
             swarm.hostile.messenger.post_all(OTHERS, message)
@@ -143,7 +143,7 @@ def hellos(heard: list[Control]) -> list[Hello]:
     """Those that go with the seals among these messages."""
     return [
         Hello(message.seal, message.signature, part.first, part.count, part.first)
-        for message in heard if isinstance(message, Sealed) for part in message.seal.parts
+        for message in heard if isinstance(message, SignedRoster) for part in message.seal.parts
     ]  # fmt: skip
 
 
@@ -202,7 +202,7 @@ def test_streams_for_rounds_that_the_sender_is_not_in_are_refused() -> None:
 
     def leak(name: str, event: str, fields: dict[str, Any]) -> None:
         if event == "commit" and (current := round_of(swarm.life(name).peer)) is not None:
-            leaked.append(Sealed(current.seal, current.state.signature))
+            leaked.append(SignedRoster(current.roster, current.state.signature))
 
     swarm.hooks.append(leak)
 
@@ -263,17 +263,17 @@ def test_invitations_that_are_withdrawn_at_once_do_not_block_rounds(whose: str) 
         hostile = swarm.hostile
         await take_no_part(swarm, hostile)
 
-        def release(peer: PeerId, message: Enter | Busy | Refuse) -> None:
-            if isinstance(message, Enter):
+        def release(peer: PeerId, message: Join | Busy | Refuse) -> None:
+            if isinstance(message, Join):
                 hostile.messenger.post(peer, Release(message.call))
 
-        def repeat(peer: PeerId, call: Call) -> None:
+        def repeat(peer: PeerId, call: Invite) -> None:
             hostile.messenger.post_all([other for other in OTHERS if other != peer], call)
 
         async def call() -> None:
             while True:
                 head = hostile.head
-                hostile.messenger.post_all(OTHERS, Call(hostile.transport.nonce(), head.round + 1, 0, head, False))
+                hostile.messenger.post_all(OTHERS, Invite(hostile.transport.nonce(), head.round + 1, 0, head, False))
                 await asyncio.sleep(0.02)
 
         hostile._coordinator.answered = release  # type: ignore[method-assign]

@@ -20,7 +20,7 @@ from atoll.protocol.averaging.round import Round
 from atoll.protocol.rules.averaged_chunk import hash_chunk, pack, unpack
 from atoll.protocol.rules.commits import bitmap, make_body
 from atoll.protocol.wire.control_messages import Ballot, Control, Reassign
-from atoll.protocol.wire.messages import Body, ChunkEntry, Commit, Part, Vote, hash_of, vote_bytes
+from atoll.protocol.wire.messages import Body, ChunkEntry, Commit, Partition, Vote, hash_of, vote_bytes
 from atoll.protocol.wire.transport import PeerId
 
 from ..swarm import Swarm, manifest
@@ -64,7 +64,7 @@ class Leader:
         current, around = self.round, self.round.around
         state = self.true().state if state is None else state
         return make_body(
-            current.seal, current.roster_id, around.replica.position, state, chunks, around.manifest, around.layout
+            current.roster, current.roster_id, around.replica.position, state, chunks, around.manifest, around.layout
         )
 
 
@@ -129,10 +129,10 @@ class Scene:
 
         async def hostile(current: Round) -> Commit:
             peer = self.swarm.name_of(current.around.transport.peer_id)
-            leads = self.swarm.name_of(current.seal.coordinator) == HOSTILE
+            leads = self.swarm.name_of(current.roster.coordinator) == HOSTILE
             if peer == HONEST:
                 self.honest(current)
-            elif leads and current.seal.parts and self.leader is None:
+            elif leads and current.roster.parts and self.leader is None:
                 self.leader = leader = Leader(current)
                 recent = self.swarm.life(HOSTILE).peer.donor._recent
                 self.swarm.life(HOSTILE).peer.donor._recent = lambda digest: leader.made.get(digest) or recent(digest)
@@ -183,7 +183,7 @@ def test_a_member_does_not_vote_for_an_invalid_proposal(name: str, monkeypatch: 
 
     def propose(leader: Leader) -> list[Control]:
         replaced: list[Control] = (
-            [Reassign(leader.round.roster_id, 1, [Part(leader.round.me, 0, 1)])] if forge is junk else []
+            [Reassign(leader.round.roster_id, 1, [Partition(leader.round.me, 0, 1)])] if forge is junk else []
         )
         return [*replaced, voted(leader, forge(leader))]
 
@@ -197,7 +197,7 @@ def test_a_member_does_not_vote_for_an_invalid_proposal(name: str, monkeypatch: 
 @pytest.mark.parametrize("moved", [[], [7]], ids=["nothing", "another chunk"])
 def test_a_reassignment_does_not_let_a_leader_replace_other_averages(moved, monkeypatch):
     def propose(leader):
-        parts = [Part(leader.round.me, index, 1) for index in moved]
+        parts = [Partition(leader.round.me, index, 1) for index in moved]
         return [Reassign(leader.round.roster_id, 1, parts), voted(leader, leader.of(leader.another_mean()))]
 
     assert Scene(monkeypatch, propose).play() == set()
@@ -231,7 +231,7 @@ def test_a_member_does_not_vote_in_an_expired_or_obsolete_round(why: str, monkey
         """Stand in for the task that would have aborted the round. Its timer may stand still."""
 
     def told(current: Round) -> None:
-        if rounds or current.seal.coordinator != f"sim-{HOSTILE}" or not current.seal.parts:
+        if rounds or current.roster.coordinator != f"sim-{HOSTILE}" or not current.roster.parts:
             return
         rounds.append(current)
         if why == "a better head is known":

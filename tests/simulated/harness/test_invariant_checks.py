@@ -18,7 +18,7 @@ from atoll.protocol.base import waits
 from atoll.protocol.engine.training.island_control import IslandControl
 from atoll.protocol.engine.training.island_update import IslandUpdate, Stake, Way
 from atoll.protocol.sim.network import Cut
-from atoll.protocol.wire.control_messages import Call
+from atoll.protocol.wire.control_messages import Invite
 from atoll.protocol.wire.messages import NO_DIGEST, Body, Commit, Member, hash_of
 
 from ... import churn
@@ -431,7 +431,7 @@ def test_a_request_for_more_than_one_lease_is_detected(monkeypatch: pytest.Monke
     """What a peer holds is not taken off what it asks for: a death then costs more than a lease."""
     enter = IslandControl.enter
 
-    async def greedy(self: IslandControl, call: Call) -> tuple[Member, Snapshot]:
+    async def greedy(self: IslandControl, call: Invite) -> tuple[Member, Snapshot]:
         member, snapshot = await enter(self, call)
         return msgspec.structs.replace(member, want=member.want + snapshot.leased), snapshot
 

@@ -136,8 +136,8 @@ def test_an_extension_by_epochs_says_that_the_volunteers_have_exited(monkeypatch
         assert "are only 500 tokens of this data" in str(by_tokens.warnings)
 
     epoch = [None]
-    monkeypatch.setattr("atoll.node.organiser.steering.extension.aside", asyncio.to_thread)
-    monkeypatch.setattr("atoll.node.organiser.steering.extension.epoch_of", lambda settings: epoch[-1])
+    monkeypatch.setattr("atoll.node.organiser.steering.epoch_size.aside", asyncio.to_thread)
+    monkeypatch.setattr("atoll.node.organiser.steering.epoch_size.epoch_of", lambda settings: epoch[-1])
     play(manifest(budget={"rounds": 3}), scenario)
 
 

@@ -13,7 +13,7 @@ from atoll.protocol.membership import lobby
 from atoll.protocol.membership.admission import EVERY
 from atoll.protocol.membership.ticket_exchange import PROTOCOL, Answer, Hello, receive, send
 from atoll.protocol.membership.ticket_guests import MORE_GUESTS
-from atoll.protocol.rules.commits import check_seal, verify_commit
+from atoll.protocol.rules.commits import check_roster, verify_commit
 from atoll.protocol.sync.client import ask
 from atoll.protocol.sync.messages import GetHeads, Heads
 from atoll.protocol.wire.control_messages import Heard
@@ -343,11 +343,11 @@ def test_a_roster_needs_a_genuine_badge_for_every_member():
     play(swarm, lambda: next_members(swarm))
     seal = swarm.commits[swarm.best.id].body.seal
     first, second = seal.members
-    check_seal(seal, RUN, RUN.layout)
+    check_roster(seal, RUN, RUN.layout)
     for nonce in (second.nonce[:16], first.nonce, second.nonce[:-1] + bytes([second.nonce[-1] ^ 1])):
         forged = msgspec.structs.replace(seal, members=[first, msgspec.structs.replace(second, nonce=nonce)])
         with pytest.raises(PeerMisbehaved, match="does not admit"):
-            check_seal(forged, RUN, RUN.layout)
+            check_roster(forged, RUN, RUN.layout)
     assert not manifest().admits_member(first), "released nodes would reject a badge in a run without tickets"
 
 

@@ -17,7 +17,7 @@ from atoll.protocol.averaging.round import Round
 from atoll.protocol.base.event_log import missing
 from atoll.protocol.engine.shared.penalties import Role
 from atoll.protocol.engine.trigger.call_state import Invitation
-from atoll.protocol.wire.control_messages import Ballot, Call, Committed, Control, Ping
+from atoll.protocol.wire.control_messages import Ballot, Committed, Control, Invite, Ping
 from atoll.protocol.wire.messages import GENESIS, hash_of
 from atoll.protocol.wire.transport import PeerId
 
@@ -77,7 +77,7 @@ def test_only_the_coordinators_own_release_counts_as_abandoning_a_round() -> Non
     swarm = build(2, budget={"rounds": 2})
     run(swarm)
     peer, caller = swarm.life("p0").peer, swarm.life("p1").peer.transport.peer_id
-    call_state, call = peer._call_state, Call(b"n" * 16, 9, 0, peer.head, False)
+    call_state, call = peer._call_state, Invite(b"n" * 16, 9, 0, peer.head, False)
 
     async def end(by: Callable[[], None]) -> bool:
         call_state.enter(caller, call)
@@ -98,7 +98,7 @@ def test_an_invitation_that_arrives_while_its_base_commit_is_applied_is_kept() -
     run(swarm)
     peer, caller = swarm.life("p0").peer, swarm.life("p1").peer.transport.peer_id
     for base, kept in ((peer.head, True), (GENESIS, False)):
-        peer._call_state.invite(Invitation(caller, Call(b"n" * 16, base.round + 1, 0, base, False)))
+        peer._call_state.invite(Invitation(caller, Invite(b"n" * 16, base.round + 1, 0, base, False)))
         peer._member.new_head()
         assert (peer._call_state.take_invitation() is not None) == kept
 

@@ -103,7 +103,7 @@ def test_a_hidden_member_leaves_a_round_that_needs_the_vote_which_it_withholds(m
 
     async def lose_two(voter):
         current = voter._state
-        if not struck and current.seal.parts and current.peers[current.me] == "sim-p4":
+        if not struck and current.roster.parts and current.peers[current.me] == "sim-p4":
             struck.append(current.roster_id.hex())
             for name in "p0", "p1":
                 swarm.crash(name, power_cut=True)

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from atoll.protocol.sync.server import GetHeads, Heads, Request, Response, Wait
-from atoll.protocol.wire.control_messages import Call, Committed, Control, Heard, Refuse, Report
+from atoll.protocol.wire.control_messages import Committed, Control, Heard, Invite, Refuse, Report
 from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Head, encode
 from atoll.protocol.wire.transport import PeerId
 
@@ -34,7 +34,7 @@ def test_a_coordinator_that_learns_of_the_run_from_a_refusal_starts_no_new_chain
             return [message]
         if isinstance(message, Report | Heard):
             return [msgspec.structs.replace(message, head=GENESIS, round=0)]
-        return [] if isinstance(message, Call | Committed) else [message]
+        return [] if isinstance(message, Invite | Committed) else [message]
 
     swarm.add("p1")
 
@@ -70,7 +70,7 @@ def test_an_unproven_claim_of_a_better_head_does_not_delay_matchmaking(slow: boo
             await asyncio.sleep(0.1)
         liar = swarm.life("liar").peer
 
-        def called(coordinator: PeerId, call: Call) -> None:
+        def called(coordinator: PeerId, call: Invite) -> None:
             nonlocal calls
             calls += 1
             liar.messenger.post(coordinator, Refuse(call.call, Head(calls.to_bytes(32), 99 + calls, 2**62, 99, 9)))

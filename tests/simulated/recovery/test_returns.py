@@ -14,7 +14,7 @@ from atoll.protocol.phases.disks import store_folder
 from atoll.protocol.phases.late_start import LateStart
 from atoll.protocol.storage.partial_checkpoints import Download
 from atoll.protocol.sync.messages import Data, GetBlob, GetChunk, Missing, Wait
-from atoll.protocol.sync.server import Donor
+from atoll.protocol.sync.server import StateServer
 from atoll.protocol.wire.anchor import Anchor, seal_anchor
 from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.transition import seal
@@ -58,13 +58,13 @@ class Meter:
 @pytest.fixture
 def meter(monkeypatch):
     meter = Meter()
-    send = Donor._send
+    send = StateServer._send
 
     async def counted(self, stream, frame):
         await send(self, stream, frame)
         meter.note(stream.peer, frame)
 
-    monkeypatch.setattr(Donor, "_send", counted)
+    monkeypatch.setattr(StateServer, "_send", counted)
     return meter
 
 
@@ -251,7 +251,7 @@ def test_a_download_continues_after_all_its_sources_have_vanished_for_a_while(me
 @pytest.mark.parametrize("answer", [Missing(), Data(b"damaged")], ids=str)
 def test_the_base_is_taken_if_the_offered_checkpoint_does_not_arrive(monkeypatch, answer):
     run = steered()
-    read = Donor._read
+    read = StateServer._read
 
     def without_checkpoints(self, request):
         is_checkpoint = isinstance(request, GetBlob) and self._source.run_id != run.manifest.run_id
@@ -262,7 +262,7 @@ def test_the_base_is_taken_if_the_offered_checkpoint_does_not_arrive(monkeypatch
         await change_and_train(run, 16)
         for name in "bc":
             run.crash(name)
-        monkeypatch.setattr(Donor, "_read", without_checkpoints)
+        monkeypatch.setattr(StateServer, "_read", without_checkpoints)
         run.add("new")
         await reach(run, 18, without="bc")
         assert has_base(run, "new")
@@ -272,7 +272,7 @@ def test_the_base_is_taken_if_the_offered_checkpoint_does_not_arrive(monkeypatch
 
 def test_a_source_whose_hashes_take_longer_than_the_failure_timeout_is_awaited(monkeypatch):
     run = steered("ab")
-    send = Donor._send
+    send = StateServer._send
 
     async def queued(self, stream, frame):
         for _ in range(3):
@@ -282,7 +282,7 @@ def test_a_source_whose_hashes_take_longer_than_the_failure_timeout_is_awaited(m
 
     async def main():
         await run.change("pause")
-        monkeypatch.setattr(Donor, "_send", queued)
+        monkeypatch.setattr(StateServer, "_send", queued)
         run.add("new")
         assert await run.until(lambda: has_base(run, "new"), 60)
 
@@ -321,7 +321,7 @@ def test_a_peer_that_has_seen_proven_progress_does_not_train_from_the_base(monke
 @pytest.mark.parametrize("delivered", [15, pytest.param(17, marks=pytest.mark.long)])
 def test_peers_that_come_together_do_not_train_from_their_checkpoint_while_the_rest_is_delayed(monkeypatch, delivered):
     run = steered(("archive", "a", "b"))
-    read = Donor._read
+    read = StateServer._read
 
     def without_later_averages(self, request):
         found = self._source.find_chunk(request.hash) if isinstance(request, GetChunk) else None
@@ -332,7 +332,7 @@ def test_peers_that_come_together_do_not_train_from_their_checkpoint_while_the_r
         await change_and_train(run, 19)
         for name in "ab":
             run.crash(name)
-        monkeypatch.setattr(Donor, "_read", without_later_averages)
+        monkeypatch.setattr(StateServer, "_read", without_later_averages)
         for name in "cd":
             run.add(name)
         await asyncio.sleep(30.0)

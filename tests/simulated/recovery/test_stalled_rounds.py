@@ -12,7 +12,7 @@ from atoll.protocol.engine.commits.apply_commit import CommitApplier
 from atoll.protocol.engine.matchmaking.coordinator import Coordinator
 from atoll.protocol.engine.rounds.round_runner import RoundRunner
 from atoll.protocol.rules.commits import contributed
-from atoll.protocol.wire.control_messages import Ping, Voided
+from atoll.protocol.wire.control_messages import Aborted, Ping
 from atoll.protocol.wire.messages import hash_of
 
 from ..support.elastic_swarms import LONG_ROUNDS, elastic_swarm, play, until
@@ -70,7 +70,7 @@ def test_a_voter_soon_follows_another_that_has_stopped_waiting_for_a_vote(monkey
 
 
 def test_a_member_that_has_missed_the_abort_of_its_round_soon_leaves_it(monkeypatch):
-    swarm, say_void = elastic_swarm([2.0] * 4, **LONG_ROUNDS), Round._say_void
+    swarm, say_void = elastic_swarm([2.0] * 4, **LONG_ROUNDS), Round._say_aborted
 
     def rounds():
         return {name: round_of(swarm.life(name).peer) for name in swarm.steps}
@@ -79,11 +79,11 @@ def test_a_member_that_has_missed_the_abort_of_its_round_soon_leaves_it(monkeypa
         seal = await next_seal(swarm)
         last = swarm.name_of(seal.coordinator)
         await until(lambda: all(rounds().values()))
-        monkeypatch.setattr(Round, "_say_void", lambda *_: None)
+        monkeypatch.setattr(Round, "_say_aborted", lambda *_: None)
         for name in sorted(set(swarm.steps) - {last}):
             next(iter(swarm.life(name).peer._flights)).end("the test ends it")
         await until(lambda: sum(map(bool, rounds().values())) == 1)
-        monkeypatch.setattr(Round, "_say_void", say_void)
+        monkeypatch.setattr(Round, "_say_aborted", say_void)
         began = swarm.network.loop.time()
         await until(lambda: rounds()[last] is None or rounds()[last].seal != seal)
         assert swarm.network.loop.time() - began < 1.5 * SILENCE
@@ -104,7 +104,7 @@ def test_a_slow_member_has_most_averages_when_its_round_commits(monkeypatch):
 
     def note_missing(voter, commit):
         current = voter._state
-        if current.me in current.seal.slow and not current.outcome.done():
+        if current.me in current.roster.slow and not current.outcome.done():
             missing.append(current.averages.chunks.count(None) / len(current.averages.chunks))
         committed(voter, commit)
 
@@ -150,7 +150,7 @@ def test_a_restarted_peer_leaves_its_earlier_roster_even_while_it_is_calling(mon
             callers[0]._runner.receive("sim-other", Ping(bytes(32)))
 
     play(swarm, main())
-    assert [(peer, type(message), message.roster) for peer, message in sent] == [("sim-other", Voided, bytes(32))]
+    assert [(peer, type(message), message.roster) for peer, message in sent] == [("sim-other", Aborted, bytes(32))]
 
 
 def test_two_peers_that_a_fault_has_left_do_not_wait_for_the_slower_uplink():

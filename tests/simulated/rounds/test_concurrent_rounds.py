@@ -14,24 +14,24 @@ from atoll.protocol.averaging.all_reduce import Progress
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.reducing.partition_work import PartitionWork
 from atoll.protocol.averaging.round import Round
-from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid
+from atoll.protocol.base.errors import PeerMisbehaved, RoundAborted
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.rules.commits import (
     Position,
     check_body,
     check_child,
-    check_seal,
+    check_roster,
     make_body,
     parent_of,
     position_of,
 )
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.round_slots import place_of
-from atoll.protocol.wire.control_messages import Call
+from atoll.protocol.rules.round_slots import slot_of
+from atoll.protocol.wire.control_messages import Invite
 from atoll.protocol.wire.identity import FastSigner
-from atoll.protocol.wire.messages import Body, Commit, Head, Member, Part, Seal, Vote, hash_of, vote_bytes
+from atoll.protocol.wire.messages import Body, Commit, Head, Member, Partition, Roster, Vote, hash_of, vote_bytes
 from atoll.protocol.wire.transport import PeerId
 
 from ...rounds_in_flight import InFlight, measure
@@ -65,7 +65,7 @@ def test_one_trainer_with_a_plain_outer_step_equals_local_training(
     finish, dice, drawn = Round.run, np.random.default_rng(tau), dict[bytes, bool]()
 
     async def draw(current: Round) -> Commit:
-        weighed = any(member.weight for member in current.seal.members)
+        weighed = any(member.weight for member in current.roster.members)
         lost = drawn.setdefault(current.roster_id, weighed and bool(dice.random() < aborted))
         if lost:
             current.around.obsolete = lambda: True
@@ -100,7 +100,7 @@ def test_rounds_overlap_and_commits_keep_their_order() -> None:
     assert [body.outer_step for body in averaged] == list(range(1, 6 * 3 + 3))
     # Some were sealed before the commit that they stand on was there.
     assert any(body.seal.base.id != body.parent for body in averaged)
-    assert all(body.outer_step == place_of(body.seal, swarm.layout) + 1 for body in averaged)
+    assert all(body.outer_step == slot_of(body.seal, swarm.layout) + 1 for body in averaged)
     assert len(set(swarm.heads().values())) == 1
     assert all(len(found) == 1 for found in swarm.digests.values())
     assert swarm.loss("p0") < 0.4 * float(np.mean((start_params() - 1.0) ** 2))
@@ -142,15 +142,15 @@ def test_an_aborted_round_is_retried_before_later_rounds_in_flight_commit(monkey
     finish, failed = Round.run, dict[str, int]()
 
     async def fail(current: Round) -> Commit:
-        weighed = any(member.weight for member in current.seal.members)
-        if weighed and current.place == 6 and (not failed or failed.get("round") == current.seal.round):
-            failed["round"] = current.seal.round
+        weighed = any(member.weight for member in current.roster.members)
+        if weighed and current.slot == 6 and (not failed or failed.get("round") == current.roster.round):
+            failed["round"] = current.roster.round
             current.around.obsolete = lambda: True
             current._give_up_if_obsolete = lambda: None
 
             async def later() -> None:
                 await asyncio.sleep(3.0)
-                current.outcome.set_exception(RoundVoid("as if the votes had split"))
+                current.outcome.set_exception(RoundAborted("as if the votes had split"))
 
             current.state.spawn(later())
         return await finish(current)
@@ -174,9 +174,9 @@ def test_an_aborted_round_can_commit_late_while_another_is_in_flight(monkeypatch
 
     async def miss(current: Round) -> Commit:
         commit = await finish(current)
-        if current.place == 7:
+        if current.slot == 7:
             failed.add(str(current.around.transport.peer_id))
-            raise RoundVoid("as if the commit had not come")
+            raise RoundAborted("as if the commit had not come")
         return commit
 
     monkeypatch.setattr(Round, "run", miss)
@@ -224,16 +224,16 @@ def test_a_member_left_out_of_a_commit_keeps_its_residual_if_its_trainer_dies(
     swarm = Swarm(manifest(**several(budget={"rounds": 6})), latency=0.25)
     exchange, move, residuals = PartitionWork._exchange, SimulatedIsland.move, list[tuple[float, bytes]]()
 
-    async def miss(work: PartitionWork, part: Part, progress: Progress) -> None:
-        if swarm.name_of(work._state.around.transport.peer_id) == "p2" and work._state.place == 8:
+    async def miss(work: PartitionWork, part: Partition, progress: Progress) -> None:
+        if swarm.name_of(work._state.around.transport.peer_id) == "p2" and work._state.slot == 8:
             await asyncio.sleep(60.0)
-        if work._state.place == 7:
+        if work._state.slot == 7:
             await asyncio.sleep(1.0)  # so that the next round is sealed before this one commits
         await exchange(work, part, progress)
 
     async def die(island: SimulatedIsland, *args: Any, **options: Any) -> Snapshot:
         if island is island_of(swarm, "p2"):
-            island.fail_next = [flight.place for flight in swarm.life("p2").peer._flights][:2] == [7, 8]
+            island.fail_next = [flight.slot for flight in swarm.life("p2").peer._flights][:2] == [7, 8]
         return await move(island, *args, **options)
 
     monkeypatch.setattr(PartitionWork, "_exchange", miss)
@@ -333,7 +333,7 @@ def test_messages_for_an_invalid_outer_step_slot_or_parent_are_refused() -> None
             peer = swarm.life("p0").peer
             fragment = (peer.head.outer_step + 2) % 3 if not sent else 2**62
             sent.append(fragment)
-            call = Call(bytes(16), peer.head.round + 1, fragment, peer.head, False)
+            call = Invite(bytes(16), peer.head.round + 1, fragment, peer.head, False)
             peer.messenger.post(swarm.hosts["p1"].peer_id, call)
 
     swarm.hooks.append(lie)
@@ -354,9 +354,9 @@ def test_messages_for_an_invalid_outer_step_slot_or_parent_are_refused() -> None
     for fragment in ((due + 2) % 3, 3, 2**62):
         wrong = msgspec.structs.replace(body.seal, fragment=fragment)
         with pytest.raises(PeerMisbehaved, match=f"fragment {fragment} where {due} is due, or one of 1 after it"):
-            check_seal(wrong, rules, layout)
+            check_roster(wrong, rules, layout)
     with pytest.raises(PeerMisbehaved, match="is due"):
-        check_seal(msgspec.structs.replace(body.seal, leases=True), rules, layout)
+        check_roster(msgspec.structs.replace(body.seal, leases=True), rules, layout)
     for change in (
         {"height": body.height + 1}, {"height": body.seal.base.height + 1}, {"outer_step": body.outer_step + 1},
         {"parent": body.seal.base.id}, {"weight": 0}, {"round": body.round + 1},
@@ -367,7 +367,7 @@ def test_messages_for_an_invalid_outer_step_slot_or_parent_are_refused() -> None
     last = msgspec.structs.replace(body.seal.base, outer_step=rules.regular_steps - 2)
     wrong = msgspec.structs.replace(body.seal, base=last, fragment=(rules.regular_steps - 1) % 3)
     with pytest.raises(PeerMisbehaved, match="is due"):
-        check_seal(wrong, rules, layout)
+        check_roster(wrong, rules, layout)
 
 
 @pytest.mark.long_after(1)
@@ -418,7 +418,7 @@ def test_a_member_that_never_votes_delays_the_next_slot_within_the_bound(
     flights = InFlight(swarm, "p0")
 
     async def keep_silent(current: Round) -> Commit:
-        if str(current.around.transport.peer_id) == "sim-p1" and current.place >= 50 and not swarm.named("void"):
+        if str(current.around.transport.peer_id) == "sim-p1" and current.slot >= 50 and not swarm.named("void"):
             mute.add(current.roster_id.hex())
             current.around.obsolete = lambda: True  # it goes on pinging
         return await finish(current)
@@ -460,7 +460,7 @@ def test_forged_commits_of_one_peer_do_not_evict_buffered_future_commits() -> No
         fragment = layout.due(head.outer_step)
         base = msgspec.structs.replace(head, id=bytes([salt]) * 32)
         deadline = deadline_seconds([member], layout.fragment(fragment), rules.codec.name, rules.round.silence, 3)
-        seal = Seal(rules.run_id, head.round + 1, fragment, base, me, bytes(16), [member], [], False, deadline)
+        seal = Roster(rules.run_id, head.round + 1, fragment, base, me, bytes(16), [member], [], False, deadline)
         parent = Head(bytes([salt, height % 256]) * 16, height - 1, head.weight, height - 1, head.outer_step)
         position = msgspec.structs.replace(victim.replica.position, head=parent)
         body = make_body(seal, hash_of(seal), position, bytes(32), [], rules, layout)

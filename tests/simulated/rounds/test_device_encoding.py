@@ -12,7 +12,7 @@ import torch
 
 from atoll.node.islands.encoding.device_replica import DeviceReplica
 from atoll.protocol.averaging.round import Round
-from atoll.protocol.base.errors import RoundVoid
+from atoll.protocol.base.errors import RoundAborted
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.wire.messages import Commit
@@ -146,9 +146,9 @@ def both_ways_with_a_void_round(
 
         async def miss(current: Round, finish: Any = finish, missed: list[Round] = missed) -> Commit:
             commit: Commit = await finish(current)
-            if current.around.transport.peer_id == "sim-p2" and current.seal.round == 4:
+            if current.around.transport.peer_id == "sim-p2" and current.roster.round == 4:
                 missed.append(current)
-                raise RoundVoid("as if the commit had not come")
+                raise RoundAborted("as if the commit had not come")
             return commit
 
         with monkeypatch.context() as patch:

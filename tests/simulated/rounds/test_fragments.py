@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 from atoll.protocol.averaging.round import Round
-from atoll.protocol.base.errors import PeerMisbehaved, RoundVoid
-from atoll.protocol.rules.commits import check_body, check_seal
-from atoll.protocol.wire.control_messages import Call
+from atoll.protocol.base.errors import PeerMisbehaved, RoundAborted
+from atoll.protocol.rules.commits import check_body, check_roster
+from atoll.protocol.wire.control_messages import Invite
 from atoll.protocol.wire.messages import Commit, hash_of
 
 from ...support.pairwise import every_pair
@@ -63,7 +63,7 @@ def test_one_trainer_with_a_plain_outer_step_equals_local_training(
     finish, dice, drawn = Round.run, np.random.default_rng(tau), dict[bytes, bool]()
 
     async def draw(current: Round) -> Commit:
-        weighed = any(member.weight for member in current.seal.members)
+        weighed = any(member.weight for member in current.roster.members)
         lost = drawn.setdefault(current.roster_id, weighed and bool(dice.random() < aborted))
         if lost:
             # Both stay long enough for a round in flight, and sign nothing.
@@ -180,9 +180,9 @@ def test_an_aborted_round_that_commits_late_keeps_the_order_of_fragments(monkeyp
 
     async def fail(current: Round) -> Commit:
         commit = await finish(current)
-        if current.seal.round == 5:
-            failed.add((current.seal.fragment, current.around.transport.peer_id))
-            raise RoundVoid("as if the commit had not come")
+        if current.roster.round == 5:
+            failed.add((current.roster.fragment, current.around.transport.peer_id))
+            raise RoundAborted("as if the commit had not come")
         return commit
 
     monkeypatch.setattr(Round, "run", fail)
@@ -238,7 +238,7 @@ def test_messages_for_a_fragment_out_of_turn_are_refused() -> None:
             peer = swarm.life("p0").peer
             fragment = (peer.fragment + 1) % 3 if fields["round"] == 3 else 2**62  # each ends the stream
             sent.append(fragment)
-            call = Call(bytes(16), peer.head.round + 1, fragment, peer.head, False)
+            call = Invite(bytes(16), peer.head.round + 1, fragment, peer.head, False)
             peer.messenger.post(swarm.hosts["p1"].peer_id, call)
 
     swarm.hooks.append(lie)
@@ -253,7 +253,7 @@ def test_messages_for_a_fragment_out_of_turn_are_refused() -> None:
     for fragment in (body.fragment + 1, 3, 2**62):
         wrong = msgspec.structs.replace(body.seal, fragment=fragment)
         with pytest.raises(PeerMisbehaved, match=f"fragment {fragment} where {body.fragment} is due"):
-            check_seal(wrong, rules, layout)
+            check_roster(wrong, rules, layout)
         with pytest.raises(PeerMisbehaved, match="is due"):
             check_body(msgspec.structs.replace(body, fragment=fragment, seal=wrong), rules, layout)
         with pytest.raises(PeerMisbehaved, match="does not fit its roster"):

@@ -92,7 +92,7 @@ def test_a_server_keeps_its_share_although_it_has_waited_for_a_dead_member(monke
     swarm = homes(relay=20, helps=True, rules={"silence": 8.0})
 
     def cut_power(current):
-        victim = next(name for name, host in swarm.hosts.items() if host.peer_id != current.seal.coordinator)
+        victim = next(name for name, host in swarm.hosts.items() if host.peer_id != current.roster.coordinator)
         if all(host.running for host in swarm.hosts.values()):
             swarm.network.at(swarm.network.loop.time() + 1, lambda: swarm.hosts[victim].crash(power_cut=True))
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from atoll.protocol.averaging.roster_builder import make_seal
+from atoll.protocol.averaging.roster_builder import make_roster
 from atoll.protocol.engine.trigger.round_trigger import Due
 from atoll.protocol.rules.cost import shares_of
 from atoll.protocol.rules.deadline import SLOWEST, deadline_seconds
@@ -85,14 +85,14 @@ def greedy(swarm, monkeypatch, change):
 
     def sealing(calling, own, **options):
         is_cheat = own.peer == cheat and own.weight
-        return change(calling, own, options) if is_cheat else make_seal(calling, own, **options)
+        return change(calling, own, options) if is_cheat else make_roster(calling, own, **options)
 
-    monkeypatch.setattr("atoll.protocol.engine.matchmaking.coordinator.make_seal", sealing)
+    monkeypatch.setattr("atoll.protocol.engine.matchmaking.coordinator.make_roster", sealing)
     return cheat
 
 
 def taking_all(calling, own, options):
-    return make_seal(calling, own, **options | {"unfit": list(calling.entered)})
+    return make_roster(calling, own, **options | {"unfit": list(calling.entered)})
 
 
 def test_empty_averages_use_up_no_outer_step_and_count_against_their_reducer(monkeypatch):
@@ -130,7 +130,7 @@ def test_one_stated_rate_cannot_stretch_the_deadline(monkeypatch):
     monkeypatch.setattr("atoll.protocol.rules.round_times.SLOWEST", 1.0)
 
     def stating(calling, own, options):
-        seal = make_seal(calling, own, **options)
+        seal = make_roster(calling, own, **options)
         members = [replace(one, upload=SLOWEST / 100) if one.peer == own.peer else one for one in seal.members]
         limit = deadline_seconds(members, run.layout.wire(0, 0), run.codec.format, run.round.silence)
         return replace(seal, members=members, limit=limit)

@@ -225,7 +225,7 @@ def test_newcomers_do_not_abort_a_long_round_by_starting_their_own(seed: int) ->
         await asyncio.sleep(0.001)
         for name in ("p0", "p1"):
             swarm.life(name).peer._context.rates = Stated(SLOW / 25)  # else D is too short for them
-        while (current := round_of(swarm.life("p0").peer)) is None or not current.seal.parts:
+        while (current := round_of(swarm.life("p0").peer)) is None or not current.roster.parts:
             await asyncio.sleep(0.5)
         await asyncio.sleep(1)
         for name in ("p2", "p3"):

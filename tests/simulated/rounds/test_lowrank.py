@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from atoll.protocol.averaging import roster_builder as calling
-from atoll.protocol.wire.messages import Seal
+from atoll.protocol.wire.messages import Roster
 
 from ..island import SimulatedIsland
 from ..support.plain_training import trained
@@ -184,14 +184,14 @@ def test_rounds_become_shorter_as_the_rank_falls() -> None:
 def test_a_roster_with_the_wrong_rank_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """A coordinator that says another is held to be hostile, and the others go on without it."""
     swarm = build(3, **adaptive())
-    honest = calling.make_seal
+    honest = calling.make_roster
 
-    def lie(*args: Any, **named: Any) -> Seal:
+    def lie(*args: Any, **named: Any) -> Roster:
         if named["coordinator"] == "sim-p0":
             named["rank"] = max(named["rank"] - 1, 1)
         return honest(*args, **named)
 
-    monkeypatch.setattr("atoll.protocol.engine.matchmaking.coordinator.make_seal", lie)
+    monkeypatch.setattr("atoll.protocol.engine.matchmaking.coordinator.make_roster", lie)
     swarm.ignored.add("p0")
     run(swarm, names=["p1", "p2"], limit=900)
     blamed = [fields for _, name, fields in swarm.named("refused") if name != "p0"]

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from atoll.protocol.averaging.round import Round
-from atoll.protocol.base.errors import RoundVoid
+from atoll.protocol.base.errors import RoundAborted
 from atoll.protocol.wire.messages import Commit
 
 from ..faults import Chaos
@@ -144,10 +144,10 @@ def test_a_late_commit_of_an_aborted_round_does_not_subtract_lost_progress(monke
 
     async def miss(current: Round) -> Commit:
         commit = await finish(current)
-        if current.around.transport.peer_id == "sim-p1" and current.seal.round == 4:
+        if current.around.transport.peer_id == "sim-p1" and current.roster.round == 4:
             missed.append(current)
             island_of(swarm, "p1").fail_next = True
-            raise RoundVoid("as if the commit had not come")
+            raise RoundAborted("as if the commit had not come")
         return commit
 
     def compare(name: str, event: str, fields: dict[str, Any]) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from atoll.node.models.config import to_toml
 from atoll.node.monitor.run_client import RunClient
-from atoll.node.monitor.solo_commits import AGAIN, LoneCommits
+from atoll.node.monitor.solo_commits import AGAIN, SinglePeerCommits
 from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.network import SimTransport
@@ -32,8 +32,8 @@ def test_lone_commits_are_counted_until_somebody_joins_and_again_when_it_is_gone
     swarm.add("p0")
     visitor = swarm.network.host("visitor")
 
-    def counting(transport: SimTransport) -> LoneCommits:
-        return LoneCommits(transport, swarm.manifest, FastSigner(PeerId("visitor")))
+    def counting(transport: SimTransport) -> SinglePeerCommits:
+        return SinglePeerCommits(transport, swarm.manifest, FastSigner(PeerId("visitor")))
 
     def expected() -> int:
         count = 0
@@ -103,7 +103,7 @@ def test_who_gives_no_log_is_left_alone_for_a_while() -> None:
         await asyncio.sleep(3600)
 
     async def program(transport: SimTransport) -> None:
-        lone = LoneCommits(transport, swarm.manifest, FastSigner(PeerId("visitor")))
+        lone = SinglePeerCommits(transport, swarm.manifest, FastSigner(PeerId("visitor")))
         for number in range(1, 40):
             head = Head(bytes([number] * 32), number, 100 * number, number, number)
             assert await lone.up_to(head, records_of(swarm.manifest, head, "sim-other"), PATIENCE) is None

@@ -20,11 +20,11 @@ from atoll.node.islands.trainer import watchdog
 from atoll.node.islands.trainer.worker import Worker
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.protocol.averaging.round import Round
-from atoll.protocol.base.errors import RoundVoid
+from atoll.protocol.base.errors import RoundAborted
 from atoll.protocol.engine.shared.penalties import Penalties, Role
 from atoll.protocol.engine.trigger.leader_election import BUSY, LeaderElection
 from atoll.protocol.engine.trigger.round_trigger import RoundTrigger
-from atoll.protocol.wire.messages import Part
+from atoll.protocol.wire.messages import Partition
 
 from ...releases import record_api, record_names
 from ...releases.record_attributes import definitions, instance_attributes
@@ -81,7 +81,7 @@ def test_no_old_attribute_hides_a_current_one(module, name):
 @simulated
 async def test_a_round_shows_its_averages_and_votes(round_of):
     run = run_with(quorum=1)
-    bare = round_of(seal_of([member(0)], [Part(0, 0, 8)], limit=20.0, run=run), 0, run)
+    bare = round_of(seal_of([member(0)], [Partition(0, 0, 8)], limit=20.0, run=run), 0, run)
     theta = np.ones(run.layout.parameters, np.float32)
     current = Round(bare.around, bare.seal, b"s" * 64, bare.roster_id, theta)
     assert current.theta is theta
@@ -104,9 +104,9 @@ async def test_a_round_shows_its_averages_and_votes(round_of):
 
 @simulated
 async def test_a_round_obeys_an_assigned_end(round_of):
-    current = round_of(seal_of([member(0), member(1)], [Part(1, 0, 8)]), 0)
+    current = round_of(seal_of([member(0), member(1)], [Partition(1, 0, 8)]), 0)
     current.ends = current.started + 0.25
-    with pytest.raises(RoundVoid, match="no commit within"):
+    with pytest.raises(RoundAborted, match="no commit within"):
         await current.run()
     assert current.state.now() == pytest.approx(current.started + 0.25)
 

@@ -14,7 +14,7 @@ from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.network import SimNetwork, SimTransport
 from atoll.protocol.sync.anchor_gossip import Anchors
-from atoll.protocol.sync.server import Donor
+from atoll.protocol.sync.server import StateServer
 from atoll.protocol.wire.anchor import Anchor, seal_anchor
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import GENESIS, Head
@@ -56,7 +56,7 @@ def search(
         store = filled(heights.get(head, 0))
         if head not in heights and head != GENESIS:
             store.best = lambda: head  # type: ignore[method-assign]
-        await Donor(transport, store).start()
+        await StateServer(transport, store).start()
         await asyncio.Event().wait()
 
     async def ask(transport: SimTransport) -> Found:

@@ -25,7 +25,7 @@ from atoll.protocol.rules.averaged_chunk import hash_chunk, pack
 from atoll.protocol.rules.commits import bitmap, make_body
 from atoll.protocol.rules.load_balancing import split_parts
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.messages import Body, ChunkEntry, Member, Seal, hash_of
+from atoll.protocol.wire.messages import Body, ChunkEntry, Member, Roster, hash_of
 
 DEVICES = ["cpu", *(["cuda"] if torch.cuda.is_available() else [])]
 CHUNK, LAYERS = 128, [[300], [40, 200], [60, 260], [140]]
@@ -96,7 +96,7 @@ class Pair:
         """A commit whose chunks were averaged with this peer, without it, or by nobody."""
         members = [Member(f"peer-{i}", bytes(16), 10, 4, 3, 0.0, 0.0, True) for i in range(3)]
         position, part = self.host.position, self.host.layout.fragment(self.fragment)
-        seal = Seal(
+        seal = Roster(
             self.manifest.run_id, position.head.round + 1, self.fragment, position.head, members[0].peer, bytes(16),
             members, split_parts([(True, 0.0, 0.0)] * 3, part.count), False, 10.0,
         )  # fmt: skip

@@ -22,7 +22,7 @@ from atoll.node.runtime.rest import Rest, Resting
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.cost import Load
 from atoll.protocol.wire.identity import Ed25519Signer
-from atoll.protocol.wire.messages import GENESIS, Member, Part, Seal
+from atoll.protocol.wire.messages import GENESIS, Member, Partition, Roster
 
 ADDRESS = f"atoll:{'ab' * 32}@/ip4/127.0.0.1/tcp/1/p2p/{Ed25519Signer.from_seed(bytes(32)).peer_id}"
 MODEL = {"width": 16, "heads": 2, "kv_heads": 2, "ffn": 32, "layers": 1, "context": 8}
@@ -156,7 +156,9 @@ def test_the_traffic_of_a_month_adds_up_across_restarts(start, monkeypatch):
 def test_a_node_that_averages_for_the_others_keeps_more_of_its_cap_in_reserve(start, monkeypatch, peer, reasons):
     manifest = start().session.manifest
     members = [Member(str(number), bytes(16), 1, 1, 0, 0.0, 0.0, number == 0) for number in range(12)]
-    seal = Seal(bytes(32), 1, 0, GENESIS, "0", bytes(16), members, [Part(0, 0, manifest.layout.count)], False, 60.0)
+    seal = Roster(
+        bytes(32), 1, 0, GENESIS, "0", bytes(16), members, [Partition(0, 0, manifest.layout.count)], False, 60.0
+    )
     commit = SimpleNamespace(body=SimpleNamespace(seal=seal, chunks=[b""]))
     store = SimpleNamespace(seen=SimpleNamespace(id=b"head"), commit=lambda _: commit)
     load = Load.of(manifest.layout.wire(0), manifest.codec.format, members)

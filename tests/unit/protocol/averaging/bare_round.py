@@ -18,7 +18,7 @@ from atoll.protocol.rules.commits import START, bitmap, make_body
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.wire.identity import FastSigner
-from atoll.protocol.wire.messages import GENESIS, ChunkEntry, Member, Seal, hash_of
+from atoll.protocol.wire.messages import GENESIS, ChunkEntry, Member, Roster, hash_of
 
 
 def run_with(**rules):
@@ -36,7 +36,7 @@ def member(number, *, weight=1, download=1e6, reachable=True):
 
 
 def seal_of(members, parts, *, coordinator=0, limit=600.0, run=RUN):
-    return Seal(run.run_id, 1, 0, GENESIS, members[coordinator].peer, bytes(16), members, parts, False, limit)
+    return Roster(run.run_id, 1, 0, GENESIS, members[coordinator].peer, bytes(16), members, parts, False, limit)
 
 
 class Outbox(Messenger):
@@ -98,7 +98,7 @@ def deliver(current, indices, *, reducer, contributors=(0,)):
     """Give a round averages of these chunks, and return their hashes. Each reducer's averages are different."""
     digests = []
     for index in indices:
-        inside = bitmap(contributors, len(current.seal.members))
+        inside = bitmap(contributors, len(current.roster.members))
         data = pack(index, inside, len(contributors), bytes([reducer]))
         digest = hash_chunk(data)
         current.state.averages.add(index, digest, data, current.state.now())
@@ -110,10 +110,10 @@ def deliver(current, indices, *, reducer, contributors=(0,)):
 
 def body_of(current, digests):
     """Return a body in which all members have contributed to the averages with these hashes."""
-    count = len(current.seal.members)
+    count = len(current.roster.members)
     entries = [ChunkEntry(digest, bitmap(range(count), count)) for digest in digests]
     around = current.around
     clipped = bytes(count) if around.manifest.round.robust else b""
     return make_body(
-        current.seal, current.roster_id, START, bytes(32), entries, around.manifest, around.layout, clipped
+        current.roster, current.roster_id, START, bytes(32), entries, around.manifest, around.layout, clipped
     )

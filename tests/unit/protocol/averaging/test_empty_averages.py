@@ -3,7 +3,7 @@
 import pytest
 
 from atoll.protocol.averaging.agreement.empty_averages import empty_reducers
-from atoll.protocol.wire.messages import Part
+from atoll.protocol.wire.messages import Partition
 
 from .bare_round import CHECKED_RUN, SILENCE, deliver, member, seal_of, simulated
 
@@ -18,7 +18,7 @@ from .bare_round import CHECKED_RUN, SILENCE, deliver, member, seal_of, simulate
 )
 @simulated
 async def test_a_reducer_is_blamed_only_if_enough_contributors_were_heard_lately(round_of, timeouts, doubted, blamed):
-    seal = seal_of([member(number) for number in range(4)], [Part(0, 0, 4), Part(1, 4, 4)], run=CHECKED_RUN)
+    seal = seal_of([member(number) for number in range(4)], [Partition(0, 0, 4), Partition(1, 4, 4)], run=CHECKED_RUN)
     current = round_of(seal, 1, CHECKED_RUN)
     current.around.messenger.silences = dict.fromkeys(current.peers[2:], timeouts * SILENCE)
     current.state.presence.doubted = doubted

@@ -24,7 +24,7 @@ from atoll.protocol.diloco.overlap import Merge, Overlap, move
 from atoll.protocol.rules.averaged_chunk import hash_chunk, pack, unpack
 from atoll.protocol.rules.commits import START, Position, bitmap, make_body
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.messages import Body, ChunkEntry, Member, Seal, hash_of
+from atoll.protocol.wire.messages import Body, ChunkEntry, Member, Roster, hash_of
 
 SIZE, CHUNK, PEERS = 700, 256, 3
 LOSSY = ["float16", "int8", "int4", "int2", "sparse", "lowrank"]
@@ -125,7 +125,7 @@ class Group:
             for index in range(self.layout.count)
         ]
         head = self.position.head
-        seal = Seal(self.manifest.run_id, head.round + 1, 0, head, "p0", bytes(16), members, [], False, 1.0)
+        seal = Roster(self.manifest.run_id, head.round + 1, 0, head, "p0", bytes(16), members, [], False, 1.0)
         entries = [ChunkEntry(hash_chunk(chunk), unpack(chunk).contributors) for chunk in chunks]
         state = self.peers[0].replica.state.digest()
         return make_body(seal, hash_of(seal), self.position, state, entries, self.manifest, self.layout), chunks

@@ -15,7 +15,7 @@ from atoll.protocol.averaging.island import Progress, Snapshot
 from atoll.protocol.diloco.overlap import left
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.round_slots import place, reach
+from atoll.protocol.rules.round_slots import reach, slot_after
 from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.messages import GENESIS, Head, Member
 from atoll.protocol.wire.transport import PeerId
@@ -49,7 +49,7 @@ def test_as_many_rounds_as_begin_within_the_overlap(fragments: int, inner_steps:
 @given(st.integers(0, 40), st.integers(0, 2))
 def test_the_place_of_a_round_is_the_next_turn_of_its_fragment(outer_step: int, fragment: int) -> None:
     rules = made()
-    at = place(head(outer_step), fragment, rules.layout)
+    at = slot_after(head(outer_step), fragment, rules.layout)
     assert outer_step <= at < outer_step + 3
     assert rules.layout.due(at) == fragment
 
@@ -80,8 +80,8 @@ class FakeRound:
         started: float = 0.0,
         deadline: float = 30.0,
     ) -> None:
-        self.place, self.roster_id, self.peers, self.me = at, bytes([at]) * 32, list(peers), 0
-        self.seal = SimpleNamespace(
+        self.slot, self.roster_id, self.peers, self.me = at, bytes([at]) * 32, list(peers), 0
+        self.roster = SimpleNamespace(
             round=number, coordinator="me", members=[SimpleNamespace(want=5)], deadline=deadline
         )  # fmt: skip
         self.carried, self.reducing = (10 * at, at), True
@@ -161,7 +161,7 @@ def test_ends_do_not_drift_while_rounds_follow_one_another_without_a_pause(
         for other in before:
             # Enough for the whole row: each before it may be over at the last moment only.
             assert flight.round.state.ends >= now + deadline
-            assert flight.round.state.ends >= other.round.state.started + deadline + 2 * silence * (at - other.place)
+            assert flight.round.state.ends >= other.round.state.started + deadline + 2 * silence * (at - other.slot)
         if len(flights) == width:
             flights.remove(next(iter(flights)))
         assert len(flights) > 0

@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
-from atoll.protocol.wire.messages import Commit, Part
+from atoll.protocol.wire.messages import Commit, Partition
 
 from .bare_round import SILENCE, body_of, deliver, member, seal_of, simulated
 
 
 def round_with_all_averages(round_of, last_download):
     members = [member(0), member(1), member(2), member(3, download=last_download)]
-    current = round_of(seal_of(members, [Part(1, 0, 8)]), 1, window=10 * SILENCE)
+    current = round_of(seal_of(members, [Partition(1, 0, 8)]), 1, window=10 * SILENCE)
     current.state.times = current.state.times._replace(ideal=1.0)
     deliver(current, range(8), reducer=1)
     return current

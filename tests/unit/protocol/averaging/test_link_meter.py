@@ -12,7 +12,7 @@ import pytest
 from atoll.protocol.averaging import link_meter
 from atoll.protocol.membership.bandwidth import Account, Reading
 from atoll.protocol.rules.commits import bitmap
-from atoll.protocol.wire.messages import GENESIS, ChunkEntry, Limit, Member, Pace, Part, Portion, Seal
+from atoll.protocol.wire.messages import GENESIS, ChunkEntry, Limit, Member, Pace, Partition, Portion, Roster
 
 SLOW = 4
 
@@ -47,9 +47,9 @@ def readings(
     """
     uploads = [stated if number == me or others is None else others for number in range(5)]
     members = [Member(str(n), bytes(16), weight, 1, 0, upload, download, True) for n, upload in enumerate(uploads)]
-    parts = [Part(reducer, 4 * reducer, 4) for reducer in range(3)]
+    parts = [Partition(reducer, 4 * reducer, 4) for reducer in range(3)]
     limit = Limit(Pace(60.0, 2.0, [Portion(SLOW, portion)]), 0)
-    seal = Seal(bytes(32), 1, 0, GENESIS, "0", bytes(16), members, parts, False, limit)
+    seal = Roster(bytes(32), 1, 0, GENESIS, "0", bytes(16), members, parts, False, limit)
     meter = link_meter.LinkMeter(seal, me, silence=5.0, allowed=8.0)
     for reducer, (at, size) in enumerate(receipts):
         meter.acknowledged(reducer, size, at, sent=sent)
@@ -170,8 +170,8 @@ def test_a_portion_that_has_arrived_was_not_late_although_its_round_was_aborted(
 @pytest.mark.parametrize(("stated", "rate"), [(30_000, 30_000), (50_000, 40_000), (0, 8000)])
 def test_slow_helpers_do_not_lower_a_stated_upload_and_one_member_cannot_raise_it(stated, rate):
     members = [Member(str(number), bytes(16), 1, 1, 0, stated, 0.0, True) for number in range(3)]
-    parts = [Part(0, 0, 4), Part(3, 4, 4), Part(4, 8, 4)]  # The last two reducers are helpers.
-    meter = link_meter.LinkMeter(Seal(bytes(32), 1, 0, GENESIS, "0", bytes(16), members, parts, False, 60.0), 1, 5.0)
+    parts = [Partition(0, 0, 4), Partition(3, 4, 4), Partition(4, 8, 4)]  # The last two reducers are helpers.
+    meter = link_meter.LinkMeter(Roster(bytes(32), 1, 0, GENESIS, "0", bytes(16), members, parts, False, 60.0), 1, 5.0)
     for part, (at, size) in zip(parts, RECEIPTS, strict=True):
         meter.acknowledged(part.reducer, size, at, sent=12_000)
     assert meter._acknowledged_rate(is_portion=False) == rate

@@ -11,7 +11,7 @@ from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.diloco.robust import FLOOR
 from atoll.protocol.diloco.selective import Selective
 from atoll.protocol.rules.commits import has_valid_scales
-from atoll.protocol.wire.control_messages import Enter
+from atoll.protocol.wire.control_messages import Join
 from atoll.protocol.wire.messages import Member, decode, encode, with_scales
 from tests.simulated.liars import checked, dishonest
 
@@ -26,7 +26,7 @@ def merged(majority, minority, *, index=TABLE, stated=1.0, codec="int8"):
     """Merge one chunk of three members with the scale 1, and of a fourth that states its own."""
     selective = Selective(LAYOUT, [(0, SIZE)])
     merging = Merging(
-        "tokens", 100, 10, robust=True, speed_of=lambda _: 1, is_divided=True, has_leeway=True, selective=selective
+        "tokens", 100, 10, robust=True, allowance_of=lambda _: 1, is_divided=True, has_leeway=True, selective=selective
     )
     members = [with_scales(PLAIN, (scale,)) for scale in (1.0, 1.0, 1.0, stated)]
     merger = aggregator(merging, get_codec(codec), LAYOUT, members)
@@ -59,7 +59,7 @@ def test_a_reversed_update_is_not_spared():
 
 def test_an_entry_without_scales_keeps_its_released_bytes():
     for member, fields in ((PLAIN, 8), (with_scales(PLAIN, (0.5,)), 9)):
-        arrived = decode(encode(Enter(bytes(16), member, [])), Enter).member
+        arrived = decode(encode(Join(bytes(16), member, [])), Join).member
         assert arrived == member
         assert len(msgspec.msgpack.decode(encode(arrived))) == fields
     assert not has_valid_scales(with_scales(PLAIN, (0.5,)), checked())

@@ -4,7 +4,7 @@ import pytest
 
 from atoll.protocol.averaging.notary import Notary
 from atoll.protocol.wire.identity import FastSigner
-from atoll.protocol.wire.messages import GENESIS, Member, Part, Seal
+from atoll.protocol.wire.messages import GENESIS, Member, Partition, Roster
 
 from ..rules.counted_runs import CHUNKS, run_of
 
@@ -21,6 +21,6 @@ from ..rules.counted_runs import CHUNKS, run_of
 def test_a_chunk_has_no_contributors_or_two_thirds_of_them_and_a_quorum(weights, quorum, fewest):
     run = run_of(rules={"quorum": quorum})
     members = [Member(str(number), bytes(16), weight, 1, 0, 0.0, 0.0, True) for number, weight in enumerate(weights)]
-    seal = Seal(run.run_id, 1, 0, GENESIS, "0", bytes(16), members, [Part(0, 0, CHUNKS)], False, 60.0)
+    seal = Roster(run.run_id, 1, 0, GENESIS, "0", bytes(16), members, [Partition(0, 0, CHUNKS)], False, 60.0)
     notary = Notary(run, seal, FastSigner("0"))
     assert [count for count in range(fewest + 1) if notary.is_enough(range(count))] == [0, fewest]

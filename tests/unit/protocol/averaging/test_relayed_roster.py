@@ -2,7 +2,7 @@
 
 import pytest
 
-from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
+from atoll.protocol.averaging.roster_builder import Calling, Shown, make_roster
 from atoll.protocol.wire.messages import GENESIS, Member
 
 from ...spec_example import LAYOUT, A, B, manifest
@@ -18,5 +18,5 @@ def test_in_a_run_of_the_first_protocol_relayed_members_reduce_only_if_all_can_b
     own, other = (Member(signer.peer_id, bytes(16), 1, 1, 0, 0.0, 0.0, signer in reachable) for signer in (A, B))
     calling = Calling(bytes(16), 1, GENESIS, {B.peer_id}, entered={B.peer_id: other}, seen=Shown(rules, LAYOUT, A))
     is_relayed = {signer.peer_id for signer in relayed}.__contains__
-    seal = make_seal(calling, own, coordinator=A.peer_id, manifest=rules, layout=LAYOUT, is_relayed=is_relayed)
+    seal = make_roster(calling, own, coordinator=A.peer_id, manifest=rules, layout=LAYOUT, is_relayed=is_relayed)
     assert {seal.members[part.reducer].peer for part in seal.parts} == {signer.peer_id for signer in reducers}

@@ -8,14 +8,14 @@ from atoll.protocol.averaging.reducer import Reducer
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging
-from atoll.protocol.wire.messages import Member, Part
+from atoll.protocol.wire.messages import Member, Partition
 
 
 @pytest.mark.parametrize(("needed", "left_out"), [(3, {3}), (4, set()), (5, {3})])
 def test_a_member_behind_the_pace_stays_only_if_it_keeps_the_chunks_from_being_empty(needed, left_out):
     members = [Member(str(number), bytes(16), 10, 1, 0, 1e6, 1e6, True) for number in range(4)]
     reducer = Reducer(
-        Mock(now=lambda: 0.0), ChunkLayout(4096, 256), get_codec("int8"), members, 0, Part(0, 0, 16),
+        Mock(now=lambda: 0.0), ChunkLayout(4096, 256), get_codec("int8"), members, 0, Partition(0, 0, 16),
         merging=Merging("tokens", 100, 1), silence=5.0, cutoff=42.0, sink=Mock(), refused=Mock(), floor=lambda: 0.0,
         silent=lambda member: 0.0,
     )  # fmt: skip

@@ -6,7 +6,7 @@ from atoll.protocol.averaging.agreement.giving_up import why_hopeless
 from atoll.protocol.averaging.agreement.voting import Proposal
 from atoll.protocol.base.errors import Fault
 from atoll.protocol.wire.control_messages import Doubt
-from atoll.protocol.wire.messages import Part, hash_of
+from atoll.protocol.wire.messages import Partition, hash_of
 
 from .bare_round import CHECKED_RUN, body_of, deliver, member, seal_of, simulated
 
@@ -16,7 +16,7 @@ OTHER = b"r" * 32
 
 def round_with_all_averages(round_of):
     """Return a round in which member 1 has reduced all chunks, and the hashes of its averages."""
-    seal = seal_of([member(number) for number in range(3)], [Part(1, 0, 8)], coordinator=2, run=CHECKED_RUN)
+    seal = seal_of([member(number) for number in range(3)], [Partition(1, 0, 8)], coordinator=2, run=CHECKED_RUN)
     current = round_of(seal, 0, CHECKED_RUN)
     return current, deliver(current, range(8), reducer=1)
 

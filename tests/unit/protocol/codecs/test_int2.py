@@ -164,7 +164,7 @@ def test_noise_does_not_hide_a_reversed_update_in_a_run_without_a_divided_batch(
     updates = 0.4 * NORMAL + np.random.default_rng(4).standard_normal((8, NORMAL.size), np.float32)
     updates[:2] *= -1
     members = [Member(str(number), bytes(16), 10, 10, 0, 0.0, 0.0, True) for number in range(8)]
-    merging = Merging("tokens", 100, 10, robust=True, speed_of=lambda _: 1)
+    merging = Merging("tokens", 100, 10, robust=True, allowance_of=lambda _: 1)
     merger = aggregator(merging, INT2, ChunkLayout(NORMAL.size, NORMAL.size), members)
     for number, update in enumerate(updates):
         merger.add(number, 0, bytes(INT2.encode(update)))

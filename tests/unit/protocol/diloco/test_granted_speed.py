@@ -23,7 +23,7 @@ NOISE = RANDOM.standard_normal((MANY, SIZE))
 
 def merge(first_two, speed, *, granted=None, steps=1, count=8, codec="float32", **rules):
     """Merge these updates, which state ``speed`` times the tokens and ``steps`` times the steps, with usual ones."""
-    rule = replace(NEW_RUN, speed_of=lambda member: granted or speed, **rules)
+    rule = replace(NEW_RUN, allowance_of=lambda member: granted or speed, **rules)
     claims = [(speed * TOKENS, steps * STEPS)] * 2 + [(TOKENS, STEPS)] * (count - 2)
     members = [Member(str(n), bytes(16), *claim, 0, 0.0, 0.0, True) for n, claim in enumerate(claims)]
     encoder = get_codec(codec)

@@ -31,10 +31,10 @@ from atoll.protocol.diloco.lowrank import (
     project,
     segments,
 )
-from atoll.protocol.rules.commits import START, Position, check_body, check_child, check_seal, make_body, position_of
+from atoll.protocol.rules.commits import START, Position, check_body, check_child, check_roster, make_body, position_of
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.messages import Body, Head, Limit, Member, Seal, decode, encode, hash_of
+from atoll.protocol.wire.messages import Body, Head, Limit, Member, Roster, decode, encode, hash_of
 
 ROOT = Path(__file__).parents[4]
 KINDS = ["normal", "zeros", "constant", "lonely", "subnormal", "smallest", "huge", "low rank", "probe", "rows of zeros"]
@@ -440,10 +440,10 @@ def test_inner_steps_fall_with_the_rank() -> None:
     assert [wide().inner_steps(rank) for rank in (0, 8, 1)] == [40, 40, 40]
 
 
-def seal_of(manifest: Manifest, base: Head, rank: int) -> Seal:
+def seal_of(manifest: Manifest, base: Head, rank: int) -> Roster:
     members = [Member("p0", bytes(16), 0, 0, 4, 0.0, 0.0, True), Member("p1", bytes(16), 0, 0, 4, 0.0, 0.0, True)]
     due = deadline_seconds(members, manifest.layout.wire(0, rank), "lowrank", manifest.round.silence)
-    return Seal(
+    return Roster(
         manifest.run_id, base.round + 1, 0, base, "p0", bytes(16), members, [], False, Limit(due, rank) if rank else due
     )
 
@@ -470,17 +470,17 @@ def test_the_rank_stands_in_the_seal_and_changes_after_a_window_alone() -> None:
         with pytest.raises(PeerMisbehaved, match=f"a rank of {rank} that the manifest does not allow"):
             follow(8, 6, rank)
     fixed = wide(codec={"window": 0, "kept": 0.0})
-    check_seal(seal_of(fixed, START.head, 0), fixed, fixed.layout)
+    check_roster(seal_of(fixed, START.head, 0), fixed, fixed.layout)
     with pytest.raises(PeerMisbehaved, match="a rank of 4 that the manifest does not allow"):
-        check_seal(seal_of(fixed, START.head, 4), fixed, fixed.layout)
+        check_roster(seal_of(fixed, START.head, 4), fixed, fixed.layout)
 
 
 def test_a_seal_without_a_rank_is_what_it_was() -> None:
     fixed = wide(codec={"window": 0, "kept": 0.0})
     data = encode(seal_of(fixed, START.head, 0))
     assert data[-9] == 0xCB  # D, a float64
-    assert decode(data, Seal).rank == 0
-    assert decode(data, Seal).deadline == seal_of(fixed, START.head, 0).limit
+    assert decode(data, Roster).rank == 0
+    assert decode(data, Roster).deadline == seal_of(fixed, START.head, 0).limit
 
 
 @pytest.mark.parametrize(

@@ -88,7 +88,7 @@ def contributions(case, count):
 
 def merge(codec, x, steps, allowance):
     members = [Member(str(n), bytes(16), 10 * count, count, 0, 0.0, 0.0, True) for n, count in enumerate(steps)]
-    rule = Merging("tokens", 10**6, 20, robust=True, speed_of=(lambda member: allowance) if allowance else None)
+    rule = Merging("tokens", 10**6, 20, robust=True, allowance_of=(lambda member: allowance) if allowance else None)
     merger = aggregator(rule, codec, ChunkLayout(len(x[0]), 1 << 20), members)
     for number, values in enumerate(x):
         merger.add(number, 0, codec.encode(values))

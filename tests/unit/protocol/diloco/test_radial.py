@@ -26,7 +26,7 @@ from atoll.protocol.diloco.radial import BLOCK, Directions, Norms, Radial, bound
 from atoll.protocol.rules.averaged_chunk import check, hash_chunk, pack, size_limit, unpack
 from atoll.protocol.rules.commits import START, bitmap, make_body
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.messages import Body, ChunkEntry, Member, Seal, hash_of
+from atoll.protocol.wire.messages import Body, ChunkEntry, Member, Roster, hash_of
 from tests.simulated.merged import expected
 
 SPECIFICATION = Path(__file__).parents[4] / "docs/spec/codecs.md"
@@ -72,7 +72,7 @@ class Group:
         part = self.layout.fragment(0)
         self.inside = [list(range(len(x)))] * part.count if masks is None else masks
         members = [Member(f"p{i}", bytes(16), WEIGHTS[i], 10 + i, 0, 0.0, 0.0, True) for i in range(len(x))]
-        self.seal = Seal(manifest.run_id, 1, 0, START.head, "p0", bytes(16), members, [], False, 20.0)
+        self.seal = Roster(manifest.run_id, 1, 0, START.head, "p0", bytes(16), members, [], False, 20.0)
 
     def commit(self) -> tuple[Body, list[bytes]]:
         """As a single reducer averages all chunks."""
@@ -278,7 +278,7 @@ def test_the_example_of_the_specification() -> None:
     total /= np.float32(300)
     chunk = pack(0, bitmap([0, 1], 2), 300, codec.encode(total), directions.norms(0, [0, 1]))
     assert chunk.hex() in vectors
-    seal = Seal(manifest.run_id, 1, 0, START.head, "p0", bytes(16), members, [], False, 20.0)
+    seal = Roster(manifest.run_id, 1, 0, START.head, "p0", bytes(16), members, [], False, 20.0)
     entries = [ChunkEntry(hash_chunk(chunk), unpack(chunk, 1).contributors)]
     body = make_body(seal, hash_of(seal), START, bytes(32), entries, manifest, manifest.layout)
     (mean,) = replica.means(body, [chunk])

@@ -143,7 +143,7 @@ def test_the_partial_step_rounds_as_specified():
     assert (g.tobytes(), b.tobytes()) == (new_g.tobytes(), new_b.tobytes())
 
 
-ALLOWED = replace(RULE, speed_of=lambda member: 1)
+ALLOWED = replace(RULE, allowance_of=lambda member: 1)
 
 
 def test_overstated_steps_and_tokens_move_the_average_no_further():
@@ -219,7 +219,7 @@ def test_a_quarter_that_claims_few_tokens_pulls_less_than_with_the_median_and_no
     direction = np.resize([1.0, -1.0], SIZE)
 
     def furthest(tokens, has_leeway):
-        rule = replace(RULE, speed_of=allowance and (lambda member: allowance), has_leeway=has_leeway)
+        rule = replace(RULE, allowance_of=allowance and (lambda member: allowance), has_leeway=has_leeway)
         roster = [Member(str(n), bytes(16), tokens if n < 2 else 1000, STEPS, 0, 0.0, 0.0, True) for n in range(8)]
         pulls = []
         for size in np.geomspace(0.1, 100, 60):
@@ -270,7 +270,7 @@ def test_a_poisoned_update_among_three_is_still_removed(factor):
 @pytest.mark.slow
 def test_the_order_of_summation_does_not_change_a_merge_that_fades_a_contribution_out():
     """Another CPU sums in another order, as this one does if the values are shuffled."""
-    rule = replace(RULE, speed_of=lambda member: 1, is_divided=True, has_leeway=True)
+    rule = replace(RULE, allowance_of=lambda member: 1, is_divided=True, has_leeway=True)
     rng, worst = np.random.default_rng(0), 0.0
     for _ in range(500):
         count = rng.integers(3, 7)

@@ -105,14 +105,14 @@ def test_what_is_late_is_shortened_to_the_round_length_in_force_and_not_while_a_
     accounts.inner_steps = 25
     accounts.commit(0, 0.0, Snapshot(75, 750, 75, 0), None)
     accounts.grow_old(0, True)
-    void = SimpleNamespace(theta=None, round=SimpleNamespace(seal=SimpleNamespace(fragment=0)))
+    void = SimpleNamespace(theta=None, round=SimpleNamespace(roster=SimpleNamespace(fragment=0)))
     core = SimpleNamespace(flights=SimpleNamespace(limbo=[void]))
     manifest = SimpleNamespace(stale=Stale("shorten", inner_steps=100))
     training: Any = SimpleNamespace(_context=core, _manifest=manifest, accounts=accounts)
     assert IslandControl._share(training, 100, 0) == 0.25
     void.theta = object()
     assert IslandControl._share(training, 100, 0) == 1.0
-    void.round.seal.fragment = 1
+    void.round.roster.fragment = 1
     assert IslandControl._share(training, 100, 0) == 0.25
 
 

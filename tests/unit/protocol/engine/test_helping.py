@@ -2,12 +2,12 @@
 
 from unittest.mock import Mock
 
-from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
+from atoll.protocol.averaging.roster_builder import Calling, Shown, make_roster
 from atoll.protocol.engine.rounds.helping import Helping
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.loop import run
-from atoll.protocol.wire.control_messages import Assist, Call, Refuse, Sealed
+from atoll.protocol.wire.control_messages import Assist, Invite, Refuse, SignedRoster
 from atoll.protocol.wire.messages import GENESIS, Helper, Member
 
 RUN = Manifest.make("helping", parameters=1024, theta0="0" * 64, state={"chunk": 256}, round={"helpers": True})
@@ -19,8 +19,8 @@ def sealed_by(coordinator):
     entered = {member.peer: member for member in others}
     calling = Calling(bytes(16), 1, GENESIS, set(), entered=entered, seen=Shown(RUN, RUN.layout, None))
     helpers = [Helper("helper", 1e9, False)]
-    seal = make_seal(calling, own, coordinator=coordinator, manifest=RUN, layout=RUN.layout, helpers=helpers)
-    return Sealed(seal, bytes(64))
+    seal = make_roster(calling, own, coordinator=coordinator, manifest=RUN, layout=RUN.layout, helpers=helpers)
+    return SignedRoster(seal, bytes(64))
 
 
 def test_a_helper_takes_two_rounds_more_than_may_be_in_flight():
@@ -34,7 +34,7 @@ def test_a_helper_takes_two_rounds_more_than_may_be_in_flight():
     helping = Helping(context, Mock(), lambda seal, roster_id: around)
 
     def answer_to(coordinator):
-        helping.called(coordinator, Call(bytes(16), 1, 0, GENESIS, False))
+        helping.called(coordinator, Invite(bytes(16), 1, 0, GENESIS, False))
         _, answer = context.messenger.post.call_args.args
         return type(answer)
 
@@ -43,7 +43,7 @@ def test_a_helper_takes_two_rounds_more_than_may_be_in_flight():
         assert [answer_to(coordinator) for coordinator in "abcd"] == [Assist] * 4
         for coordinator in "abcd":
             helping.offer_seal(sealed_by(coordinator))
-        assert [current.seal.coordinator for current in context.flights.helped.values()] == ["a", "b", "c"]
+        assert [current.roster.coordinator for current in context.flights.helped.values()] == ["a", "b", "c"]
         assert answer_to("e") is Refuse
 
     run(main())

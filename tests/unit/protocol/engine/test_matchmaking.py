@@ -20,9 +20,9 @@ from atoll.protocol.engine.trigger.leader_election import LeaderElection
 from atoll.protocol.engine.trigger.round_trigger import Due, RoundTrigger
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.sim.loop import run
-from atoll.protocol.wire.control_messages import MAX_FAILURES, Busy, Call, Enter, Refuse, Release
+from atoll.protocol.wire.control_messages import MAX_FAILURES, Busy, Invite, Join, Refuse, Release
 from atoll.protocol.wire.identity import FastSigner
-from atoll.protocol.wire.messages import Member, Part, Seal
+from atoll.protocol.wire.messages import Member, Partition, Roster
 
 from .contexts import context_at, head_at, report
 
@@ -110,8 +110,8 @@ class Candidate:
     def _post(self, peers, message):
         for peer in peers:
             self.sent.append((peer, message))
-            if isinstance(message, Call) and peer in self.joins_after:
-                answer = Enter(message.call, entry_of(peer, message), [])
+            if isinstance(message, Invite) and peer in self.joins_after:
+                answer = Join(message.call, entry_of(peer, message), [])
                 self.loop.call_later(self.joins_after[peer], self.router.receive, peer, answer)
 
     def call(self, due=Due.ROUND):
@@ -129,7 +129,7 @@ class Candidate:
 
     def deliver_to(self, other):
         for peer, message in self.sent:
-            if peer == other.context.me and not isinstance(message, Call):
+            if peer == other.context.me and not isinstance(message, Invite):
                 other.router.receive(self.context.me, message)
         self.sent.clear()
 
@@ -271,7 +271,7 @@ def test_a_peer_that_reports_tokens_and_brings_none_goes_to_the_end_of_the_line_
 def test_a_first_round_under_way_outlasts_a_restart_of_its_coordinator(restarted, busy, yields):
     leader = Candidate(LEADER)
     members = [entry_of(peer, Mock(leases=True)) for peer in "abcde"]
-    leader.election.note_roster(Seal(bytes(32), 1, 0, head_at(9), LEADER, bytes(16), members, [], True, 16.0))
+    leader.election.note_roster(Roster(bytes(32), 1, 0, head_at(9), LEADER, bytes(16), members, [], True, 16.0))
     calling = Calling(b"n" * 16, 11, head_at(10), set("bcde"), busy=dict.fromkeys(busy, restarted), seen=Mock())
     calling.entered = {SECOND: Mock()}
     assert leader.election.gives_way(calling, over=True) == yields
@@ -300,7 +300,7 @@ def roster_with_slow_leader(*, are_others_reachable=True):
     """Return a roster in which ``SECOND`` has reduced, and ``LEADER`` states a tenth of the others' upload."""
     members = [Member(peer, bytes(16), 100, 50, 0, 1e6, 1e6, are_others_reachable) for peer in PEERS]
     members[0] = Member(LEADER, bytes(16), 100, 50, 0, 1e5, 1e6, True)
-    return Seal(bytes(32), 10, 0, head_at(9), SECOND, bytes(16), members, [Part(1, 0, 4)], False, 60.0)
+    return Roster(bytes(32), 10, 0, head_at(9), SECOND, bytes(16), members, [Partition(1, 0, 4)], False, 60.0)
 
 
 def test_a_peer_without_the_others_records_agrees_that_a_slow_uplink_comes_last():
@@ -334,7 +334,7 @@ def script(candidate, answers):
 
     def answer(invited, message):
         for peer in invited:
-            if isinstance(message, Call) and peer in answers:
+            if isinstance(message, Invite) and peer in answers:
                 reply = answers[peer].pop(0) if len(answers[peer]) > 1 else answers[peer][0]
                 candidate.loop.call_later(0.1, candidate.router.receive, peer, reply)
             else:
@@ -347,7 +347,7 @@ def script(candidate, answers):
 def test_a_peer_that_joins_and_is_busy_in_turns_does_not_prolong_a_call(due, seconds):
     leader = Candidate(LEADER, overlap=50)
     leader.heard_at.update(dict.fromkeys("bcd", 60.0))
-    busy, entry = Busy(b"n" * 16, "e"), Enter(b"n" * 16, entry_of("c", Mock(leases=True)), [])
+    busy, entry = Busy(b"n" * 16, "e"), Join(b"n" * 16, entry_of("c", Mock(leases=True)), [])
     script(leader, {"c": [busy], LAST: [busy]})
 
     async def alternate(call):
@@ -419,8 +419,8 @@ def test_a_member_that_repeats_its_entry_just_before_the_seal_is_not_released():
     leader = Candidate(LEADER, overlap=50)
 
     async def examine_a_better_head(roster_size):
-        call = next(message for _, message in leader.sent if isinstance(message, Call))
-        leader.router.receive(LAST, Enter(call.call, entry_of(LAST, call), []))
+        call = next(message for _, message in leader.sent if isinstance(message, Invite))
+        leader.router.receive(LAST, Join(call.call, entry_of(LAST, call), []))
         return False
 
     leader.coordinator._is_left_behind = examine_a_better_head

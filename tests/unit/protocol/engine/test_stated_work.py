@@ -8,7 +8,7 @@ import pytest
 from atoll.protocol.averaging.island import Progress, Snapshot
 from atoll.protocol.engine.training.island_control import IslandControl
 from atoll.protocol.engine.trigger.peer_progress import PeerProgress
-from atoll.protocol.wire.control_messages import Call
+from atoll.protocol.wire.control_messages import Invite
 
 from .contexts import context_at
 
@@ -45,5 +45,5 @@ def test_a_peer_that_has_missed_rounds_states_only_the_work_that_its_update_keep
 @pytest.mark.parametrize("overlap", [0, 50])
 def test_a_peer_with_few_samples_left_asks_for_more_in_a_round_for_leases(overlap):
     context = context_with(Progress(steps=40, tokens=80, units=40, leased=3, step_time=1.0), overlap=overlap)
-    entry, _ = asyncio.run(IslandControl(context).enter(Call(bytes(16), 11, 0, context.head, leases=True)))
+    entry, _ = asyncio.run(IslandControl(context).enter(Invite(bytes(16), 11, 0, context.head, leases=True)))
     assert entry.want > 0

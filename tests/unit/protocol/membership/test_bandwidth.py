@@ -21,7 +21,7 @@ from atoll.protocol.membership.bandwidth import (
     ideal_seconds,
 )
 from atoll.protocol.rules.deadline import ASSUMED
-from atoll.protocol.wire.messages import GENESIS, Member, Part, Seal
+from atoll.protocol.wire.messages import GENESIS, Member, Partition, Roster
 
 MB = 10**6
 
@@ -30,10 +30,10 @@ def member(name: str, rate: float, down: float | None = None, weight: int = 1) -
     return Member(name, bytes(16), weight, 1, 0, rate, rate if down is None else down, True)
 
 
-def seal(members: list[Member], parts: list[int]) -> Seal:
+def seal(members: list[Member], parts: list[int]) -> Roster:
     """parts: chunks that each member reduces."""
-    made = [Part(i, sum(parts[:i]), count) for i, count in enumerate(parts) if count]
-    return Seal(bytes(32), 1, 0, GENESIS, members[0].peer, bytes(16), members, made, False, 60.0)
+    made = [Partition(i, sum(parts[:i]), count) for i, count in enumerate(parts) if count]
+    return Roster(bytes(32), 1, 0, GENESIS, members[0].peer, bytes(16), members, made, False, 60.0)
 
 
 def account(

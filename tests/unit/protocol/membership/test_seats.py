@@ -15,7 +15,7 @@ from atoll.protocol.membership.seats import is_unseated, may_yield, wait_for_sea
 from atoll.protocol.rules.commits import Position, bitmap, make_body
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sim.loop import run
-from atoll.protocol.wire.messages import ChunkEntry, Head, Member, Part, Seal
+from atoll.protocol.wire.messages import ChunkEntry, Head, Member, Partition, Roster
 from atoll.protocol.wire.peer_records import Record
 
 
@@ -100,7 +100,9 @@ def body_of(manifest, outer_step, tokens, late):
     members = [Member(peer, bytes(16), n, 1, 0, 0.0, 0.0, True) for peer, n in zip("abcd", tokens, strict=True)]
     base = head_at(outer_step - 1)
     fragment = manifest.layout.due(base.outer_step)
-    seal = Seal(manifest.run_id, outer_step, fragment, base, "a", bytes(16), members, [Part(0, 0, 1)], False, 10.0)
+    seal = Roster(
+        manifest.run_id, outer_step, fragment, base, "a", bytes(16), members, [Partition(0, 0, 1)], False, 10.0
+    )
     contributors = bitmap([number for number, peer in enumerate("abcd") if peer not in late], 4)
     parent = Position(base, cursor=0, tokens=0)
     chunks = [ChunkEntry(bytes(32), contributors)]

@@ -3,7 +3,7 @@
 from atoll.protocol.rules.commits import Position, bitmap, check_body, check_child, make_body
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.messages import ChunkEntry, Head, Member, Part, Seal, hash_of
+from atoll.protocol.wire.messages import ChunkEntry, Head, Member, Partition, Roster, hash_of
 
 EVERY = 400
 """The tokens of a planned round: 100 for each member, in 50 steps."""
@@ -38,7 +38,9 @@ def commit(run, weights, *, step=0, tokens=0, steps=None, clipped=(0, 0, 0, 0), 
     members = [Member(str(number), bytes(16), weights[number], steps[number], 0, 0.0, 0.0, True) for number in range(4)]
     fragment = run.layout.due(step)
     deadline = deadline_seconds(members, run.layout.wire(fragment), run.codec.format, run.round.silence, 1)
-    seal = Seal(run.run_id, 51, fragment, parent.head, "0", bytes(16), members, [Part(0, 0, CHUNKS)], False, deadline)
+    seal = Roster(
+        run.run_id, 51, fragment, parent.head, "0", bytes(16), members, [Partition(0, 0, CHUNKS)], False, deadline
+    )
     chunks = [ChunkEntry(bytes(32), bitmap(range(4 if index < last_sends else 3), 4)) for index in range(CHUNKS)]
     body = make_body(seal, hash_of(seal), parent, bytes(32), chunks, run, run.layout, bytes([*clipped, *idle]))
     check_body(body, run, run.layout)

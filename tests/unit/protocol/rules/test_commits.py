@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from atoll.protocol.base.errors import PeerMisbehaved
-from atoll.protocol.rules.commits import bitmap, check_seal, members_in, new_votes, verify_commit
+from atoll.protocol.rules.commits import bitmap, check_roster, members_in, new_votes, verify_commit
 from atoll.protocol.rules.deadline import deadline_seconds
-from atoll.protocol.wire.messages import Commit, Head, Limit, Member, Part, Seal, Vote, hash_of
+from atoll.protocol.wire.messages import Commit, Head, Limit, Member, Partition, Roster, Vote, hash_of
 from tests.unit.runchain import Run
 
 change = msgspec.structs.replace
@@ -20,22 +20,22 @@ COMMIT, _, _ = RUN.commit()
 SEAL = COMMIT.body.seal
 
 
-def lasting(seal: Seal) -> Seal:
+def lasting(seal: Roster) -> Roster:
     """With the deadline that follows from its members."""
     rules = RUN.manifest
     return change(seal, limit=deadline_seconds(seal.members, RUN.layout, rules.codec.name, rules.round.silence))
 
 
-def with_members(members: list[Member], **fields: Any) -> Seal:
-    return lasting(change(SEAL, members=members, parts=[Part(0, 0, RUN.layout.count)], **fields))
+def with_members(members: list[Member], **fields: Any) -> Roster:
+    return lasting(change(SEAL, members=members, parts=[Partition(0, 0, RUN.layout.count)], **fields))
 
 
-def with_parts(*parts: Part) -> Seal:
+def with_parts(*parts: Partition) -> Roster:
     return change(SEAL, parts=list(parts))
 
 
 COUNT = RUN.layout.count
-UNSOUND: dict[str, tuple[Callable[[], Seal], str]] = {
+UNSOUND: dict[str, tuple[Callable[[], Roster], str]] = {
     "run": (lambda: change(SEAL, run=bytes(32)), "another run"),
     "fragment": (lambda: change(SEAL, fragment=1), "fragment 1 where 0 is due"),
     "round": (lambda: change(SEAL, round=0), "round 0 on a base of round 0"),
@@ -53,26 +53,32 @@ UNSOUND: dict[str, tuple[Callable[[], Seal], str]] = {
     "rank": (lambda: change(SEAL, limit=Limit(SEAL.deadline, 1)), "a rank of 1"),
     "a longer deadline": (lambda: change(SEAL, limit=SEAL.deadline * 1.02), "a deadline of"),
     "a shorter deadline": (lambda: change(SEAL, limit=SEAL.deadline * 0.98), "a deadline of"),
-    "a gap between parts": (lambda: with_parts(Part(0, 0, 1), Part(1, 2, COUNT - 2)), "cover the fragment once"),
-    "a chunk in two parts": (lambda: with_parts(Part(0, 0, 2), Part(1, 1, COUNT - 1)), "cover the fragment once"),
-    "an empty part": (lambda: with_parts(Part(0, 0, 0), Part(1, 0, COUNT)), "cover the fragment once"),
-    "a reducer that is none": (lambda: with_parts(Part(3, 0, COUNT)), "cover the fragment once"),
-    "parts that end early": (lambda: with_parts(Part(0, 0, COUNT - 1)), "partitions cover"),
+    "a gap between parts": (
+        lambda: with_parts(Partition(0, 0, 1), Partition(1, 2, COUNT - 2)),
+        "cover the fragment once",
+    ),
+    "a chunk in two parts": (
+        lambda: with_parts(Partition(0, 0, 2), Partition(1, 1, COUNT - 1)),
+        "cover the fragment once",
+    ),
+    "an empty part": (lambda: with_parts(Partition(0, 0, 0), Partition(1, 0, COUNT)), "cover the fragment once"),
+    "a reducer that is none": (lambda: with_parts(Partition(3, 0, COUNT)), "cover the fragment once"),
+    "parts that end early": (lambda: with_parts(Partition(0, 0, COUNT - 1)), "partitions cover"),
 }  # fmt: skip
 
 
 @pytest.mark.parametrize("rule", list(UNSOUND))
 def test_an_unsound_roster(rule: str) -> None:
-    check_seal(SEAL, RUN.manifest, RUN.layout)
+    check_roster(SEAL, RUN.manifest, RUN.layout)
     make, reason = UNSOUND[rule]
     with pytest.raises(PeerMisbehaved, match=reason):
-        check_seal(make(), RUN.manifest, RUN.layout)
+        check_roster(make(), RUN.manifest, RUN.layout)
 
 
 def test_a_roster_with_a_stranger(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(type(RUN.manifest), "_admits", lambda self, peer, box: peer != SEAL.members[2].peer)
     with pytest.raises(PeerMisbehaved, match="does not admit"):
-        check_seal(SEAL, RUN.manifest, RUN.layout)
+        check_roster(SEAL, RUN.manifest, RUN.layout)
 
 
 def test_a_contributor_without_weight() -> None:

@@ -27,7 +27,7 @@ from atoll.protocol.rules.cost import (
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.round_times import times_of
-from atoll.protocol.wire.messages import GENESIS, Helper, Member, Part, Seal
+from atoll.protocol.wire.messages import GENESIS, Helper, Member, Partition, Roster
 
 MB = 1e6
 LOAD = Load(contribution=MB, average=MB, chunks=100)
@@ -173,15 +173,15 @@ def test_the_time_with_few_reducers(reducers, routes, seconds):
     ],
 )
 def test_ten_chunks_from_the_twentieth_are_cut_into_partitions(shares, parts):
-    assert cut(shares, first=20, count=10) == [Part(*part) for part in parts]
+    assert cut(shares, first=20, count=10) == [Partition(*part) for part in parts]
 
 
 def test_the_shares_of_sealed_partitions():
-    assert shares_of([Part(2, 0, 6), Part(0, 6, 2)]) == {2: 0.75, 0: 0.25}
+    assert shares_of([Partition(2, 0, 6), Partition(0, 6, 2)]) == {2: 0.75, 0: 0.25}
 
 
 def test_the_share_of_a_reducer_includes_all_its_partitions():
-    assert shares_of([Part(2, 0, 5), Part(0, 5, 2), Part(2, 7, 1)]) == {2: 0.75, 0: 0.25}
+    assert shares_of([Partition(2, 0, 5), Partition(0, 5, 2), Partition(2, 7, 1)]) == {2: 0.75, 0: 0.25}
 
 
 @pytest.mark.parametrize(
@@ -219,7 +219,7 @@ def times_with(chunks, *, last_rate=1.0, pace="slowest", coordinator="0"):
     members = [member(number, rate * mib) for number, rate in enumerate([1, 1, 1, last_rate])]
     parts = cut({number: count / 8 for number, count in enumerate(chunks)}, 0, 8)
     deadline = deadline_seconds(members, run.layout.wire(0), "float32", run.round.silence)
-    seal = Seal(run.run_id, 1, 0, GENESIS, coordinator, bytes(16), members, parts, False, deadline)
+    seal = Roster(run.run_id, 1, 0, GENESIS, coordinator, bytes(16), members, parts, False, deadline)
     return times_of(seal, run, Relay(), usual=10.0)
 
 

@@ -23,8 +23,8 @@ from atoll.protocol.wire.messages import (
     ExtendedBody,
     Member,
     MergeRecord,
-    Part,
-    Seal,
+    Partition,
+    Roster,
     decode,
     encode,
     extended,
@@ -48,8 +48,17 @@ class Chain:
         stated = zip(peers, tokens or [100] * len(peers), strict=True)
         members = [Member(str(peer), bytes(16), count, 1, 0, 0.0, 0.0, True) for peer, count in stated]
         deadline = deadline_seconds(members, run.layout, "int8", run.round.silence, 1)
-        seal = Seal(
-            run.run_id, head.round + 1, 0, head, members[0].peer, bytes(16), members, [Part(0, 0, 1)], False, deadline
+        seal = Roster(
+            run.run_id,
+            head.round + 1,
+            0,
+            head,
+            members[0].peer,
+            bytes(16),
+            members,
+            [Partition(0, 0, 1)],
+            False,
+            deadline,
         )
         everyone, weight = bitmap(range(len(peers)), len(peers)), run.merging.total(members, range(len(peers)))
         self.chunk = pack(0, everyone, weight, CODEC.encode(np.ones(64, np.float32)), None, clipped or None)

@@ -6,17 +6,17 @@ import msgspec
 import pytest
 
 from atoll.protocol.averaging.link_meter import LinkMeter
-from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
+from atoll.protocol.averaging.roster_builder import Calling, Shown, make_roster
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.engine.shared.link_report import LinkReport, _pacer
 from atoll.protocol.membership.bandwidth import Account, Rates, Reading
 from atoll.protocol.rules.attestation import expected_members
-from atoll.protocol.rules.commits import check_seal
+from atoll.protocol.rules.commits import check_roster
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.pace import Load, Slack, check_pace, course_of
 from atoll.protocol.rules.round_times import times_of
-from atoll.protocol.wire.messages import GENESIS, Limit, Member, Pace, Portion, Seal, decode, encode
+from atoll.protocol.wire.messages import GENESIS, Limit, Member, Pace, Portion, Roster, decode, encode
 
 change = msgspec.structs.replace
 RUN = Manifest.make("pace", parameters=100 << 16, theta0="0" * 64, state={"chunk": 1 << 16}, round={"pace": "majority"})
@@ -31,8 +31,8 @@ def sealed(*links, hidden=(), is_relayed=False, slack=None, run=RUN, swarm_size=
         bytes(16), 1, GENESIS, set(), entered={m.peer: m for m in others}, seen=Shown(run, run.layout, None)
     )
     options = {"is_relayed": lambda _: is_relayed, "slack": slack, "swarm_size": swarm_size}
-    seal = make_seal(calling, own, coordinator="0", manifest=run, layout=run.layout, **options)
-    check_seal(decode(encode(seal), Seal), run, run.layout)
+    seal = make_roster(calling, own, coordinator="0", manifest=run, layout=run.layout, **options)
+    check_roster(decode(encode(seal), Roster), run, run.layout)
     return seal
 
 
@@ -85,7 +85,7 @@ def test_other_runs_refuse_a_slow_member_among_two(run):
     run = run.replace(name="other")
     seal = sealed(FAST, FAST / 20, slack=Slack(30, 30, 30), run=new_run(), swarm_size=4)
     with pytest.raises(PeerMisbehaved, match=r"no minority|fewer than a quorum"):
-        check_seal(change(seal, run=run.run_id), run, run.layout)
+        check_roster(change(seal, run=run.run_id), run, run.layout)
 
 
 def test_without_a_manifest_slow_members_must_be_a_minority():
@@ -217,7 +217,7 @@ def test_portions_cover_all_chunks_evenly_also_if_the_member_misses_rounds(uploa
 def test_an_unsound_pace_is_refused(spare, slow, reason):
     seal = sealed(FAST, FAST, FAST, FAST / 20)
     with pytest.raises(PeerMisbehaved, match=reason):
-        check_seal(change(seal, limit=Limit(Pace(seal.deadline, spare, slow), 0)), RUN, RUN.layout)
+        check_roster(change(seal, limit=Limit(Pace(seal.deadline, spare, slow), 0)), RUN, RUN.layout)
 
 
 def test_a_run_at_the_slowest_pace_has_only_the_released_forms_of_a_limit():
@@ -226,7 +226,7 @@ def test_a_run_at_the_slowest_pace_has_only_the_released_forms_of_a_limit():
     assert isinstance(seal.limit, float)
     for limit in (Limit(seal.deadline, 0), sealed(FAST, FAST, FAST, FAST / 20).limit):
         with pytest.raises(PeerMisbehaved, match="slow members"):
-            check_seal(change(seal, limit=limit), old, old.layout)
+            check_roster(change(seal, limit=limit), old, old.layout)
 
 
 def test_downloads_that_the_second_slowest_uplink_has_paced_do_not_hide_it():

@@ -14,7 +14,7 @@ from atoll.protocol.rules.commits import START, bitmap, check_child, make_body, 
 from atoll.protocol.rules.counting.lease_accounts import ABSENCE, LEASES_HELD
 from atoll.protocol.wire import cursor as cursors
 from atoll.protocol.wire.cursor import Account, Allotment, Cursor, leased_at
-from atoll.protocol.wire.messages import ChunkEntry, ExtendedBody, Member, Seal, decode, encode, hash_of
+from atoll.protocol.wire.messages import ChunkEntry, ExtendedBody, Member, Roster, decode, encode, hash_of
 
 from .counted_runs import CHUNKS, run_of
 
@@ -45,7 +45,7 @@ class Chain:
         members = [
             Member(p, bytes(16), CONTEXT * trained.get(p, 0), 1, want, 0.0, 0.0, True) for p, want in wants.items()
         ]
-        seal = Seal(
+        seal = Roster(
             run.run_id, parent.head.round + 1, 0, parent.head, members[0].peer, bytes(16), members, [], False, 1.0
         )
         contributors = [number for number, member in enumerate(members) if member.weight]

@@ -6,13 +6,13 @@ uplink. The fragment has 10 chunks, and the failure timeout is 5 s.
 
 import pytest
 
-from atoll.protocol.averaging.roster_builder import Calling, Shown, make_seal
-from atoll.protocol.rules.commits import check_seal
+from atoll.protocol.averaging.roster_builder import Calling, Shown, make_roster
+from atoll.protocol.rules.commits import check_roster
 from atoll.protocol.rules.cost import Link, Load, Relay
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.pace import Slack, choose_pace
 from atoll.protocol.rules.round_times import times_of
-from atoll.protocol.wire.messages import GENESIS, Limit, Member, Pace, Part, Portion, Seal
+from atoll.protocol.wire.messages import GENESIS, Limit, Member, Pace, Partition, Portion, Roster
 
 FRAGMENT = 10 * 32_768 * 4
 """The bytes of a contribution."""
@@ -60,9 +60,9 @@ def test_a_coordinator_seals_no_more_spare_time_than_members_accept(interval, sp
     own, *others = members_with(slow_upload=100.0)
     entered = {member.peer: member for member in others}
     calling = Calling(bytes(16), 1, GENESIS, set(), entered=entered, seen=Shown(RUN, RUN.layout, None))
-    seal = make_seal(calling, own, coordinator="0", manifest=RUN, layout=RUN.layout, slack=Slack(interval))
+    seal = make_roster(calling, own, coordinator="0", manifest=RUN, layout=RUN.layout, slack=Slack(interval))
     assert seal.spare == pytest.approx(spare)
-    check_seal(seal, RUN, RUN.layout)
+    check_roster(seal, RUN, RUN.layout)
 
 
 @pytest.mark.parametrize(
@@ -74,9 +74,9 @@ def test_a_coordinator_seals_no_more_spare_time_than_members_accept(interval, sp
 )
 def test_a_member_shortens_a_long_spare_time(sealed, spare):
     """Rounds are 10 s apart. Without the spare time, the deadline is 4 * 5 + 4 * 1.5 = 26 s."""
-    parts = [Part(0, 0, 4), Part(1, 4, 3), Part(2, 7, 3)]
+    parts = [Partition(0, 0, 4), Partition(1, 4, 3), Partition(2, 7, 3)]
     limit = Limit(Pace(26 + sealed, sealed, [Portion(3, 1)]), 0)
-    seal = Seal(RUN.run_id, 1, 0, GENESIS, "0", bytes(16), members_with(slow_upload=100.0), parts, False, limit)
-    check_seal(seal, RUN, RUN.layout)
+    seal = Roster(RUN.run_id, 1, 0, GENESIS, "0", bytes(16), members_with(slow_upload=100.0), parts, False, limit)
+    check_roster(seal, RUN, RUN.layout)
     times = times_of(seal, RUN, Relay(), usual=10.0)
     assert (times.spare, times.deadline) == pytest.approx((spare, 26 + spare))

@@ -15,7 +15,7 @@ from atoll.protocol.sim.network import SimNetwork, SimTransport
 from atoll.protocol.storage.store import Store
 from atoll.protocol.sync.anchor_gossip import AnchorTracker
 from atoll.protocol.sync.fetcher import Fetcher, Plan
-from atoll.protocol.sync.server import Bodies, Donor, GetLineage, Request, Response, Wait
+from atoll.protocol.sync.server import Bodies, GetLineage, Request, Response, StateServer, Wait
 from atoll.protocol.wire.anchor import Anchor, seal_anchor
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import GENESIS, Body, decode, encode, hash_of
@@ -60,7 +60,7 @@ def donor_store(anchor: Anchor) -> Store:
     return store
 
 
-class Twisting(Donor):
+class Twisting(StateServer):
     """Answers as it should, but for what ``twist`` makes of it."""
 
     def __init__(self, transport: SimTransport, store: Store, twist: Twist) -> None:

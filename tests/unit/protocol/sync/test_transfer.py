@@ -42,7 +42,6 @@ from atoll.protocol.sync.server import (
     Chain,
     Data,
     Declined,
-    Donor,
     GetBlob,
     GetChain,
     GetChunk,
@@ -54,6 +53,7 @@ from atoll.protocol.sync.server import (
     Missing,
     Request,
     Response,
+    StateServer,
     Wait,
     ask,
     fetch_manifest,
@@ -97,7 +97,7 @@ class World:
         return self.network.run(main())
 
     async def _serve(self, transport: SimTransport, name: str, make: Make | Store) -> None:
-        donor = Donor(transport, make) if isinstance(make, Store) else make(transport)
+        donor = StateServer(transport, make) if isinstance(make, Store) else make(transport)
         self.donors[name] = donor
         await donor.start()
 
@@ -213,7 +213,7 @@ def test_a_download_goes_on_where_it_broke_off() -> None:
     donor = filled()
     store = empty()
 
-    class Stops(Donor):
+    class Stops(StateServer):
         async def _respond(self, client: Any, request: Request) -> Response:
             if isinstance(request, GetBlob) and request.index == 4:
                 raise StreamClosed("gone")
@@ -223,7 +223,7 @@ def test_a_download_goes_on_where_it_broke_off() -> None:
         World(a=lambda transport: Stops(transport, donor)).fetch(store)
     asked: list[int] = []
 
-    class Counts(Donor):
+    class Counts(StateServer):
         async def _respond(self, client: Any, request: Request) -> Response:
             if isinstance(request, GetBlob):
                 asked.append(request.index)
@@ -250,7 +250,7 @@ def test_who_restarts_with_a_damaged_blob_fetches_that_alone(newer: bool, tmp_pa
     assert store.load() is None, "of what it had it can restore nothing"
     asked: list[tuple[bytes, int]] = []
 
-    class Counts(Donor):
+    class Counts(StateServer):
         async def _respond(self, client: Any, request: Request) -> Response:
             if isinstance(request, GetBlob):
                 asked.append((request.checkpoint, request.index))
@@ -291,7 +291,7 @@ def test_chunks_of_a_round_come_by_hash_from_whoever_has_them() -> None:
         with pytest.raises(TransportError):
             await fetcher.chunk(commit.body.chunks[1].hash, [])
 
-    World(a=filled(5), b=lambda transport: Donor(transport, empty(), recent=recent.get)).run(program)
+    World(a=filled(5), b=lambda transport: StateServer(transport, empty(), recent=recent.get)).run(program)
 
 
 def test_a_second_attempt_fetches_only_the_averages_that_the_first_did_not_get() -> None:
@@ -307,7 +307,7 @@ def test_a_second_attempt_fetches_only_the_averages_that_the_first_did_not_get()
         assert await fetcher.chunks(commit.body, donors) == chunks
         assert fetcher.unfinished == {}
 
-    World(a=lambda transport: Donor(transport, empty(), recent=served.get)).run(program)
+    World(a=lambda transport: StateServer(transport, empty(), recent=served.get)).run(program)
 
 
 def test_nobody_answers() -> None:
@@ -329,7 +329,7 @@ def test_a_full_disk_reaches_the_caller_and_stops_the_transfer() -> None:
 # --- others
 
 
-class Late(Donor):
+class Late(StateServer):
     """Takes its time to say what head it has."""
 
     def __init__(self, transport: Transport, source: Store, seconds: float) -> None:
@@ -342,7 +342,7 @@ class Late(Donor):
         return await super()._respond(client, request)
 
 
-class Liar(Donor):
+class Liar(StateServer):
     """Answers as ``twist`` says."""
 
     def __init__(self, transport: Transport, source: Store, twist: Callable[[Request, Response], Response]) -> None:
@@ -353,7 +353,7 @@ class Liar(Donor):
         return self._twist(request, await super()._respond(client, request))
 
 
-class Wedged(Donor):
+class Wedged(StateServer):
     """Takes requests of one kind and never answers."""
 
     def __init__(self, transport: Transport, source: Store, kind: type) -> None:
@@ -372,10 +372,10 @@ class Slow(Wedged):
     async def _respond(self, client: Any, request: Request) -> Response:
         if isinstance(request, self._kind):
             await asyncio.sleep(1.5 * SILENCE)
-        return await Donor._respond(self, client, request)
+        return await StateServer._respond(self, client, request)
 
 
-class Truncating(Donor):
+class Truncating(StateServer):
     """Ends the stream after two pieces, silently."""
 
     async def _respond(self, client: Any, request: Request) -> Response:
@@ -530,7 +530,7 @@ def test_who_has_a_damaged_commit_is_no_liar_and_not_followed() -> None:
     assert world.faults == {"a": Fault.SLOW}
 
 
-class Dawdling(Donor):
+class Dawdling(StateServer):
     """Lets wait for answers to questions of one kind, almost too long, and says so every second."""
 
     kind: type = GetChain
@@ -571,7 +571,7 @@ def test_who_has_let_go_of_a_part_of_its_log_meanwhile_is_no_liar(monkeypatch: p
     monkeypatch.setattr("atoll.protocol.sync.server.PAGE_COMMITS", 2)
     monkeypatch.setattr("atoll.protocol.sync.log_reader.PAGE_COMMITS", 2)
 
-    class Tidying(Donor):
+    class Tidying(StateServer):
         async def _respond(self, client: Any, request: Request) -> Response:
             response = await super()._respond(client, request)
             if isinstance(request, GetChain) and request.first == 3 and not self.tidied:
@@ -631,7 +631,7 @@ SILENCE = RUN.manifest.round.silence
 def test_a_donor_that_dies_after_its_offer_costs_t_where_another_can_stand_in(kind: type, late: float) -> None:
     """It cost 2T: longer than a round. Who cannot be done without still has 2T."""
 
-    def planned(**donors: Callable[[Transport], Donor]) -> tuple[float, World]:
+    def planned(**donors: Callable[[Transport], StateServer]) -> tuple[float, World]:
         took: list[float] = []
 
         async def program(transport: Transport, fetcher: Fetcher, peers: list[PeerId]) -> Plan | None:
@@ -684,7 +684,7 @@ def test_who_does_not_say_what_head_it_has_holds_up_nobody() -> None:
 def test_a_liar_that_is_first_to_answer_does_not_keep_the_late_from_being_heard(
     twist: Callable[[Request, Response], Response],
 ) -> None:
-    def lying(transport: Transport) -> Donor:
+    def lying(transport: Transport) -> StateServer:
         return Liar(transport, filled(), twist)
 
     store = empty()
@@ -718,7 +718,7 @@ def test_donors_that_end_the_stream_are_replaced() -> None:
     assert set(world.reports) <= {"one"}
 
 
-class LateLiar(Donor):
+class LateLiar(StateServer):
     """Gives two sound pieces, then false ones."""
 
     async def _respond(self, client: Any, request: Request) -> Response:
@@ -729,7 +729,7 @@ class LateLiar(Donor):
 
 @pytest.mark.parametrize(("kind", "fault"), [(LateLiar, Fault.HOSTILE), (Truncating, Fault.GONE), (Wedged, Fault.SLOW)])
 def test_a_donor_that_fails_in_the_middle_is_named_replaced_and_what_it_gave_is_kept(
-    kind: type[Donor], fault: Fault
+    kind: type[StateServer], fault: Fault
 ) -> None:
     store = empty()
     more = (GetHashes,) if kind is Wedged else ()
@@ -760,8 +760,8 @@ def test_a_donor_whose_own_disk_or_memory_fails_is_no_liar_and_blames_nobody(err
     sick = filled(disk=disk)
     disk.error = error
 
-    def make(transport: Transport) -> Donor:
-        return Donor(transport, sick, warn=warned.append, refused=lambda peer, reason: refused.append(reason))
+    def make(transport: Transport) -> StateServer:
+        return StateServer(transport, sick, warn=warned.append, refused=lambda peer, reason: refused.append(reason))
 
     store = empty()
     world = World(sick=make, well=filled())
@@ -801,10 +801,10 @@ def test_a_network_that_is_down_here_says_nothing_about_donors() -> None:
 def test_a_slow_donor_does_not_hold_up_the_others() -> None:
     store = empty()
     slow = Limits(rate=3000.0, burst=100.0, request_cost=0.0)
-    world = World(slow=lambda transport: Donor(transport, filled(), limits=slow), a=filled(), b=filled())
+    world = World(slow=lambda transport: StateServer(transport, filled(), limits=slow), a=filled(), b=filled())
     world.fetch(store)
     arrived(store)
-    alone = World(slow=lambda transport: Donor(transport, filled(), limits=slow))
+    alone = World(slow=lambda transport: StateServer(transport, filled(), limits=slow))
     store = empty()
     alone.fetch(store)
     arrived(store)
@@ -826,7 +826,7 @@ def test_a_slow_downlink_gets_no_piece_twice() -> None:
         return held[name]
 
     asked: list[bytes] = []
-    donors = {name: lambda transport: Donor(transport, empty(), recent=serve) for name in "abcd"}
+    donors = {name: lambda transport: StateServer(transport, empty(), recent=serve) for name in "abcd"}
     world = World(**donors)
     world.run(program)
     assert sorted(asked) == sorted(held)
@@ -870,8 +870,8 @@ def test_a_donor_keeps_its_limits() -> None:
     limits = Limits(streams=3, streams_per_peer=2, rate=1000.0, burst=1.0, busy_share=0.25, request_cost=0.0)
     busy = False
 
-    def make(transport: Transport) -> Donor:
-        return Donor(transport, filled(), limits=limits, busy=lambda: busy)
+    def make(transport: Transport) -> StateServer:
+        return StateServer(transport, filled(), limits=limits, busy=lambda: busy)
 
     async def program(transport: Transport, fetcher: Fetcher, donors: list[PeerId]) -> None:
         nonlocal busy
@@ -920,7 +920,7 @@ def test_who_asks_and_leaves_takes_nobodys_turn() -> None:
         await ask(transport, donors[0], request, Data, limit=4096, patience=60)
         assert transport.now() - began < 5
 
-    World(a=lambda transport: Donor(transport, filled(), limits=limits)).run(program)
+    World(a=lambda transport: StateServer(transport, filled(), limits=limits)).run(program)
 
 
 def test_a_client_keeps_what_it_still_needs_and_no_more() -> None:
@@ -953,7 +953,7 @@ def test_a_client_keeps_what_it_still_needs_and_no_more() -> None:
         await asyncio.sleep(2)
         assert donor.in_use() == (set(), None)
 
-    world = World(a=lambda transport: Donor(transport, store, limits=limits))
+    world = World(a=lambda transport: StateServer(transport, store, limits=limits))
     world.run(program)
 
 
@@ -971,7 +971,7 @@ def test_what_is_being_given_stays_however_long_that_takes() -> None:
         await asyncio.sleep(6)
         assert world.donors["a"].in_use() == (set(), None)
 
-    world = World(a=lambda transport: Donor(transport, filled(), limits=limits))
+    world = World(a=lambda transport: StateServer(transport, filled(), limits=limits))
     world.run(program)
 
 
@@ -999,8 +999,8 @@ def test_members_of_a_round_have_places_and_chunks_at_once_and_joiners_the_rest(
     chunk = b"averaged" * 100
     limits = Limits(streams=2, rate=1000.0, burst=1.0, busy_share=0.25, request_cost=0.0)
 
-    def make(transport: Transport) -> Donor:
-        return Donor(
+    def make(transport: Transport) -> StateServer:
+        return StateServer(
             transport, filled(), limits=limits, busy=lambda: True, member=lambda peer: peer == "sim-joiner",
             recent={b"c" * 32: chunk}.get,
         )  # fmt: skip
@@ -1074,7 +1074,7 @@ def test_who_asks_for_nothing_loses_its_place_to_who_finds_none(limits: Limits, 
         await idle[1].send(encode(request_))
         await idle[1].receive()
 
-    world = World(a=lambda transport: Donor(transport, filled(), limits=limits))
+    world = World(a=lambda transport: StateServer(transport, filled(), limits=limits))
     world.run(program)
 
 
@@ -1097,15 +1097,15 @@ def test_a_place_is_kept_for_a_moment_between_two_streams_of_a_client() -> None:
         with pytest.raises(Declined, match="all places are taken"):
             await fetch(transport)
 
-    world = World(a=lambda transport: Donor(transport, filled(), limits=Limits(streams=1)))
+    world = World(a=lambda transport: StateServer(transport, filled(), limits=Limits(streams=1)))
     world.run(program)
 
 
 def test_strangers_are_refused() -> None:
     refused: list[str] = []
 
-    def make(transport: Transport) -> Donor:
-        return Donor(
+    def make(transport: Transport) -> StateServer:
+        return StateServer(
             transport, filled(), admits=lambda peer: False, refused=lambda peer, reason: refused.append(reason)
         )
 
@@ -1216,8 +1216,8 @@ def test_a_donor_that_dies_at_any_moment(fault: Callable[[World], None], at: flo
     def make() -> World:
         slow = Limits(rate=4000.0, burst=100.0)
         return World(
-            a=lambda transport: Donor(transport, filled(), limits=slow),
-            b=lambda transport: Donor(transport, filled(), limits=slow),
+            a=lambda transport: StateServer(transport, filled(), limits=slow),
+            b=lambda transport: StateServer(transport, filled(), limits=slow),
         )
 
     world = make()
@@ -1249,7 +1249,7 @@ def download(world: World, fault: Callable[[World], None], *times: float) -> tup
 
 
 def slowly(rate: float) -> Make:
-    return lambda transport: Donor(transport, filled(), limits=Limits(rate=rate, burst=100.0, request_cost=0.0))
+    return lambda transport: StateServer(transport, filled(), limits=Limits(rate=rate, burst=100.0, request_cost=0.0))
 
 
 def reset(world: World) -> None:
