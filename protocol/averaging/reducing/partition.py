@@ -32,7 +32,7 @@ class PartitionState:
         codec: Codec,
         members: Sequence[Member],
         me: int,
-        partition: Partition,
+        part: Partition,
         *,
         merging: Merging,
         silence: float,
@@ -56,7 +56,7 @@ class PartitionState:
         self._merging = merging
         """The merge rule of the partition's fragment."""
         self._aggregator = aggregator(merging, codec, layout, members)
-        self.part = partition
+        self.part = part
         self._silence = silence
         self._cutoff = cutoff
         self._sink = sink
@@ -64,16 +64,16 @@ class PartitionState:
         self._floor = floor
         self._silent = silent
         self._witness = witness
-        self._course = course or Course(partition)
+        self._course = course or Course(part)
         self._on_burst = on_burst
         self._attester = attester
         self._throttle = throttle
         self._unmeasured_wait = unmeasured_wait
         self._bursts: dict[int, Burst] = {}
         self._began = transport.now()
-        self._low = partition.first
+        self._low = part.first
         """The first chunk that has not been averaged, where the window starts."""
-        self._end = partition.first + partition.count
+        self._end = part.first + part.count
         self._contributors: dict[int, list[int]] = {}
         """Per unfinished chunk, the members whose contributions were added, in that order."""
         self._locks: dict[int, asyncio.Lock] = {}
