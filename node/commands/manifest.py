@@ -134,6 +134,7 @@ def check(file: FileArgument) -> int:
     epochs, and data that an older manifest trains wrongly produce a warning.
     """
     from atoll.node.models.files import looking_in
+    from atoll.node.organiser.drafts.lost_files import lost_file_notes
     from atoll.node.organiser.drafts.manifest_draft import data_here, verify
     from atoll.node.organiser.drafts.signing import has_digest
     from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
@@ -163,6 +164,8 @@ def check(file: FileArgument) -> int:
     typer.echo(f"ok: run id {manifest.run_id.hex()}, signed by {manifest.owner}")
     describe(manifest, tables)
     print_notes(data_use(manifest, file))
+    if missing is None:
+        print_notes(lost_file_notes(tables, file))
     if tables.data.source not in ("hub", "private"):
         typer.echo(f"data here: {'the same' if missing is None else missing}")
     return 0

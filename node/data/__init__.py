@@ -21,7 +21,7 @@ import os
 import platform
 import unicodedata
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import numpy as np
@@ -30,7 +30,7 @@ from numpy.typing import NDArray
 
 from atoll.node.models.config import DataConfig
 from atoll.protocol.base.errors import DataError
-from atoll.protocol.sync.file_list import locate_text, parse_text_list
+from atoll.protocol.sync.file_list import locate_text, parse_text_list, portable_name
 
 from . import stdlib, text
 from .cache import ShardCache
@@ -39,6 +39,7 @@ from .losses import TOO_SMALL, large_losses, loss_warnings
 from .pinning import pin_sharded, read_pinned
 from .secret_files import why_secret
 from .selection import is_clutter
+from .survey import Survey, survey_local
 from .tokens.tokenizer import ByteTokenizer
 
 __all__ = ["Corpus", "File", "load", "pin", "size"]
@@ -56,6 +57,10 @@ class Corpus:
     """The names of the validation files. It is empty if a share of the text was held out instead."""
     warnings: tuple[str, ...] = ()
     """What the user should know about the split."""
+    lost: dict[str, float] = field(default_factory=dict)
+    """The share that is held out of each file that loses much, by its name."""
+    trains_all: bool = False
+    """Whether the validation bytes are trained too."""
 
 
 def pin(config: DataConfig) -> DataConfig:
@@ -126,6 +131,16 @@ def load(config: DataConfig, context: int, cache: Path | None = None) -> Corpus:
     return corpus
 
 
+def survey_text(config: DataConfig, context: int) -> Survey:
+    """Describe the files of a ``text`` source as :func:`load` splits them. Its warnings are left to the corpus."""
+    survey = survey_local(DataConfig(source="files", path=config.path), None)
+    survey.warnings[:0] = survey.selection.warnings
+    corpus = _split(_read(config), config, context)
+    survey.selection.lost = {portable_name(name): share for name, share in corpus.lost.items()}
+    survey.trains_all = corpus.trains_all
+    return survey
+
+
 def list_hash(files: list[File]) -> str:
     """Return the BLAKE3 hex digest of the list of the files' names and hashes."""
     return blake3(text.file_list({file.name: blake3(file.data).hexdigest() for file in files})).hexdigest()
@@ -170,16 +185,18 @@ def _variants(files: list[File]) -> Iterator[list[File]]:
 
 def _split(files: list[File], config: DataConfig, context: int) -> Corpus:
     names: tuple[str, ...] = ()
+    lost: dict[str, float] = {}
+    trains_all = False
     if config.spares_files:
-        train, validation, is_trained = spare(files, context + 1)
-        warnings = [TOO_SMALL] if is_trained else []
+        train, validation, trains_all = spare(files, context + 1)
     else:
         train, validation, names = split(files, is_spread=config.is_spread)
         shares = held_out_shares(files, names, is_spread=config.is_spread) if config.source == "text" else {}
-        warnings = loss_warnings(large_losses(shares))
+        lost = large_losses(shares)
     if not len(train) or not len(validation):
         raise DataError(f"the {config.source} data has too little text: {sum(len(f.data) for f in files)} bytes")
-    return Corpus(train, validation, config.files or list_hash(files), names, tuple(warnings))
+    warnings = [TOO_SMALL] if trains_all else loss_warnings(lost)
+    return Corpus(train, validation, config.files or list_hash(files), names, tuple(warnings), lost, trains_all)
 
 
 def _mismatch(config: DataConfig, found: str, count: int) -> str:

@@ -64,7 +64,7 @@ class Selection:
     found: dict[str, Candidate] = field(default_factory=dict)
     """The used and the skipped files by name. The plain forms of a file stand in its place."""
     lost: dict[str, float] = field(default_factory=dict)
-    """The share that validation takes of each training file that loses much, by its name. Only older runs have any."""
+    """The share that validation takes of each training file that loses much, by its name."""
 
     def use_of(self, file: Candidate) -> Split | None:
         """Return what a file is really used for, which is validation if all of it is held out."""

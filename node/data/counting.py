@@ -6,7 +6,7 @@ import contextlib
 import shutil
 import tempfile
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from pathlib import Path
 
@@ -24,8 +24,8 @@ from .formats.documents import Chunk, Reader, format_of
 from .formats.overlap import Overlap
 from .formats.report import Report
 from .formats.streams import Source
-from .index import Member, Shard
-from .losses import TOO_SMALL, large_losses, loss_warnings, overlap
+from .index import Index, Member, Shard
+from .losses import NO_SCORED_EXAMPLE, TOO_SMALL, large_losses, loss_warnings, overlap
 from .row_cache import RememberingEncoder, RememberingReader
 from .schedule import HELD_OUT_SHARE, VALIDATION_PARTS, Part, Schedule
 from .sequences import Tally, token_file
@@ -51,7 +51,20 @@ class ShardCounter(ShardTokenizer):
         """Return how to read a piece, which is downloaded if it is on the Hub."""
         return self._source(member)
 
-    def held_out_shares(self, schedule: Schedule, part: Part) -> dict[int, float]:
+    def large_losses(self) -> dict[str, float]:
+        """Return the share that an older run holds out of each local file that loses much, by its name."""
+        shares: dict[str, float] = {}
+        for schedule in self.schedule.sources:
+            for part in [] if schedule.has_validation_files else schedule.validation:
+                shard = self._index.shards[part.shard]
+                is_local = not self._is_on_hub(self._members[part.shard][0])
+                if is_local and shard.pieces > 1 and shard.parts == 1:
+                    with contextlib.suppress(DataError):  # The steps that need these tokens report the fault.
+                        found = self._held_out_shares(schedule, part)
+                        shares |= {self._index.files[number].name: share for number, share in found.items()}
+        return large_losses(shares)
+
+    def _held_out_shares(self, schedule: Schedule, part: Part) -> dict[int, float]:
         """Return the share that an older run holds out of each whole file in a validation part, by its number."""
         files: list[int] = []  # The file of each chunk.
         chunks: list[Chunk] = []
@@ -128,14 +141,25 @@ def hold_out_rows(survey: Survey, config: DataConfig, tokenizer: Tokenizer | Non
                     digests.update(shards.choose_held_out(part, digests, tokens_of))
         if config.spares_files:
             index = sparing.index(trains_all=config.hold_out is False)
+            _record_choice(survey, config, sparing, index)
         else:
             index = msgspec.structs.replace(survey.index, held_out=sorted(digests))
     survey.index = msgspec.structs.replace(index, held_out_below=below)
     is_too_small = len(index.too_small) == max(len(index.sources), 1)
     has_only_named = config.spares_files or survey.example_shards == list(range(len(index.shards)))
     survey.trains_all = is_too_small or (config.hold_out is False and has_only_named)
-    for number in index.too_small if config.hold_out is not False else ():
-        survey.warnings.append(f"{printable(index.sources[number])}: {TOO_SMALL}" if index.sources else TOO_SMALL)
+
+
+def _record_choice(survey: Survey, config: DataConfig, sparing: Sparing, index: Index) -> None:
+    """Put into ``survey`` what the choice in ``index`` costs, and warn of a validation set that says little."""
+    warnings = dict.fromkeys(sparing.without_scored_examples(index), NO_SCORED_EXAMPLE)
+    if config.hold_out is not False:
+        warnings |= dict.fromkeys(index.too_small, TOO_SMALL)
+        cost = sparing.cost(index)
+        survey.selection.lost = dict.fromkeys(cost.files, 1.0)
+        survey.held_out_text = cost.text_tokens
+    for source, warning in warnings.items():
+        survey.warnings.append(f"{printable(index.sources[source])}: {warning}" if index.sources else warning)
 
 
 def _source_of(survey: Survey, part: Part) -> Survey:
@@ -152,18 +176,8 @@ def _has_few_texts(survey: Survey, schedule: Schedule) -> bool:
 
 def find_losses(survey: Survey, config: DataConfig, tokenizer: Tokenizer | None, context: int | None) -> None:
     """Record the local files of which a run below ``data.sampling = 3`` holds out much, and warn of them."""
-    index = survey.index
-    shares: dict[str, float] = {}
     with open_counter(survey, config, tokenizer or ByteTokenizer(), context or ANY_CONTEXT) as (shards, _):
-        for schedule in shards.schedule.sources:
-            for part in [] if schedule.has_validation_files else schedule.validation:
-                shard = index.shards[part.shard]
-                is_local = _source_of(survey, part).revision is None
-                if is_local and shard.pieces > 1 and shard.parts == 1:
-                    with contextlib.suppress(DataError):  # The steps that need these tokens report the fault.
-                        found = shards.held_out_shares(schedule, part)
-                        shares |= {index.files[number].name: share for number, share in found.items()}
-    survey.selection.lost = large_losses(shares)
+        survey.selection.lost = shards.large_losses()
     survey.warnings += loss_warnings(survey.selection.lost)
 
 
@@ -300,17 +314,24 @@ def first_documents(
         return shards.first(count, shard)
 
 
-@contextlib.contextmanager
 def open_counter(
     survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int
-) -> Iterator[tuple[ShardCounter, ShardCache]]:
-    """Yield what tokenises the shards of a survey, and its temporary cache."""
+) -> contextlib.AbstractContextManager[tuple[ShardCounter, ShardCache]]:
+    """Return :func:`open_index_counter` for the index and the files of a survey."""
     paths = [file.path for file in survey.selection.files if file.path is not None]
     config = config.model_copy(update={"revision": survey.revision})
+    return open_index_counter(survey.index, paths, config, tokenizer, context)
+
+
+@contextlib.contextmanager
+def open_index_counter(
+    index: Index, paths: Sequence[Path], config: DataConfig, tokenizer: Tokenizer, context: int
+) -> Iterator[tuple[ShardCounter, ShardCache]]:
+    """Yield what tokenises the shards of an index whose local files are at ``paths``, and its temporary cache."""
     with tempfile.TemporaryDirectory(prefix="atoll-data-") as folder:
         cache = ShardCache(Path(folder))
         with disk_errors(cache.shards):
             cache.shards.mkdir()
-        counter = ShardCounter(config, survey.index, paths, cache, tokenizer, context)
+        counter = ShardCounter(config, index, paths, cache, tokenizer, context)
         counter.encoder = RememberingEncoder(tokenizer, config, counter.row_report, processes=pool_threads())
         yield counter, cache

@@ -1,5 +1,6 @@
 """Chooses the rows and excerpts that a run with ``data.sampling = 3`` holds out. No file loses more than a tenth.
 
+Many files with one example each count as the rows of one table, so some of those are held out whole.
 Signing makes the choice and records it in the index, so nodes only look up digests. docs/spec/samples.md specifies it.
 """
 
@@ -11,6 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from .formats.columns import is_examples
 from .formats.copies import Stretches, choose_rows, cut_out, row_digest, text_digest
 from .formats.documents import Chunk
 from .index import Index
@@ -32,6 +34,15 @@ class _Held(NamedTuple):
     stretches: Stretches | None = None
 
 
+class Cost(NamedTuple):
+    """What a choice keeps out of training."""
+
+    files: list[str]
+    """The names of the files that are held out whole."""
+    text_tokens: int
+    """The tokens that are taken from anything but examples."""
+
+
 class Sparing:
     """Collects the choice for each source, and writes it into the index.
 
@@ -47,7 +58,10 @@ class Sparing:
         self._tokens_of = tokens_of
         self._held: dict[str, _Held] = {}
         self._contents: dict[int, Counter[str]] = defaultdict(Counter)
-        """For each file that was read, by its number, the copies of each row and text in it."""
+        """For each file that was read, by its :meth:`_group_of`, the copies of each row and text in it."""
+        self._single_rows: dict[int, tuple[Part, str]] = {}
+        """The part and the digest of each file that counts as a row, by its number."""
+        self._examples: set[str] = set()
         self._lengths: Counter[int] = Counter()
         self._schedules: dict[int, Schedule] = {}
         """The sources that have no other validation data than what is chosen here."""
@@ -87,16 +101,63 @@ class Sparing:
             too_small=too_small,
         )
 
+    def cost(self, index: Index) -> Cost:
+        """Return what the result of :meth:`index` holds out."""
+        held = {
+            digest: held
+            for digest, held in self._held.items()
+            if index.shards[held.part.shard].source not in index.too_small
+        }
+        files = [index.files[file].name for file, (_, digest) in self._single_rows.items() if digest in held]
+        return Cost(files, sum(held[digest].tokens for digest in held.keys() - self._examples))
+
+    def without_scored_examples(self, index: Index) -> list[int]:
+        """Return the sources that have examples, but only plain text in their validation set."""
+        with_examples = {
+            shard.source
+            for shard, members in zip(index.shards, index.members(), strict=True)
+            if any(is_examples(member.file.column) for member in members)
+        }
+        sources = []
+        for source, schedule in self._schedules.items():
+            examples = self._digests_in(schedule) & self._examples
+            if (examples or source in with_examples) and examples.isdisjoint(self._held):
+                sources.append(source)
+        return [source for source in sources if source not in index.too_small]
+
+    def _group_of(self, file: int) -> int:
+        """Return the number of a file, or a negative one for the table of which it counts as a row."""
+        if file not in self._single_rows:
+            return file
+        part, _ = self._single_rows[file]
+        return -1 - part.shard
+
+    def _find_single_rows(self, part: Part, chunks: Sequence[Chunk]) -> None:
+        """Record the files of a part that consist of one example, if they are enough for a table that can spare one."""
+        counts = Counter(chunk.file for chunk in chunks)
+        # The first and the last file may continue in another part.
+        inner = chunks if self._index.shards[part.shard].parts == 1 else chunks[1:-1]
+        alone = [chunk for chunk in inner if chunk.is_example and counts[chunk.file] == 1]
+        whole = [chunk for chunk in alone if len(self._index.files[chunk.file].pieces) == 1]
+        if len(whole) >= FILE_SHARE:
+            self._single_rows |= {chunk.file: (part, _digest(chunk)) for chunk in whole}
+
     def _choose(self, part: Part, quota: int, places: int) -> None:
         chunks = self._chunks_of(part)
+        self._find_single_rows(part, chunks)
         lengths: Counter[int] = Counter()
         for chunk in chunks:
-            lengths[chunk.file] += chunk.length
-            self._contents[chunk.file][_digest(chunk)] += 1
+            group = self._group_of(chunk.file)
+            digest = _digest(chunk)
+            lengths[group] += chunk.length
+            self._contents[group][digest] += 1
+            if chunk.is_example:
+                self._examples.add(digest)
         self._lengths.update(lengths)
 
         # A text file is one row, so it never passes this test.
-        rows = [chunk for chunk in chunks if row_digest(chunk) and FILE_SHARE * chunk.length <= lengths[chunk.file]]
+        small = (chunk for chunk in chunks if FILE_SHARE * chunk.length <= lengths[self._group_of(chunk.file)])
+        rows = [chunk for chunk in small if row_digest(chunk)]
         row_quota = quota * sum(row.length for row in rows) // max(lengths.total(), 1)
         known = {digest for digest, held in self._held.items() if held.stretches is None}
         chosen = choose_rows(rows, row_quota, 1 / HELD_OUT_SHARE, self._tokens_of, known)
@@ -134,13 +195,16 @@ class Sparing:
                 else:
                     room -= lost
 
-    def _is_usable(self, schedule: Schedule) -> bool:
-        """Return whether a source has a row to score, or enough text. Its copy may be in another source."""
+    def _digests_in(self, schedule: Schedule) -> set[str]:
+        """Return the digests of the rows and texts in the validation parts of a source."""
         shards = {part.shard for part in schedule.validation}
         members = self._index.members()
-        files = {member.number for shard in shards for member in members[shard]}
-        present = {digest for file in files for digest in self._contents[file] if digest in self._held}
-        found = [self._held[digest] for digest in present]
+        groups = {self._group_of(member.number) for shard in shards for member in members[shard]}
+        return {digest for group in groups for digest in self._contents[group]}
+
+    def _is_usable(self, schedule: Schedule) -> bool:
+        """Return whether a source has a row to score, or enough text. Its copy may be in another source."""
+        found = [self._held[digest] for digest in self._digests_in(schedule) & self._held.keys()]
         enough = min(USABLE, schedule.quota // 2)
         return any(held.stretches is None for held in found) or sum(held.characters for held in found) >= enough
 

@@ -77,6 +77,8 @@ class Survey:
     """How many conversations of local files begin with each role."""
     trains_all: bool = False
     """Whether all that is taken from the training data for validation is trained too."""
+    held_out_text: int = 0
+    """The tokens that a run with ``data.sampling = 3`` holds out of anything but examples."""
 
     def count(self, split: str) -> int | None:
         """Return the number of documents in a split."""

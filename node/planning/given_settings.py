@@ -16,6 +16,7 @@ from atoll.node.organiser.drafts.data_checks import (
     broken_rows,
     measure_cost,
     measure_epoch,
+    split_warnings,
     survey_for,
     survey_warnings,
 )
@@ -112,7 +113,7 @@ def with_data(given: RunSettings, model: ModelShape, *, may_estimate: bool = Fal
     if (choice.model or tokenizer) and "chat_template" in table:  # The run would have tokens for its markers.
         tokenizer = with_markers(given, given.model_table()).get("tokenizer")
     survey, data, folder, context = survey_for(table, choice.model, tokenizer, model.context, may_estimate=may_estimate)
-    lost = [] if survey is None else [*broken_rows(survey), *survey_warnings(survey)]
+    lost = split_warnings(data, context) if survey is None else [*broken_rows(survey), *survey_warnings(survey)]
     has_examples = survey is None or survey.tally is None or survey.tally.has_examples
     model = replace(model, is_packed=has_examples and data.packing == "best-fit")
     epoch = measure_epoch(data, folder, context, survey.index if survey else None)

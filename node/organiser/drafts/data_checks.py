@@ -269,7 +269,7 @@ def data_warnings(manifest: Manifest, folder: Path | None = None) -> list[str]:
         return []
     faults = []
     if data.source == "text":
-        faults = repeat_warnings(data, _text_sources(data)) + _split_warnings(data, context)
+        faults = repeat_warnings(data, _text_sources(data)) + split_warnings(data, context)
     if data.examples and not data.is_sharded:
         return faults
     tokenizer = load_tokenizer(spec_of(tables.model).tokenizer_folder())
@@ -280,7 +280,10 @@ def data_warnings(manifest: Manifest, folder: Path | None = None) -> list[str]:
     return faults
 
 
-def _split_warnings(data: DataConfig, context: int) -> list[str]:
+def split_warnings(data: DataConfig, context: int) -> list[str]:
+    """Return the warnings on what a ``text`` source holds out. Those of sharded data are in its survey."""
+    if data.source != "text":
+        return []
     try:
         return list(load(data, context).warnings)
     except DataError:  # The text is not on this machine.

@@ -26,6 +26,7 @@ class Examples:
         context: The tokens of a sequence.
         fill: The share of the sequences that is not padding.
         held_out: The further examples that are taken from the training data for validation.
+        held_out_text: The tokens that are taken from plain text for the same purpose.
         system_share: The share of the conversations that have their own system prompt.
         is_text: Whether this is a source of a mixture that has only plain text.
         sources: Each source of a mixture, with its share of the sequences. An epoch ends with the first of them.
@@ -40,6 +41,7 @@ class Examples:
     is_text: bool = False
     sources: Sequence[tuple[float, Examples]] = ()
     system_share: float = 0.0
+    held_out_text: int = 0
 
     @classmethod
     def of(cls, survey: Survey | None, weights: object = None) -> Examples | None:
@@ -53,7 +55,7 @@ class Examples:
         context = survey.index.context
         if not weights:
             counted = cls._counted(tally, index.shards, context)
-            return replace(counted, fill=survey.fill(), system_share=survey.system_share())
+            return replace(counted, fill=survey.fill())._with_totals(survey)
         numbers = parse_weights(str(weights))
         sources = []
         for source, (weight, part) in enumerate(zip(numbers, survey.parts, strict=False)):
@@ -61,7 +63,10 @@ class Examples:
             counted = cls._counted(part.tally or Tally(), shards, context)
             if weight:
                 sources.append((weight / sum(numbers), replace(counted, is_text=not part.example_shards)))
-        return replace(cls._mixed(sources), fill=survey.fill(str(weights)), system_share=survey.system_share())
+        return replace(cls._mixed(sources), fill=survey.fill(str(weights)))._with_totals(survey)
+
+    def _with_totals(self, survey: Survey) -> Examples:
+        return replace(self, system_share=survey.system_share(), held_out_text=survey.held_out_text)
 
     @classmethod
     def _counted(cls, tally: Tally, shards: Sequence[Shard], context: int) -> Examples:

@@ -132,6 +132,8 @@ def held_out_lines(examples: Examples, given: RunSettings) -> list[str]:
     if not (examples.held_out and is_small):
         return []
     line = f"held out and never trained: {several(examples.held_out, 'row')}"
+    if examples.held_out_text:
+        line += f", and about {examples.held_out_text:,} tokens of the documents"
     return [f"{line}; --set data.hold_out=false trains on all" if given.allows("data.hold_out") else line]
 
 

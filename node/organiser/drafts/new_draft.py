@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+from atoll.node.data import survey_text
 from atoll.node.data.apart import check_apart, outside
-from atoll.node.data.pinning import collecting, sharded_table, survey_of
+from atoll.node.data.pinning import collecting
 from atoll.node.data.row_cache import remembering
 from atoll.node.models.cuts import parse_cuts
-from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import repair_text
 from atoll.protocol.base.units import format_count, several
@@ -110,7 +110,7 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
     given.check(manifest)
     tables = Tables.of(manifest.model_dump())
     if tables.data.source == "text" and "|" not in given.data[0]:
-        surveys = [survey_of(DataConfig.from_table(sharded_table(given.data)), None)]
+        surveys = [survey_text(tables.data, tables.model.context)]
 
     notes = Notes(warnings=[*unused_settings(manifest), *untying_notice(model, manifest), *crowding(manifest)])
     notes.add(fine_tuning.standby_notes(training, expected))

@@ -30,7 +30,7 @@ from ..drafts.manifest_defaults import CHOSEN, PINNED, ROUNDS, Tables, complete,
 from ..drafts.manifest_draft import reads_bytes
 from ..drafts.manifest_verify import data_here, setting_problems
 from ..drafts.rehearsing import rehearsal_problem
-from ..drafts.run_settings import EXAMPLES_PROTOCOL, RECLAIM_PROTOCOL, RunSettings
+from ..drafts.run_settings import EXAMPLES_PROTOCOL, RECLAIM_PROTOCOL, SPARING_PROTOCOL, RunSettings
 from ..drafts.scaling import default_quorum, seats
 from ..drafts.settings import REHEARSAL, as_tables, read_settings
 from ..drafts.stage_drafts import stage_problems
@@ -40,6 +40,8 @@ BELONGING = {mark.choice: tuple(key for key, other in _BELONGS if other == mark)
 """For each choice, the fields that return to their defaults when it changes."""
 _OF_THE_FILES = ("source", "path", "val_path", "text_field", "columns", "tokens_per_byte", "weights")
 """The fields of ``[data]`` that describe particular files."""
+_READING_KEYS = ("data.examples", "data.reader", "data.sampling")
+"""The settings that give the rules by which data is read and split."""
 _DATA_KEYS = {"data.path": "--data", "data.val_path": "--val-data", "data.text_field": "--text-field"}
 
 
@@ -293,6 +295,12 @@ def _released_sources(current: Manifest, values: Mapping[str, Any]) -> list[Path
     return released_sources(DataConfig.from_table(current.data))
 
 
+def _keeps_some_data(table: Mapping[str, Any], values: Mapping[str, Any]) -> bool:
+    """Return whether validation data or the nodes' private data stays, although --data names no earlier path."""
+    keeps_validation = bool(table.get("val_path")) and "data.val_path" not in values
+    return keeps_validation or [table["source"]] == values["data.path"] == ["private"]
+
+
 def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[str]) -> dict[str, Any]:
     """Return the ``[data]`` table without its pins. Validation data that was named stays, so that losses compare."""
     if is_module(raw["model"]):
@@ -301,7 +309,8 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[
     is_moved = "data.path" in values
     old_paths = split_paths(table.get("path"))
     paths = absolute(values.get("data.path", old_paths))
-    if not is_moved or set(paths) & set(old_paths):
+    is_replaced = is_moved and not set(paths) & set(old_paths)
+    if not is_replaced:
         for key in ("sampling", "mix_mb"):
             if f"data.{key}" in changed:
                 raise UsageError(
@@ -337,6 +346,8 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[
         fields = {"data.examples": False, "data.reader": "data.weights" in values} | fields
     if table["source"] != "stdlib":  # Data that stays must keep its order and its validation set.
         fields.setdefault("data.sampling", 1)
+    if is_replaced and raw["protocol"] >= SPARING_PROTOCOL and not _keeps_some_data(table, values):
+        fields = {key: value for key, value in fields.items() if key not in _READING_KEYS}  # As in a new run.
     fields["protocol"] = max(raw["protocol"], EXAMPLES_PROTOCOL)  # Nodes that have joined must be able to follow.
     fields |= {key: value for key, value in values.items() if key.startswith("data.")}
     return RunSettings(fields).data_table(is_bytes=reads_bytes(raw["model"]))

@@ -25,7 +25,7 @@ from atoll.protocol.watch.recruiting import unit_of
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.transition import Base, Kind, Transition
 
-from ..drafts.data_checks import data_warnings, large_file_warnings
+from ..drafts.data_checks import data_warnings, large_file_warnings, split_warnings
 from ..drafts.given import Given
 from ..drafts.manifest_defaults import budget_units
 
@@ -186,6 +186,8 @@ class Proposal:
         if self._moves_data and self.settings is not None and _data(self.settings).reader:
             self.warnings += data_warnings(self.settings)  # The run's protocol may rule out the newest reader.
             self.warnings += large_file_warnings(self.settings)
+        elif self._moves_data and self.settings is not None and _data(self.settings).source == "text":
+            self.warnings += split_warnings(_data(self.settings), read_model_table(self.settings.model).context)
         if (rates := self.learning_rate()) is None:
             return
         if rates["after"] == rates["end"] == 0:

@@ -1,24 +1,35 @@
 """No file loses more than a tenth of itself to validation, and the commands say what the batches hold."""
 
 import gzip
+import io
 import itertools
 import json
 import re
+import shutil
 
 import numpy as np
+import openpyxl
 import pytest
 
 from atoll.__main__ import run
 from atoll.node.data import load
 from atoll.node.data.cache import ShardCache
 from atoll.node.data.index import Index
+from atoll.node.data.losses import NO_SCORED_EXAMPLE, TOO_SMALL
 from atoll.node.data.pinning import open_index, recipe_of, sharded_table, survey_of
 from atoll.node.data.samples import ArraySamples
 from atoll.node.data.shards import ShardSamples, ShardTokenizer, schedule_for
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.models.data_config import DataConfig
+from atoll.node.organiser.drafts.examples import Examples
+from atoll.node.organiser.drafts.fine_tuning import held_out_lines
+from atoll.node.organiser.drafts.manifest_draft import build_manifest
 from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.organiser.steering.changes import revise
+from atoll.node.planning.given_settings import with_data
+from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import DataError
+from atoll.protocol.rules.manifest import Manifest
 from tests.support.mock_hub import NAME
 
 from .data_hub import hub  # noqa: F401
@@ -40,6 +51,10 @@ def texts(name, count, words):
 
 def questions(count):
     return jsonl({"question": prose(3), "answer": prose(8)} for _ in range(count)).decode()
+
+
+def example_files(count, rows=1):
+    return {f"chat{number:03d}.json": questions(rows) for number in range(count)}
 
 
 CHAPTERS = texts("chapter", 16, 1000)
@@ -144,7 +159,7 @@ def test_the_notes_of_a_folder_on_the_hub_are_trained(hub, tmp_path):  # noqa: F
 
 def test_a_small_file_keeps_the_rows_that_a_large_one_also_has(tmp_path):
     rows = questions(200).splitlines(keepends=True)
-    files = {"all.jsonl": "".join(rows)} | {f"one{number}.jsonl": rows[number] for number in range(100)}
+    files = {"all.jsonl": "".join(rows)} | {f"two{at}.jsonl": rows[at] + rows[at + 1] for at in range(0, 100, 2)}
     put(tmp_path / "data", files)
     trained, held = sides(config_of(), tmp_path)
     assert held
@@ -198,6 +213,120 @@ def test_an_older_run_with_text_in_memory_names_the_files_that_it_never_trains(t
     for protocol, warns in ((9, True), (10, False)):
         assert run(["manifest", "new", "--data", "data", "--set", f"protocol={protocol}", "--force"]) == 0
         assert ("never trains on, 100% of b.md" in capsys.readouterr().err) == warns
+
+
+@pytest.mark.parametrize("words", [1000, 1250])
+def test_a_workbook_beside_documents_of_equal_length_keeps_its_questions(tmp_path, words):
+    # The older choice follows the digests, so this text must not depend on the tests before.
+    asked = [f"w{number:06d}" for number in range(40)]
+    chapters = {
+        f"chapter{number}.md": "".join(f"H{number:02d}{at:04d} " for at in range(words)) for number in range(20)
+    }
+    book = openpyxl.Workbook()
+    book.active.append(["Question", "Answer"])
+    for word in asked:
+        book.active.append([f"When does {word} leave?", "It leaves at six from the old pier."])
+    book.save(content := io.BytesIO())
+    put(tmp_path / "data", chapters | {"faq.xlsx": content.getvalue()})
+    trained_before, _ = sides(config_of(sampling=2), tmp_path)
+    assert trained_before.isdisjoint(asked)
+    trained, _ = sides(config_of(), tmp_path)
+    assert len(trained.intersection(asked)) >= 36
+
+
+@pytest.mark.parametrize(("protocol", "sampling"), [(9, 2), (10, 3)])
+def test_a_draft_counts_the_files_of_the_split_that_a_text_in_memory_gets(tmp_path, capsys, protocol, sampling):
+    files = CHAPTERS | NOTES
+    put(tmp_path / "data", files)
+    command = ["manifest", "new", "--data", "data", "--protocol", str(protocol), "--context", "256", "--verbose"]
+    assert run([*command, "-o", "run.toml"]) == 0
+    said = "".join(capsys.readouterr())
+    corpus = load(DataConfig(source="text", path="data", sampling=sampling), CONTEXT)
+    trained = set(WORD.findall(corpus.train.tobytes().decode()))
+    assert 'source = "text"' in (tmp_path / "run.toml").read_text()
+    assert min(trained_shares(files, trained).values()) > 0.75
+    assert "files: 20 trained, 0 for validation" in said
+    assert "never trains on" not in said
+
+
+def test_a_plan_warns_of_a_text_in_memory_that_can_spare_nothing(tmp_path):
+    put(tmp_path / "data", NOTES)
+    planned = with_data(RunSettings({"data.path": ["data"]}), ModelShape.from_preset("demo"))
+    assert list(planned.warnings) == [TOO_SMALL]
+
+
+@pytest.mark.parametrize("others", [{}, {"about.txt": prose(375)}])
+def test_many_files_with_one_example_each_are_split_like_a_table(tmp_path, capsys, others):
+    chats = example_files(300)
+    put(tmp_path / "data", chats | others)
+    trained, held = sides(config_of(), tmp_path)
+    untrained = {name for name, share in trained_shares(chats, trained).items() if not share}
+    assert 12 <= len(untrained) <= 15
+    assert {name for name, share in trained_shares(chats, held).items() if share} == untrained
+    assert run(["data", "show", "data", "--tokenizer", "bytes", "--context", "256", "--json"]) == 0
+    shown = json.loads(capsys.readouterr().out)
+    assert {file["name"] for file in shown["files"] if file["split"] == "validation"} == untrained
+    assert {TOO_SMALL, NO_SCORED_EXAMPLE}.isdisjoint(shown["warnings"])
+    assert not survey_of(config_of(hold_out=False), BYTES, CONTEXT).selection.used_for("validation")
+
+
+@pytest.mark.parametrize(("count", "rows", "warns"), [(9, 1, True), (30, 3, True), (1, 40, False)])
+def test_a_validation_set_without_any_of_the_examples_is_warned_of(tmp_path, count, rows, warns):
+    put(tmp_path / "data", example_files(count, rows) | {"about.txt": prose(1000)})
+    survey = survey_of(config_of(), BYTES, CONTEXT)
+    assert survey.warnings == ([NO_SCORED_EXAMPLE] if warns else [])
+    assert bool(survey.tally.held_out_examples) != warns
+
+
+def test_the_held_out_text_is_stated_beside_the_rows(tmp_path):
+    put(tmp_path / "data", texts("chapter", 4, 1000) | {"faq.jsonl": questions(40)})
+    survey = survey_of(config_of(), BYTES, CONTEXT)
+    excerpts = sum(stop - start for stretches in survey.index.excerpts.values() for start, stop in stretches)
+    (line,) = held_out_lines(Examples.of(survey), RunSettings())
+    assert f"{len(survey.index.held_out)} rows, and about {excerpts:,} tokens of the documents" in line
+
+
+@pytest.mark.parametrize("source", ["text", "files"])
+def test_checking_an_older_manifest_names_every_file_that_it_loses(tmp_path, capsys, source):
+    files = texts("a", 2, 6000) | texts("b", 60, 20) | texts("c", 2, 6000)
+    if source == "text":
+        files = texts("page", 130, 140) | texts("z", 1, 150_000)
+    put(tmp_path / "data", files)
+    new = ["manifest", "new", "--data", "data", "--protocol", "9", "--context", "256", "--set", f"data.source={source}"]
+    assert run([*new, "-o", "run.toml"]) == 0
+    assert run(["manifest", "sign", "run.toml", "--key", "owner.key"]) == 0
+    capsys.readouterr()
+    assert run(["manifest", "check", "run.toml"]) == 0
+    said = capsys.readouterr()
+    named = {name: lost for lost, name in re.findall(r"never trained: (\d+)% of (\S+)", said.out)}
+    trained, _ = sides(DataConfig.from_table(Manifest.load(tmp_path / "run.toml").data), tmp_path)
+    shares = trained_shares(files, trained)
+    assert len(named) > 4
+    assert {name for name, share in shares.items() if share < 0.5} <= named.keys()
+    assert all(shares[name] == pytest.approx(1 - int(lost) / 100, abs=0.15) for name, lost in named.items())
+    assert said.err.count("never trains on") == 1
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"protocol": 9},
+        {"protocol": 9, "data.source": "files"},
+        {"protocol": 6, "data.source": "files"},
+        {"protocol": 3, "data.source": "files"},
+    ],
+)
+def test_a_live_run_spares_files_once_it_has_protocol_10_and_new_data(tmp_path, given):
+    put(tmp_path / "data", CHAPTERS | NOTES)
+    shutil.copytree("data", "copy")
+    table = RunSettings({"data.path": ["data"], **given}).data_table(is_bytes=True)
+    manifest = build_manifest({"data": table}, digest=False).replace(protocol=9)
+    assert revise(manifest, {"data.path": ["copy"]}).data.get("sampling") == table.get("sampling")
+    assert revise(manifest, {"protocol": 10, "data.path": ["copy"]}).data["sampling"] == 3
+    moved = manifest.replace(protocol=10)
+    assert revise(moved, {"data.path": ["copy"]}).data["sampling"] == 3
+    assert revise(moved, {"data.path": ["data"]}).data.get("sampling") == table.get("sampling")
+    assert revise(moved, {"data.path": ["copy"], "data.sampling": 2}).data["sampling"] == 2
 
 
 @pytest.mark.parametrize(("given", "sampling"), [({}, 3), ({"protocol": 9}, 2), ({"data.reader": 3}, 2)])
