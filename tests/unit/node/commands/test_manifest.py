@@ -19,6 +19,11 @@ from atoll.protocol.wire.identity import load_identity
 SMALL = {"width": 16, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 24, "context": 16}
 
 
+def without_losses(warnings: str) -> str:
+    """A manifest that names no sampling holds out the last files of this corpus, and is told so."""
+    return "".join(line for line in without_epochs(warnings).splitlines(True) if "never trains on" not in line)
+
+
 def without_epochs(warnings: str) -> str:
     """The texts of these tests are so short that every run repeats them."""
     return re.sub(r".*passes over its data.*\n", "", warnings)
@@ -289,7 +294,7 @@ def test_what_follows_from_a_change_after_signing(hand: Path, corpus: Path, caps
     pinned = Manifest.load(hand).data["files"]
     hand.write_text(re.sub(r"^(files|count) = .*$", r'\1 = "auto"', hand.read_text(), flags=re.MULTILINE))
     assert run(sign) == 0
-    assert without_epochs(capsys.readouterr().err) == ""
+    assert without_losses(capsys.readouterr().err) == ""
     assert Manifest.load(hand).data["files"] != pinned
 
     hand.write_text(hand.read_text().replace("inner_steps = 20", "inner_steps = 5"))
@@ -434,7 +439,7 @@ def test_check_tells_what_signing_would_say(
     found = []
     for command in (["check", str(path)], ["sign", str(path), "--key", str(tmp_path / "k")]):
         code = run(["manifest", *command])
-        found.append((code, without_epochs(capsys.readouterr().err)))
+        found.append((code, without_losses(capsys.readouterr().err)))
     assert expected in found[0][1]
     assert found[0][0] == 3
     assert found[1] == ((0, "") if "signing" in expected else found[0])
