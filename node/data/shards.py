@@ -257,8 +257,8 @@ class ShardTokenizer(ShardReader):
                 held[digest] = chunk
                 if trains_all:
                     yield chunk
-            elif excerpts and not chunk.is_example and (digest := text_digest(chunk)) in excerpts:
-                rest, held[digest] = cut_out(chunk, excerpts[digest])
+            elif excerpts and not chunk.is_example and (key := text_digest(chunk)) in excerpts:
+                rest, held[key] = cut_out(chunk, excerpts[key])
                 if trains_all:
                     yield chunk
                 elif rest.length:

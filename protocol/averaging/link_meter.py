@@ -312,11 +312,11 @@ class LinkMeter:
         alike = [number for number in awaited if roster.members[number].reachable == is_reachable]
         return sum(partition.count for partition in roster.parts if partition.reducer in alike) / len(alike)
 
-    def _round_rate(self, account: Account, partition: float) -> float:
-        """Return the rate that the round has needed of a member that reduces ``partition`` chunks."""
+    def _round_rate(self, account: Account, reduced: float) -> float:
+        """Return the rate that the round has needed of a member that reduces ``reduced`` chunks."""
         roster = self._roster
-        contribution_bytes = (self._chunk_count - partition) * account.contribution
-        average_bytes = partition * (len(roster.members) - len(roster.slow) - 1) * account.average
+        contribution_bytes = (self._chunk_count - reduced) * account.contribution
+        average_bytes = reduced * (len(roster.members) - len(roster.slow) - 1) * account.average
         # A sole reducer holds all averages long before it has sent them.
         seconds = self.committed_at if len(roster.parts) == 1 else account.seconds
         return (contribution_bytes + average_bytes) / max(seconds, _MIN_SECONDS)
