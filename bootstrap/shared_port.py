@@ -22,6 +22,7 @@ MAX_HEAD = 1 << 16
 HEAD_WITHIN = 10.0
 MAX_CONNECTIONS = {"new": 512, "page": 512, "peer": 2048}
 """The most connections of each kind, so that a crowd of viewers cannot keep the peers out."""
+_NOT_A_HANDSHAKE = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
 _BUSY = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
 
 
@@ -128,13 +129,29 @@ class SharedPort:
         local_port = inner_writer.get_extra_info("sockname")[1]
         sender, *_ = writer.get_extra_info("peername") or [""]
         inner_writer.write(head.data if head.is_websocket else head.closing())
-        inbound = asyncio.create_task(_copy(reader, inner_writer))
         try:
             with on_behalf_of(head.client(sender) if head.is_websocket else None, local_port):
-                await _copy(inner_reader, writer)
+                if head.is_websocket and not await _pass_on_upgrade(inner_reader, writer):
+                    return
+                inbound = asyncio.create_task(_copy(reader, inner_writer))
+                try:
+                    await _copy(inner_reader, writer)
+                finally:
+                    inbound.cancel()
         finally:
-            inbound.cancel()
             inner_writer.transport.abort()
+
+
+async def _pass_on_upgrade(daemon: asyncio.StreamReader, client: asyncio.StreamWriter) -> bool:
+    """Answer a request for a WebSocket, and return whether the daemon has accepted it.
+
+    The daemon keeps a connection open after a refusal, and a proxy would reuse that one for the next visitors.
+    """
+    async with asyncio.timeout(HEAD_WITHIN):
+        answer = await daemon.readuntil(b"\r\n\r\n")
+    is_accepted = answer.startswith(b"HTTP/1.1 101 ")
+    client.write(answer if is_accepted else _NOT_A_HANDSHAKE)
+    return is_accepted
 
 
 async def _copy(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:

@@ -13,6 +13,7 @@ from atoll.protocol.libp2p.daemon.ports import reserve
 
 PAGE = b"GET /api/run HTTP/1.1\r\nHost: x\r\nconnection: upgrade\r\n\r\n"
 PEER = b"GET / HTTP/1.1\r\nUpgrade: WebSocket\r\nConnection: Upgrade\r\nX-Forwarded-For: 11.0.0.1, 11.0.0.2\r\n\r\n"
+ACCEPTED = b"HTTP/1.1 101 Switching Protocols\r\n\r\n"
 
 
 @contextlib.asynccontextmanager
@@ -24,8 +25,10 @@ async def shared():
             writer.write(await reader.readuntil(b"\r\n\r\n"))
 
     async def daemon(reader, writer):
-        with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
-            assert await reader.readuntil(b"\r\n\r\n") == PEER
+        with contextlib.closing(writer), contextlib.suppress(OSError, EOFError, asyncio.CancelledError):
+            while await reader.readuntil(b"\r\n\r\n") != PEER:  # The real one also stays connected after a refusal.
+                writer.write(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n")
+            writer.write(ACCEPTED)
             origin = proxied.true_origin(f"/ip4/127.0.0.1/tcp/{writer.get_extra_info('peername')[1]}/ws")
             writer.write(f"{origin}\n".encode())
             while data := await reader.read(1 << 16):
@@ -53,9 +56,20 @@ def test_each_request_reaches_its_service():
             assert await (await send(PAGE)).read() == PAGE.replace(b"connection: upgrade", b"Connection: close")
             data = bytes(range(256)) * 4096
             peer = await send(PEER + data)
+            assert await peer.readexactly(len(ACCEPTED)) == ACCEPTED
             assert (await peer.readline()).startswith(b"/ip4/11.0.0.2/tcp/")
             assert await peer.readexactly(len(data)) == data
         assert not proxied.is_in_use()
+
+    asyncio.run(scenario())
+
+
+def test_a_refused_upgrade_ends_its_connection_so_that_no_proxy_reuses_it():
+    async def scenario():
+        async with shared() as send:
+            answer = await (await send(b"GET / HTTP/1.1\r\nUpgrade: websocket\r\n\r\n" + PAGE)).read()
+            assert answer.count(b"HTTP/1.1 ") == 1
+            assert b"Connection: close" in answer
 
     asyncio.run(scenario())
 
@@ -65,7 +79,7 @@ def test_limits_end_a_connection_and_spare_the_other_kind(monkeypatch):
         async with shared() as send:
             assert b" 503 " in await (await send(PAGE)).read()
             assert await (await send(b"GET / HTTP/1.1\r\n")).read() == b""
-            assert (await (await send(PEER)).readline()).startswith(b"/ip4/")
+            assert await (await send(PEER)).readexactly(len(ACCEPTED)) == ACCEPTED
 
     monkeypatch.setitem(shared_port.MAX_CONNECTIONS, "page", 0)
     monkeypatch.setattr(shared_port, "HEAD_WITHIN", 0.3)
