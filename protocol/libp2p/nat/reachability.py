@@ -26,8 +26,9 @@ from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.requests import answer_over, ask_over
 from atoll.protocol.wire.transport import PeerId, Stream
 
+from ..daemon.hivemind_import import Multiaddr
 from .dialback import who_answers
-from .interfaces import is_own
+from .interfaces import default_gateways, is_own
 
 PROTOCOL = "dialback/1"
 FRAME_LIMIT = 96
@@ -141,7 +142,8 @@ class DialBack:
         """Answer the request on ``stream``, whose connection comes from the IP address ``seen``."""
 
         async def reply(peer: PeerId, question: Dial) -> bytes:
-            return encode(Dialled(await self._try(peer, seen, question.ports), seen))
+            found = None if _hides_sender(stream, seen) else await self._try(peer, seen, question.ports)
+            return encode(Dialled(found, seen))
 
         await answer_over(stream, Dial, reply, limit=FRAME_LIMIT, timeout=PATIENCE)
 
@@ -169,6 +171,17 @@ class DialBack:
             return await self._who(host, port) == peer
         except OSError:  # includes TimeoutError
             return None
+
+
+def _hides_sender(stream: Stream, seen: str) -> bool:
+    """Return whether ``seen`` may be a proxy in front of this peer, or an address of ours that a visitor has claimed.
+
+    Anybody can come through a proxy, even to a peer that listens only on loopback.
+    """
+    where = getattr(stream, "where", b"")
+    if not (seen and where) or not str(Multiaddr(where)).endswith(("/ws", "/wss")):
+        return False
+    return not _public(seen) or is_own(seen) or seen in default_gateways()
 
 
 # The asking side

@@ -14,6 +14,7 @@ import pytest
 
 from atoll.protocol.base.errors import AddressError, PeerMisbehaved, PeerUnreachable
 from atoll.protocol.libp2p import transport as hivemind_transport
+from atoll.protocol.libp2p.daemon.p2pd import multiaddr_bytes
 from atoll.protocol.libp2p.nat import reachability
 from atoll.protocol.libp2p.nat.interfaces import gateways_in
 from atoll.protocol.libp2p.nat.reachability import (
@@ -136,8 +137,9 @@ def wire(asker: PeerId, asked: PeerId) -> tuple[Wire, Wire]:
     return Wire(asked, there, back), Wire(asker, back, there)
 
 
-async def ask(back: DialBack, asker: PeerId, seen: str, ports: tuple[int, ...] = (4001,)) -> Dialled:
+async def ask(back: DialBack, asker: PeerId, seen: str, ports: tuple[int, ...] = (4001,), via: str = "") -> Dialled:
     near, far = wire(asker, PeerId("asked"))
+    far.where = multiaddr_bytes(f"/ip4/{seen}/tcp/50000{via}") if via else b""
     await near.send(encode(Dial(ports)))
     async with asyncio.TaskGroup() as group:
         group.create_task(back.answer(far, seen))
@@ -184,6 +186,19 @@ def test_the_own_machine_and_gateway_are_not_dialled_for_strangers() -> None:
         assert await ask(back, ASKER, "172.17.0.1") == Dialled(None, "172.17.0.1")
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("seen", ["127.0.0.1", "10.8.0.1", "11.0.0.1", "11.0.0.2", "11.0.0.3"])
+def test_a_visitor_through_a_proxy_is_dialled_only_at_a_public_address_of_another_machine(
+    seen: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def who(host: str, port: int) -> PeerId:
+        return ASKER
+
+    monkeypatch.setattr("atoll.protocol.libp2p.nat.reachability.is_own", {"11.0.0.1"}.__contains__)
+    monkeypatch.setattr("atoll.protocol.libp2p.nat.reachability.default_gateways", lambda: {"11.0.0.2"})
+    answer = asyncio.run(ask(DialBack(lambda: 0.0, who), ASKER, seen, via="/ws"))
+    assert answer.found is (True if seen == "11.0.0.3" else None)
 
 
 @pytest.mark.parametrize(
