@@ -121,7 +121,7 @@ def bootstrap(
 
       atoll bootstrap -m run.toml --listen 31337 --archive --archive-size 100GB
 
-      atoll bootstrap -m run.toml --announce run.example.org:31337 --http 8080
+      atoll bootstrap -m run.toml --announce run.example.org:31337 --http 0.0.0.0:8080
     """
     from atoll.protocol.watch.alerts.receivers import read_urls
     from atoll.protocol.wire.address import announce_addresses, listen_addresses, read_address

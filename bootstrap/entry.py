@@ -272,7 +272,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             device="none",
         )
         log.write("state", state="waiting" if transport.admission.is_shut_out else "serving")
-        _tell(options, address, signer, watch.url, phases.newest.manifest)
+        _tell(options, address, signer, watch.url, phases.newest.manifest, is_forwarded=own.is_forwarded)
         for line in () if options.as_json else roles.notes:
             _say(line)
         disk = DiskWatch(gossip, run.folder, None if options.archive is None else options.archive.budget, warn)
@@ -540,6 +540,8 @@ def _tell(
     signer: Ed25519Signer,
     url: str | None = None,
     current: Manifest | None = None,
+    *,
+    is_forwarded: bool | None = None,
 ) -> None:
     if options.address_file is not None:
         try:
@@ -551,7 +553,11 @@ def _tell(
     manifest = options.run.manifest
     if options.as_json:
         fields = {"address": address, "run_id": manifest.run_id.hex(), "name": manifest.name, "peer": signer.peer_id}
-        print(json.dumps(fields | {"state": str(options.run.folder)} | ({"url": url} if url else {})), flush=True)
+        fields["state"] = str(options.run.folder)
+        if url:
+            fields["url"] = url
+        router = {} if is_forwarded is None else {"forwarded": is_forwarded}
+        print(json.dumps(fields | router), flush=True)
     else:
         # Standard output holds only the address, for scripts.
         with contextlib.suppress(BrokenPipeError):

@@ -24,6 +24,8 @@ class OwnAddress:
         self._current: RunAddress | None = None
         self.moved = asyncio.Event()
         """It is set when the address has changed. The task that publishes the address clears it."""
+        self.is_forwarded: bool | None = None
+        """Whether the router forwarded the ports at the start, or None if it was not asked."""
 
     def current(self) -> RunAddress:
         if self._current is None:
@@ -45,7 +47,7 @@ class OwnAddress:
         is_running = False
 
         def on_fault(cause: str) -> None:
-            if not (announce or is_running):
+            if not announce and self._current is None:
                 raise NetworkError(cause)
             warn(f"{cause}. Volunteers may be unable to connect until then, and the server keeps asking")
 
@@ -62,6 +64,15 @@ class OwnAddress:
                 page = "" if page_port is None else f"the page is now at http://{outside}:{page_port}/. "
                 warn(f"{page}Volunteers need the new address; a dynamic DNS name avoids that (docs/host.md)")
 
-        async with Forwarding(ports).kept(on_fault, on_open):
+        def on_move(old: str, new: str) -> None:
+            warn(
+                f"this machine's local address has changed from {old} to {new}; if --listen, --http or the command of "
+                "a node at home names the old one, restart with the new one. Reserve an address for this machine in "
+                "the router's settings to avoid that"
+            )
+
+        forwarding = Forwarding(ports, self._transport.peer_id)
+        async with forwarding.kept(on_fault, on_open, on_move):
+            self.is_forwarded = forwarding.is_forwarded
             is_running = True
             yield

@@ -10,16 +10,20 @@ from functools import partial
 from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.libp2p.nat.forwarding import Forwarding
+from atoll.protocol.libp2p.nat.port_entry import StaleEntry
+from atoll.protocol.wire.transport import PeerId
 
 PATIENCE = 4.0
 """Seconds for the DNS lookup."""
 
 
-async def ask_router(ports: Mapping[int, int]) -> str:
+async def ask_router(ports: Mapping[int, int], peer: PeerId | None) -> str:
     """Open the ports for a moment, and return the router's public IP address. Raises :class:`NetworkError`."""
-    forwarding = Forwarding(ports)
+    forwarding = Forwarding(ports, peer)
     try:
         return await forwarding.renew()
+    except StaleEntry:  # The bootstrap peer warns of it, and takes the ports once they are free.
+        return str(forwarding.outside)
     except NetworkError as error:
         raise NetworkError(
             f"{error}. Otherwise host through a tunnel, with --no-upnp --public-name https://NAME (docs/host.md)"
@@ -28,12 +32,12 @@ async def ask_router(ports: Mapping[int, int]) -> str:
         await forwarding.close()
 
 
-async def check_router(name: str, ports: Mapping[int, int]) -> None:
+async def check_router(name: str, ports: Mapping[int, int], peer: PeerId | None) -> None:
     """Raise :class:`NetworkError` unless the router forwards the ports, and ``name`` leads to it.
 
     It makes no test connection, because many routers do not loop one back.
     """
-    outside = await ask_router(ports)
+    outside = await ask_router(ports, peer)
     try:
         async with asyncio.timeout(PATIENCE):
             found = await aside(partial(socket.getaddrinfo, name, None, socket.AF_INET, socket.SOCK_STREAM))

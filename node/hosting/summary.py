@@ -170,6 +170,8 @@ class Summary:
         if not self.options.upnp:
             return f"Keep {ports} open."
         caution = " If its address changes, so does the URL." if self.options.is_named_by_router else ""
+        if not fields.get("forwarded"):
+            return f"The router does not forward {ports} yet, and the server keeps asking; see the warning.{caution}"
         return f"The router forwards {ports}; any firewall here must allow that.{caution}"
 
     @property

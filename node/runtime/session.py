@@ -246,7 +246,7 @@ async def open_session(
             )  # fmt: skip
             stack.push_async_callback(transport.close)
             if upnp:  # The reachability check then finds the open port and the outside address.
-                forwarding = Forwarding(peer_ports(transport.bound(), announce))
+                forwarding = Forwarding(peer_ports(transport.bound(), announce), transport.peer_id)
                 await stack.enter_async_context(forwarding.kept(partial(_warn_of_router, log)))
             # With a saved manifest the node starts without the network, so this task may outlive the setup.
             looking = asyncio.create_task(

@@ -13,8 +13,9 @@ from atoll.protocol.base import units
 from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.libp2p.nat.forwarding import peer_ports
 from atoll.protocol.libp2p.streams.rate_options import read_caps, read_relay_rate
-from atoll.protocol.watch.options import WatchOptions, parse_endpoint
+from atoll.protocol.watch.options import EVERYWHERE, WatchOptions, parse_endpoint
 from atoll.protocol.wire.address import Multiaddr, announce_addresses
+from atoll.protocol.wire.transport import PeerId
 
 from .. import HTTP_PORT, PORT, licensing, publishing
 from ..folder import HostFolder, Settings
@@ -48,8 +49,14 @@ def options_in_force(folder: HostFolder, given: HostOptions, resumed: Settings |
     return replace(options, listen=options.listen_or_default, http=options.http_or_default)
 
 
-def check_server(options: ServerOptions, before: ServerOptions) -> tuple[Multiaddr, Multiaddr]:
-    """Return the server's public and local address. ``before`` are the options with which it has last worked."""
+def check_server(options: ServerOptions, before: ServerOptions, peer: PeerId | None) -> tuple[Multiaddr, Multiaddr]:
+    """Return the server's public and local address.
+
+    Args:
+        options: The options in force.
+        before: The options with which it has last worked.
+        peer: Its id, if it has one yet.
+    """
     ports = [Multiaddr.parse(text, listen=True).port for text in options.listen_addresses]
     if not all(ports):
         raise UsageError(f"--listen needs a fixed port, because it is published; give one such as {PORT}")
@@ -65,16 +72,18 @@ def check_server(options: ServerOptions, before: ServerOptions) -> tuple[Multiad
         announced = [] if public is None else [str(public)]
         forwarded = peer_ports(options.listen_addresses, announced, options.public_page_port)
     if public is None:
-        public = public_address(asyncio.run(ask_router(forwarded)), (), ports[0])
+        public = public_address(asyncio.run(ask_router(forwarded, peer)), (), ports[0])
     elif not options.skip_check:
         try:
-            asyncio.run(_check_way(options, public, places, forwarded))
+            asyncio.run(_check_way(options, public, places, forwarded, peer))
         except NetworkError as error:
             if _has_moved(options, before):
                 raise
             print_warning(str(error))  # It has worked before, and the network may not be up yet.
     if public.loopback:
         print_warning(f"only this machine can reach {public.name}; volunteers need another --public-name")
+    elif not public.is_websocket:  # A tunnel or proxy reaches the page from this machine.
+        _warn_of_hidden_page(options, public)
     return public, from_here(places[0])
 
 
@@ -97,12 +106,12 @@ def _named_address(options: ServerOptions, port: int) -> Multiaddr | None:
 
 
 async def _check_way(
-    options: ServerOptions, public: Multiaddr, places: list[Multiaddr], forwarded: dict[int, int]
+    options: ServerOptions, public: Multiaddr, places: list[Multiaddr], forwarded: dict[int, int], peer: PeerId | None
 ) -> None:
     if options.has_tunnel:
         await check_tunnel(public, options.http_or_default)
     elif options.upnp:
-        await check_router(public.name, forwarded)
+        await check_router(public.name, forwarded, peer)
     else:
         await check_public(public, places, options.public_page_port)
 
@@ -125,6 +134,25 @@ def _check_page(options: ServerOptions, taken: list[int]) -> None:
     _, port = parse_endpoint(options.http_or_default)
     if port in taken:
         raise UsageError(f"the page and the peers cannot share port {port}; choose another with --http or --listen")
+
+
+def _warn_of_hidden_page(options: ServerOptions, public: Multiaddr) -> None:
+    """Warn if volunteers cannot reach the page, unless the organiser has asked for that by naming a loopback host."""
+    http = options.http_or_default
+    watch = WatchOptions(http)
+    if not watch.serves_page:
+        return
+    host, port = parse_endpoint(http)
+    fix = f"give --http '{EVERYWHERE}:{port}'"
+    if host not in http:
+        print_warning(
+            f"only this machine can open the page, because a port alone in --http means {host}; {fix} to publish it, "
+            f"or --http {host}:{port} to keep it private"
+        )
+    elif watch.is_page_public and ":" in host and (options.upnp or public.host == "ip4"):
+        print_warning(f"the page listens only on IPv6, but volunteers come over IPv4; {fix}")
+    elif host == "0.0.0.0" and public.host == "ip6":
+        print_warning(f"the page listens only on IPv4, but volunteers come over IPv6; {fix}")
 
 
 def _has_moved(now: ServerOptions, before: ServerOptions) -> bool:

@@ -48,7 +48,8 @@ def prepared(folder: HostFolder, given: HostOptions, command_line: CommandLine) 
     urls = None if given.call.notify is None else notifying.checked_urls(given.call.notify)
     with StateFolder(folder.path):
         host = _open(folder, given, command_line)
-        public, local = check_server(host.options, before=host.settings.options)
+        peer = None if host.is_new else folder.peer_id()
+        public, local = check_server(host.options, before=host.settings.options, peer=peer)
         if host.is_new:
             create_run(host, public)
         else:

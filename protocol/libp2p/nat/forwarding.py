@@ -6,23 +6,35 @@ import asyncio
 import importlib
 import ipaddress
 import logging
-import math
+import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from atoll.protocol.base.errors import NetworkError, UsageError
+from atoll.protocol.base.printable import printable
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.wire.address import Multiaddr
+from atoll.protocol.wire.transport import PeerId
+
+from .port_entry import Entry, PortConflict, StaleEntry
 
 if TYPE_CHECKING:
     from .router import Router
 
 log = logging.getLogger(__name__)
 
-LEASE = 1200
-"""Seconds for which the router keeps a port open after this process is killed."""
+LABEL = "atoll"
+LEASE = 120
+"""Seconds for which the router keeps an entry that nobody renews.
+
+Many routers let only the address in an entry remove it. When this machine gets another address, its ports are therefore
+closed for up to this long.
+"""
+PERMANENT_EVERY = 600.0
+"""Seconds after which an entry without a lease is asked for again, in case the router takes a lease by then."""
 LOOK_EVERY = 15.0
 """Seconds between two questions to the router, which forgets its ports when it restarts."""
 CLOSE_WITHIN = 2.0
@@ -58,89 +70,167 @@ async def find_router() -> Router:
     return router
 
 
-class Forwarding:
-    """The ports that the router should forward to this machine, as ``{outside: inside}``."""
+@dataclass(frozen=True)
+class _Written:
+    """An entry of ours as the router lists it, which may be with another label, and when to renew it."""
 
-    def __init__(self, ports: Mapping[int, int]) -> None:
+    entry: Entry
+    due_at: float
+
+
+class Forwarding:
+    """The ports that the router should forward to this machine. It changes and removes only its own entries.
+
+    Args:
+        ports: The ports, as ``{outside: inside}``.
+        peer: Whose ports they are. By this, a peer knows its entries after a restart with another local address.
+    """
+
+    def __init__(self, ports: Mapping[int, int], peer: PeerId | None = None) -> None:
         self.ports = ports
         self.outside: str | None = None
-        """The router's last public IP address, once it has forwarded all ports."""
+        """The last public IP address that the router has named."""
+        self.inside: str | None = None
+        """This machine's last known IP address in the router's network."""
+        self.is_forwarded = False
+        """Whether the router forwarded all ports at the last attempt, even if it has no public address."""
+        self._label = f"{LABEL} {peer[-8:] if peer else secrets.token_hex(4)}"
         self._router: Router | None = None
-        self._leased_at: dict[int, float] = {}
+        self._written: dict[int, _Written] = {}
 
     async def renew(self) -> str:
         """Ask for each port that the router lacks or will soon drop, and return the router's public IP address.
 
         Raises:
+            StaleEntry: The router has the public address :attr:`outside`, but does not give up an old entry yet.
             NetworkError: No router answers, it refuses, or it has no public address. The message names the fix.
         """
+        self.is_forwarded = False
         if self._router is not None:
             with suppress(NetworkError):
                 return await self._renew_at(self._router)
-        # A router that has restarted may answer at another port, and this machine may have another address.
+        # A router that has restarted may answer at another port, and this machine may be in another network.
         self._router = await find_router()
         return await self._renew_at(self._router)
 
     async def _renew_at(self, router: Router) -> str:
         outside = await router.outside()
         is_public = bool(outside) and ipaddress.ip_address(outside).is_global
+        if is_public:
+            self.outside = outside
+        self.inside = router.inside()
         try:
             # Behind a second router, this still helps a user who forwards the same ports there.
-            await self._forward(router)
-        except NetworkError:
+            for outside_port, port in self.ports.items():
+                await self._forward(router, outside_port, Entry(self.inside, port, self._label))
+        except NetworkError as error:
             if is_public:
                 raise
+            raise NetworkError(f"{_not_public(outside)}. Also, {error}") from None
+        self.is_forwarded = True
         if not is_public:
             raise _not_public(outside)
-        self.outside = outside
         return outside
 
-    async def _forward(self, router: Router) -> None:
-        for outside_port, port in self.ports.items():
-            is_due = time.monotonic() - self._leased_at.get(outside_port, -math.inf) > LEASE / 2
-            if is_due or not await router.forwards(outside_port, port):
-                await router.forward(outside_port, port, LEASE)
-                self._leased_at[outside_port] = time.monotonic()
+    async def _forward(self, router: Router, outside_port: int, wanted: Entry) -> None:
+        found = await router.entry(outside_port)
+        if found is None:
+            await self._write(router, outside_port, wanted)
+        elif not self._is_own(outside_port, found, wanted):
+            if not found.leads_to(wanted):  # An entry that the user has made for this peer serves as it is.
+                raise _taken(outside_port, found)
+        elif not found.leads_to(wanted):
+            await self._redirect(router, outside_port, found, wanted)
+        elif self._is_due(outside_port):
+            await self._prolong(router, outside_port, wanted)
+
+    def _is_own(self, outside_port: int, found: Entry, wanted: Entry) -> bool:
+        """Return whether an entry is this peer's. Another machine in the home may run atoll too."""
+        written = self._written.get(outside_port)
+        if found.label == self._label or (written is not None and found == written.entry):
+            return True
+        # This process holds the port, so the atoll that asked for it has ended.
+        return found.leads_to(wanted) and found.label.partition(" ")[0] == LABEL
+
+    def _is_due(self, outside_port: int) -> bool:
+        written = self._written.get(outside_port)
+        return written is None or time.monotonic() >= written.due_at
+
+    async def _write(self, router: Router, outside_port: int, wanted: Entry) -> None:
+        lease = await router.forward(outside_port, wanted, LEASE)
+        due_at = time.monotonic() + (lease / 2 if lease else PERMANENT_EVERY)
+        self._written[outside_port] = _Written(wanted, due_at)
+        listed = await router.entry(outside_port)
+        if listed is not None and listed.leads_to(wanted):
+            self._written[outside_port] = _Written(listed, due_at)
+
+    async def _prolong(self, router: Router, outside_port: int, wanted: Entry) -> None:
+        try:
+            await self._write(router, outside_port, wanted)
+        except PortConflict:  # Some routers take even the same entry for a conflict.
+            await router.stop_forwarding(outside_port)
+            if await router.entry(outside_port) is None:
+                await self._write(router, outside_port, wanted)
+
+    async def _redirect(self, router: Router, outside_port: int, found: Entry, wanted: Entry) -> None:
+        await router.stop_forwarding(outside_port)
+        try:
+            await self._write(router, outside_port, wanted)
+        except NetworkError:
+            if await router.entry(outside_port) != found:
+                raise
+            raise _stale(found, wanted) from None
 
     async def close(self) -> None:
-        """Remove the ports that the router has forwarded for this object, unless another machine has them by now."""
+        """Remove the entries that this object has made, unless somebody has replaced them."""
         if self._router is None:
             return
         try:
             async with asyncio.timeout(CLOSE_WITHIN):
-                for outside_port in self._leased_at:
-                    if await self._router.forwards(outside_port, self.ports[outside_port]) is not False:
+                for outside_port, written in self._written.items():
+                    # Some routers list no entries at all.
+                    if await self._router.entry(outside_port) in (None, written.entry):
                         await self._router.stop_forwarding(outside_port)
         except (NetworkError, TimeoutError) as error:
             log.info("the router did not close the ports, which stay until their lease ends: %r", error)
-        self._leased_at.clear()
+        self._written.clear()
 
     @asynccontextmanager
     async def kept(
-        self, on_fault: Callable[[str], None], on_open: Callable[[str], None] = lambda outside: None
+        self,
+        on_fault: Callable[[str], None],
+        on_open: Callable[[str], None] = lambda outside: None,
+        on_move: Callable[[str, str], None] = lambda old, new: None,
     ) -> AsyncIterator[None]:
         """Keep the ports forwarded during the block, which begins after the first attempt, and close them after it.
 
         Args:
-            on_fault: Called with the cause and its fix, when the first of a series of attempts has failed.
+            on_fault: Called with the cause and its fix, once for each cause in a series of failed attempts.
             on_open: Called with the router's public address at first, after a fault, and when that address changes.
+                At first, a stale entry does not delay it, because the address is right and the fault passes.
+            on_move: Called with this machine's old and new address in the router's network.
         """
         told: str | None = None
-        is_failing = False
+        faults: set[str] = set()
 
-        async def look() -> None:
-            nonlocal told, is_failing
+        async def look(*, is_first: bool = False) -> None:
+            nonlocal told
+            inside = self.inside
             try:
                 outside = await self.renew()
             except NetworkError as error:
-                if not is_failing:
+                if is_first and isinstance(error, StaleEntry) and self.outside is not None:
+                    on_open(self.outside)
+                if str(error) not in faults:
                     on_fault(str(error))
-                is_failing = True
-                return
-            if is_failing or outside != told:
-                on_open(outside)
-            told = outside
-            is_failing = False
+                faults.add(str(error))
+            else:
+                if faults or outside != told:
+                    on_open(outside)
+                told = outside
+                faults.clear()
+            if inside and self.inside and inside != self.inside:
+                on_move(inside, self.inside)
 
         async def keep() -> None:
             while True:
@@ -148,7 +238,7 @@ class Forwarding:
                 await look()
 
         try:
-            await look()
+            await look(is_first=True)
             keeping = asyncio.create_task(keep())
             try:
                 yield
@@ -157,6 +247,22 @@ class Forwarding:
                 await asyncio.wait([keeping])
         finally:
             await self.close()
+
+
+def _taken(outside_port: int, found: Entry) -> PortConflict:
+    holder = printable(f"{found.host}:{found.port}, named '{found.label}'", 100)
+    return PortConflict(
+        f"the router has another entry for TCP port {outside_port} ({holder}); choose a port that no other machine "
+        "uses, or delete that entry in the router's settings"
+    )
+
+
+def _stale(found: Entry, wanted: Entry) -> StaleEntry:
+    return StaleEntry(
+        f"the router still forwards to {printable(found.host, 45)}, and does not let this machine change that from its "
+        f"present address {wanted.host}; if that does not end within {LEASE} s, delete the entries "
+        f"'{printable(found.label, 40)}' in the router's settings"
+    )
 
 
 def _not_public(outside: str) -> NetworkError:

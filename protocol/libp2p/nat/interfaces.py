@@ -18,16 +18,22 @@ _IS_GATEWAY = 0x2
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
-def is_own(host: str) -> bool:
-    """Return whether an IP address belongs to this machine, including loopback.
+def source_address(host: str) -> str:
+    """Return the IP address from which this machine would send to ``host``. It asks the kernel, and sends no packet.
 
-    The check asks the kernel which source address it would use for ``host``. No packet is sent.
+    Raises:
+        OSError: This machine has no route there.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect((host, 9))
+        return str(probe.getsockname()[0])
+
+
+def is_own(host: str) -> bool:
+    """Return whether an IP address belongs to this machine, including loopback."""
     try:
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((host, 9))
-            return bool(probe.getsockname()[0] == host) or host.startswith("127.")
+        return source_address(host) == host or host.startswith("127.")
     except OSError:
         return False
 

@@ -8,22 +8,25 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import logging
-import socket
 from collections.abc import Collection
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 from urllib.parse import urlsplit
+from xml.etree import ElementTree
 
 from async_upnp_client.aiohttp import AiohttpRequester
 from async_upnp_client.client import UpnpService
 from async_upnp_client.client_factory import UpnpFactory
+from async_upnp_client.const import HttpRequest
 from async_upnp_client.exceptions import UpnpActionError
 from async_upnp_client.search import SsdpSearchListener
 
 from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.base.printable import printable
 
-from .interfaces import default_gateways
+from .interfaces import default_gateways, source_address
+from .port_entry import Entry, PortConflict
 
 # The library logs an error for each packet that it cannot send, and the user is told the cause only once.
 logging.getLogger("async_upnp_client").setLevel(logging.CRITICAL)
@@ -34,8 +37,8 @@ ANSWER_WITHIN = 5
 _SSDP_PORT = 1900
 _DEVICES = [f"urn:schemas-upnp-org:device:InternetGatewayDevice:{version}" for version in (1, 2)]
 _CONNECTIONS = (":WANIPConnection:", ":WANPPPConnection:")
+_ONE_SERVICE = '<root xmlns="urn:schemas-upnp-org:device-1-0"><device><serviceList>{}</serviceList></device></root>'
 _CONFLICT = 718
-_ONLY_PERMANENT = 725
 
 
 class _Refused(NetworkError):
@@ -47,14 +50,21 @@ class _Refused(NetworkError):
 
 
 class Router:
-    """One internet connection of a router. ``inside`` is this machine's IP address in the router's network.
+    """One internet connection of the router at the IP address ``host``.
 
     Each method raises :class:`NetworkError` if the router does not answer.
     """
 
-    def __init__(self, service: UpnpService, inside: str) -> None:
+    def __init__(self, service: UpnpService, host: str) -> None:
         self._service = service
-        self.inside = inside
+        self._host = host
+
+    def inside(self) -> str:
+        """Return this machine's present IP address in the router's network, which DHCP may change at any time."""
+        try:
+            return source_address(self._host)
+        except OSError as error:
+            raise _unusable(error) from None
 
     async def outside(self) -> str:
         """Return the router's outside IPv4 address, or an empty string if it names none."""
@@ -63,33 +73,46 @@ class Router:
             return "" if address.is_unspecified else str(address)
         return ""
 
-    async def forwards(self, outside_port: int, port: int) -> bool | None:
-        """Return whether ``outside_port`` leads to ``port`` of this machine, or None if the router names no entry."""
+    async def entry(self, outside_port: int) -> Entry | None:
+        """Return what the router lists for an outside port, if anything."""
         try:
-            entry = await self._call("GetSpecificPortMappingEntry", **_key(outside_port))
+            listed = await self._call("GetSpecificPortMappingEntry", **_key(outside_port))
         except _Refused:
             return None
-        return bool(entry.get("NewInternalClient") == self.inside and entry.get("NewInternalPort") == port)
+        if not listed.get("NewInternalClient"):
+            return None
+        return Entry(
+            host=str(listed["NewInternalClient"]),
+            port=listed.get("NewInternalPort") or 0,
+            label=str(listed.get("NewPortMappingDescription") or ""),
+            is_enabled=listed.get("NewEnabled") is not False,
+        )
 
-    async def forward(self, outside_port: int, port: int, seconds: int) -> None:
-        """Forward a port for ``seconds``, or without an end if the router knows no leases."""
+    async def forward(self, outside_port: int, entry: Entry, seconds: int) -> int:
+        """Forward a port for ``seconds``, or without an end if the router takes no lease. Return the lease, or 0.
+
+        Raises:
+            PortConflict: The router says that the port is taken. Some also say so when their rules forbid it.
+        """
         try:
             await self._call(
                 "AddPortMapping",
                 **_key(outside_port),
-                NewInternalClient=self.inside,
-                NewInternalPort=port,
+                NewInternalClient=entry.host,
+                NewInternalPort=entry.port,
                 NewEnabled=True,
-                NewPortMappingDescription="atoll",
+                NewPortMappingDescription=entry.label,
                 NewLeaseDuration=seconds,
             )
         except _Refused as error:
-            if error.code == _ONLY_PERMANENT and seconds:
-                return await self.forward(outside_port, port, 0)
+            refusal = f"the router refuses to forward TCP port {outside_port} ({error})"
             fix = "allow this machine to open ports in the router's settings"
-            if error.code == _CONFLICT:  # Some routers also answer so when their rules forbid the port.
-                fix = f"choose a port that no other machine uses, or {fix}"
-            raise NetworkError(f"the router refuses to forward TCP port {outside_port} ({error}); {fix}") from None
+            if error.code == _CONFLICT:
+                raise PortConflict(f"{refusal}; choose a port that no other machine uses, or {fix}") from None
+            if seconds:  # The standard's code for a refused lease is 725, but routers also use others, such as 402.
+                return await self.forward(outside_port, entry, 0)
+            raise NetworkError(f"{refusal}; {fix}") from None
+        return seconds
 
     async def stop_forwarding(self, outside_port: int) -> None:
         with suppress(_Refused):
@@ -125,22 +148,49 @@ async def find_router() -> Router:
 
 async def router_at(location: str) -> Router:
     """Return the router that the URL ``location`` describes. Raises :class:`NetworkError`."""
+    requester = AiohttpRequester(ANSWER_WITHIN)
     try:
-        device = await UpnpFactory(AiohttpRequester(ANSWER_WITHIN), non_strict=True).async_create_device(location)
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.connect((urlsplit(location).hostname, _SSDP_PORT))  # This sends nothing.
-            inside = probe.getsockname()[0]
+        description = await requester.async_http_request(HttpRequest("GET", location, {}, None))
+        services = ElementTree.fromstring(description.body or "").findall(".//{*}service")
     except Exception as error:
         raise _unusable(error) from None
-    services = [service for service in device.all_services if any(k in service.service_type for k in _CONNECTIONS)]
-    if not services:
-        raise NetworkError("the router offers no port forwarding through UPnP; turn that on in its settings")
-    routers = [Router(service, inside) for service in services]
-    for router in routers[1:]:  # A DSL router lists connections that are not in use.
+    routers: list[Router] = []
+    fault = NetworkError("the router offers no port forwarding through UPnP; turn that on in its settings")
+    for service in services:
+        if any(kind in service.findtext("{*}serviceType", "") for kind in _CONNECTIONS):
+            try:
+                routers.append(await _load_connection(requester, location, service))
+            except Exception as error:
+                fault = _unusable(error)
+    if not routers:
+        raise fault
+    return await _best_connection(routers)
+
+
+async def _load_connection(requester: AiohttpRequester, location: str, service: ElementTree.Element) -> Router:
+    """Load one service, as if the router had no other.
+
+    Given the whole description, the library fails if any service is broken, and keeps only the last of each type.
+    """
+    alone = _ONE_SERVICE.format(ElementTree.tostring(service, encoding="unicode"))
+    factory = UpnpFactory(
+        requester, non_strict=True, on_post_receive_device_spec=lambda response: replace(response, body=alone)
+    )
+    [loaded] = (await factory.async_create_device(location)).all_services
+    return Router(loaded, urlsplit(location).hostname or "")
+
+
+async def _best_connection(routers: list[Router]) -> Router:
+    """Prefer a public address to a private one, as for television, and that to a connection that is not in use."""
+    private = []
+    for router in routers:
         with suppress(NetworkError):
-            if await router.outside():
+            outside = await router.outside()
+            if outside and ipaddress.ip_address(outside).is_global:
                 return router
-    return routers[0]
+            if outside:
+                private.append(router)
+    return (private or routers)[0]
 
 
 async def _search(gateways: Collection[str]) -> str | None:

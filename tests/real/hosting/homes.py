@@ -133,6 +133,14 @@ class Homes(Network):
         pid.unlink(missing_ok=True)
         self._start(name, router, "miniupnpd", "-d", "-f", str(settings), "-P", str(pid))
 
+    def move_machine(self, home, last):
+        """Give a home's machine another local address, as a new DHCP lease does, and return that address."""
+        address = f"192.168.{home}.{last}"
+        _run("ip", "-n", self.names[home], "-4", "addr", "flush", "dev", "eth0")
+        _run("ip", "-n", self.names[home], "addr", "add", f"{address}/24", "dev", "eth0")
+        _run("ip", "-n", self.names[home], "route", "replace", "default", "via", f"192.168.{home}.1")
+        return address
+
     def forwarded(self, home):
         """Return the rules with which a home's router forwards ports."""
         words = ["nft", "list", "chain", "inet", "filter", "prerouting_miniupnpd"]

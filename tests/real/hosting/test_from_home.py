@@ -10,6 +10,7 @@ from functools import partial
 import pytest
 from bench.support.network import Unavailable, enter
 
+from atoll.protocol.libp2p.nat.forwarding import LEASE
 from tests.support.hosting import corpus, small_run
 
 from ..harness import LEAVE, START, Process, disagreements, place
@@ -132,6 +133,23 @@ def test_a_run_behind_a_router_finishes_although_the_router_restarts_with_a_new_
     homes.start_router(ORGANISER, "11.0.0.77")
     homes.point_name_at("11.0.0.77")
     server.wait("the ports again", lambda: len(homes.forwarded(ORGANISER)) == 2)
+    commit_together(nodes)
+    world.finish(server, nodes)
+
+
+def test_a_run_behind_a_router_finishes_although_its_host_gets_another_local_address(world):
+    homes = world.homes
+    homes.start_router(ORGANISER)
+    server = world.host("--upnp")
+    url = printed(server, "atoll node")[2]
+    assert "The router forwards TCP ports" in server.out.read_text()
+    nodes = [world.node(FRIEND, "friend", url), world.node(ORGANISER, "own", "http://127.0.0.1:8080")]
+    commit_together(nodes)
+
+    address = homes.move_machine(ORGANISER, 57)
+    server.wait("both ports", lambda: str(homes.forwarded(ORGANISER)).count(address) == 2, LEASE + START)
+    assert f"from 192.168.1.2 to {address}" in server.err.read_text()
+    assert world.published(url)
     commit_together(nodes)
     world.finish(server, nodes)
 

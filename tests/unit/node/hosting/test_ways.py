@@ -1,11 +1,14 @@
 """The ways in which volunteers reach a server: a router's UPnP, a tunnel, or its own ports."""
 
+import asyncio
 import json
 
 import pytest
 
+from atoll.node.hosting.summary import Summary
 from atoll.node.hosting.tunnel import tunnel_address, tunnel_url
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.libp2p.nat.forwarding import Forwarding
 from tests.support.fake_router import FakeRouter
 from tests.support.hosting import free_port
 
@@ -46,6 +49,39 @@ def test_a_name_must_lead_to_the_router(home, host, router):
     restarted = host(is_first=False)
     assert restarted.code == 0, "the router may start later than this machine"
     assert "no usable answer" in restarted.err
+
+
+@pytest.mark.parametrize("is_secure", [False, True])
+def test_a_server_restarts_although_its_entry_leads_to_its_old_address(home, host, router, is_secure):
+    peer = home("--upnp").server.folder.peer_id()
+    asyncio.run(Forwarding({host.port: host.port}, peer).renew())
+    router.inside, router.is_secure = "192.168.1.57", is_secure
+    assert host(is_first=False).code == 0
+
+
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_the_summary_says_whether_the_router_forwards(home, monkeypatch, is_forwarded):
+    fields = Summary.fields
+    monkeypatch.setattr(Summary, "fields", lambda self, served: fields(self, served | {"forwarded": is_forwarded}))
+    out = home("--upnp", "--public-name", "run.example.org", "--skip-check").out
+    assert ("The router forwards TCP" in out, "does not forward TCP" in out) == (is_forwarded, not is_forwarded)
+
+
+@pytest.mark.parametrize(
+    ("name", "http", "is_warned"),
+    [
+        ("run.example.org", "{}", True),
+        ("run.example.org", ":{}", True),
+        ("2a00::1", "0.0.0.0:{}", True),
+        ("run.example.org", "127.0.0.1:{}", False),
+        ("https://run.example.org", "{}", False),
+        ("127.0.0.1", "{}", False),
+    ],
+)
+def test_a_public_server_warns_of_a_page_that_is_hidden_by_accident(home, name, http, is_warned):
+    port = free_port()
+    started = home("--public-name", name, "--skip-check", "--http", http.format(port))
+    assert (started.code, f"give --http '*:{port}'" in started.err) == (0, is_warned)
 
 
 @pytest.mark.parametrize("words", [[], ["--upnp"], ["--upnp", "--skip-check"]])
