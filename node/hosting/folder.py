@@ -32,6 +32,7 @@ from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.delegation import Grant, grant_from_text, may_pause
 from atoll.protocol.wire.identity import Ed25519Signer, load_identity, load_or_create_identity
 from atoll.protocol.wire.ticket import LATEST, Invitation
+from atoll.protocol.wire.transport import PeerId
 
 from . import PORT
 from .options import DateOptions, OptionGroup, RunOptions, ServerOptions, local_paths
@@ -140,7 +141,7 @@ class HostFolder:
                 return "atoll host"
         return f"atoll host --state {shlex.quote(str(self.path))}"
 
-    def peer_id(self) -> str:
+    def peer_id(self) -> PeerId:
         """Return the id of the bootstrap peer, whose identity is created if necessary."""
         return load_or_create_identity(self.identity).peer_id
 
