@@ -16,6 +16,7 @@ import typer
 from atoll.hub_code import DOWNLOADERS
 from atoll.options import option
 from atoll.protocol.base.errors import AtollError, ConfigError, ResourceError, UsageError
+from atoll.protocol.base.failed_imports import explain_failed_import
 from atoll.protocol.base.installation import pip_install
 
 from .options.arguments import DeviceOption
@@ -62,6 +63,9 @@ def evaluate(
                 "a task or the base model needs code from the Hub, which atoll never loads; if you trust that code, "
                 "run the harness yourself with `atoll env run lm_eval`"
             ) from None
+        failed_import = explain_failed_import(error)
+        if failed_import is not None:
+            raise ConfigError(f"the evaluation failed: {failed_import}") from None
         reason = f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
         raise ConfigError(f"the evaluation failed ({reason}); check --tasks and --questions") from None
     for task, results in results_by_task.items():

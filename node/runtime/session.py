@@ -35,6 +35,7 @@ from atoll.protocol.base.errors import (
     UsageError,
 )
 from atoll.protocol.base.event_log import EVENT_FILE, EventLog
+from atoll.protocol.base.failed_imports import explain_failed_import
 from atoll.protocol.base.filesystem import set_aside
 from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.base.rates import UNCAPPED, Caps
@@ -591,4 +592,7 @@ def exit_reason(error: BaseException) -> tuple[int, str]:
         return ending().code, ending().reason
     if isinstance(error, MemoryError):
         return ResourceError.exit_code, f"there is not enough memory: {str(error) or 'none is left'}"
+    failed_import = explain_failed_import(error)
+    if failed_import is not None:
+        return ResourceError.exit_code, failed_import
     return 1, f"{type(error).__name__}: {error}"

@@ -26,6 +26,7 @@ from typing import Any, Self, TypeVar, overload
 import msgspec
 
 from .errors import AtollError, error_named
+from .failed_imports import print_with_cause
 from .host_limits import small_pools, thread_shortage
 from .process_limits import PR_SET_PDEATHSIG, prctl
 
@@ -345,6 +346,7 @@ class Parent:
 
     def __init__(self) -> None:
         die_with_parent()
+        sys.excepthook = print_with_cause  # The parent shows only the last line of a child's output.
         self.channel = socket.socket(fileno=os.dup(0))
         self.channel.settimeout(None)
         with open(os.devnull, "rb") as nothing:  # The child's own children must not hold the channel open.

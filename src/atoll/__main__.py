@@ -40,6 +40,7 @@ from .node.commands.options.help import MORE
 from .node.monitor.command_warnings import begin_command, reworded_by
 from .protocol.base.disk import temporary_home
 from .protocol.base.errors import AtollError
+from .protocol.base.failed_imports import explain_failed_import
 from .protocol.base.host_limits import small_pools, thread_shortage
 from .protocol.base.installation import how_to_update
 from .protocol.base.printable import printable
@@ -194,6 +195,9 @@ def _defect(error: BaseException, state: Path | None) -> int:
     shortage = thread_shortage("".join(traceback.format_exception(error)))
     if shortage is not None:
         return _fail(shortage, 7)
+    failed_import = explain_failed_import(error)
+    if failed_import is not None:
+        return _fail(failed_import, 7)
     text = _without_secrets(
         f"atoll {__version__}, Python {platform.python_version()}, {platform.platform()}\n"
         f"command: {' '.join(sys.argv[1:])}\n\n" + "".join(traceback.format_exception(error))

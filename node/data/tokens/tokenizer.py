@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from atoll.protocol.base.errors import ConfigError
+from atoll.protocol.base.failed_imports import explain_failed_import
 
 RARE_LETTER = "\U00013153"
 """A hieroglyph. A tokenizer that can spell it falls back to bytes, and so can spell anything."""
@@ -88,6 +89,9 @@ class PretrainedTokenizer:
         try:
             self.backend: Any = AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
         except Exception as error:  # transformers and tokenizers raise many types, including plain Exception.
+            failed_import = explain_failed_import(error)
+            if failed_import is not None:
+                raise ConfigError(f"the tokenizer cannot be loaded: {failed_import}") from None
             reason = str(error).strip().partition("\n")[0]
             raise ConfigError(f"the tokenizer cannot be loaded: {reason}; choose another with --tokenizer") from None
         self.size = max(self.backend.get_vocab().values(), default=-1) + 1

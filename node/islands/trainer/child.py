@@ -20,6 +20,7 @@ from atoll.node.training.microbatch import out_of_memory
 from atoll.protocol.base.child_process import Parent, report
 from atoll.protocol.base.child_process import die_with_parent as die_with_parent
 from atoll.protocol.base.errors import AtollError, ResourceError
+from atoll.protocol.base.failed_imports import explain_failed_import
 from atoll.protocol.base.process_limits import use_huge_pages
 
 from ..ranks.rank import GRACE, follow
@@ -64,7 +65,8 @@ def main() -> None:
         memory = out_of_memory(error)
         if setup.rank is not None and not memory:
             time.sleep(GRACE)
-        parent.send(Failed("ResourceError" if memory else "RuntimeError", str(error), memory, memory and encodes))
+        reason = explain_failed_import(error) or str(error)
+        parent.send(Failed("ResourceError" if memory else "RuntimeError", reason, memory, memory and encodes))
         if not memory:
             raise
     # Skip the interpreter's teardown, because the listening thread is inside a system call.

@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 from atoll.protocol.base.errors import AtollError, ConfigError, ResourceError
+from atoll.protocol.base.failed_imports import explain_failed_import
 from atoll.protocol.base.installation import pip_install
 
 from ..files import read_settings
@@ -316,5 +317,8 @@ def _loading() -> Iterator[None]:
             raise ConfigError(
                 f"this model needs the package {package}; run `{pip_install(package)}` on every machine of the run"
             ) from None
+        failed_import = explain_failed_import(error)
+        if failed_import is not None:
+            raise ConfigError(f"transformers cannot load the model: {failed_import}") from None
         reason = " ".join(str(error).split())[:300]
         raise ConfigError(f"transformers cannot load the model ({type(error).__name__}: {reason})") from None
