@@ -91,11 +91,15 @@ def hub_errors(
         unknown: The error to raise for a repository that is missing or gated.
         verb: What is being done, for the message: "download" or "upload".
     """
-    from huggingface_hub import constants, errors
+    from huggingface_hub import constants, errors, get_session
+
+    from .racing import race_addresses
 
     login = login_advice()
     endpoint = re.sub(r"//[^/]*@", "//", constants.ENDPOINT)  # A mirror's URL may hold a password.
     accept_socks()
+    with contextlib.suppress(Exception):  # A wrong variable is reported below, if a request needs the client.
+        race_addresses(get_session())
     try:
         yield
     except errors.GatedRepoError:

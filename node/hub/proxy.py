@@ -6,6 +6,7 @@ import os
 
 from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.base.installation import pip_install
+from atoll.protocol.libp2p.peers.http_proxy import is_well_formed, malformed_url
 
 VARIABLES = ("http_proxy", "https_proxy", "all_proxy")
 SCHEMES = ("http", "https", "socks5", "socks5h")
@@ -32,9 +33,11 @@ def proxy_error(error: Exception) -> NetworkError | None:
         return NetworkError(f"the SOCKS proxy in {names} needs the package socksio; run `{pip_install('socksio')}`")
     if type(error).__module__.startswith("socksio"):
         return NetworkError(f"the proxy in {names} does not speak SOCKS5; check its port, or try http:// in its URL")
-    if not isinstance(error, ValueError):
+    if not isinstance(error, ValueError) and type(error).__name__ != "InvalidURL":
         return None
     for name, value in proxies().items():
+        if not is_well_formed(value):  # The client's own message would quote a part of the password.
+            return NetworkError(malformed_url(name))
         scheme, separator, _ = value.partition("://")
         if separator and scheme.lower() not in SCHEMES:
             return NetworkError(f"{name} names an unsupported kind of proxy; use http://, https:// or socks5:// in it")

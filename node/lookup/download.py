@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import re
 import socket
 import ssl
 import threading
@@ -12,9 +13,11 @@ from concurrent.futures import Future
 import httpx2
 
 from atoll.node.hub.certificates import stale_variable, trust_advice
-from atoll.node.hub.proxy import accept_socks, proxy_error
+from atoll.node.hub.proxy import accept_socks, proxies, proxy_error
+from atoll.node.hub.racing import race_addresses
 from atoll.protocol.base.errors import AddressError, NetworkError, PageDown
 from atoll.protocol.base.printable import printable
+from atoll.protocol.libp2p.peers.http_proxy import ADVICE_ON_PORTS, HTTPS_PORT, is_local, refusal
 from atoll.protocol.wire.ticket import without_secrets
 
 from .connection import Connection
@@ -83,12 +86,14 @@ def _follow(page: str, route: str, deadline: float, connection: Connection) -> b
 def _client(url: httpx2.URL, deadline: float) -> httpx2.Client:
     # Plain http needs no authorities, so it must not fail for a variable that names them.
     trusted = httpx2.create_ssl_context() if url.scheme == "https" else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    return httpx2.Client(
+    client = httpx2.Client(
         headers=_HEADERS,
         timeout=max(deadline - time.monotonic(), 0.1),
         verify=trusted,
-        trust_env=not is_loopback(url),  # A proxy would ask its own machine.
+        trust_env=not is_local(url.host),  # A proxy would ask its own machine or network.
     )
+    race_addresses(client)
+    return client
 
 
 def _check_status(page: str, status: int, connection: Connection) -> None:
@@ -99,6 +104,8 @@ def _check_status(page: str, status: int, connection: Connection) -> None:
         answer = f"{connection.proxy} answers with HTTP {status} for {page}"
         if status == 407:
             raise NetworkError(f"{answer}; put your user name and password for the proxy into its URL")
+        if status == 403 and connection.url.port is not None:
+            raise AddressError(f"{answer}; {connection.proxy_advice}. If it refuses the port: {ADVICE_ON_PORTS}")
         if is_down or is_denied:
             kind = PageDown if is_down else AddressError
             raise kind(f"{answer}; {connection.proxy_advice}. If the proxy works, the answer is the server's")
@@ -137,11 +144,14 @@ def _explained(page: str, error: Exception, connection: Connection) -> NetworkEr
         return PageDown(f"{connection.proxy} does not answer ({cause}); {connection.proxy_advice}")
     if "[SSL" in cause:
         return AddressError(f"{page} does not speak https ({cause}); check whether the URL begins with http://")
+    url = httpx2.URL(page)
+    if isinstance(error, httpx2.ProxyError) and re.match("40[137]", cause):
+        return NetworkError(f"{connection.proxy} {refusal(int(cause[:3]), url.host, url.port or HTTPS_PORT)}")
     if connection.is_proxied:
         return PageDown(f"{connection.proxy} does not connect to {page} ({cause}); {connection.proxy_advice}")
     if _is_unknown_name(error):
-        return PageDown(_unknown_name(httpx2.URL(page).host, cause))
-    from_inside = _FROM_INSIDE if connection.ip is None and _may_be_public(httpx2.URL(page)) else ""
+        return PageDown(_unknown_name(url.host, cause) + _unset_proxy(url))
+    from_inside = _FROM_INSIDE + _unset_proxy(url) if connection.ip is None and not is_local(url.host) else ""
     if is_timeout:
         return PageDown(f"{page} does not answer in time; check the URL, and that its port is open{from_inside}")
     advice = f"check the URL and its port, and that the server is running{from_inside}"
@@ -164,11 +174,12 @@ def _unknown_name(host: str, cause: str) -> str:
     return f"the name {_shown(host)} is not found ({cause}); {advice}"
 
 
-def _may_be_public(url: httpx2.URL) -> bool:
-    try:
-        return ipaddress.ip_address(url.host).is_global
-    except ValueError:
-        return "." in url.host and not url.host.endswith(".local")
+def _unset_proxy(url: httpx2.URL) -> str:
+    """Return advice for a user who has set a proxy only for the other one of http and https."""
+    variables = {name.lower() for name in proxies()}
+    if not variables or variables & {f"{url.scheme}_proxy", "all_proxy"} or is_local(url.host):
+        return ""
+    return f". If this machine needs its proxy for that URL, set {url.scheme}_proxy too"
 
 
 def _shown(text: str) -> str:

@@ -60,6 +60,8 @@ from .nat.relay import RelayClient
 from .peers.address_book import Acquaintances
 from .peers.diagnosis import Diagnosis
 from .peers.discovery import PROBE_TIMEOUT, BootstrapPeer, Discovery, by_peer, parse_seeds
+from .peers.forwarder import Forwarder
+from .peers.http_proxy import HttpProxy
 from .peers.liveness import Liveness
 from .peers.run_handshake import STREAMS, WHICH, which_handler
 from .streams.frames import FrameStream
@@ -78,7 +80,7 @@ KEPT_RETIRED = 64
 _CLOSE_STREAMS = 1.5
 _CLOSE_DAEMON = 1.5
 _CARRIED = multiaddr_bytes("/p2p-circuit")
-"""Replaces the local origin of a connection that the relay client carries, so that nobody dials it back."""
+"""Replaces the local origin of a connection that this process carries, so that nobody dials it back."""
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
@@ -164,9 +166,10 @@ class HivemindTransport(Transport):
             on_restarted=lambda: self._spawn(self._discovery.ping_recent(), "ping recent peers"),
             on_address_lost=lambda: self._liveness.doubt_all(),
         )  # fmt: skip
+        self._forwarder = Forwarder(self._spawn)
         self._discovery: Discovery = Discovery(
             self._supervisor, self._dht, self._book, bootstrap_peers, self._run, clock=self.now,
-            is_active=lambda peer: self._liveness.speaks(peer), make_stream=self._stream,
+            is_active=lambda peer: self._liveness.speaks(peer), make_stream=self._stream, forwarder=self._forwarder,
         )  # fmt: skip
         self._relay = RelayClient(
             self._supervisor, self._book, self._protocol(RELAY), clock=self.now, spawn=self._spawn,
@@ -382,9 +385,24 @@ class HivemindTransport(Transport):
         return self._relay.is_refused and self._relay.is_needed and not self._relay.addresses()
 
     def learn(self, peer: PeerId, addresses: list[str]) -> None:
-        good = self._relay.learn(peer, _usable(peer, addresses))
+        good = self._relay.learn(peer, [*_usable(peer, addresses), *self._circuits_behind_proxy(peer)])
         if good and peer != self.peer_id:
             self._book.heard(peer, good, self.now())
+
+    def _circuits_behind_proxy(self, peer: PeerId) -> list[str]:
+        """Return circuit addresses of ``peer`` at the servers that we reach only through a proxy.
+
+        A peer with an open port announces no circuit. It holds a reservation all the same, and we cannot dial its port.
+        """
+        seeds = self._discovery.seeds
+        if self._supervisor.options.is_relay_enabled or any(item.peer == peer for item in seeds):
+            return []
+        return [str(replace(Multiaddr.parse(item.addresses[0]), relay=item.peer)) for item in seeds if item.proxy]
+
+    @property
+    def proxy(self) -> HttpProxy | None:
+        """The proxy through which a bootstrap peer has been reached, if any needed one."""
+        return next((item.proxy for item in self._discovery.seeds if item.proxy), None)
 
     def set_added_peers(self, peers: Mapping[PeerId, list[str]]) -> None:
         super().set_added_peers(peers)
@@ -487,8 +505,8 @@ class HivemindTransport(Transport):
                 await self._dht.joined.wait()
         except TimeoutError:
             reasons = list(self.seed_status().values())
-            # For a different peer, run or version, and for a wrong MTU, the reason already includes the remedy.
-            known = all(" answers: " in reason or "MTU" in reason for reason in reasons)
+            # For a different peer, run or version, a wrong MTU and a proxy, the reason already includes the remedy.
+            known = all(any(sign in reason for sign in (" answers: ", "MTU", "; the proxy in ")) for reason in reasons)
             check = "that the address is current, that the bootstrap peer is running, and that no firewall blocks it"
             advice = "" if known else f". Check {check}"
             if not known and await self._discovery.may_lack_shortcut():
@@ -588,7 +606,7 @@ class HivemindTransport(Transport):
         task.add_done_callback(lambda _: self._streams.pop(stream, None))
 
     async def _arrived(self, name: str, peer: PeerId, pipe: Pipe, where: bytes) -> None:
-        if self._relay.carries(where):
+        if self._relay.carries(where) or self._forwarder.carries(where):
             where = _CARRIED
         handler = self._handlers.get(name) if self._closing is None else None
         if isinstance(handler, PipeHandler):

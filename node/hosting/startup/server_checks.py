@@ -18,6 +18,7 @@ from atoll.protocol.wire.address import Multiaddr, announce_addresses
 
 from .. import HTTP_PORT, PORT, licensing, publishing
 from ..folder import HostFolder, Settings
+from ..foreign_ipv6 import warn_of_foreign_ipv6
 from ..home_router import ask_router, check_router
 from ..options import HostOptions, ServerOptions
 from ..reachability import check_public, free_ports, from_here, public_address
@@ -67,6 +68,7 @@ def check_server(options: ServerOptions, before: ServerOptions) -> tuple[Multiad
     if public is None:
         public = public_address(asyncio.run(ask_router(forwarded)), (), ports[0])
     elif not options.skip_check:
+        warn_of_foreign_ipv6(public)
         try:
             asyncio.run(_check_way(options, public, places, forwarded))
         except NetworkError as error:

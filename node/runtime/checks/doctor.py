@@ -347,6 +347,9 @@ async def _check_network(options: NodeOptions, scratch: Path, report: Report, *,
         manifest = log.newest.manifest
         message = f"{manifest.name} answers, and averages {manifest.state.parameters:,} parameters"
         report.add(Finding("run", "ok", message))
+        if client.transport.proxy is not None:
+            way = f"the server is reached through {client.transport.proxy}, and other nodes through its relay"
+            report.add(Finding("proxy", "ok", way))
         for finding in check_phases(log):
             report.add(finding)
         is_admitted = manifest.admits(client.signer.peer_id)

@@ -27,6 +27,8 @@ from ..streams.pipes import Pipe
 from . import shortcuts
 from .address_book import Acquaintances
 from .diagnosis import AddressReport, Cause
+from .forwarder import Forwarder
+from .http_proxy import HttpProxy, proxy_for
 from .run_handshake import NO_PART, NOT_SERVED, WHICH, ask_which
 from .tcp_probe import DIAL_TIMEOUT, can_be_tried, examine, try_ports
 
@@ -36,6 +38,9 @@ SEED_EVERY = 10.0
 """Seconds between pings to a bootstrap peer that answers."""
 _SEED_RETRY = (0.5, 10.0)
 """Initial and maximum seconds between attempts to reach a bootstrap peer that does not answer."""
+_BACKOFF_PATIENCE = 12.0
+"""Seconds for which libp2p may skip a bootstrap peer whose port is open, before the forwarder dials it instead. A
+forwarded connection costs CPU time and permits no hole punching, so the first backoffs of 5 to 9 s are waited out."""
 _EXPLORE_AT = (1.0, 5.0, 15.0)
 _EXPLORE_EVERY = 60.0
 _MISSED_EVERY = 30.0
@@ -61,6 +66,10 @@ class BootstrapPeer:
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     tried: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when the first attempt has ended."""
+    proxy: HttpProxy | None = None
+    """The proxy through which the peer was last reached."""
+    backoff_since: float | None = None
+    """When libp2p last failed to dial the peer although its port was open, or else first skipped it."""
 
 
 @dataclass(eq=False)
@@ -78,6 +87,7 @@ class Discovery:
         clock: Returns monotonic time in seconds.
         is_active: Tells whether a stream from a peer has delivered data recently.
         make_stream: Wraps a pipe to a peer in a stream that the transport tracks.
+        forwarder: Makes the connections that the daemon cannot make itself.
     """
 
     supervisor: Supervisor
@@ -89,6 +99,7 @@ class Discovery:
     clock: Callable[[], float]
     is_active: Callable[[PeerId], bool]
     make_stream: Callable[[Pipe, PeerId], Stream]
+    forwarder: Forwarder
     _jitter: random.Random = field(default_factory=random.Random, init=False)
 
     def wake(self) -> None:
@@ -131,24 +142,81 @@ class Discovery:
                     return None
                 # libp2p can mistake a dead connection for a live one for minutes, so reconnect.
                 await self.supervisor.current().disconnect(item.peer)
-            # The peer may have moved, so try its most recently published addresses first.
-            published = filter(can_be_tried, self.book.addresses(item.peer))
-            addresses = list(dict.fromkeys([*shortcuts.to(item.peer), *published, *item.addresses]))
-            problem = await self._try_ports(addresses)
+            problem = await self._dial_directly(item)
+            if problem is None:
+                item.proxy = None
+            else:
+                problem = await self._dial_through_proxy(item, problem)
             if problem is not None:
                 return problem
-            try:
-                await self.supervisor.dial(self.supervisor.current(), item.peer, addresses, DIAL_TIMEOUT)
-            except PeerUnreachable as error:
-                # libp2p does not say which address timed out, nor why. A dial that it skipped needs no new probe.
-                reports = () if NOT_YET in str(error) else await self.examine(item.peer, addresses, PROBE_TIMEOUT)
-                if not reports or not all(report.remedy for report in reports):
-                    raise
-                return "; ".join(map(_describe, reports))
+            item.backoff_since = None
             reason = await self._ask_first(item.peer)
         except AtollError as error:
             reason = str(error)
         return reason and f"{', '.join(item.addresses)}: {reason}"
+
+    async def _dial_directly(self, item: BootstrapPeer) -> str | None:
+        """Connect to a bootstrap peer without a proxy. Return None on success, or the reason for the failure."""
+        # The peer may have moved, so try its most recently published addresses first.
+        published = filter(can_be_tried, self.book.addresses(item.peer))
+        addresses = list(dict.fromkeys([*shortcuts.to(item.peer), *published, *item.addresses]))
+        problem = await self._try_ports(addresses)
+        if problem is not None:
+            item.backoff_since = None
+            return problem
+        try:
+            await self.supervisor.dial(self.supervisor.current(), item.peer, addresses, DIAL_TIMEOUT)
+        except PeerUnreachable as error:
+            problem = f"{', '.join(item.addresses)}: {error}"
+        else:
+            return None
+
+        is_skipped = NOT_YET in problem
+        if item.backoff_since is None or not is_skipped:
+            item.backoff_since = self.clock()
+        if not is_skipped:
+            # libp2p does not say which address timed out, nor why.
+            reports = await self.examine(item.peer, addresses, PROBE_TIMEOUT)
+            is_explained = bool(reports) and all(report.remedy for report in reports)
+            return "; ".join(map(_describe, reports)) if is_explained else problem
+        # A tunnel accepts connections while its server is down, so libp2p's backoff grows for as long as that lasts.
+        if self.clock() - item.backoff_since >= _BACKOFF_PATIENCE and await self._forward_any(item.peer, addresses):
+            return None
+        return problem
+
+    async def _forward_any(self, peer: PeerId, addresses: list[str]) -> bool:
+        """Let the forwarder dial all TCP addresses at once, and return whether one has worked."""
+        daemon = self.supervisor.current()
+        servers = [Multiaddr.parse(address) for address in addresses if can_be_tried(address)]
+        dials = [self.forwarder.dial(daemon, peer, server, None, DIAL_TIMEOUT) for server in servers]
+        tasks = [asyncio.create_task(dial) for dial in dials]
+        try:
+            for dial_done in asyncio.as_completed(tasks):
+                with contextlib.suppress(PeerUnreachable):
+                    await dial_done
+                    return True
+            return False
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _dial_through_proxy(self, item: BootstrapPeer, direct_problem: str) -> str | None:
+        """Connect through the user's proxy, if one applies. Return None on success, or the reasons for the failures."""
+        problems = [direct_problem]
+        for server in map(Multiaddr.parse, filter(can_be_tried, item.addresses)):
+            proxy = await proxy_for(server)
+            if proxy is None:
+                continue
+            try:
+                await self.forwarder.dial(self.supervisor.current(), item.peer, server, proxy, DIAL_TIMEOUT)
+            except PeerUnreachable as error:
+                problems.append(str(error))
+            else:
+                log.info("connected to the bootstrap peer %s through %s", item.peer, proxy)
+                item.proxy = proxy
+                return None
+        return "; ".join(dict.fromkeys(problems))
 
     async def _ask_first(self, peer: PeerId) -> str | None:
         """Check the run and version of a newly dialled peer, then call :meth:`_ask_dht`.

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import itertools
 import socket
 from collections.abc import Iterable
 
 from atoll.protocol.base.shutdown import aside
 
+NEXT_ADDRESS_AFTER = 0.25
+"""Seconds after which a name's next address is tried beside the earlier ones, as RFC 8305 recommends."""
 _FAMILIES = {"dns": socket.AF_UNSPEC, "dns4": socket.AF_INET, "dns6": socket.AF_INET6}
 _MAX_HOSTS = 8
 """The most IP addresses of one name that are dialled."""
@@ -30,7 +33,14 @@ async def look_up(kind: str, name: str, timeout: float) -> list[str]:
     async with asyncio.timeout(timeout):
         # Avoid the loop's executor: shutdown waits for its threads, and a silent resolver blocks one for 30 s.
         found = await aside(ask)
-    return list(dict.fromkeys(str(place[0]) for *_, place in found))
+    return _alternating(list(dict.fromkeys(str(place[0]) for *_, place in found)))
+
+
+def _alternating(hosts: list[str]) -> list[str]:
+    """Let the two IP versions take turns, so that many dead addresses of one do not crowd out the other."""
+    preferred = [host for host in hosts if (":" in host) == (":" in hosts[0])]
+    others = [host for host in hosts if host not in preferred]
+    return [host for pair in itertools.zip_longest(preferred, others) for host in pair if host is not None]
 
 
 async def resolved(addresses: Iterable[str], timeout: float) -> list[str]:

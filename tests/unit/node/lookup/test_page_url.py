@@ -13,6 +13,7 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import httpx2
 import pytest
@@ -36,6 +37,8 @@ from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.local_address import keep_local_address, listener_of
 from atoll.protocol.wire.ticket import LATEST, Invitation
+from tests.support.mock_proxy import set_proxy
+from tests.unit.protocol.libp2p.silent_port import hole
 
 OWNER = Ed25519Signer.generate()
 PEERS = [f"/ip4/127.0.0.1/tcp/1/p2p/{OWNER.peer_id}"]
@@ -386,6 +389,56 @@ def test_a_failing_proxy_is_named(page, monkeypatch, scheme, status, words):
     with pytest.raises(NetworkError, match=f"^the proxy in {scheme}_proxy {words}") as raised:
         read_address(f"{scheme}://run.invalid")
     assert "secret" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("proxy", "url", "words"),
+    [
+        ("ada:secret@HERE", "https://run.invalid:8443", "refuses port 8443.*ask the organiser"),
+        ("ada:secret/1@HERE", "https://run.invalid", "write / as %2F"),
+    ],
+)
+def test_a_refused_port_and_a_malformed_password_are_explained(page, monkeypatch, proxy, url, words):
+    monkeypatch.setattr(Handler, "do_CONNECT", lambda self: self.send_error(403), raising=False)
+    set_proxy(monkeypatch, "http://" + proxy.replace("HERE", f"127.0.0.1:{page.server_port}"))
+    with pytest.raises(NetworkError, match=words) as raised:
+        read_address(url)
+    assert "secret" not in str(raised.value)
+
+
+def resolve_to_ports(monkeypatch, name, ports):
+    """Let a name have one address on loopback for each port."""
+    real = socket.getaddrinfo
+
+    def look_up(host, port, *_, **__):
+        wanted = ports if host == name else [port]
+        return [found for one in wanted for found in real("127.0.0.1", one, socket.AF_INET, socket.SOCK_STREAM)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+
+
+def test_a_local_page_is_not_asked_through_the_proxy(page, monkeypatch):
+    set_proxy(monkeypatch, "http://127.0.0.1:1", "http_proxy")
+    resolve_to_ports(monkeypatch, "pi.local", [page.server_port])
+    assert read_address(f"http://pi.local:{page.server_port}") == ADDRESS
+
+
+@pytest.mark.parametrize("asker", ["page", "hub"])
+def test_an_address_that_drops_packets_does_not_use_up_the_time(page, monkeypatch, asker):
+    url = f"http://run.invalid:{page.server_port}"
+    set_proxy(monkeypatch, "*", "no_proxy")
+    with hole() as silent:
+        resolve_to_ports(monkeypatch, "run.invalid", [int(silent.rpartition("/")[2]), page.server_port])
+        if asker == "page":
+            assert read_address(url) == ADDRESS
+            return
+        connect = Mock(wraps=socket.create_connection)
+        monkeypatch.setattr(socket, "create_connection", connect)
+        with httpx2.Client() as client:
+            monkeypatch.setattr("huggingface_hub.get_session", lambda: client)
+            with hub_errors("a/b"):
+                assert client.get(f"{url}/api/address").status_code == 200
+        assert connect.call_args.args[0] == ("127.0.0.1", page.server_port), "by name, it would wait for each address"
 
 
 @pytest.mark.parametrize(("host", "advice"), [("pi.local", "server's own network"), ("run.invalid", "check the URL")])
