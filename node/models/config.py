@@ -22,6 +22,7 @@ from atoll.protocol.rules.field_marks import fields_of
 from atoll.protocol.rules.inner_optimizers import INNER_OPTIMIZERS, OptimizerSpec, inner_optimizer
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.manifest_file import render_toml
+from atoll.protocol.rules.schedules import SCHEDULES, ScheduleSpec
 
 from .cuts import parse_cuts
 from .data_config import DataConfig
@@ -278,8 +279,10 @@ def read_model_table(table: Mapping[str, Any]) -> AnyModelConfig:
 
 if TYPE_CHECKING:
     OptimizerName = str
+    ScheduleName = str
 else:
     OptimizerName = Literal[tuple(INNER_OPTIMIZERS)]
+    ScheduleName = Literal[tuple(SCHEDULES)]
 
 
 class InnerConfig(Table):
@@ -305,7 +308,7 @@ class InnerConfig(Table):
     """The number of sequences (sample units) in one inner step of one peer."""
     warmup: float = Field(default=INNER["warmup"], ge=0, le=0.5)
     """The fraction of the run over which the learning rate rises to its peak."""
-    decay: Literal["cosine", "linear", "wsd"] = INNER["decay"]
+    decay: ScheduleName = INNER["decay"]
     """How the learning rate falls from its peak to ``final_lr``. ``wsd`` keeps the peak until the last fifth of the
     run, so that a new run can continue from any earlier checkpoint."""
     final_lr: float = Field(default=INNER["final_lr"], ge=0, le=1)
@@ -327,6 +330,10 @@ class InnerConfig(Table):
     @property
     def optimizer_spec(self) -> OptimizerSpec:
         return inner_optimizer(self.optimizer)
+
+    @property
+    def schedule_spec(self) -> ScheduleSpec:
+        return SCHEDULES[self.decay]
 
     @property
     def peak_rate(self) -> float:

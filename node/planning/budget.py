@@ -10,6 +10,7 @@ from typing import Any
 from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.organiser.drafts import scaling
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.rules.schedules import holds_peak
 
 from .corpus import data_for
 from .dates import DAY, Deadline, end_of_training, format_date
@@ -168,7 +169,7 @@ def date_lines(found: Prediction, deadline: Deadline, decay: str | None, budgets
     date = format_date(deadline.at)
     tokens = count(found.job.real_tokens)
     if not is_short_of_data(found, deadline):
-        schedule = ", at a constant learning rate that decays in the last fifth" if decay == "wsd" else ""
+        schedule = ", at a constant learning rate that decays in the last fifth" if holds_peak(decay) else ""
         return [f"budget: {tokens} tokens by {date}{schedule}"]
     line = f"budget: {tokens} tokens, which are all that the data allows, so the run ends before {date}"
     if found.job.is_tuned:  # Its data is what the organiser wants to teach, and no other would replace it.

@@ -3,14 +3,26 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from functools import cache
+from pkgutil import resolve_name
 
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.module_config import is_module
 from atoll.protocol.rules.manifest import Manifest
 
 WSD_DECAY = 0.2
-"""The share of the run over which the warmup-stable-decay schedule falls (arXiv:2405.18392)."""
+"""The share of the run over which a schedule falls that holds its peak, as warmup-stable-decay (arXiv:2405.18392)."""
 BISECTIONS = 50
+
+
+def cosine(done: float) -> float:
+    """Half a cosine wave (arXiv:1608.03983). ``ScheduleSpec.curve`` says what such a function takes and returns."""
+    return 0.5 * (1.0 + math.cos(math.pi * done))
+
+
+def linear(done: float) -> float:
+    return 1.0 - done
 
 
 def rate(config: InnerConfig, progress: float) -> float:
@@ -57,7 +69,7 @@ def continue_schedule(before: Manifest, after: Manifest, outer_step: int) -> dic
         pass  # A user's loop has a schedule of its own, for which ``Run.progress`` must not jump.
     elif done < old.warmup:
         done *= new.warmup / old.warmup
-    elif factor >= 1 and new.decay == "wsd":
+    elif factor >= 1 and new.schedule_spec.holds_peak:
         # The factor is the same all along the stable part, so the decay can still take the run's last fifth.
         done = min(max(start, new.warmup), 1.0 - WSD_DECAY)
     elif not is_same_shape:
@@ -70,10 +82,16 @@ def _factor(config: InnerConfig, progress: float) -> float:
         # The factor is never zero, so that the first step of the run has an effect.
         return max(progress / config.warmup, 0.01)
     done = (progress - config.warmup) / (1.0 - config.warmup)
-    if config.decay == "wsd":
+    if config.schedule_spec.holds_peak:
         done = max(1.0 - (1.0 - progress) / WSD_DECAY, 0.0)
-    shape = 0.5 * (1.0 + math.cos(math.pi * done)) if config.decay == "cosine" else 1.0 - done
-    return config.final_lr + (1.0 - config.final_lr) * shape
+    remaining = _curve(config.schedule_spec.curve)(done)
+    return config.final_lr + (1.0 - config.final_lr) * remaining
+
+
+@cache
+def _curve(path: str) -> Callable[[float], float]:
+    curve: Callable[[float], float] = resolve_name(path)
+    return curve
 
 
 def _decayed_to(config: InnerConfig, factor: float) -> float:

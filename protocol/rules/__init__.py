@@ -6,7 +6,7 @@ The entry point is :mod:`.manifest`. It may import ``base``, ``codecs``, ``diloc
 new protocol version.
 
 - The manifest: :mod:`.manifest`, :mod:`.tables`, :mod:`.manifest_checks`, :mod:`.versions`, :mod:`.stages` and
-  :mod:`.phases`.
+  :mod:`.phases`, and the versions in :mod:`.inner_optimizers` and :mod:`.schedules`.
 - Rosters and commits: :mod:`.commits`, :mod:`.position`, :mod:`.round_slots`, :mod:`.deadline`, :mod:`.allotments`,
   :mod:`.group_share` and :mod:`.counting`.
 - Averages: :mod:`.averaged_chunk` and :mod:`.attestation`.

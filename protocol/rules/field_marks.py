@@ -17,12 +17,20 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Since:
-    """The protocol version that the field needs. The other arguments are those of :class:`.versions.Feature`."""
+    """The protocol version that the field needs. The other arguments are those of :class:`.versions.Feature`.
+
+    A field with choices names each of them in one mark: ``Since(1, ("open", "list")), Since(3, "ticket")``.
+    """
 
     version: int
-    value: str | None = None
+    value: str | tuple[str, ...] | None = None
     usual: int | None = None
     above: int | None = None
+
+    @property
+    def choices(self) -> tuple[str, ...]:
+        """The values that the mark names. There are none if it is about the whole field."""
+        return (self.value,) if isinstance(self.value, str) else self.value or ()
 
 
 @dataclass(frozen=True)

@@ -37,7 +37,7 @@ class StagesSection(Section):
     count: Annotated[int, Since(3), Since(4, above=32), Fixed(), Written()] = Field(
         default=1, ge=1, le=MAX_STAGES, description="number of pipeline stages; 1 is a whole model"
     )
-    activations: Annotated[Activations, Written()] = Field(
+    activations: Annotated[Activations, Since(3, ("int8", "bfloat16", "float32")), Written()] = Field(
         default="int8", description='how activations and their gradients travel: "int8", "bfloat16" or "float32"'
     )
     micro_batch: Annotated[int, Written()] = Field(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from atoll.protocol.codecs import CODECS
@@ -19,6 +19,7 @@ from .manifest_sections import (
     StateSection,
     TuningSection,
 )
+from .schedules import SCHEDULES
 from .stages import StagesSection
 
 PROTOCOL = 1
@@ -83,20 +84,63 @@ TYPED_TABLES: Mapping[str, type[Section]] = {
     "stages": StagesSection,
     "tuning": TuningSection,
 }
+
+
+def _marked_choices() -> dict[str, dict[str, int]]:
+    """Return the versions that the fields of the typed tables declare for their choices."""
+    found: dict[str, dict[str, int]] = {}
+    for section, table in TYPED_TABLES.items():
+        for key, since in marked(table, Since, f"{section}."):
+            for choice in since.choices:
+                found.setdefault(key, {})[choice] = since.version
+    return found
+
+
+CHOICES: Mapping[str, Mapping[str, int]] = {
+    **_marked_choices(),
+    "inner.optimizer": {name: optimizer.version for name, optimizer in INNER_OPTIMIZERS.items()},
+    "codec.name": {name: codec.protocol for name, codec in CODECS.items()},
+    "inner.decay": {name: schedule.version for name, schedule in SCHEDULES.items()},
+    # The node declares these fields, but every peer must know their versions.
+    "model.source": {"hf": 2, "module": 2},
+    "model.base_dtype": {"float32": 2, "bfloat16": 2, "nf4": 2},
+    "data.source": {"stdlib": 1, "text": 1, "files": 2, "hub": 2, "private": 2},
+    "data.unit": {"sequence": 1},
+    "data.loss_on": {"answers": 4, "all": 4},
+    "data.packing": {"best-fit": 4, "single": 4},
+    "data.overlong": {"truncate": 4, "drop": 4},
+}
+"""The protocol version of every value of every field that has choices, by the field's dotted name."""
+_IMPLIED = {
+    "model.source": FILES_PROTOCOL,
+    "model.base_dtype": FILES_PROTOCOL,
+    "data.source": FILES_PROTOCOL,
+    "stages.activations": 3,
+    "data.loss_on": 4,
+    "data.packing": 4,
+    "data.overlong": 4,
+}
+"""Up to these versions, a choice occurs only with something else that needs its version: the model's or the data's
+files, stages, or ``data.examples``. Released nodes do not check such a choice, so it must not become a feature."""
+
+
+def _choice_features() -> Iterator[Feature]:
+    for key, versions in CHOICES.items():
+        section, name = key.split(".")
+        for choice, version in versions.items():
+            if version > _IMPLIED.get(key, PROTOCOL):
+                yield Feature(version, section, name, choice)
+
+
 FEATURES: tuple[Feature, ...] = (
     *(
-        Feature(since.version, section, key, since.value, usual=since.usual, above=since.above)
+        Feature(since.version, section, key, usual=since.usual, above=since.above)
         for section, table in TYPED_TABLES.items()
         for key, since in marked(table, Since)
+        if not since.choices
     ),
-    *(
-        Feature(optimizer.version, "inner", "optimizer", name)
-        for name, optimizer in INNER_OPTIMIZERS.items()
-        if optimizer.version > PROTOCOL
-    ),
-    *(Feature(codec.protocol, "codec", "name", name) for name, codec in CODECS.items() if codec.protocol > PROTOCOL),
-    # The node declares the other tables, but every peer must know their versions.
-    Feature(3, "inner", "decay", "wsd"),
+    *_choice_features(),
+    # The other fields that the node declares.
     Feature(4, "model", "layer_hashes"),
     Feature(4, "data", "examples"),
     Feature(4, "data", "epoch_units", is_any_value=True),

@@ -27,6 +27,8 @@ FIXTURES = {
     "0.7.0": TREE / "tests/fixtures/v8",
     "0.8.0": TREE / "tests/fixtures/v9",
 }
+PROTOCOLS = {"0.1.0": 1, "0.2.0": 3, "0.3.0": 4, "0.4.0": 5, "0.5.0": 6, "0.6.0": 7, "0.7.0": 8, "0.8.0": 9}
+"""The newest protocol version that each release speaks."""
 
 
 def extract(version, folder):

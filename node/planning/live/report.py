@@ -482,7 +482,7 @@ def _long_decay(tuning: Tuning) -> list[str]:
     outer_step = tuning.forecaster.survey.testimony.window.commits[-1].outer_step
     inner = InnerConfig.from_table(manifest.inner)
     factor = rate(inner, outer_step / manifest.regular_steps)
-    if factor > LOW_RATE or inner.decay != "wsd":
+    if factor > LOW_RATE or not inner.schedule_spec.holds_peak:
         return []
     return [
         f"The learning rate has already decayed to {factor:.0%} of its peak, and stays below that for the remaining "

@@ -17,7 +17,7 @@ MAX_PEERS = 4096
 class AccessSection(Section):
     """The ``[access]`` table: who may take part."""
 
-    admit: Annotated[Literal["open", "list", "ticket"], Since(3, "ticket")] = Field(
+    admit: Annotated[Literal["open", "list", "ticket"], Since(1, ("open", "list")), Since(3, "ticket")] = Field(
         description='"open" admits any peer, "list" only those listed, "ticket" those invited with `atoll ticket`'
     )
     peers: Annotated[Strings, BelongsTo("access.admit")] = Field(

@@ -14,7 +14,9 @@ from .values import Section
 class OuterSection(Section):
     """The ``[outer]`` table: the outer optimizer (DiLoCo, arXiv:2311.08105)."""
 
-    optimizer: Literal["nesterov", "delayed-nesterov", "sgd"] = Field(
+    optimizer: Annotated[
+        Literal["nesterov", "delayed-nesterov", "sgd"], Since(1, ("nesterov", "delayed-nesterov", "sgd"))
+    ] = Field(
         description='"nesterov"; "delayed-nesterov" (arXiv 2401.09135) if each round includes only a few of the '
         'peers; or "sgd" without momentum, as published for sparse contributions (arXiv 2508.15706, with lr 1)'
     )

@@ -31,12 +31,12 @@ class RoundSection(Section):
         ge=1,
         description="number of model fragments, averaged in turn, each once per inner_steps; 1 is the whole model",
     )
-    packing: Annotated[Literal["balanced", "strided"], Fixed(), Written()] = Field(
+    packing: Annotated[Literal["balanced", "strided"], Since(1, ("balanced", "strided")), Fixed(), Written()] = Field(
         default="balanced",
         description='how to form fragments: "balanced" groups tensors into equal sizes; "strided" assigns layers '
         "round-robin",
     )
-    by: By = Field(
+    by: Annotated[By, Since(1, ("steps", "tokens", "time"))] = Field(
         default="steps",
         description='what starts a round: "steps" (a quorum has done inner_steps), "tokens" (all peers together have '
         '`every` unaveraged tokens) or "time" (`every` seconds after the last outer step)',
@@ -84,7 +84,10 @@ class RoundSection(Section):
         description="inner steps that a peer may train while its round is in flight; 0 disables it, and with a token "
         "budget and no stages, inner_steps / fragments means no limit",
     )
-    merge: Literal["carry", "mix", "overwrite", "eager", "delay"] = Field(
+    merge: Annotated[
+        Literal["carry", "mix", "overwrite", "eager", "delay"],
+        Since(1, ("carry", "mix", "overwrite", "eager", "delay")),
+    ] = Field(
         description='how to merge overlapped steps: "carry" keeps them; "mix", "overwrite", "eager" and "delay" are '
         "other published rules"
     )
@@ -97,12 +100,12 @@ class RoundSection(Section):
         le=1,
         description='fraction of a peer\'s own update that merge = "eager" applies before the average arrives',
     )
-    average: Literal["mean", "radial"] = Field(
+    average: Annotated[Literal["mean", "radial"], Since(1, ("mean", "radial"))] = Field(
         default="mean",
         description='how to average contributions: weighted "mean", or "radial", which is the mean norm times the mean '
         "direction for each tensor (arXiv 2604.21428)",
     )
-    weights: Weights = Field(
+    weights: Annotated[Weights, Since(1, ("tokens", "tokens2/steps", "equal"))] = Field(
         default="tokens",
         description='weight of a contribution in the average: "tokens", "tokens2/steps" (tokens squared / inner steps, '
         'arXiv 2604.21428) or "equal"',
@@ -132,7 +135,12 @@ class RoundSection(Section):
         description="with robust: a granted speed counts only while the update agrees with most others, and an update "
         "that is clipped by half or more counts for few tokens",
     )
-    pace: Annotated[Literal["slowest", "majority"], Since(4, "majority"), NewRuns("majority")] = Field(
+    pace: Annotated[
+        Literal["slowest", "majority"],
+        Since(1, "slowest"),
+        Since(4, "majority"),
+        NewRuns("majority"),
+    ] = Field(
         default="slowest",
         description='whose links a round waits for: the "slowest" member\'s, or those of the faster "majority", while '
         "slower members contribute a rotating share of the chunks",
@@ -142,7 +150,7 @@ class RoundSection(Section):
     )
     # The sum of tokens along the chain must fit in 63 bits.
     weight_cap: Count = Field(le=2**40, description="maximum tokens that one contribution counts for")
-    stale: Rule = Field(
+    stale: Annotated[Rule, Since(1, ("keep", "shorten", "discount", "drop"))] = Field(
         default="keep",
         description='how to treat a contribution that missed rounds: "keep" it, "shorten" it to the length of one '
         "round (a budget in tokens then counts only what is left, and nodes that train through rounds drop it after "

@@ -9,7 +9,6 @@ from atoll.node.organiser.drafts.settings import NEW_RUN
 from atoll.node.organiser.steering.changes import BELONGING
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.rules.field_marks import fields_of
-from atoll.protocol.rules.inner_optimizers import INNER_OPTIMIZERS
 from atoll.protocol.rules.manifest import OPTIONAL, Manifest
 from atoll.protocol.rules.phases import FIXED
 from atoll.protocol.rules.versions import FEATURES, TYPED_TABLES, Feature
@@ -59,16 +58,14 @@ def test_the_omitted_values():
 
 
 def test_the_first_versions():
+    """test_choices.py has those of the choices."""
     expected = [
         Feature(2, "state", "buffers"),
-        Feature(3, "inner", "decay", "wsd"),
         Feature(3, "round", "robust"),
         Feature(3, "outer", "group_scaling"),
-        Feature(3, "access", "admit", "ticket"),
         Feature(3, "stages", "count"),
         Feature(4, "access", "steerable"),
         Feature(4, "access", "banned"),
-        Feature(4, "round", "pace", "majority"),
         Feature(4, "round", "allowance"),
         Feature(4, "round", "check"),
         Feature(4, "stages", "count", above=32),
@@ -88,7 +85,6 @@ def test_the_first_versions():
         Feature(5, "model", "added_rows", is_any_value=True),
         Feature(5, "model", "dequantize", is_any_value=True),
         Feature(5, "data", "reader", is_any_value=True),
-        Feature(6, "budget", "by", "tokens"),
         Feature(6, "data", "reader", above=2),
         Feature(7, "data", "reader", above=3),
         Feature(7, "model", "license_hash", is_any_value=True),
@@ -98,15 +94,14 @@ def test_the_first_versions():
         Feature(8, "state", "selective"),
         Feature(8, "tuning", "until"),
         Feature(10, "data", "sampling", above=2),
-        Feature(9, "codec", "name", "int2"),
         *(Feature(9, "data", key, is_any_value=True) for key in ("rehearsal", "fill", "hold_out")),
         Feature(7, "round", "reclaim"),
         Feature(10, "round", "strict"),
         Feature(7, "state", "exact"),
         *(Feature(7, "tuning", key) for key in ("server", "expires", "changes", "max_tokens", "keep")),
-        *(Feature(o.version, "inner", "optimizer", o.name) for o in INNER_OPTIMIZERS.values() if o.version > 1),
     ]
-    assert sorted(FEATURES, key=str) == sorted(expected, key=str)
+    fields = [feature for feature in FEATURES if feature.value is None]
+    assert sorted(fields, key=str) == sorted(expected, key=str)
 
 
 def test_the_values_of_new_runs():
