@@ -27,7 +27,7 @@ from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.settings import as_tables, as_values
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ManifestError, NonFinite, StateError, UsageError
-from atoll.protocol.codecs import DENSITIES, CodecName
+from atoll.protocol.codecs import DENSITIES, CodecName, has_density
 from atoll.protocol.codecs.sparse import NEW_DENSITY
 from atoll.protocol.diloco.robust import FEWEST
 from atoll.protocol.rules.manifest import Manifest, Scalar
@@ -165,7 +165,7 @@ def create_run(
         if not weights.isfinite().all():
             raise NonFinite(f"{tensor} contains NaN or infinite values; initialise the model before creating the run")
     model_table: dict[str, Scalar] = {"source": "module", "name": tensors.class_name[:200]}
-    density = given.values.get("codec.density") if codec_name == "sparse" else None
+    density = given.values.get("codec.density") if has_density(codec_name) else None
     if density in DENSITIES and not given.values.get("state.exact") and (spacing := inventory.sparse_spacing(density)):
         model_table["buffer_spacing"] = spacing
         initial[GAP.name] = torch.zeros(GAP.shape, dtype=torch.float32, device="cpu")
@@ -222,7 +222,7 @@ def _run_settings(
         given = given.with_group(peers, may_divide=is_steerable)
     if is_steerable:
         given = given.with_defaults({"protocol": max(COUNTING_PROTOCOL, lowest_version(as_tables(given.values)))})
-    if given.values.get("codec.name") == "sparse":
+    if has_density(given.values.get("codec.name")):
         given = given.with_defaults({"codec.density": NEW_DENSITY})
     if not is_batch_known and "round.inner_steps" in given.values:
         room = 4 * given.values["round.inner_steps"] * LARGEST_BATCH

@@ -12,6 +12,7 @@ from atoll.node.models.presets import PRESETS
 from atoll.node.organiser.drafts.manifest_draft import DERIVED, PINNED, complete
 from atoll.node.organiser.drafts.scaling import seats
 from atoll.node.organiser.drafts.spellings import normalised
+from atoll.protocol.codecs import has_density
 from atoll.protocol.rules.manifest import Manifest, RoundSection
 
 from .link import Link
@@ -114,7 +115,8 @@ def changed(manifest: Manifest, changes: Mapping[str, Any]) -> Manifest:
     if "preset" in changes.get("model", {}):
         sizes = PRESETS[raw["model"]["preset"]].items()
         bare["model"] = {key: value for key, value in bare["model"].items() if (key, value) not in sizes}
-    if isinstance(codec := changes.get("codec"), Mapping) and codec.get("name", "sparse") != "sparse":
+    codec = changes.get("codec")
+    if isinstance(codec, Mapping) and "name" in codec and not has_density(codec["name"]):
         del bare["codec"]["density"]
     if changes.get("data"):
         bare["data"] = {key: value for key, value in bare["data"].items() if ("data", key) not in PINNED}

@@ -224,7 +224,7 @@ def check_rows(rows: Iterable[Row]) -> None:
                 f'"{row.manifest.codec.name}" and error_feedback = {row.manifest.codec.error_feedback:g}; choose a '
                 'lossy codec with error feedback, or left_out = "drop"'
             )
-        if row.scenario.rank and row.manifest.codec.name == "lowrank":
+        if row.scenario.rank and row.manifest.codec.kind.has_factors:
             raise ConfigError(
                 f'row {row.name!r}: manifest.codec.name = "lowrank" already sends factors; remove scenario.rank'
             )

@@ -64,7 +64,7 @@ def _server_load(manifest: Manifest, records: list[Record], is_server: Callable[
     # A server's record states its relay's cap in place of its upload rate.
     rate = max((record.upload for record in records if is_server(record.peer)), default=0.0)
     seated = [record for record in records if record.state in ("training", "averaging") and record.step_time]
-    if not rate or not seated or manifest.codec.name == "lowrank":
+    if not rate or not seated or manifest.codec.kind.has_factors:
         return 0.0
     hidden = sum(not record.reachable for record in seated)
     update_bytes = get_codec(manifest.codec.format).encoded_size(manifest.state.parameters)

@@ -27,7 +27,7 @@ from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.settings import read_value
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import UsageError
-from atoll.protocol.codecs import DENSITIES
+from atoll.protocol.codecs import DENSITIES, get_codec, has_density
 from atoll.protocol.codecs.sparse import KEPT
 from atoll.protocol.rules.inner_optimizers import inner_optimizer
 from atoll.protocol.rules.manifest import MAX_FRAGMENTS, Manifest
@@ -62,13 +62,15 @@ def fixed(given: RunSettings) -> dict[str, Any]:
         found = {"codec": "sparse", "density": given.values[_DENSITY]} | found
     elif not given.allows(_DENSITY):
         found["density"] = KEPT
+    codec = found.get("codec")
+    has_factors = codec is not None and get_codec(codec).has_factors
     refused = {
         f"{_DENSITY} must be 64, 128 or 256": found.get("density", KEPT) not in DENSITIES,
-        f"{_DENSITY} needs --codec sparse": _DENSITY in given.values and found["codec"] != "sparse",
+        f"{_DENSITY} needs --codec sparse": _DENSITY in given.values and not has_density(codec),
         "--stages: the least is 1": found.get("stages", 1) < 1,
         "--max-group: a plan needs groups of at least 2": found.get("max_group", 2) < 2,
         f"--fragments: the most is {MAX_FRAGMENTS}": found.get("fragments", 1) > MAX_FRAGMENTS,
-        "--codec: lowrank cannot be planned; use it with `atoll manifest new`": found.get("codec") == "lowrank",
+        f"--codec: {codec} cannot be planned; use it with `atoll manifest new`": has_factors,
         "budget.rounds follows from the token budget in a plan; give --tokens instead": "budget.rounds" in given.values,
     }
     if any(refused.values()):
@@ -153,7 +155,7 @@ def guards(given: RunSettings) -> dict[str, Any]:
     is_by_tokens = values.get("round.by", "tokens") == "tokens" and values.get("budget.by", "tokens") == "tokens"
     job_fields: dict[str, Any] = {
         "is_divided": bool(values.get("round.nodes")),
-        "counts_tokens": is_by_tokens and given.allows("budget.by"),
+        "counts_tokens": is_by_tokens and given.allows("budget.by", "tokens"),
     }
     if values.get("round.robust"):
         allowance = values.get("round.allowance", 0)
@@ -234,7 +236,7 @@ def planned(given: RunSettings, found: Prediction, *, is_counted: bool = True) -
     values = {FLAGS[name]: getattr(plan, name) for name in _SEARCHED if name != "stages" or plan.stages > 1}
     if found.trains_through and plan.fragments == 1:
         del values["round.overlap"]  # It is the default, and the other defaults assume that rounds use little of it.
-    if plan.codec == "sparse":
+    if has_density(plan.codec):
         values[_DENSITY] = plan.density
     values["inner.optimizer"] = found.job.optimizer
     if found.job.silence != Job.silence:

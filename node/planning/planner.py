@@ -29,7 +29,6 @@ from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
-from atoll.protocol.rules.versions import NEWEST_PROTOCOL
 from atoll.protocol.watch.attendance.hours import ALWAYS, Hours, read_hours
 
 from . import DEFAULT_NODES, DOWNTIME, MAX_TICKET_GROUP, RTT, flaws, given_settings, report, units
@@ -294,7 +293,7 @@ def make_plan(options: PlanOptions) -> Plan:
         options = replace(options, epochs=TUNING_EPOCHS)
     check_options(options)
     options = options.with_tokenizer()
-    if deadline is not None and options.given.allows("inner.decay"):
+    if deadline is not None and options.given.allows("inner.decay", DECAY_BY_DATE):
         options = replace(options, given=options.given.with_defaults({"inner.decay": DECAY_BY_DATE}))
     given = resolved(options.given)
     rehearsing.check_wanted(given.values, given_settings.model_fields(given), given.model.stages or 1)
@@ -486,7 +485,7 @@ def _job(options: PlanOptions, given: RunSettings, shape: ModelShape, kinds: Seq
     choice = given.model
     default_optimizer = "adamw" if choice.model or options.is_tuned else "muon"
     has_own_data = options.has_data or options.is_tuned or options.output is not None
-    default_pace = Job.pace if given.allows("round.pace") else "slowest"
+    default_pace = Job.pace if given.allows("round.pace", Job.pace) else "slowest"
     return Job(
         shape,
         tuple(kinds),
@@ -500,7 +499,7 @@ def _job(options: PlanOptions, given: RunSettings, shape: ModelShape, kinds: Seq
         is_pretrained=choice.model is not None or choice.lora is not None,
         is_tuned=options.is_tuned,
         data=DataCost() if has_own_data else assumed_cost(shape),
-        protocol=given.values.get("protocol", NEWEST_PROTOCOL),
+        protocol=given.limit.version,
         mfu=options.mfu or MFU,
         is_mfu_fixed=bool(options.mfu),
         rtt=units.read_seconds(options.rtt, "--rtt", may_be_zero=True),

@@ -11,6 +11,7 @@ from typing import Any
 from atoll.node.monitor.console import several
 from atoll.protocol.archive.quota import checkpoints_within, kept_steps
 from atoll.protocol.base.units import format_rate, human_bytes
+from atoll.protocol.codecs import get_codec, has_density
 from atoll.protocol.rules.counting.work import OPEN_SPEED
 from atoll.protocol.rules.inner_optimizers import inner_optimizer
 from atoll.protocol.rules.pace import acceptable
@@ -62,7 +63,7 @@ def to_json(found: Prediction, remedy: str = REMEDY, *, waits: bool = False) -> 
     if waits and found.fits and limit not in (None, "pipeline", "spare nodes"):
         explanation = WAITING
     settings = asdict(found.settings)
-    if found.settings.codec != "sparse":
+    if not has_density(found.settings.codec):
         del settings["density"]
     return {
         "fits": found.fits,
@@ -219,7 +220,7 @@ def warnings(found: Prediction, remedy: str = REMEDY) -> list[str]:
     notes = _four_bits(found)
     if flaw := flaws.describe(found):
         notes.append(f"{flaw}, which lowers sample efficiency; {remedy}")
-    if found.settings.codec == "sparse":
+    if get_codec(found.settings.codec).is_sparse:
         notes.append(
             "the sparse codec raised the loss by about 6 % in small trials with density 64, and by 1 % with 256; "
             "faster links or a larger traffic budget avoid it"
@@ -381,7 +382,7 @@ def _rows(
 
 def _describe_settings(prediction: Prediction) -> str:
     settings = prediction.settings
-    density = f" with density {settings.density}" if settings.codec == "sparse" else ""
+    density = f" with density {settings.density}" if has_density(settings.codec) else ""
     parts = [
         f"batch {settings.batch}",
         several(settings.inner_steps, "inner step"),

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from atoll.node.organiser.drafts.run_settings import RunSettings
-from atoll.protocol.codecs import DENSITIES
+from atoll.protocol.codecs import DENSITIES, get_codec
 from atoll.protocol.codecs.sparse import KEPT
 from atoll.protocol.watch.attendance.hours import ALWAYS, Hours
 
@@ -161,7 +161,7 @@ def _dense_formats(plan: Prediction, fixed: Mapping[str, Any]) -> list[Format]:
 
 
 def _sparse_formats(plan: Prediction, fixed: Mapping[str, Any]) -> list[Format]:
-    if fixed.get("codec", "sparse") != "sparse":
+    if "codec" in fixed and not get_codec(fixed["codec"]).is_sparse:
         return []
     members = math.ceil(plan.replicas / plan.groups)
     densities = [fixed["density"]] if "density" in fixed else DENSITIES
@@ -182,6 +182,6 @@ def _variants(plan: Prediction, fixed: Mapping[str, Any], formats: Sequence[Form
             overlap = length // settings.fragments
         for codec, density in formats:
             variant = replace(settings, inner_steps=length, overlap=overlap, codec=codec, density=density)
-            lacks_rounds = codec == "sparse" and "codec" not in fixed and steps / length < SPARSE_ROUNDS
+            lacks_rounds = get_codec(codec).is_sparse and "codec" not in fixed and steps / length < SPARSE_ROUNDS
             if variant == settings or not lacks_rounds:
                 yield variant

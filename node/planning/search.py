@@ -11,7 +11,7 @@ from typing import Any
 from atoll.node.organiser.drafts import scaling
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.rates import format_rate
-from atoll.protocol.codecs import DENSITIES
+from atoll.protocol.codecs import DENSITIES, get_codec, has_density
 from atoll.protocol.codecs.sparse import KEPT
 from atoll.protocol.rules.manifest_checks import MAX_FRAGMENTS
 from atoll.protocol.rules.stages import MAX_STAGES
@@ -82,9 +82,10 @@ def choose(job: Job, fixed: Mapping[str, Any], *, may_cut: bool = True) -> Predi
 def _formats(job: Job, fixed: Mapping[str, Any]) -> list[Format]:
     """Return the formats that may be chosen, in the order of their cost in learning."""
     densities = [fixed["density"]] if "density" in fixed else DENSITIES[::-1]
-    sparse = [("sparse", density) for density in densities]
     if "codec" in fixed:
-        return sparse if fixed["codec"] == "sparse" else [(fixed["codec"], KEPT)]
+        name = fixed["codec"]
+        return [(name, density) for density in densities] if has_density(name) else [(name, KEPT)]
+    sparse = [("sparse", density) for density in densities]
     return [(codec, KEPT) for codec in dense_codecs(job.protocol)] + sparse
 
 
@@ -222,13 +223,14 @@ def _candidates(job: Job, fixed: Mapping[str, Any], stages: int, formats: Sequen
         lengths.append(min(math.ceil(lengths[-1] * GROWTH), longest))
     room = min(max(16, replicas + replicas // 4), MAX_MEMBERS)  # More volunteers than expected may come.
     sizes = [fixed["max_group"]] if "max_group" in fixed else [room, *(size for size in (128, 64) if size < replicas)]
-    plan = [(length, codec, KEPT) for length in lengths for codec, _ in formats if codec != "sparse"]
+    sparse = {codec for codec, _ in formats if get_codec(codec).is_sparse}
+    plan = [(length, codec, KEPT) for length in lengths for codec, _ in formats if codec not in sparse]
     lengths = [length for length in lengths if "codec" in fixed or steps / length >= SPARSE_ROUNDS]
-    plan += [(length, codec, density) for codec, density in formats if codec == "sparse" for length in lengths]
+    plan += [(length, codec, density) for codec, density in formats if codec in sparse for length in lengths]
     for length, codec, density in plan:
         for size in sizes:
             members = math.ceil(replicas / math.ceil(replicas / size))
-            if codec == "sparse" and "codec" not in fixed and not is_sparse_useful(density, members, job.protocol):
+            if codec in sparse and "codec" not in fixed and not is_sparse_useful(density, members, job.protocol):
                 continue
             nodes = replicas if job.is_divided and replicas <= size else 0
             settings = Settings(batch, length, codec, max_group=size, stages=stages, density=density, nodes=nodes)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from atoll.node.organiser.drafts.run_settings import STEERING_PROTOCOL, RunSettings
+from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.archive.disk_needs import RunSize, ServerDisk, server_disk
 from atoll.protocol.base.units import human_bytes
@@ -72,5 +72,5 @@ def planned_size(found: Prediction, given: RunSettings) -> RunSize:
         fragments=settings.fragments,
         stages=settings.stages,
         has_tickets=values.get("access.admit") == "ticket",
-        is_steerable=values.get("access.steerable", values.get("protocol", STEERING_PROTOCOL) >= STEERING_PROTOCOL),
+        is_steerable=values.get("access.steerable", given.allows("access.steerable")),
     )

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from atoll.node.organiser.drafts.run_settings import NAMED_DATA, RunSettings
 from atoll.protocol.base.rates import LINE_BYTES
 from atoll.protocol.base.units import human_bytes
+from atoll.protocol.codecs import get_codec
 from atoll.protocol.watch.attendance.hours import ALWAYS, SLOT, WEEK_SLOTS, Hours
 
 from . import flaws
@@ -234,7 +235,7 @@ class TrafficPlan:
         job = self.found.job
         settings = self.found.settings
         alternatives = {}
-        if settings.codec != "sparse":
+        if not get_codec(settings.codec).is_sparse:
             coarsest = dense_codecs(job.protocol)[-1]
             alternatives[f"--codec {coarsest}"] = predict(job, replace(settings, codec=coarsest))
         steps = 2 * settings.inner_steps

@@ -58,6 +58,7 @@ __all__ = [
     "Union",
     "averages_codec",
     "get_codec",
+    "has_density",
 ]
 
 
@@ -67,6 +68,11 @@ def get_codec(name: str) -> Codec:
     if codec is None:
         raise ConfigError(f"unknown codec {name!r}; choose one of {', '.join(CODECS)}")
     return codec
+
+
+def has_density(name: object) -> bool:
+    """Return whether ``codec.density`` applies to a value of ``codec.name``, which may be missing or invalid."""
+    return isinstance(name, str) and name in CODECS and CODECS[name].has_density
 
 
 def averages_codec(name: str) -> Codec:

@@ -34,6 +34,7 @@ class Codec(ABC):
     give the same bits on every machine.
 
     The attributes and :meth:`encoded_size` are all that the manifest, the planner and the sizing know of a codec.
+    Code asks for an attribute, and never compares names. Those that decide whether a manifest is valid are consensus.
     """
 
     name: str
@@ -48,6 +49,14 @@ class Codec(ABC):
     """Whether decoding gives back exactly what was encoded."""
     fixed: ClassVar[bool] = True
     """Whether the length of a payload depends only on the number of values."""
+    is_sparse: ClassVar[bool] = False
+    """Whether it sends only some of the values. It then needs error feedback, many rounds and an outer step without
+    momentum, and its averages grow with the members."""
+    has_density: ClassVar[bool] = False
+    """Whether ``codec.density`` selects among its forms."""
+    has_factors: ClassVar[bool] = False
+    """Whether it encodes the factors of matrices instead of the vector itself. It then needs error feedback,
+    ``codec.rank`` and the shapes of the tensors, and its bytes cannot be planned from the number of parameters."""
     level_bits: ClassVar[int] = 0
     """The bits of a value's code, if :mod:`.kernels_blocks` can multiply payloads without decoding them, or else 0."""
     is_noisy: ClassVar[bool] = False

@@ -15,6 +15,7 @@ class LowRank(Int4):
     name = "lowrank"
     summary = "matrices as factors"
     protocol = 1
+    has_factors = True
     loss_cost = 0.0
     """Plans do not offer this codec, whose cost depends on the rank."""
     device_encoder = ""

@@ -48,6 +48,8 @@ class Sparse(Codec):
     version = 2
     """Version 1 encoded averages as ``int8``."""
     lossless = False
+    is_sparse = True
+    has_density = True
     averages = "union"
     device_encoder = "sparse_torch"
     _invalid = "indices out of order, repeated or out of range, a magnitude that is too large, or nonzero padding"

@@ -55,7 +55,7 @@ def check_rank(manifest: Settings) -> None:
             f"round.least_steps = {manifest.round.least_steps} without codec.window does nothing; leave it out, or let "
             'the rank of codec.name = "lowrank" be re-estimated with codec.window = 10 and codec.kept = 0.9'
         )
-    if codec.name != "lowrank":
+    if not codec.kind.has_factors:
         if state.columns:
             raise ValueError(f'state.columns with codec.name = "{codec.name}" does nothing; leave it out')
         return
@@ -135,13 +135,13 @@ def check_fragments(manifest: Settings) -> None:
 def _check_single_fragment(manifest: Settings) -> None:
     """Refuse the settings that do nothing if the model is one fragment."""
     rules = manifest.round
-    is_lowrank = manifest.codec.name == "lowrank"
+    has_factors = manifest.codec.kind.has_factors
     advice = "with round.fragments = 1 does nothing; leave it out, or set round.fragments to 2 or more"
-    if manifest.state.layers and rules.average == "mean" and not is_lowrank:
+    if manifest.state.layers and rules.average == "mean" and not has_factors:
         raise ValueError(f"state.layers {advice}")
     if rules.packing != "balanced":
         raise ValueError(f'round.packing = "{rules.packing}" {advice}')
-    if is_lowrank or manifest.state.exact:
+    if has_factors or manifest.state.exact:
         _check_layout(manifest)
 
 

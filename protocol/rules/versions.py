@@ -171,6 +171,19 @@ def lowest_version(tables: Mapping[str, Any]) -> int:
     return max((feature.version for feature in FEATURES if feature.is_used(tables)), default=PROTOCOL)
 
 
+def version_of(key: str, value: object = True) -> int:
+    """Return the protocol version that one setting needs.
+
+    Args:
+        key: The dotted name of the field.
+        value: Its value. The default stands for the oldest use of a field that has no choices.
+    """
+    if key in CHOICES:
+        return CHOICES[key][str(value)]
+    section, _, name = key.partition(".")
+    return lowest_version({section: {name: value}})
+
+
 def check_version(tables: Mapping[str, Any], version: int) -> None:
     """Raise :class:`ValueError` if the tables use a feature that protocol ``version`` lacks."""
     for feature in sorted(FEATURES, key=lambda feature: feature.version):

@@ -42,7 +42,7 @@ from atoll.protocol.rules.manifest import (
     suggested_chunk,
     with_version,
 )
-from atoll.protocol.rules.versions import FILES_PROTOCOL, lowest_version
+from atoll.protocol.rules.versions import FILES_PROTOCOL, lowest_version, version_of
 from atoll.protocol.wire.messages import NO_DIGEST
 
 from .given import Given, keys_of, spelled
@@ -159,13 +159,14 @@ def with_usual_values(given: Given) -> Given:
         outer["momentum"] = 0.0
     if given.round.by != "steps":
         rules["grace"] = 0.0
-    if given.codec.name == "lowrank":
+    if given.codec.kind.has_factors:
         codec["error_feedback"] = LOW_RANK_FEEDBACK
-    if given.codec.name == "sparse":
+    # A run that older nodes can join keeps the only density that they know.
+    protocol = max(given.protocol, lowest_version(given.fields))
+    if given.codec.kind.has_density and version_of("codec.density", NEW_DENSITY) <= protocol:
+        codec["density"] = NEW_DENSITY
+    if given.codec.kind.is_sparse:
         codec["error_feedback"] = SPARSE_FEEDBACK
-        # A run that older nodes can join keeps the only density that they know.
-        if lowest_version({"codec": {"density": NEW_DENSITY}}) <= max(given.protocol, lowest_version(given.fields)):
-            codec["density"] = NEW_DENSITY
         wants_momentum = given.has("outer.optimizer") and given.outer.optimizer != "sgd"
         if not wants_momentum and not given.has("outer.momentum"):
             outer |= SPARSE_OUTER
@@ -178,7 +179,7 @@ def derived(given: Given, *, digest: bool = True) -> dict[str, Any]:
     if given.protocol in (PROTOCOL, FILES_PROTOCOL):
         full["protocol"] = max(given.protocol, protocol_needed(given), lowest_version(full))
     spec = spec_of(given.model)
-    if given.codec.name == "lowrank" and not given.codec.rank:
+    if given.codec.kind.has_factors and not given.codec.rank:
         full["codec"]["rank"] = max(min(LOW_RANK, largest_rank(_matrix_shapes(spec))), 1)
     state = full["state"]
     _complete_state(state, given, spec)
@@ -270,7 +271,7 @@ def _matrix_shapes(model: ModelSpec) -> list[tuple[int, int]]:
 def _complete_state(state: dict[str, Any], given: Given, model: ModelSpec) -> None:
     """Add the fields of ``[state]`` that describe the model's tensors. A digest of another layout is removed."""
     rules = given.round
-    has_factors = given.codec.name == "lowrank"
+    has_factors = given.codec.kind.has_factors
     is_radial = rules.average == "radial"
     largest = max(rows * columns for rows, columns in _matrix_shapes(model)) if has_factors else 0
     state.setdefault("parameters", model.parameters)
@@ -290,7 +291,7 @@ def _complete_state(state: dict[str, Any], given: Given, model: ModelSpec) -> No
 def _layout(table: Mapping[str, object], given: Given, model: ModelSpec, rank: int) -> ChunkLayout | None:
     """Return the layout for a ``[state]`` table, or None if it has none. The manifest's validation then says why."""
     rules = given.round
-    has_factors = given.codec.name == "lowrank"
+    has_factors = given.codec.kind.has_factors
     if rules.fragments > MAX_FRAGMENTS:
         return None
     try:

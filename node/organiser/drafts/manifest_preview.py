@@ -84,6 +84,7 @@ def _without_model(given: Given) -> dict[str, Any]:
         full["protocol"] = max(FILES_PROTOCOL, lowest_version(full))
     if "name" not in full:
         raise ManifestError("name: missing; expected the name of the run")
+    lacks_rank = given.codec.kind.has_factors and not given.codec.rank
     fields: dict[str, Any] = {}
     for name, field in Manifest.model_fields.items():
         if name == "stages":  # Most of this table depends on the model's tensors.
@@ -94,7 +95,7 @@ def _without_model(given: Given) -> dict[str, Any]:
         value: Any = full.get(name, field.default)
         section: Any = field.annotation
         if hasattr(section, "model_fields"):
-            if name == "state" or (value.get("name") == "lowrank" and not value.get("rank")):
+            if name == "state" or (name == "codec" and lacks_rank):
                 # These tables depend on the shapes of the model's tensors.
                 defaults = {key: item.default for key, item in section.model_fields.items() if name != "state"}
                 value = dict.fromkeys(section.model_fields, AUTO) | defaults | dict(value)

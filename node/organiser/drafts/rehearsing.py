@@ -16,14 +16,13 @@ from atoll.node.data.tokens.tokenizer import Tokenizer, load_tokenizer
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, DataConfig, HFModelConfig
 from atoll.protocol.base.errors import DataError, UsageError
-from atoll.protocol.rules.versions import NEWEST_PROTOCOL, lowest_version
 
 from . import scaling
 from .given import Tables
+from .protocol_limit import ProtocolLimit
 from .summaries import Notes
 
 KEY = "data.rehearsal"
-PROTOCOL = lowest_version({"data": {"rehearsal": scaling.REHEARSAL}})
 PASSES = 1.5
 """The cost of a rehearsed row relative to a trained one, which lacks the forward pass through the base."""
 NEARLY_ALL = 0.9
@@ -152,9 +151,8 @@ def _learns_template(model: Mapping[str, object]) -> bool:
 
 
 def _settings_obstacle(values: Mapping[str, object]) -> str | None:
-    limit = values.get("protocol", NEWEST_PROTOCOL)
-    if isinstance(limit, int) and limit < PROTOCOL:
-        return f"it needs protocol {PROTOCOL}, and the limit is {limit}"
+    if obstacle := ProtocolLimit.of(values).obstacle(KEY):
+        return obstacle
     if values.get("data.examples") is False:
         return "it needs data.examples"
     if not values.keys() & {"data.path", "data.source"} or values.get("data.path") == ["stdlib"]:

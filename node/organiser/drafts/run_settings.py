@@ -17,10 +17,11 @@ from atoll.node.data.sources import split_weights
 from atoll.node.models.data_config import NEWEST_READER
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.toml_writer import toml_value
+from atoll.protocol.codecs import has_density
 from atoll.protocol.codecs.sparse import NEW_DENSITY
 from atoll.protocol.rules.field_marks import NewRuns, marked
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.versions import FEATURES, NEWEST_PROTOCOL, lowest_version
+from atoll.protocol.rules.versions import version_of
 from atoll.protocol.sync.file_list import split_paths
 
 from .data_checks import with_affordable_mixing
@@ -29,21 +30,16 @@ from .manifest_draft import build_manifest, rate_key, reads_bytes, verify
 from .model_choice import ModelChoice
 from .model_continued import continued_settings
 from .model_pins import new_model_settings
+from .protocol_limit import ProtocolLimit
 from .scaling import swarm_settings
 from .settings import EVERY, NEW_RUN, REHEARSAL, as_tables, choices_of, read_settings, read_value
 from .spellings import as_choice
-from .stage_drafts import LAYERS_PROTOCOL, check_cuttable
+from .stage_drafts import check_cuttable
 from .unused_settings import warn
 
 NAMED_DATA = ("stdlib", "private")
 BYTES = "bytes"
 """The value of ``--tokenizer`` for a model without one."""
-EXAMPLES_PROTOCOL = lowest_version({"data": {"examples": True}})
-READER_PROTOCOL = lowest_version({"data": {"reader": 2}})
-RECLAIM_PROTOCOL = lowest_version({"round": {"reclaim": True}})
-SAMPLING_PROTOCOL = lowest_version({"data": {"sampling": 2}})
-SPARING_PROTOCOL = lowest_version({"data": {"sampling": 3}})
-STEERING_PROTOCOL = lowest_version({"access": {"steerable": True}})
 WITH_ROBUST = tuple(key for key, new in marked(Manifest, NewRuns) if new.needs_robust)
 """The features of new runs that only robust merging uses."""
 MERGE_RULE = ("merge", "mix", "eager")
@@ -100,8 +96,7 @@ class RunSettings:
                 raise UsageError(f"{FLAG_OF.get(key, '--data')} and --set give {key} different values; leave out one")
         if "model.cuts" in values:
             values.setdefault("stages.count", values["model.cuts"].count(",") + 2)
-        if not 1 <= values.get("protocol", 1) <= NEWEST_PROTOCOL:
-            raise UsageError(f"protocol {values['protocol']}: this atoll speaks versions 1 to {NEWEST_PROTOCOL}")
+        ProtocolLimit.of(values).check()
         # A folder of that name is a tokenizer like any other.
         wants_bytes = values.get("model.tokenizer") == BYTES and not os.path.isdir(BYTES)
         if wants_bytes:
@@ -135,10 +130,13 @@ class RunSettings:
         """Return these settings with the values of ``defaults`` for the keys that were not given."""
         return replace(self, values={**defaults, **self.values})
 
-    def allows(self, key: str) -> bool:
-        """Return whether the limit on the protocol version, if any, permits the field ``key``."""
-        limit = self.values.get("protocol", NEWEST_PROTOCOL)
-        return all(feature.version <= limit for feature in FEATURES if f"{feature.section}.{feature.key}" == key)
+    @property
+    def limit(self) -> ProtocolLimit:
+        return ProtocolLimit.of(self.values, self.assigned)
+
+    def allows(self, key: str, value: object = True) -> bool:
+        """Return whether the limit on the protocol version, if any, permits a field, or this value of it."""
+        return self.limit.allows(key, value)
 
     def with_new_features(self, peers: int | None = None) -> RunSettings:
         """Return these settings :meth:`with_features` and :meth:`with_group` for so many ``peers``."""
@@ -151,7 +149,7 @@ class RunSettings:
             features["outer.group_scaling"] = False
         if not self.values.get("round.robust", True):
             features = {key: value for key, value in features.items() if key not in WITH_ROBUST}
-        return self.with_defaults({key: value for key, value in features.items() if self.allows(key)})
+        return self.with_defaults(self.limit.allowed(features))
 
     def with_group(self, peers: int | None, *, may_divide: bool = True) -> RunSettings:
         """Return these settings with the batch of all nodes and the quorum for ``peers`` nodes, or lanes."""
@@ -191,7 +189,8 @@ class RunSettings:
         given = as_tables(self.without(*_RESOLVED).values).get("model", {})
         # A checkpoint's fields replace a flag, but not a --set.
         table = given | self.model.table() | {key: given[key] for key in given if f"model.{key}" in self.assigned}
-        return table if self.values.get("protocol", NEWEST_PROTOCOL) < 4 else new_model_settings(table) | table
+        # The fields that describe a Hugging Face model all came with the same version.
+        return new_model_settings(table) | table if self.allows("model.multimodal") else table
 
     def manifest(self, model: Mapping[str, Any], **options: Any) -> Manifest:
         """Return the manifest for a ``[model]`` table. ``options`` are those of :func:`.build_manifest`."""
@@ -202,28 +201,22 @@ class RunSettings:
             key = rate_key(model, raw.setdefault("inner", {}))
             if raw["inner"].setdefault(key, self.lr) != self.lr:
                 raise UsageError(f"--lr and --set give inner.{key} different values; leave out one of them")
-        limit = self.values.get("protocol", NEWEST_PROTOCOL)
-        if limit >= STEERING_PROTOCOL:
+        if self.allows("access.steerable"):
             raw.setdefault("access", {}).setdefault("steerable", True)
-        if self.values.get("codec.name") == "sparse" and self.allows("codec.density"):
+        if has_density(self.values.get("codec.name")) and self.allows("codec.density"):
             raw["codec"].setdefault("density", NEW_DENSITY)
-        if limit < LAYERS_PROTOCOL and raw["stages"].get("count", 1) != 1:
+        if raw["stages"].get("count", 1) != 1 and not self.allows("model.layer_hashes"):
             check_cuttable(model, is_protocol_3=True)
         if (options.get("tokens") or options.get("epochs")) and "round.by" not in self.values:
             raw.get("budget", {}).pop("by", None)  # It needs rounds by tokens. `counting_tokens` sets both.
         manifest = self.counting_tokens(build_manifest(raw, **options))
         manifest = self.with_merge_rule(with_affordable_mixing(manifest, options.get("peers")))
-        if manifest.protocol > limit:
-            tables = manifest.model_dump()
-            newer = (f"{f.section}.{f.key}" for f in FEATURES if f.version > limit and f.is_used(tables))
-            cause = next(map(self._spelled, newer), "anything but a built-in byte-level model on a small text folder")
-            raise UsageError(f"{cause} needs protocol {manifest.protocol}; leave out that or --protocol {limit}")
-        return manifest.replace(protocol=limit) if "protocol" in self.assigned else manifest
+        return self.limit.apply(manifest, self._spelled)
 
     def counting_tokens(self, manifest: Manifest) -> Manifest:
         """Return ``manifest`` with the features that build on counted tokens, unless they are ruled out."""
         rules = manifest.round
-        if not (rules.by == "tokens" and rules.nodes and self.allows("budget.by")):
+        if not (rules.by == "tokens" and rules.nodes and self.allows("budget.by", "tokens")):
             return manifest
         manifest = manifest.replace(budget={"by": self.values.get("budget.by", "tokens")})
         if manifest.budget.by == "tokens" and self.allows("round.reclaim"):
@@ -290,18 +283,20 @@ class RunSettings:
         ``data.rehearsal`` is left to :mod:`.rehearsing`, which needs the size of the data.
         """
         fields = as_tables(self.without(*_PATHS, "data.text_field", REHEARSAL).values).get("data", {})
-        limit = self.values.get("protocol", NEWEST_PROTOCOL)
-        if limit < EXAMPLES_PROTOCOL and (keys := [key for key in _EXAMPLE_KEYS if self.values.get(key)]):
-            cause = self._spelled(keys[0])
-            raise UsageError(f"{cause} needs protocol {EXAMPLES_PROTOCOL}; leave out that or --protocol {limit}")
-        is_whole = fields.pop("examples", limit >= EXAMPLES_PROTOCOL)
-        reader = fields.pop("reader", is_whole and limit >= READER_PROTOCOL)
+        for key in _EXAMPLE_KEYS:
+            if self.values.get(key):
+                self.limit.require("data.examples", self._spelled(key))
+        is_whole = fields.pop("examples", self.allows("data.examples"))
+        reader = fields.pop("reader", is_whole)
         if reader is True:  # Any reader will do, so it is the newest that the protocol has.
-            reader = max(n for n in range(2, NEWEST_READER + 1) if lowest_version({"data": {"reader": n}}) <= limit)
+            reader = self.limit.newest("data.reader", range(2, NEWEST_READER + 1))
         if "weights" in fields and not reader:
-            raise UsageError(f"weights need protocol {READER_PROTOCOL}, data.examples and data.reader; leave them out")
+            needed = version_of("data.reader")
+            raise UsageError(f"weights need protocol {needed}, data.examples and data.reader; leave them out")
         if fields.get("sampling") == 1:  # Older nodes would reject the key.
             del fields["sampling"]
-        elif "sampling" not in fields and is_whole and limit >= SAMPLING_PROTOCOL:
-            fields["sampling"] = 3 if limit >= SPARING_PROTOCOL and reader == NEWEST_READER else 2
+        elif "sampling" not in fields and is_whole:
+            sampling = self.limit.newest("data.sampling", (2, 3) if reader == NEWEST_READER else (2,))
+            if sampling is not None:
+                fields["sampling"] = sampling
         return fields | ({"examples": True} if is_whole else {}) | ({"reader": reader} if reader else {})

@@ -378,7 +378,7 @@ def trains_through(given: Given) -> bool:
 def outer_settings(given: Given, steps: float, peers: int) -> dict[str, Scalar]:
     """Return the fields of ``[outer]`` for a run in which each peer takes ``steps`` steps."""
     has_own_step = given.has("outer.optimizer", "outer.momentum")
-    if given.codec.name == "sparse":
+    if given.codec.kind.is_sparse:
         is_scalable = given.codec.density > KEPT and not has_own_step
         return {"lr": sparse_outer_rate(peers)} if is_scalable else {}
     is_short_lora = is_lora(given.model) and steps < SHORT_LORA_STEPS
@@ -389,7 +389,8 @@ def outer_settings(given: Given, steps: float, peers: int) -> dict[str, Scalar]:
 
 def _has_lora_step(given: Given) -> bool:
     has_overlap = given.round.overlap > 0 or trains_through(given)
-    is_plain = given.codec.name not in ("sparse", "lowrank") and not has_overlap
+    codec = given.codec.kind
+    is_plain = not (codec.is_sparse or codec.has_factors or has_overlap)
     return is_lora(given.model) and is_plain and not given.has("outer.optimizer", "outer.momentum")
 
 

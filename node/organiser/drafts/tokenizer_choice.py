@@ -13,7 +13,6 @@ from atoll.node.models.presets import LICENCE
 from atoll.node.models.presets import TOKENIZER as TOKENIZER
 from atoll.protocol.base.errors import ConfigError, NetworkError
 from atoll.protocol.base.filesystem import folder_digest
-from atoll.protocol.rules.versions import FILES_PROTOCOL
 
 from .run_settings import NAMED_DATA, RunSettings
 from .summaries import Notes
@@ -47,7 +46,7 @@ def with_tokenizer(given: RunSettings) -> tuple[RunSettings, Notes]:
         return given, Notes(["tokenizer: none, so each token is one byte"])
     if not _is_undecided(given):
         return given, Notes()
-    if given.data[0] in NAMED_DATA or given.values.get("protocol", FILES_PROTOCOL) < FILES_PROTOCOL:
+    if given.data[0] in NAMED_DATA or not given.limit.allows_files:
         return given, Notes.caution(BYTES_NOTE)
     if _is_tokenised(given):
         # Another tokenizer would accept many of the ids, and the export would then decode them to other words.
@@ -59,7 +58,7 @@ def with_tokenizer(given: RunSettings) -> tuple[RunSettings, Notes]:
 def takes_subwords(given: RunSettings) -> bool:
     """Return whether ``plan`` and ``host`` give a model :data:`TOKENIZER`, unless its data holds token ids."""
     is_named = bool(given.values.keys() & {"data.path", "data.source"}) and given.data[0] in NAMED_DATA
-    return _is_undecided(given) and not is_named and given.values.get("protocol", FILES_PROTOCOL) >= FILES_PROTOCOL
+    return _is_undecided(given) and not is_named and given.limit.allows_files
 
 
 def before_data(given: RunSettings, *, is_drafted: bool) -> tuple[RunSettings, Notes]:

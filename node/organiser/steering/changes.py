@@ -16,11 +16,12 @@ from atoll.node.models.data_config import SHARDED, DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.node.runtime.joining import read_address
 from atoll.protocol.base.errors import DataError, ManifestError, UsageError
+from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.field_marks import BelongsTo, marked
 from atoll.protocol.rules.manifest import OPTIONAL, Manifest
 from atoll.protocol.rules.phases import FIXED, check_change
 from atoll.protocol.rules.tables.tuning_section import TUNED_KEYS
-from atoll.protocol.rules.versions import lowest_version
+from atoll.protocol.rules.versions import lowest_version, version_of
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.watch.phase_rows import settings_of
 from atoll.protocol.wire.address import RunAddress, is_page_url, trim_address
@@ -30,11 +31,13 @@ from ..drafts.manifest_defaults import CHOSEN, PINNED, ROUNDS, Tables, complete,
 from ..drafts.manifest_draft import reads_bytes
 from ..drafts.manifest_verify import data_here, setting_problems
 from ..drafts.rehearsing import rehearsal_problem
-from ..drafts.run_settings import EXAMPLES_PROTOCOL, RECLAIM_PROTOCOL, RunSettings
+from ..drafts.run_settings import RunSettings
 from ..drafts.scaling import default_quorum, seats
 from ..drafts.settings import REHEARSAL, as_tables, read_settings
 from ..drafts.stage_drafts import stage_problems
 
+EXAMPLES_PROTOCOL = version_of("data.examples")
+RECLAIM_PROTOCOL = version_of("round.reclaim")
 _BELONGS = marked(Manifest, BelongsTo)
 BELONGING = {mark.choice: tuple(key for key, other in _BELONGS if other == mark) for _, mark in _BELONGS}
 """For each choice, the fields that return to their defaults when it changes."""
@@ -137,13 +140,14 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
         with as_released(released):
             raw["data"] = _data_table(raw, values, changed)
     # Only these need the model's files, which the organiser's machine may lack.
-    has_shapes = raw["codec"]["name"] == "lowrank" or raw["round"]["average"] == "radial"
+    has_factors = get_codec(raw["codec"]["name"]).has_factors
+    has_shapes = has_factors or raw["round"]["average"] == "radial"
     is_reshaped = has_shapes and bool(changed & {"codec.name", "round.average"})
     if "round.minority" in changed and raw["round"]["minority"]:
         is_reshaped = True
     if not has_shapes and current.round.fragments == 1:
         raw["state"]["layers"] = ()
-    if raw["codec"]["name"] != "lowrank":
+    if not has_factors:
         raw["state"]["columns"] = ()
     with as_released(released):
         raw = complete(raw, digest=False) if has_new_data or is_reshaped else _with_defaults(raw)
@@ -257,7 +261,7 @@ def _following(before: Mapping[str, Any], after: Mapping[str, Any], given: Colle
     fields = [field for field in (*ROUNDS, ("round", "stale"), *CHOSEN) if ".".join(field) not in given]
     old = _with_defaults(without(before, fields))
     # A rate that was raised for the sparse codec would overshoot with any other.
-    is_raised = before["codec"]["name"] == "sparse" and before["outer"]["lr"] > old["outer"]["lr"]
+    is_raised = get_codec(before["codec"]["name"]).is_sparse and before["outer"]["lr"] > old["outer"]["lr"]
     always = (*ROUNDS, ("outer", "lr")) if is_raised else ROUNDS
     fields = [(t, key) for t, key in fields if (t, key) in always or old[t].get(key) == before[t][key]]
     new = _with_defaults(without(after, fields))

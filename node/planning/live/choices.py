@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import product
 
 from atoll.node.organiser.drafts import scaling
-from atoll.protocol.codecs import DENSITIES, get_codec
+from atoll.protocol.codecs import DENSITIES, get_codec, has_density
 from atoll.protocol.codecs.sparse import KEPT, STRETCH, with_density
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.versions import lowest_version
@@ -37,7 +37,7 @@ class Choice:
     def of(cls, manifest: Manifest) -> Choice:
         rules = manifest.round
         codec = manifest.codec
-        density = codec.density if codec.name == "sparse" else KEPT
+        density = codec.density if codec.kind.has_density else KEPT
         return cls(codec.name, density, rules.inner_steps, rules.overlap, rules.nodes, rules.max_group)
 
     @property
@@ -69,7 +69,7 @@ class Choice:
         values: dict[str, int | float | str] = {}
         if self.codec != now.codec:
             values["codec.name"] = self.codec
-        if self.codec == "sparse" and self.format != now.format:
+        if has_density(self.codec) and self.format != now.format:
             values["codec.density"] = self.density
         if self.inner_steps != now.inner_steps:
             values["round.inner_steps"] = self.inner_steps

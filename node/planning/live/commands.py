@@ -181,8 +181,8 @@ def _check(manifest: Manifest) -> None:
     instead = "`atoll status` shows its links, and `atoll run set` changes its settings"
     if manifest.stage_manifests:
         raise UsageError(f"a live run with stages cannot be planned, because its lanes are not measured; {instead}")
-    if manifest.codec.name == "lowrank":
-        raise UsageError(f"a run with the lowrank codec cannot be planned; {instead}")
+    if manifest.codec.kind.has_factors:
+        raise UsageError(f"a run with the {manifest.codec.name} codec cannot be planned; {instead}")
 
 
 def trusted_survey(snapshot: Snapshot, now: float, *, has_key: bool = False) -> Survey:

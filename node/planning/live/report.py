@@ -15,6 +15,7 @@ from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.drafts.scaling import TESTED_GROUP
 from atoll.node.training.schedule import rate
 from atoll.protocol.base.units import format_progress, format_rate, human_bytes
+from atoll.protocol.codecs import has_density
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.pace import acceptable
 from atoll.protocol.rules.phases import Phase
@@ -283,7 +284,7 @@ def _changes(forecast: Forecast, current: Forecast) -> str:
     changed = choice.directions_from(now)
     parts = []
     if "compression" in changed:
-        density = f" with density {choice.density}" if choice.codec == "sparse" else ""
+        density = f" with density {choice.density}" if has_density(choice.codec) else ""
         parts.append(f"the codec to {choice.codec}{density}")
     if "length" in changed:
         parts.append(f"the rounds to {choice.inner_steps} inner steps")

@@ -13,6 +13,7 @@ from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.drafts.scaling import is_pretraining
 from atoll.node.organiser.steering.changes import revise
 from atoll.protocol.base.errors import ManifestError
+from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.phase_rows import settings_of
 from atoll.protocol.watch.recruiting import has_own_loop
@@ -298,7 +299,7 @@ def _fullness(forecast: Forecast) -> tuple[float, float]:
 def _has_enough_rounds(forecast: Forecast, current: Forecast) -> bool:
     """Return whether enough rounds would be left for a new sparse format, or for longer rounds."""
     choice = forecast.choice
-    is_newly_sparse = choice.codec == "sparse" and choice.format != current.choice.format
+    is_newly_sparse = get_codec(choice.codec).is_sparse and choice.format != current.choice.format
     if is_newly_sparse and forecast.rounds_left < SPARSE_ROUNDS:
         return False
     return choice.inner_steps <= current.choice.inner_steps or forecast.rounds_left >= MIN_ROUNDS
@@ -307,7 +308,7 @@ def _has_enough_rounds(forecast: Forecast, current: Forecast) -> bool:
 def _is_needlessly_sparse(forecast: Forecast, manifest: Manifest, kept: Collection[str]) -> bool:
     """Return whether a choice brings in a sparse format although a dense codec has less loss and fewer bytes."""
     choice = forecast.choice
-    if choice.codec != "sparse" or choice.format == manifest.codec.format or "codec.name" in kept:
+    if not get_codec(choice.codec).is_sparse or choice.format == manifest.codec.format or "codec.name" in kept:
         return False
     return not is_sparse_useful(choice.density, forecast.prediction.replicas, manifest.protocol)
 

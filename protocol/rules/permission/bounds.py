@@ -9,6 +9,7 @@ from fractions import Fraction
 from typing import Any
 
 from atoll.protocol.base.errors import ManifestError
+from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.tables.tuning_section import CODEC_KEYS, TUNED_KEYS
 from atoll.protocol.wire.transition import Base
@@ -115,14 +116,15 @@ def _check_sizes(signed: Manifest, after: Manifest) -> None:
 
 def _check_codec(signed: dict[str, Any], old: dict[str, Any], new: dict[str, Any]) -> None:
     """Check that the outer optimizer changes only with the codec, and only to what suits the new one."""
-    is_sparse = new["codec.name"] == "sparse"
-    if new["codec.name"] != old["codec.name"] and "lowrank" in (new["codec.name"], old["codec.name"]):
+    signed_codec, old_codec, new_codec = (get_codec(values["codec.name"]) for values in (signed, old, new))
+    is_sparse = new_codec.is_sparse
+    if new_codec is not old_codec and (new_codec.has_factors or old_codec.has_factors):
         raise ManifestError("the server may not change to or from the lowrank codec")
     for key in CODEC_KEYS:
         allowed = [old[key]]
-        if is_sparse != (old["codec.name"] == "sparse"):
+        if is_sparse != old_codec.is_sparse:
             allowed.append((_FOR_SPARSE if is_sparse else _FOR_DENSE)[key])
-            if is_sparse == (signed["codec.name"] == "sparse"):
+            if is_sparse == signed_codec.is_sparse:
                 allowed.append(signed[key])
         if new[key] not in allowed:
             raise ManifestError(f"the server may change {key} only to the usual value for a new codec")

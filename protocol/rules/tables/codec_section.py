@@ -7,7 +7,7 @@ from typing import Annotated, Self
 from pydantic import Field, model_validator
 
 from atoll.protocol.base.errors import VersionError
-from atoll.protocol.codecs import CODECS, DENSITIES, CodecName
+from atoll.protocol.codecs import CODECS, DENSITIES, Codec, CodecName
 from atoll.protocol.codecs.sparse import DENSITY_PROTOCOL, KEPT, STRETCH, with_density
 from atoll.protocol.rules.field_marks import BelongsTo, Since
 
@@ -51,13 +51,18 @@ class CodecSection(Section):
     )
 
     @property
+    def kind(self) -> Codec:
+        """The codec that ``name`` selects, for its properties. To encode or to count bytes, use :attr:`format`."""
+        return CODECS[self.name]
+
+    @property
     def format(self) -> str:
         """The name under which ``get_codec`` finds the run's codec. Unlike ``name``, it includes the density."""
         return with_density(self.name, self.density)
 
     @model_validator(mode="after")
     def _known_version(self) -> Self:
-        known = CODECS[self.name].version
+        known = self.kind.version
         if self.version != known:
             advice = "update atoll to take part" if self.version > known else "an older atoll is needed to take part"
             raise VersionError(
@@ -72,13 +77,13 @@ class CodecSection(Section):
         problems = []
         if self.density not in DENSITIES:
             problems.append(f"density = {self.density} is not supported; set it to 64, 128 or 256")
-        elif self.density != KEPT and self.name != "sparse":
+        elif self.density != KEPT and not self.kind.has_density:
             problems.append(
                 f'density = {self.density} with name = "{self.name}" does nothing; leave it out, or set name to '
                 '"sparse"'
             )
-        if self.name in ("sparse", "lowrank") and self.error_feedback == 0:
-            if self.name == "sparse":
+        if (self.kind.is_sparse or self.kind.has_factors) and self.error_feedback == 0:
+            if self.kind.is_sparse:
                 values_per_kept = STRETCH // max(self.density, 1)
                 lost = f"{values_per_kept - 1} of {values_per_kept} values"
                 usual = "0.95"
@@ -89,9 +94,9 @@ class CodecSection(Section):
                 f'name = "{self.name}" with error_feedback = 0 would discard {lost}; set error_feedback to {usual}, '
                 "or use another codec"
             )
-        if self.name == "lowrank" and self.rank == 0:
-            problems.append('name = "lowrank" needs a rank; set rank to 1 or more')
-        if self.window and self.name != "lowrank":
+        if self.kind.has_factors and self.rank == 0:
+            problems.append(f'name = "{self.name}" needs a rank; set rank to 1 or more')
+        if self.window and not self.kind.has_factors:
             problems.append(
                 f'window = {self.window} with name = "{self.name}", which has no rank to estimate; leave it out, or '
                 'set name to "lowrank"'
@@ -100,7 +105,7 @@ class CodecSection(Section):
             problems.append(f"window = {self.window} needs kept, a fraction between 0 and 1; set kept to 0.9")
         if self.kept and not self.window:
             problems.append(f"kept = {self.kept} without window does nothing; leave it out, or set window to 10")
-        if self.name != "lowrank" and self.rank:
+        if not self.kind.has_factors and self.rank:
             problems.append(
                 f'rank = {self.rank} with name = "{self.name}" does nothing; leave it out, or set name to "lowrank"'
             )

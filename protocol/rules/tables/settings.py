@@ -139,8 +139,8 @@ class Settings(Section):
             return "access.steerable = false"
         if self.stages.count > 1:
             return "stages"
-        if self.codec.name == "lowrank":
-            return "the lowrank codec"
+        if self.codec.kind.has_factors:
+            return f"the {self.codec.name} codec"
         if not self.round.nodes:
             return "round.nodes = 0"
         return "" if self.round.by == "tokens" else f'round.by = "{self.round.by}"'
@@ -148,7 +148,7 @@ class Settings(Section):
     @property
     def has_lossy_buffers(self) -> bool:
         """Whether the model's buffers pass through a lossy codec, in which small ones can vanish beside large ones."""
-        return self.state.buffers > 0 and not self.state.exact and self.codec.name != "float32"
+        return self.state.buffers > 0 and not self.state.exact and not self.codec.kind.lossless
 
     @property
     def most_speed(self) -> int:
