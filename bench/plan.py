@@ -98,6 +98,8 @@ def optimizer(presets: list[str], peers: int) -> Iterator[Row]:
 
     from atoll.node.models.catalog import spec_of
     from atoll.node.models.config import InnerConfig, ModelConfig
+    from atoll.node.models.device_batch import DeviceBatch
+    from atoll.node.models.loss import next_token_loss
     from atoll.node.training.optim import InnerOptimizer
 
     for preset in presets:
@@ -108,7 +110,7 @@ def optimizer(presets: list[str], peers: int) -> Iterator[Row]:
         inner, tokens = InnerOptimizer(network, InnerConfig()), torch.randint(256, (1, shape.context + 1))
         for _ in range(2):  # The first pass allocates the memory.
             began = time.process_time()
-            network.loss(tokens).backward()
+            next_token_loss(network, DeviceBatch.from_tokens(tokens)).backward()
             middle = time.process_time()
             inner.step(0.5)
             sequence, update = middle - began, time.process_time() - middle

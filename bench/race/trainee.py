@@ -14,6 +14,8 @@ import torch
 
 from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
+from atoll.node.models.device_batch import DeviceBatch
+from atoll.node.models.loss import next_token_loss
 from atoll.node.training.optim import InnerOptimizer
 
 from ..volunteers.shaped_run import BATCH, CONTEXT
@@ -94,7 +96,7 @@ class Trainee:
         self.optimizer.progress = min(kept * CONTEXT / self._orders.course.tokens, 1.0)
         tokens = self._samples.batch(np.arange(end - self.batch, end)).tokens
         self.optimizer.zero_grad()
-        self.model.loss(torch.from_numpy(tokens).long()).backward()
+        next_token_loss(self.model, DeviceBatch.from_tokens(torch.from_numpy(tokens).long())).backward()
         # The update comes after the sleep, within the library's step, and belongs to the set time as it does in atoll.
         due = began + self._volunteer.step_seconds * self.batch / BATCH
         time.sleep(max(due - self.optimizer.seconds - time.time(), 0))

@@ -51,17 +51,17 @@ def plain_step(learner: Any) -> Callable[[], float]:
     optimizer = torch.optim.AdamW(model.named.values(), fused=True)
 
     @torch.compile(dynamic=False, options={**UNTUNED})
-    def loss_of(tokens: torch.Tensor, positions: torch.Tensor | None) -> torch.Tensor:
+    def loss_of(inputs: torch.Tensor, targets: torch.Tensor, positions: torch.Tensor | None) -> torch.Tensor:
         if hasattr(model, "model"):
-            logits = model.model(input_ids=tokens[:, :-1], position_ids=positions, use_cache=False).logits
+            logits = model.model(input_ids=inputs, position_ids=positions, use_cache=False).logits
         else:
-            logits = model(tokens[:, :-1], positions)
-        return F.cross_entropy(logits.flatten(0, 1).float(), tokens[:, 1:].flatten())
+            logits = model(inputs, positions)
+        return F.cross_entropy(logits.flatten(0, 1).float(), targets.flatten())
 
     def step() -> float:
-        tokens, _, positions = to_device(batch, device)
+        copy = to_device(batch, device)
         with torch.autocast("cuda", torch.bfloat16):
-            loss = loss_of(tokens, positions)
+            loss = loss_of(copy.inputs, copy.targets, copy.positions)
         loss.backward()
         torch.nn.utils.clip_grad_norm_(model.named.values(), 1.0)
         optimizer.step()

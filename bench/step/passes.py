@@ -78,12 +78,12 @@ def padding(folder: Path, family: str, steps: int) -> bool:
     samples = ChatSamples(CHATS, CONTEXT)
     inner = InnerConfig(batch=len(CHATS), optimizer="adamw")
     learner: Any = Learner(config, inner, 100, 1, samples, spec_of(config).initial(), device="cpu")
-    tokens = torch.from_numpy(samples.all.tokens)
-    labels = tokens[:, 1:].masked_fill(~torch.from_numpy(samples.all.mask), -100)
+    tokens = torch.from_numpy(samples.all.inputs)
+    labels = torch.from_numpy(samples.all.targets).masked_fill(~torch.from_numpy(samples.all.mask), -100)
 
     def padded() -> float:
         total = 0.0
-        for inputs, wanted in zip(tokens[:, :-1].split(1), labels.split(1), strict=True):
+        for inputs, wanted in zip(tokens.split(1), labels.split(1), strict=True):
             loss = learner.model.model(inputs, labels=wanted, shift_labels=wanted, use_cache=False).loss / len(tokens)
             loss.backward()
             total += loss.item()

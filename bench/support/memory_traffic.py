@@ -12,6 +12,8 @@ from torch.utils._pytree import tree_leaves
 
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import ModelConfig
+from atoll.node.models.device_batch import DeviceBatch
+from atoll.node.models.loss import next_token_loss
 
 PRODUCTS = ("mm", "attention")
 """Parts of the names of the operations that are limited by arithmetic, and so are not counted."""
@@ -46,9 +48,10 @@ def bytes_per_token(preset: str, **sizes: int) -> float:
     totals = []
     for batch in (1, 2):
         network.zero_grad()
+        tokens = torch.zeros(batch, context + 1, dtype=torch.long)
         with mock.patch.object(F, "rms_norm", _fused_norm), TrafficCounter() as counter:
             with torch.autocast("cpu", torch.bfloat16):
-                loss = network.loss(torch.zeros(batch, context + 1, dtype=torch.long))
+                loss = next_token_loss(network, DeviceBatch.from_tokens(tokens))
             loss.backward()
         totals.append(counter.bytes)
     return (totals[1] - totals[0]) / context

@@ -30,7 +30,7 @@ class Batch(_Pair):
 
     Args:
         tokens: Token ids with shape [sequences, length + 1].
-        mask: With shape [sequences, length], whether the prediction of ``tokens[:, 1:]`` counts. None means that all
+        mask: With shape [sequences, length], whether the prediction of each target counts. None means that all
             count. Padding and the first token of an example never count.
         positions: With the shape of ``tokens``, each token's position in its example, counted from 0, or
             :data:`PADDING` after the last example of a sequence. None means that each sequence is one example. Only
@@ -52,6 +52,32 @@ class Batch(_Pair):
         batch = super().__new__(cls, tokens, mask)
         batch.positions = positions
         return batch
+
+    @property
+    def inputs(self) -> NDArray[np.int64]:
+        """The tokens that a model reads, with shape [sequences, length]."""
+        return self.tokens[:, :-1]
+
+    @property
+    def targets(self) -> NDArray[np.int64]:
+        """The token that follows each input."""
+        return self.tokens[:, 1:]
+
+    @property
+    def input_positions(self) -> NDArray[np.int64] | None:
+        """The positions of the inputs."""
+        return None if self.positions is None else self.positions[:, :-1]
+
+    @property
+    def length(self) -> int:
+        """The number of inputs in a sequence."""
+        return self.tokens.shape[1] - 1
+
+    def shortened(self, length: int) -> Batch:
+        """Return a copy with only the first ``length`` inputs of each sequence, and their targets."""
+        mask = None if self.mask is None else self.mask[:, :length].copy()
+        positions = None if self.positions is None else self.positions[:, : length + 1].copy()
+        return Batch(self.tokens[:, : length + 1].copy(), mask, positions)
 
     def rows(self, rows: slice | NDArray[np.int64]) -> Batch:
         """Return some of the sequences."""

@@ -13,6 +13,7 @@ from atoll.protocol.diloco.initial_weights import TensorSpec
 
 from .config import HFModelConfig, ModelConfig
 from .cuts import projection
+from .device_batch import DeviceBatch, select
 from .huggingface.balancing import add_routing, loss_of_routing
 from .huggingface.hf import HFSpec
 from .huggingface.hf_loading import outside_stage
@@ -24,7 +25,7 @@ from .huggingface.hf_network import (
     scored_output,
     use_views,
 )
-from .network import NextLogits, cross_entropy, select, targets_of, views_of
+from .network import NextLogits, Outputs, views_of
 from .spec import Floats, ModelSpec
 from .tensor_specs import matrices
 from .transformer import Block, RMSNorm, rotations, run_blocks
@@ -165,7 +166,7 @@ def build_stage(spec: CutModel, flat: Tensor, frozen_dtype: torch.dtype | None =
 
 
 class JoinedStages(nn.Module):
-    """Consecutive stages on one device, as a :class:`.network.Network` whose loss is only the cross-entropy."""
+    """Consecutive stages on one device, as a :class:`.network.Network` without chunks or a balancing loss."""
 
     logits_at_once: int | None = None
 
@@ -183,16 +184,9 @@ class JoinedStages(nn.Module):
             x = stage(x, positions, scored)
         return x
 
-    def loss(
-        self,
-        tokens: Tensor,
-        reduction: str = "mean",
-        mask: Tensor | None = None,
-        positions: Tensor | None = None,
-        scored: Tensor | None = None,
-    ) -> Tensor:
-        """See :meth:`.network.Network.loss`."""
-        return cross_entropy(self(tokens[:, :-1], positions, scored), targets_of(tokens, mask, scored), reduction, None)
+    def outputs(self, batch: DeviceBatch) -> Outputs:
+        """See :meth:`.network.Network.outputs`."""
+        return Outputs(self(batch.inputs, batch.positions, batch.scored))
 
     def predictor(self) -> NextLogits:
         """See :meth:`.network.Network.predictor`."""

@@ -15,17 +15,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from .config import ModelConfig
-from .network import (
-    NextLogits,
-    chunk_rows,
-    chunked_cross_entropy,
-    cross_entropy,
-    groups_cost_memory,
-    linear_head,
-    select,
-    targets_of,
-    views_of,
-)
+from .device_batch import DeviceBatch, select
+from .network import ChunkedHead, NextLogits, Outputs, chunk_rows, groups_cost_memory, linear_head, views_of
 from .tensor_specs import EMBEDDINGS, matrices, tensor_specs
 
 
@@ -113,20 +104,12 @@ class Transformer(nn.Module):
     def _hidden(self, tokens: Tensor, positions: Tensor | None) -> Tensor:
         return self.norm(run_blocks(self.blocks, F.embedding(tokens, self.embedding), self.turn, positions))
 
-    def loss(
-        self,
-        tokens: Tensor,
-        reduction: str = "mean",
-        mask: Tensor | None = None,
-        positions: Tensor | None = None,
-        scored: Tensor | None = None,
-    ) -> Tensor:
-        """See :meth:`.network.Network.loss`."""
-        hidden = select(self._hidden(tokens[:, :-1], positions), scored)
-        targets = targets_of(tokens, mask, scored)
-        if rows := chunk_rows(self.logits_at_once, targets.numel(), self.config.vocab):
-            return chunked_cross_entropy(hidden, linear_head(self.head), targets, reduction, None, rows)
-        return cross_entropy(F.linear(hidden, self.head), targets, reduction, None)
+    def outputs(self, batch: DeviceBatch) -> Outputs:
+        """See :meth:`.network.Network.outputs`."""
+        hidden = select(self._hidden(batch.inputs, batch.positions), batch.scored)
+        if rows := chunk_rows(self.logits_at_once, batch.scored_count, self.config.vocab):
+            return Outputs(hidden, ChunkedHead(linear_head(self.head), rows))
+        return Outputs(F.linear(hidden, self.head))
 
     def predictor(self) -> NextLogits:
         """See :meth:`.network.Network.predictor`."""

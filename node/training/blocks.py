@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from atoll.node.models.network import computing_losses_with
+from atoll.node.models.loss import computing_losses_with
 
 from .passes.compiled_code import CompiledCode, caching_custom_functions
 

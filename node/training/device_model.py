@@ -15,6 +15,7 @@ from torch import nn
 
 from atoll.node.data.samples import Batch
 from atoll.node.models.config import AnyModelConfig, InnerConfig, ModelConfig
+from atoll.node.models.device_batch import DeviceBatch
 from atoll.node.models.isolation import can_isolate
 from atoll.node.models.network import Network, chunk_rows
 from atoll.node.models.spec import ModelSpec
@@ -353,14 +354,14 @@ def may_compile(options: DeviceOptions, spec: ModelSpec, device: torch.device) -
     return device.type in SELF_COMPILING and can_isolate(spec.config)
 
 
-def to_device(batch: Batch, device: torch.device) -> tuple[torch.Tensor, torch.Tensor | None, torch.Tensor | None]:
-    """Return the tokens, the mask and the positions of a batch, as :meth:`Network.loss` takes them."""
+def to_device(batch: Batch, device: torch.device, scored: NDArray[np.int64] | None = None) -> DeviceBatch:
+    """Start to copy a batch to a device. Its arrays must be kept until the device has done so."""
 
     def moved(array: NDArray[Any]) -> torch.Tensor:
         return torch.from_numpy(array).to(device, non_blocking=True)
 
-    positions = None if batch.positions is None else moved(batch.positions)[:, :-1]
-    return moved(batch.tokens), None if batch.mask is None else moved(batch.mask), positions
+    optional = (None if array is None else moved(array) for array in (batch.mask, batch.positions, scored))
+    return DeviceBatch.from_tokens(moved(batch.tokens), *optional)
 
 
 def is_retryable(error: BaseException) -> bool:

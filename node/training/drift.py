@@ -12,9 +12,10 @@ from torch import Tensor
 
 from atoll.node.data.samples import Batch
 from atoll.node.models.huggingface.hf_network import HFNetwork
+from atoll.node.models.loss import token_divergences
 from atoll.node.models.network import Network
 
-from .rehearsal import rehearsal_passes, token_divergences
+from .rehearsal import rehearsal_passes
 
 KEPT_TOKENS = 1024
 """The base's likeliest tokens that are kept for each prediction. All others count as one token, which can only lower
@@ -60,7 +61,7 @@ class BaseReference:
     def _predictions(self) -> Iterator[Tensor]:
         """Yield for each batch the log-probabilities of its scored predictions, with shape [predictions, tokens]."""
         for batch in self._batches:
-            inputs = torch.from_numpy(batch.tokens[:, :-1]).to(self._device)
+            inputs = torch.from_numpy(batch.inputs).to(self._device)
             scored = torch.from_numpy(batch.mask).flatten().nonzero()[:, 0].to(self._device)
             yield F.log_softmax(self._logits(inputs, scored), dim=-1, dtype=torch.float32)
 

@@ -72,7 +72,7 @@ class Evaluator:
         """The last loss on each weighted source, by the name of its metric."""
         self.bytes = sum(map(predictions, self._batches))
         """The number of tokens that are scored."""
-        self.tokens = sum(batch.tokens[:, 1:].size for batch in self._batches)
+        self.tokens = sum(batch.targets.size for batch in self._batches)
         """The number of tokens in the scored sequences, including padding and others that a loss mask excludes."""
 
     @cached_property
@@ -106,6 +106,8 @@ class Evaluator:
         """Return the loss of the flat float32 ``params`` in nats per token, on one of ``every`` batches."""
         import torch
 
+        from atoll.node.models.loss import next_token_loss
+
         from .learner import within_memory
         from .passes.trimming import trim, trimmed_lengths
 
@@ -117,7 +119,7 @@ class Evaluator:
             for name, batches in self._sets.items():
                 for batch in batches[::every]:
                     part = trim(batch, int(trimmed_lengths(batch, lengths).max()))
-                    totals[name] += float(self._model.loss(*part.arguments(self._device, "sum")))
+                    totals[name] += float(next_token_loss(self._model, part.to(self._device), "sum"))
                     counts[name] += predictions(batch)
         losses = {name: totals[name] / max(counts[name], 1) for name in totals}
         self.source_losses = {f"validation/{name}": loss for name, loss in losses.items() if name}
@@ -179,12 +181,12 @@ class Evaluator:
 
 def predictions(batch: Batch) -> int:
     """Return the number of tokens that count in a batch's loss."""
-    return batch.tokens[:, 1:].size if batch.mask is None else int(batch.mask.sum())
+    return batch.targets.size if batch.mask is None else int(batch.mask.sum())
 
 
 def _rebatched(batches: list[Batch], sequences: int, max_tokens: int | None) -> list[Batch]:
     """Return batches of at most ``sequences`` sequences, thinned evenly to about ``max_tokens`` tokens."""
-    total = sum(batch.tokens[:, 1:].size for batch in batches)
+    total = sum(batch.targets.size for batch in batches)
     stride = 1 if max_tokens is None else max(-(-total // max_tokens), 1)
     result: list[Batch] = []
     position = 0

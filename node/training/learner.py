@@ -21,6 +21,8 @@ from atoll.node.data.tokens.token_mix import add_batch
 from atoll.node.data.units import Units
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig
+from atoll.node.models.device_batch import DeviceBatch
+from atoll.node.models.loss import Adapted, divergence, next_token_loss
 from atoll.node.models.network import chunk_rows
 from atoll.node.models.spec import ModelSpec
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW, longest
@@ -50,7 +52,7 @@ from .options import DeviceOptions
 from .passes.trial_passes import TrialPass, trial_passes
 from .passes.trimming import Pass, split, trim, trimmed_lengths
 from .passes.verdicts import Verdict
-from .rehearsal import Adapted, divergence, rehearsal_passes
+from .rehearsal import rehearsal_passes
 
 LISTENS = 1.0
 """The target number of seconds between two points at which a step can be interrupted. A sequence is never split."""
@@ -189,7 +191,10 @@ class Learner(DeviceModel):
         # The arrays must last until the device has copied them.
         self._trial = trim(trial.batch(self._spec.vocabulary or 1), trial.length, keeps_positions=True)
         with self._autocast():
-            return self.model.loss(*self._trial.arguments(self.device, "mean"))
+            return self._loss(self._trial.to(self.device), "mean")
+
+    def _loss(self, batch: DeviceBatch, reduction: str) -> torch.Tensor:
+        return next_token_loss(self.model, batch, reduction)
 
     def _hold_less(self) -> bool:
         if self.loan is None:
@@ -315,9 +320,8 @@ class Learner(DeviceModel):
         for number, part in enumerate(rehearsal_passes(rehearsed.rows, tokens_at_once)):
             if number and between is not None:
                 between()
-            tokens, _, mask, _, scored = part.arguments(self.device, "sum")
             with self.blocks.eagerly(), self._autocast():
-                loss = divergence(cast(Adapted, self.model), tokens, mask, scored)
+                loss = divergence(cast(Adapted, self.model), part.to(self.device))
             (loss * weight).backward()  # type: ignore[no-untyped-call]
             float(loss.detach())  # Wait for the device, which may still be copying from ``part``.
 
@@ -335,11 +339,11 @@ class Learner(DeviceModel):
             return split(batch, fixed_passes(lengths, size), keeps_positions=True)
         is_pass_cheap = self.device.type == "cpu" and self.fit.settings.shards == 1
         pass_tokens = CPU_PASS_TOKENS if is_pass_cheap else GPU_PASS_TOKENS
-        return split(batch, grouped_passes(lengths, size, batch.tokens.shape[1] - 1, pass_tokens))
+        return split(batch, grouped_passes(lengths, size, batch.length, pass_tokens))
 
     def _accumulate(self, batch: Batch, lengths: list[int], between: Callable[[], None] | None) -> tuple[float, float]:
         """Like :meth:`_gradient`, for the result of :meth:`_ordered`."""
-        sequences, context = batch.tokens[:, 1:].shape
+        sequences, context = batch.inputs.shape
         # A lane cannot tell a mask that keeps everything from none, and must round in the same way.
         counted = None if batch.mask is None or batch.mask.all() else int(batch.mask.sum())
         reduction = "mean" if counted is None else "sum"
@@ -349,18 +353,18 @@ class Learner(DeviceModel):
         size = self.micro_batch if self.loan is None else self.loan.micro_batch
         parts = self._passes(batch, lengths, min(size, at_once))
         # A copy between two passes could wait for the first one.
-        inputs = [part.arguments(self.device, reduction) for part in parts]
+        copies = [part.to(self.device) for part in parts]
         began = time.monotonic()
         done = listened = 0.0  # Both count full sequences.
-        for part, arguments in zip(parts, inputs, strict=True):
-            rows, length = part.batch.tokens[:, 1:].shape
+        for copy in copies:
+            rows, length = copy.inputs.shape
             if between is not None and math.ceil(done - listened) >= at_once:
                 float(total)  # Wait for the device, which runs asynchronously.
                 paused, listened = time.monotonic(), done
                 between()
                 began += time.monotonic() - paused
             with self._autocast():
-                loss = self.model.loss(*arguments)
+                loss = self._loss(copy, reduction)
             if counted is not None:
                 loss = loss / max(counted, 1)
             elif rows != sequences:

@@ -9,6 +9,8 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
+from atoll.node.data.samples import Batch
+
 VALUES = 256
 AT_ONCE = 1 << 23
 """The number of bytes counted at a time. Counting needs three 64-bit temporaries per byte."""
@@ -19,9 +21,9 @@ def ngram_losses(train: NDArray[np.uint8], validation: NDArray[np.uint8]) -> dic
     scored."""
     counts = _counts(train, 0)[0].astype(np.float64) + 1.0
     unigram = counts / counts.sum()
-    target = validation[1:].astype(np.int64)
+    text = Batch(validation[None].astype(np.int64))
+    context, target = text.inputs[0], text.targets[0]
     losses = {"unigram": _nats(unigram[target])}
-    context = validation[:-1].astype(np.int64)
     bigram = _blend(_counts(train, 1), context, target, unigram[target])
     losses["bigram"] = _nats(bigram)
     # The second byte has only one predecessor, so the bigram model scores it.

@@ -21,6 +21,8 @@ from numpy.typing import NDArray
 from atoll.node.data.samples import PADDING, Batch, Rehearsed, Samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig
+from atoll.node.models.device_batch import DeviceBatch
+from atoll.node.models.loss import next_token_loss
 from atoll.node.models.network import Network
 from atoll.node.models.spec import ModelSpec
 from atoll.node.sizing.device import Fit
@@ -334,6 +336,10 @@ class ShardedLearner(Learner):
         loss = self.ranks.add_up(loss if self._sharded.weight else 0.0) / self.ranks.size
         return loss if total else math.nan, norm
 
+    def _loss(self, batch: DeviceBatch, reduction: str) -> torch.Tensor:
+        sharded = self._sharded
+        return sharded.gathered(next_token_loss, sharded.network, batch, reduction) * sharded.weight
+
     def _share(self, batch: Batch) -> Batch:
         """Return this rank's sequences. All ranks must make the same passes, so a masked one may be added."""
         count, size = len(batch.tokens), self.ranks.size
@@ -341,7 +347,7 @@ class ShardedLearner(Learner):
         mine = batch.rows(rows % count)
         if rows[-1] < count:
             return mine
-        mask = np.ones(mine.tokens[:, 1:].shape, np.bool_) if mine.mask is None else mine.mask
+        mask = np.ones(mine.targets.shape, np.bool_) if mine.mask is None else mine.mask
         mask[-1] = False
         if mine.positions is not None:
             mine.positions[-1] = PADDING

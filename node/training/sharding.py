@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, cast
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard, register_fsdp_forward_method
 
 from atoll.protocol.base.errors import ResourceError
 
@@ -57,30 +57,20 @@ class ShardedNetwork(nn.Module):
             _shard(self, ranks, dtype)
         except (ValueError, NotImplementedError) as error:
             raise ResourceError(f"FSDP2 cannot shard this model ({error}); use one device, with --gpus 1") from None
+        register_fsdp_forward_method(self, "gathered")
         self._sharded: dict[str, Any] = {name: self.get_parameter(path) for name, path in trained.items()}
         self.shapes: dict[str, torch.Size] = {name: parameter.shape for name, parameter in self._sharded.items()}
         """The shape of each whole tensor."""
         self.named = {name: nn.Parameter(_local(parameter).zero_()) for name, parameter in self._sharded.items()}
         """This rank's rows of each trained tensor, as plain parameters that share the memory of FSDP2's."""
 
-    def forward(self, method: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
-        """Call a method of the network as the forward pass, around which FSDP2 gathers the weights."""
-        return method(*args, **kwargs)
+    def gathered(self, function: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
+        """Call a function that uses the network as the forward pass, around which FSDP2 gathers the weights."""
+        return function(*args, **kwargs)
 
     def scored_logits(self, tokens: Tensor, scored: Tensor | None, *, is_base: bool = False) -> Tensor:
-        """See :class:`.rehearsal.Adapted`."""
-        return self(self.network.scored_logits, tokens, scored, is_base=is_base)
-
-    def loss(
-        self,
-        tokens: Tensor,
-        reduction: str = "mean",
-        mask: Tensor | None = None,
-        positions: Tensor | None = None,
-        scored: Tensor | None = None,
-    ) -> Tensor:
-        """Return the network's loss times :attr:`weight`."""
-        return self(self.network.loss, tokens, reduction, mask, positions, scored) * self.weight
+        """See :class:`atoll.node.models.loss.Adapted`."""
+        return self.gathered(self.network.scored_logits, tokens, scored, is_base=is_base)
 
     def abandon_pass(self) -> None:
         """Make the network usable again after a pass that failed on all ranks."""

@@ -27,7 +27,9 @@ from torch.utils.checkpoint import get_device_states, set_device_states
 
 from atoll.node.data.samples import PADDING, Samples
 from atoll.node.models.config import InnerConfig
-from atoll.node.models.network import cross_entropy, select
+from atoll.node.models.device_batch import select
+from atoll.node.models.loss import loss_of_outputs
+from atoll.node.models.network import Balancing, Outputs
 from atoll.node.models.stage_network import HFStage, JoinedStages
 from atoll.node.models.staged import StagedSpec
 from atoll.node.sizing.device import Fit, Settings
@@ -122,8 +124,8 @@ class StageLearner(DeviceModel):
 
     def _trial_loss(self, trial: TrialPass) -> Tensor:
         batch = trial.batch(self._spec.vocabulary or 1)
-        tokens = self._on_device(batch.tokens[:, :-1])
-        positions = None if batch.positions is None else self._on_device(batch.positions[:, :-1])
+        tokens = self._on_device(batch.inputs)
+        positions = None if batch.input_positions is None else self._on_device(batch.input_positions)
         given = tokens
         if not self._is_first:
             given = torch.randn(*tokens.shape, self._shape.width, device=self.device, requires_grad=True)
@@ -131,7 +133,7 @@ class StageLearner(DeviceModel):
             self._output(self._with_sums(given), positions, is_kept=False)
         output = self._output(self._with_sums(given), positions)[0]
         if cast(JoinedStages, self.model).stages[0].is_last:
-            return cross_entropy(output, self._on_device(batch.tokens[:, 1:]), "mean", None)
+            return loss_of_outputs(Outputs(output), self._on_device(batch.targets), "mean")
         return output.float().abs().mean()
 
     def _hold_less(self) -> bool:
@@ -167,10 +169,9 @@ class StageLearner(DeviceModel):
     def read(self, units: Sequence[int]) -> list[bytes]:
         assert self._samples is not None
         batch = self._samples.batch(np.array(units, np.int64))
-        (tokens, mask), size = batch, self._shape.micro_batch
-        self._inputs = torch.from_numpy(tokens).to(self.device)[:, :-1].split(size)
-        targets = tokens[:, 1:] if mask is None else np.where(mask, tokens[:, 1:], IGNORED)
-        positions = None if batch.positions is None else batch.positions[:, :-1]
+        mask, positions, size = batch.mask, batch.input_positions, self._shape.micro_batch
+        self._inputs = self._on_device(batch.inputs).split(size)
+        targets = batch.targets if mask is None else np.where(mask, batch.targets, IGNORED)
         if positions is None and mask is not None and self._shape.sums:  # Padding does not count in the balancing loss.
             positions = np.where(mask[:, ::-1].cumsum(1)[:, ::-1] > 0, np.arange(mask.shape[1]), -1)
         arrays = np.stack([targets] if positions is None else [targets, positions]).astype("<i4")
@@ -332,11 +333,10 @@ class StageLearner(DeviceModel):
         scored = None if indices is None else self._on_device(indices)
         wanted = select(self._on_device(on_host), scored)
         output = self._output(given, self._positions[index], scored=scored)
-        counts = wanted != IGNORED
+        balancing = Balancing(self._mixture.balancing_loss(output[1])) if shape.sums else None
         is_mean = counted == shape.batch * shape.context
-        loss = cross_entropy(output[0], wanted, "mean" if is_mean else "sum", counts)
-        if shape.sums:
-            loss = loss + self._mixture.balancing_loss(output[1]) * (1 if is_mean else counts.sum())
+        reduction = "mean" if is_mean else "sum"
+        loss = loss_of_outputs(Outputs(output[0], balancing=balancing), wanted, reduction, wanted != IGNORED)
         return loss * (len(on_host) / shape.batch) if is_mean else loss / max(counted, 1)
 
     def _propagate(self, given: Values, output: Values, gradients: Values) -> bytes:

@@ -98,6 +98,38 @@ class Learner:
     in_vain = _moved_to("consecutive_skips")
 
 
+def _loss(self: Any, tokens: Any, reduction: str = "mean", mask: Any = None) -> Any:
+    """Return the loss of predicting each next one of ``tokens`` [batch, time + 1], where ``mask`` keeps it."""
+    from .node.models.device_batch import DeviceBatch
+    from .node.models.loss import next_token_loss
+
+    return next_token_loss(self, DeviceBatch.from_tokens(tokens, mask), reduction)
+
+
+class Network:
+    loss = _loss
+
+
+class Transformer:
+    loss = _loss
+
+
+class HFNetwork:
+    loss = _loss
+
+
+class JoinedStages:
+    loss = _loss
+
+
+class ShardedNetwork:
+    def forward(self: Any, tokens: Any, reduction: str, mask: Any) -> Any:
+        return self.network.loss(tokens, reduction, mask) * self.weight
+
+    def loss(self: Any, tokens: Any, reduction: str = "mean", mask: Any = None) -> Any:
+        return self(tokens, reduction, mask)
+
+
 class DataConfig:
     has_fourth_reader = _moved_to("keeps_copies_together")
 

@@ -18,6 +18,7 @@ from atoll.node.api.world import World
 from atoll.node.data.samples import ArraySamples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.device_batch import DeviceBatch
 from atoll.node.training import learner as learner_module
 from atoll.node.training.collectives import Ranks
 from atoll.node.training.fitting import fit_device
@@ -110,6 +111,16 @@ def test_a_rank_trains_its_shard_and_sends_the_weights_only_between_devices(prec
         assert moved["nccl", "recv"] == 4 * parameters * (SIZE - 1) // SIZE, moved
         assert moved["gloo", "broadcast"] < 1000, moved
         assert (gains[: 16 // SIZE] != 1).all(), gains
+
+
+def test_a_sharded_network_can_be_called_as_in_0_2_0():
+    with fake_world():
+        learner = sharded_learner("adamw")
+        tokens = torch.arange(18).view(2, 9).to(CUDA)
+        with torch.no_grad(), learner._autocast():
+            learner.model.weight = 0.5
+            expected = float(learner._loss(DeviceBatch.from_tokens(tokens), "sum"))
+            assert float(learner.model(tokens, "sum", None)) == float(learner.model.loss(tokens, "sum")) == expected
 
 
 @pytest.mark.long

@@ -21,6 +21,7 @@ from atoll.node.training.optim import orthogonalise
 from atoll.node.training.options import DeviceOptions
 from tests.support import tiny_models
 from tests.support.chats import ChatSamples
+from tests.support.losses import loss_on
 from tests.support.packed import PackedSamples
 
 from ..unit.node.training.learners import MODEL, TOKENS, pinned, train
@@ -190,10 +191,10 @@ def test_the_chunked_loss_rounds_the_head_once_and_adds_its_gradients_in_float32
 
     for learner.model.logits_at_once in (None, 600):
         with learner._autocast():
-            learner.model.loss(TOKENS.to(CUDA))  # The first call tests the model's head.
+            loss_on(learner.model, TOKENS.to(CUDA))  # The first call tests the model's head.
         rounded.clear()
         with mock.patch.object(card, "count", noted), learner._autocast():
-            gradients += torch.autograd.grad(learner.model.loss(TOKENS.to(CUDA)), head)
+            gradients += torch.autograd.grad(loss_on(learner.model, TOKENS.to(CUDA)), head)
     assert sum(rounded) <= 1 + (kind == "llama"), sum(rounded)  # transformers applies the head to one position too.
     assert (gradients[1] - gradients[0]).norm() < 0.005 * gradients[0].norm()
 

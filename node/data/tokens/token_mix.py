@@ -29,9 +29,9 @@ def add_batch(mix: NDArray[np.float64], batch: Batch, vocabulary: int | None) ->
     """Update a mix, which starts as :data:`BUCKETS` zeros, in place."""
     import numpy as np
 
-    keys = batch.tokens[:, 1:].astype(np.int64)
+    keys = batch.targets.astype(np.int64)
     if vocabulary is not None and vocabulary <= SMALL_VOCABULARY:
-        keys = keys * SMALL_VOCABULARY + batch.tokens[:, :-1]
+        keys = keys * SMALL_VOCABULARY + batch.inputs
     if batch.mask is not None:
         keys = keys[batch.mask.astype(bool)]
     hashes = (keys.ravel() * 2654435761) & 0xFFFFFFFF  # Multiplicative hashing, whose high bits are the good ones.

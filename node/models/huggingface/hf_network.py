@@ -13,18 +13,9 @@ from torch import Tensor, nn
 from atoll.protocol.base.errors import ConfigError
 from atoll.protocol.diloco.initial_weights import TensorSpec
 
+from ..device_batch import DeviceBatch, select
 from ..isolation import is_isolating
-from ..network import (
-    NextLogits,
-    chunk_rows,
-    chunked_cross_entropy,
-    cross_entropy,
-    groups_cost_memory,
-    linear_head,
-    select,
-    targets_of,
-    views_of,
-)
+from ..network import Balancing, ChunkedHead, NextLogits, Outputs, chunk_rows, groups_cost_memory, linear_head, views_of
 from .balancing import balancing_losses, has_balancing_loss
 from .hf_loading import embedding_names as embedding_names
 from .hf_loading import empty_model as empty_model
@@ -78,30 +69,17 @@ class HFNetwork(nn.Module):
     def _logits(self, tokens: Tensor, options: Mapping[str, Any]) -> Tensor:
         return self.model(input_ids=tokens, use_cache=False, **options).logits
 
-    def loss(
-        self,
-        tokens: Tensor,
-        reduction: str = "mean",
-        mask: Tensor | None = None,
-        positions: Tensor | None = None,
-        scored: Tensor | None = None,
-    ) -> Tensor:
-        """See :meth:`..network.Network.loss`."""
-        options = position_inputs(self._settings, positions)
-        inputs = tokens[:, :-1]
-        targets = targets_of(tokens, mask, scored)
+    def outputs(self, batch: DeviceBatch) -> Outputs:
+        """See :meth:`..network.Network.outputs`."""
+        options = position_inputs(self._settings, batch.positions)
         if not (self._balancing and self.training):
-            return self._cross_entropy(inputs, targets, reduction, scored, options)
-        counts = torch.ones_like(tokens[:, 1:], dtype=torch.bool) if mask is None else mask
-        # Without positions, padding is whatever follows the last prediction that counts.
-        is_text = counts.flip(1).cumsum(1).flip(1) > 0 if positions is None else positions >= 0
-        with balancing_losses(self.model, is_text) as found:
-            loss = self._cross_entropy(inputs, targets, reduction, scored, options | {"output_router_logits": True})
-        weight = self._balancing * (counts.sum() if reduction == "sum" else 1)
-        return loss + weight * found[-1] if found else loss
+            return self._outputs(batch, options)
+        with balancing_losses(self.model, batch.is_text()) as found:
+            outputs = self._outputs(batch, options | {"output_router_logits": True})
+        return outputs._replace(balancing=Balancing(found[-1], self._balancing)) if found else outputs
 
     def scored_logits(self, tokens: Tensor, scored: Tensor | None, *, is_base: bool = False) -> Tensor:
-        """Return the logits of the ``scored`` predictions (see :meth:`loss`), with LoRA's adapters or without."""
+        """Return the logits of the predictions at the flat indices ``scored``, with LoRA's adapters or without."""
         with self._as_base() if is_base else contextlib.nullcontext():
             return scored_output(self.model, tokens.shape, scored, {"input_ids": tokens, "use_cache": False}).logits
 
@@ -122,20 +100,18 @@ class HFNetwork(nn.Module):
                 layer.set_scale("default", 1)
             self.train(was_training)
 
-    def _cross_entropy(
-        self, inputs: Tensor, targets: Tensor, reduction: str, scored: Tensor | None, options: Mapping[str, Any]
-    ) -> Tensor:
+    def _outputs(self, batch: DeviceBatch, options: Mapping[str, Any]) -> Outputs:
+        inputs, scored = batch.inputs, batch.scored
         # A failed test of the head repeats the pass. Sharded ranks must do so together, and only their inputs agree.
-        tokens = inputs.numel() if self._is_head_separable is None else targets.numel()
+        tokens = inputs.numel() if self._is_head_separable is None else batch.scored_count
         rows = chunk_rows(self.logits_at_once, tokens, self._vocab)
         if rows and self._is_head_separable is not False and (hidden := self._hidden(inputs, options)) is not None:
             module = self.model.get_output_embeddings()
             is_plain = type(module) is nn.Linear and not hasattr(module, CHANGES)
             head = linear_head(module.weight, module.bias) if is_plain else module
-            hidden = select(hidden, scored)
-            return chunked_cross_entropy(hidden, lambda x: self._adjusted(head(x)), targets, reduction, None, rows)
+            return Outputs(select(hidden, scored), ChunkedHead(lambda x: self._adjusted(head(x)), rows))
         output = scored_output(self.model, inputs.shape, scored, {"input_ids": inputs, "use_cache": False, **options})
-        return cross_entropy(output.logits, targets, reduction, None)
+        return Outputs(output.logits)
 
     def _hidden(self, tokens: Tensor, options: Mapping[str, Any]) -> Tensor | None:
         """Return the input of the model's head, or None if the logits cannot be computed from it separately.
@@ -206,7 +182,7 @@ def scored_output(model: Any, shape: torch.Size, scored: Tensor | None, argument
     Args:
         model: The model.
         shape: The batch and the time of its input.
-        scored: See :meth:`..network.Network.loss`.
+        scored: See :class:`..device_batch.DeviceBatch`.
         arguments: The keyword arguments of the call.
     """
     if scored is None:
@@ -250,7 +226,7 @@ def position_inputs(settings: Mapping[str, Any], positions: Tensor | None) -> di
 
     Args:
         settings: The model's configuration as a dictionary.
-        positions: See :meth:`..network.Network.loss`.
+        positions: See :class:`..device_batch.DeviceBatch`.
 
     Raises:
         ConfigError: A sequence has several examples, and the model cannot keep them apart.

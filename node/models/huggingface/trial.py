@@ -11,7 +11,9 @@ import torch
 
 from atoll.protocol.base.errors import ConfigError
 
+from ..device_batch import DeviceBatch
 from ..files import folder_of
+from ..loss import next_token_loss
 from .hf import HFSpec
 from .hf_loading import from_config, read_configuration, trained_parameters
 from .hf_network import HFNetwork
@@ -150,7 +152,7 @@ def _step(whole: HFSpec, model: Any) -> None:
     flat = torch.cat([trained[tensor.name].detach().flatten() for tensor in tensors])
     network = HFNetwork(model, tensors, description.embeddings, flat, spec.config.router_aux_loss_coef)
     tokens = torch.arange(-1, 17).view(2, 9) % description.vocab
-    network.loss(tokens).backward()
+    next_token_loss(network, DeviceBatch.from_tokens(tokens)).backward()  # type: ignore[no-untyped-call]
     for name, parameter in network.named.items():
         if name.endswith(CHANGES) and parameter.grad is None:
             raise ValueError(f"{name} gets no gradient")

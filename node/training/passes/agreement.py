@@ -12,6 +12,8 @@ import torch
 from torch import Tensor
 
 from atoll.node.models.config import ModelConfig
+from atoll.node.models.device_batch import DeviceBatch
+from atoll.node.models.loss import next_token_loss
 from atoll.node.models.tensor_specs import count_parameters
 from atoll.node.models.transformer import Transformer
 
@@ -62,6 +64,6 @@ def _tiny_step(device: torch.device) -> Outcome:
         weights = 0.3 * torch.randn(count_parameters(config), generator=generator)
         tokens = torch.randint(config.vocab, (2, config.context + 1), generator=generator)
         model = Transformer(config, weights.to(device))
-        loss = model.loss(tokens.to(device))
+        loss = next_token_loss(model, DeviceBatch.from_tokens(tokens.to(device)))
         loss.backward()  # type: ignore[no-untyped-call]
     return Outcome.of(loss, model.named.values())

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from atoll.node.models.network import IGNORED
+from atoll.node.models import loss
 
 INDUCTOR_OPTIONS: dict[str, Any] = {
     # This fusion applies only above a size, so a block would be compiled again for each side of it.
@@ -71,8 +71,8 @@ class CompiledCode:
         self._graphs_before: int | None = None
         self._has_guard_failed = False
         self._block = _compiled(self._traced_block)
-        self.log_sums = _compiled(self._traced_log_sums)
-        self.into_gradient = _compiled(self._traced_into_gradient)
+        self._log_sums = _compiled(self._traced_log_sums)
+        self._into_gradient = _compiled(self._traced_into_gradient)
 
     def block(self, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Return the result of a block's ``forward``."""
@@ -127,7 +127,15 @@ class CompiledCode:
 
     def token_losses(self, logits: Tensor, targets: Tensor) -> Tensor:
         """Return the cross-entropy of each row. The backward pass overwrites ``logits``."""
-        return _FusedLosses.apply(logits, targets, self)  # type: ignore[no-untyped-call]
+        return loss.fused_token_losses(logits, targets, self)
+
+    def log_sums_and_losses(self, logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+        """See :class:`atoll.node.models.loss.FusedKernels`."""
+        return self._log_sums(*_with_any_rows(logits, targets))
+
+    def into_gradient(self, logits: Tensor, targets: Tensor, log_sums: Tensor, weights: Tensor) -> None:
+        """See :class:`atoll.node.models.loss.FusedKernels`."""
+        self._into_gradient(*_with_any_rows(logits, targets, log_sums, weights))
 
     def _mark_varying(self, values: list[Any]) -> None:
         for tensor in values:
@@ -144,34 +152,12 @@ class CompiledCode:
         return forward(*args, **kwargs)
 
     def _traced_log_sums(self, logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the logarithm of each row's sum of exponentials, and its loss."""
         self._count_miss()
-        log_sums = logits.float().logsumexp(dim=1)
-        wanted = logits.gather(1, targets.clamp(min=0)[:, None])[:, 0]
-        return log_sums, torch.where(targets == IGNORED, 0.0, log_sums - wanted)
+        return loss.log_sums_and_losses(logits, targets)
 
     def _traced_into_gradient(self, logits: Tensor, targets: Tensor, log_sums: Tensor, weights: Tensor) -> None:
         self._count_miss()
-        probabilities = (logits - log_sums[:, None]).exp()
-        is_wanted = torch.arange(logits.shape[1], device=logits.device) == targets[:, None]
-        logits.copy_((probabilities - is_wanted.float()) * weights[:, None])
-
-
-class _FusedLosses(torch.autograd.Function):
-    """Needs no memory beyond the logits, as if the head had been compiled in one graph with the loss."""
-
-    @staticmethod
-    def forward(ctx: Any, logits: Tensor, targets: Tensor, code: CompiledCode) -> Tensor:
-        log_sums, losses = code.log_sums(*_with_any_rows(logits, targets))
-        ctx.save_for_backward(logits, targets, log_sums)
-        ctx.code = code
-        return losses
-
-    @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
-        logits, targets, log_sums = ctx.saved_tensors
-        ctx.code.into_gradient(*_with_any_rows(logits, targets, log_sums, gradient * (targets != IGNORED)))
-        return logits.detach(), None, None
+        loss.into_gradient(logits, targets, log_sums, weights)
 
 
 def _with_any_rows(*tensors: Tensor) -> list[Tensor]:

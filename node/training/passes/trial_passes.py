@@ -34,7 +34,7 @@ class TrialPass(NamedTuple):
         if not self.examples:
             return Batch(tokens, None)
         positions = np.arange(self.length + 1) % -(-self.length // self.examples)
-        return Batch(tokens, np.ones_like(tokens[:, 1:], np.bool_), np.tile(positions, (self.sequences, 1)))
+        return Batch(tokens, None, np.tile(positions, (self.sequences, 1)))
 
 
 def trial_passes(

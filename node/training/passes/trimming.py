@@ -7,13 +7,14 @@ because a question to the device would wait for all its queued work.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from atoll.node.data.samples import PADDING, Batch
+from atoll.node.models.device_batch import DeviceBatch
 from atoll.node.sizing.passes import PassShape
 
 from ..device_model import to_device
@@ -28,22 +29,18 @@ class Pass(NamedTuple):
     batch: Batch
     scored: NDArray[np.int64] | None
 
-    def arguments(self, device: torch.device, reduction: str) -> tuple[Any, ...]:
-        """Return the arguments of :meth:`Network.loss`. The pass must be kept until the device has copied them."""
-        tokens, mask, positions = to_device(self.batch, device)
-        if mask is None and reduction == "mean":
-            return (tokens,)
-        scored = None if self.scored is None else torch.from_numpy(self.scored).to(device, non_blocking=True)
-        return tokens, reduction, mask, positions, scored
+    def to(self, device: torch.device) -> DeviceBatch:
+        """Start to copy the pass to a device. It must be kept until the device has done so."""
+        return to_device(self.batch, device, self.scored)
 
 
 def trimmed_lengths(batch: Batch, lengths: Sequence[int]) -> NDArray[np.int64]:
     """Return for each sequence the first of ``lengths`` beyond which its inputs are only padding."""
-    if batch.positions is not None:
-        return covering_lengths(batch.positions[:, :-1] != PADDING, lengths)
+    if batch.input_positions is not None:
+        return covering_lengths(batch.input_positions != PADDING, lengths)
     if batch.mask is not None:
         return covering_lengths(batch.mask, lengths)
-    return np.full(len(batch.tokens), batch.tokens.shape[1] - 1)
+    return np.full(len(batch.tokens), batch.length)
 
 
 def covering_lengths(is_text: NDArray[np.bool_], lengths: Sequence[int]) -> NDArray[np.int64]:
@@ -77,12 +74,11 @@ def trim(batch: Batch, length: int, *, keeps_positions: bool = False) -> Pass:
         length: One of :func:`trimmed_lengths`.
         keeps_positions: Whether even single examples need positions, from which a balancing loss knows the padding.
     """
-    tokens = batch.tokens[:, : length + 1].copy()
-    mask = None if batch.mask is None else batch.mask[:, :length].copy()
-    positions = None
-    if batch.positions is not None and (keeps_positions or has_several_examples(batch.positions[:, :length])):
-        positions = batch.positions[:, : length + 1].copy()
-    return Pass(Batch(tokens, mask, positions), scored_tokens(mask))
+    positions = batch.input_positions
+    if positions is not None and not (keeps_positions or has_several_examples(positions[:, :length])):
+        batch = Batch(batch.tokens, batch.mask)
+    batch = batch.shortened(length)
+    return Pass(batch, scored_tokens(batch.mask))
 
 
 def split(batch: Batch, shapes: Sequence[PassShape], *, keeps_positions: bool = False) -> list[Pass]:

@@ -687,9 +687,9 @@ def test_a_child_that_runs_out_of_memory_is_followed_by_one_with_half_of_the_mic
     """The micro-batch shrinks until it fits, regardless of the restart limit. Only one sequence fits here."""
     child = tmp_path / "python"
     child.write_text(
-        f"#!{sys.executable}\nimport sys\nfrom atoll.node import model, worker\nloss = model.Transformer.loss\n"
-        f"def scarce(self, tokens):\n    if len(tokens) > 1:\n        raise {error}\n    return loss(self, tokens)\n"
-        "model.Transformer.loss = scarce\nworker.main()\n"
+        f"#!{sys.executable}\nimport sys\nfrom atoll.node import model, worker\nrun = model.Transformer.outputs\n"
+        f"def scarce(self, batch):\n    if len(batch.inputs) > 1:\n        raise {error}\n    return run(self, batch)\n"
+        "model.Transformer.outputs = scarce\nworker.main()\n"
     )
     child.chmod(0o700)
     monkeypatch.setattr(child_process, "sys", SimpleNamespace(executable=str(child)))

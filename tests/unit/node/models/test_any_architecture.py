@@ -24,6 +24,7 @@ from atoll.node.training.learner import Learner
 from atoll.protocol.base.errors import ConfigError
 from atoll.protocol.rules.manifest import Manifest
 from tests.support import tiny_models
+from tests.support.losses import loss_on
 
 from .hf_models import TEXT, TOKENS, pinned
 
@@ -150,11 +151,11 @@ def test_trained_experts_compute_in_the_precision_of_autocast(dtype, tmp_path, m
         return original(values, weight, **options)
 
     monkeypatch.setattr(torch.nn.functional, "grouped_mm", watched)
-    exact = network.loss(TOKENS)
+    exact = loss_on(network, TOKENS)
     assert set(seen) == {torch.float32}
     seen.clear()
     with torch.autocast("cpu", dtype):
-        loss = network.loss(TOKENS)
+        loss = loss_on(network, TOKENS)
     loss.backward()
     assert set(seen) == {dtype}
     assert loss.item() == pytest.approx(exact.item(), abs=0.02)

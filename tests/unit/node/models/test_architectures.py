@@ -20,6 +20,7 @@ from atoll.node.organiser.exports.model_export import export_model
 from atoll.node.training.generate import answer, sample
 from atoll.protocol.base.errors import ConfigError, DataError, ManifestError, UsageError
 from tests.support import tiny_models
+from tests.support.losses import loss_on
 
 from .families import FAMILIES, LINEAR, TEXT, VISION, write
 from .hf_models import TOKENS, checkpoint, edit, pinned, trained
@@ -57,7 +58,7 @@ def test_default_adapters_all_train_fit_the_bases_own_class_and_can_be_continued
     base = write(tmp_path / "base", family)
     config = as_new_run({"source": "hf", "name": str(base), "lora_rank": 2})
     params, network = changed(config)
-    network.loss(TOKENS).backward()
+    loss_on(network, TOKENS).backward()
     assert [name for name, p in network.named.items() if p.grad is None or not p.grad.any()] == []
     export_model(checkpoint(config, params), tmp_path / "adapter")
     export_model(checkpoint(config, params), tmp_path / "merged", merge=True)
@@ -75,7 +76,7 @@ def test_only_the_language_model_is_trained_and_the_export_is_whole(family, tmp_
     base, out = write(tmp_path / "base", family), tmp_path / "out"
     config = as_new_run({"source": "hf", "name": str(base)})
     params, network = changed(config)
-    network.loss(TOKENS).backward()
+    loss_on(network, TOKENS).backward()
     assert all(p.grad is not None for p in network.named.values())
     assert not any("vision_tower" in name or "visual" in name for name, _ in network.named_parameters())
     export_model(checkpoint(config, params), out)

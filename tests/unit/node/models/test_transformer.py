@@ -11,12 +11,15 @@ import torch
 
 from atoll.node.models import transformer as model_module
 from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.device_batch import DeviceBatch
+from atoll.node.models.network import Outputs
 from atoll.node.models.presets import PRESETS
 from atoll.node.models.tensor_specs import count_parameters, matrices, tensor_specs
 from atoll.node.models.transformer import Transformer
 from atoll.node.training.learner import Learner, choose_device
 from atoll.protocol.base.errors import ManifestError, ResourceError
 from atoll.protocol.diloco.initial_weights import theta0
+from tests.support.losses import loss_on
 
 TABLE = {"width": 32, "layers": 2, "heads": 4, "kv_heads": 2, "ffn": 48, "context": 16}
 
@@ -81,7 +84,7 @@ def test_heads_that_share_keys_see_the_same_where_each_gets_a_copy(monkeypatch: 
     rule = model_module.groups_cost_memory
     for place in ("cpu", "cuda"):
         monkeypatch.setattr(model_module, "groups_cost_memory", lambda _, place=place: rule(torch.device(place)))
-        loss = transformer.loss(tokens)
+        loss = loss_on(transformer, tokens)
         found.append((loss, *torch.autograd.grad(loss, [qkv])))
     assert asked == [True, True, False, False]
     torch.testing.assert_close(found[1], found[0])
@@ -95,13 +98,13 @@ def test_tied_head_is_the_embedding() -> None:
     _, flat, transformer = make(tied=True)
     assert transformer.head is transformer.embedding
     assert flat.size == count_parameters(ModelConfig.from_table(TABLE)) - 256 * 32
-    transformer.loss(torch.randint(0, 256, (2, 17))).backward()
+    loss_on(transformer, torch.randint(0, 256, (2, 17))).backward()
     assert all(p.grad is not None for p in transformer.named.values())
 
 
 def test_loss_starts_near_uniform() -> None:
     _, _, transformer = make()
-    assert transformer.loss(torch.randint(0, 256, (8, 17))).item() == pytest.approx(np.log(256), abs=0.4)
+    assert loss_on(transformer, torch.randint(0, 256, (8, 17))).item() == pytest.approx(np.log(256), abs=0.4)
 
 
 @pytest.mark.parametrize(
@@ -185,15 +188,15 @@ def test_out_of_memory_halves_the_micro_batch_and_repeats_the_step(
     text: np.ndarray, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tight, roomy = learner(text, batch=8), learner(text, micro_batch=2, batch=8)
-    loss = Transformer.loss
+    outputs = Transformer.outputs
 
-    def scarce(self: Transformer, tokens: torch.Tensor, reduction: str = "mean") -> torch.Tensor:
-        value = loss(self, tokens, reduction)
-        if len(tokens) > 2:
+    def scarce(self: Transformer, batch: DeviceBatch) -> Outputs:
+        value = outputs(self, batch)
+        if len(batch.inputs) > 2:
             raise torch.OutOfMemoryError("out of memory: tried to allocate 1 TiB")
         return value
 
-    monkeypatch.setattr(Transformer, "loss", scarce)
+    monkeypatch.setattr(Transformer, "outputs", scarce)
     for i in range(2):
         units = np.arange(i * 8, i * 8 + 8)
         assert tight.step(units, 0, 5) == roomy.step(units, 0, 5)
@@ -202,11 +205,11 @@ def test_out_of_memory_halves_the_micro_batch_and_repeats_the_step(
 
 
 def test_a_sequence_that_never_fits_is_said_so(text: np.ndarray, monkeypatch: pytest.MonkeyPatch) -> None:
-    def none(self: Transformer, tokens: torch.Tensor) -> torch.Tensor:
+    def none(self: Transformer, batch: DeviceBatch) -> Outputs:
         raise torch.OutOfMemoryError("out of memory")
 
     one = learner(text)
-    monkeypatch.setattr(Transformer, "loss", none)
+    monkeypatch.setattr(Transformer, "outputs", none)
     with pytest.raises(ResourceError, match="does not fit"):
         one.step(np.arange(4), 0, 0)
 

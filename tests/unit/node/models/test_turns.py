@@ -20,6 +20,7 @@ from atoll.node.organiser.exports.model_export import export_model
 from atoll.node.training.learner import Learner
 from atoll.protocol.base.errors import ManifestError
 from tests.support import tiny_models
+from tests.support.losses import loss_on
 
 from .hf_models import TOKENS, checkpoint, edit, pinned
 
@@ -126,9 +127,9 @@ def test_missing_markers_become_tokens_and_every_export_computes_the_same(option
         np.testing.assert_allclose(continued.initial(), params, atol=1e-7)
     for model in models:
         torch.testing.assert_close(model.eval()(input_ids=tokens).logits, network(tokens), rtol=0, atol=1e-4)
-    whole = network.loss(tokens)
+    whole = loss_on(network, tokens)
     network.logits_at_once = 1000
-    torch.testing.assert_close(network.loss(tokens), whole)
+    torch.testing.assert_close(loss_on(network, tokens), whole)
 
 
 def test_a_built_in_model_gets_rows_for_the_markers(new, tmp_path):

@@ -17,7 +17,7 @@ import torch.nn.functional as F
 from atoll.node.islands.trainer.worker import Worker
 from atoll.node.models.catalog import shallow_spec, spec_of
 from atoll.node.models.config import InnerConfig
-from atoll.node.models.network import IGNORED
+from atoll.node.models.loss import IGNORED
 from atoll.node.sizing.device import device_memory
 from atoll.node.training import device, device_model
 from atoll.node.training.blocks import Blocks
@@ -32,6 +32,7 @@ from atoll.node.training.passes import (
     verdicts,
 )
 from tests.support import tiny_models
+from tests.support.losses import loss_on
 
 from .learners import CPU, MODEL, TEXT, compile_with, make, pinned, train
 
@@ -150,11 +151,11 @@ def test_the_compiler_borrows_memory_until_training_needs_it(card, monkeypatch):
     learner.fit = replace(learner.fit, capacity=device_memory(learner.shape, learner.settings).total)
     settings = learner.settings
     trial.advance(math.inf)
-    with mock.patch.object(learner.model, "loss", wraps=learner.model.loss) as loss:
+    with mock.patch.object(learner.model, "outputs", wraps=learner.model.outputs) as outputs:
         learner.step(torch.arange(settings.micro_batch).numpy(), 0, 0)
-        assert max(len(call.args[0]) for call in loss.call_args_list) < settings.micro_batch
+        assert max(len(call.args[0].inputs) for call in outputs.call_args_list) < settings.micro_batch
         card.process.close.assert_not_called()
-        loss.side_effect = [torch.OutOfMemoryError(), mock.DEFAULT]
+        outputs.side_effect = [torch.OutOfMemoryError(), mock.DEFAULT]
         train(learner, 1)
     card.process.close.assert_called()
     assert "training needs the memory" in trial.finish().objection
@@ -217,7 +218,7 @@ def test_the_compilers_model_has_each_kind_of_block(family, depth, tmp_path, mon
     assert learner.blocks.depth_of_all_kinds() == depth
     spec = shallow_spec(model, depth)
     network = spec.build(torch.zeros(spec.parameters))
-    assert network.loss(torch.ones(1, 9, dtype=torch.int64)).isfinite()
+    assert loss_on(network, torch.ones(1, 9, dtype=torch.int64)).isfinite()
     assert len(Blocks(network)._blocks) == depth
     assert spec.parameters < spec_of(model).parameters == len(learner.flat)
 

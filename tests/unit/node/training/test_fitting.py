@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.huggingface import hf_network
-from atoll.node.models.network import cross_entropy
+from atoll.node.models.loss import cross_entropy
 from atoll.node.training import loss_scale
 from atoll.node.training.fitting import fit_device
 from atoll.node.training.learner import Learner
@@ -20,6 +20,7 @@ from atoll.node.training.optim8bit import Int8State
 from atoll.node.training.options import DeviceOptions
 from atoll.protocol.base.errors import ResourceError
 from tests.support import tiny_models
+from tests.support.losses import loss_on
 
 from .learners import CPU, MASK, MODEL, TEXT, TOKENS, compile_with, make, pinned, train
 
@@ -27,7 +28,7 @@ from .learners import CPU, MASK, MODEL, TEXT, TOKENS, compile_with, make, pinned
 def kept_for_backward(network):
     kept = []
     with torch.autograd.graph.saved_tensors_hooks(lambda tensor: kept.append(tensor) or tensor, lambda tensor: tensor):
-        network.loss(TOKENS)
+        loss_on(network, TOKENS)
     return [tensor for tensor in kept if not isinstance(tensor, torch.nn.Parameter)]
 
 
@@ -51,7 +52,11 @@ def test_checkpointing_keeps_less_and_gives_the_same_bits(kind, llama, tmp_path)
 def assert_chunks_change_nothing(network):
     found = []
     for network.logits_at_once in (None, 1500, 1500):
-        losses = [network.loss(TOKENS), network.loss(TOKENS, "mean", MASK), network.loss(TOKENS, "sum", MASK) / 20]
+        losses = [
+            loss_on(network, TOKENS),
+            loss_on(network, TOKENS, "mean", MASK),
+            loss_on(network, TOKENS, "sum", MASK) / 20,
+        ]
         found.append((losses, torch.autograd.grad(sum(losses), list(network.named.values()))))
     torch.testing.assert_close(found[1], found[0])
     torch.testing.assert_close(found[2], found[0])
@@ -99,7 +104,7 @@ def test_a_hugging_face_model_repeats_grouped_keys_on_a_card_without_a_kernel_fo
     monkeypatch.setattr(F, "scaled_dot_product_attention", noted)
     for costs in (False, True):
         monkeypatch.setattr(hf_network, "groups_cost_memory", lambda _, costs=costs: costs)
-        losses.append(network.loss(TOKENS))
+        losses.append(loss_on(network, TOKENS))
     assert grouped == [True, True, False, False]
     torch.testing.assert_close(*losses)
 
@@ -124,12 +129,12 @@ def test_running_out_of_memory_leads_through_every_measure(error):
         tried.append((learner.micro_batch, learner.settings.checkpointing, learner.settings.optimizer_bits))
         raise error
 
-    learner.model.loss = full
+    learner.model.outputs = full
     with pytest.raises(ResourceError, match=r"one sequence does not fit .* need \d\.\d MB .*weights 0\.1 MB"):
         train(learner)
     assert tried == [(4, False, 32), (2, False, 32), (1, False, 32), (1, True, 32), (1, True, 8)]
     assert len(learner.said) == 2
-    del learner.model.loss
+    del learner.model.outputs
     assert train(learner) == pytest.approx(train(make()), rel=0.01)
 
 

@@ -20,6 +20,7 @@ from atoll.node.models.huggingface.balancing import has_balancing_loss
 from atoll.node.models.huggingface.hf_loading import trained_parameters
 from atoll.node.models.huggingface.hf_network import HFNetwork
 from atoll.node.models.isolation import ISOLATING, MULTIMODAL, can_isolate, is_isolating
+from atoll.node.models.loss import next_token_loss
 from atoll.node.models.staged import FAMILIES
 from atoll.node.organiser.drafts.manifest_draft import Tables
 from atoll.node.sizing.device import Settings, activation_bytes
@@ -67,8 +68,7 @@ def network_of(model, balancing=None):
 
 
 def loss_of(network, batch, reduction="mean"):
-    tokens, mask, positions = to_device(batch, CPU)
-    return network.loss(tokens, reduction, mask, positions)
+    return next_token_loss(network, to_device(batch, CPU), reduction)
 
 
 def separate_loss(model, batch):
@@ -107,8 +107,8 @@ def test_a_packed_batch_has_the_loss_and_gradients_of_separate_examples(family):
     expected = with_gradients(separate_loss(model, BATCH), trained_parameters(model))
     assert_same(with_gradients(loss_of(network, BATCH), network.named), expected)
     with torch.no_grad():
-        tokens, _, positions = to_device(BATCH, CPU)
-        assert (network(tokens[:, :-1]) - network(tokens[:, :-1], positions)).abs().max() > 1e-3
+        batch = to_device(BATCH, CPU)
+        assert (network(batch.inputs) - network(batch.inputs, batch.positions)).abs().max() > 1e-3
 
 
 @pytest.mark.long_after(2)

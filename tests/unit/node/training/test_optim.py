@@ -15,7 +15,7 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from atoll.node.models.config import InnerConfig, ModelConfig
-from atoll.node.models.network import cross_entropy
+from atoll.node.models.loss import cross_entropy
 from atoll.node.models.tensor_specs import count_parameters
 from atoll.node.models.transformer import Transformer
 from atoll.node.training import optim

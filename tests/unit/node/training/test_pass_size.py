@@ -26,12 +26,12 @@ def passes(monkeypatch, request):
     monkeypatch.setattr(learner_module, "time", clock)
 
     def run(steps, fixed, each):
-        def loss(tokens):
-            clock.now += fixed + each * len(tokens)
-            sizes[-1].append(len(tokens))
+        def loss(batch, reduction):
+            clock.now += fixed + each * len(batch.inputs)
+            sizes[-1].append(len(batch.inputs))
             return learner.model.embedding.sum()
 
-        learner.model.loss, sizes = loss, []
+        learner._loss, sizes = loss, []
         for _ in range(steps):
             sizes.append([])
             learner.step(np.arange(8), 0, 0, lambda: None)

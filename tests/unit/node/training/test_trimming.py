@@ -12,6 +12,7 @@ import transformers
 from atoll.node.data.samples import Batch
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig, InnerConfig
+from atoll.node.models.loss import next_token_loss
 from atoll.node.sizing.passes import grouped_passes, pass_lengths
 from atoll.node.training.blocks import blocks_of
 from atoll.node.training.device_model import to_device
@@ -106,8 +107,7 @@ def test_noise_between_similar_passes_is_no_fixed_cost():
 @pytest.mark.parametrize("batch", [SINGLE.all, PACKED.all, Batch(*SINGLE.all)])
 def test_the_built_in_model_has_the_gradients_of_the_padded_batch(batch, logits_at_once):
     learner = make(BUILT_IN, micro_batch=4)
-    tokens, mask, positions = to_device(batch, CPU)
-    loss = learner.model.loss(tokens, "mean", mask, positions)
+    loss = next_token_loss(learner.model, to_device(batch, CPU))
     learner.model.logits_at_once = logits_at_once
     shapes = shapes_of(learner.model.blocks[0])
     assert_step_equals(learner, batch, loss, learner.model.named)
@@ -149,9 +149,9 @@ def test_training_and_validation_agree_with_transformers_on_each_chat_alone(tmp_
 @pytest.mark.slow
 def test_the_balancing_loss_is_that_of_transformers_on_the_padded_batch(tmp_path):
     model = saved(tmp_path, "mixtral", router_aux_loss_coef=0.5)
-    tokens, mask, positions = to_device(SINGLE.all, CPU)
-    labels = tokens[:, 1:].masked_fill(~mask, -100)
-    output = model(tokens[:, :-1], positions >= 0, labels=labels, shift_labels=labels, output_router_logits=True)
+    inputs, targets, mask, positions, _ = to_device(SINGLE.all, CPU)
+    labels = targets.masked_fill(~mask, -100)
+    output = model(inputs, positions >= 0, labels=labels, shift_labels=labels, output_router_logits=True)
     learner = make(pinned(tmp_path, context=CONTEXT, router_aux_loss_coef=0.5), micro_batch=4)
     passes = shapes_of(blocks_of(learner.model)[0])
     assert_step_equals(learner, SINGLE.all, output.loss, dict(model.named_parameters()))
