@@ -514,6 +514,11 @@ RENAMED: dict[str, dict[str, str]] = {
     "node.organiser.steering": {
         name: f"node.organiser.steering.live_run:{name}" for name in ("Steering", "open_steering", "check_owner")
     },
+    "node.models.network": {
+        "IGNORED": "node.models.loss:IGNORED",
+        "cross_entropy": "node.models.loss:cross_entropy",
+        "chunked_cross_entropy": "node.models.loss:chunked_cross_entropy",
+    },
     "node.planning.prediction": {"MUON_OPERATIONS": "protocol.rules.inner_optimizers:MUON.operations"},
     "protocol.averaging.contribution": {"Witness": "AuditHook"},
     "protocol.averaging.roster_builder": {"make_seal": "make_roster"},
@@ -593,7 +598,12 @@ CLASSES = {
     "node.islands.trainer.watchdog": "Observation CpuUsage Watchdog",
     "node.islands.trainer.worker": "Worker",
     "node.models.data_config": "DataConfig",
+    "node.models.huggingface.hf_network": "HFNetwork",
+    "node.models.network": "Network",
+    "node.models.stage_network": "JoinedStages",
+    "node.models.transformer": "Transformer",
     "node.training.learner": "Learner",
+    "node.training.sharding": "ShardedNetwork",
     "protocol.averaging.in_flight": "Flight",
     "protocol.averaging.round": "Round",
     "protocol.averaging.round_state": "RoundState",
