@@ -19,7 +19,7 @@ from atoll.protocol.sync.file_list import (
 )
 
 from .cache import disk_errors
-from .conversion.output import Unreadable
+from .conversion.output import FORMER, VERSION, Unreadable
 from .conversion.store import convert, kind_of
 
 
@@ -74,10 +74,12 @@ def _keep_results(original: Path, wanted: Sequence[ListedFile]) -> None:
     kind = kind_of(original) if original.exists() else None
     if kind is None:
         return
-    with contextlib.suppress(Unreadable):  # The search then names the file that is missing.
-        for path in convert(original, kind).parts.values():
-            for file in wanted:
-                if _has_content(path, file):
+    for version in (VERSION, FORMER):
+        with contextlib.suppress(Unreadable):  # The search then names the file that is missing.
+            for path in convert(original, kind, version).parts.values() if wanted else ():
+                found = [file for file in wanted if _has_content(path, file)]
+                wanted = [file for file in wanted if file not in found]
+                for file in found:
                     keep(file, path)
 
 

@@ -15,8 +15,8 @@ from atoll.protocol.base.units import several
 from atoll.protocol.sync.file_list import OnProgress
 
 from .candidates import Candidate, Selection
-from .conversion.output import Unreadable
-from .conversion.store import CHAT_EXPORT, Kind, convert, kind_of
+from .conversion.output import FORMER, Unreadable
+from .conversion.store import CHAT_EXPORT, Kind, convert, kind_of, version_for
 from .formats.columns import is_examples
 from .formats.documents import find_columns
 from .formats.streams import Source
@@ -29,6 +29,11 @@ LISTED = 5
 _ACCOUNT_FILES = ("user.json", "users.json", "chat.html")
 """One of these shows that a folder is a whole chat export."""
 _OF_AN_EXPORT = re.compile(r"[^/]*\.json|chat\.html|projects/[^/]*\.json|(file[-_]|user-|dalle-generations/).*")
+_ONLY_OF_AN_EXPORT = re.compile(
+    r"(textdocs/|file[-_]|user-[^/]*/|dalle-generations/|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}/|projects/.*\.json$).*"
+    r"|(message_feedback|model_comparisons|shared_conversations|group_chats|shopping|sora|projects|memories)\.json"
+)
+"""What is skipped beside the conversations even if the account's files have been deleted."""
 
 
 def prepare_own_files(selection: Selection, config: DataConfig, on_progress: OnProgress) -> None:
@@ -67,11 +72,14 @@ def _skip_rest_of_exports(selection: Selection, exports: Sequence[Candidate]) ->
     """Skip the account's details, its uploads and the page with all branches, which lie beside the conversations."""
     folders = {_path(file).parent for file in exports}
     folders = {folder for folder in folders if any((folder / name).exists() for name in _ACCOUNT_FILES)}
+    parts = [(folder, _OF_AN_EXPORT) for folder in folders]
+    parts += {(_path(file).parent, _ONLY_OF_AN_EXPORT) for file in exports if version_for(file.root) != FORMER}
     names = {file.name for file in exports}
 
     def reason(file: Candidate) -> str | None:
-        inside = [_path(file).relative_to(folder) for folder in folders if _path(file).is_relative_to(folder)]
-        is_part = any(_OF_AN_EXPORT.fullmatch(path.as_posix()) for path in inside)
+        path = _path(file)
+        inside = [(path.relative_to(folder), pattern) for folder, pattern in parts if path.is_relative_to(folder)]
+        is_part = any(pattern.fullmatch(name.as_posix()) for name, pattern in inside)
         is_wanted = file.is_named or file.name in names
         return "in a chat export, but not its conversations" if is_part and not is_wanted else None
 
@@ -103,7 +111,7 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
         on_progress(done, total)
         done += file.size
         try:
-            conversion = convert(_path(file), kinds[file.name])
+            conversion = convert(_path(file), kinds[file.name], version_for(file.root))
         except Unreadable as error:
             if file.is_named:
                 raise DataError(printable(f"{file.name} cannot be used: {error}")) from None

@@ -23,6 +23,7 @@ from atoll.protocol.sync.file_list import SEPARATOR, OnProgress, local_paths, pa
 
 from . import hub, text
 from .cache import write_atomically
+from .conversion.store import as_formerly_converted
 from .converted_files import keep, locate_copy, publish_converted
 from .counting import count_examples, find_losses, hold_out_rows
 from .faults import MAX_FILES, REMEDY, find_faults, held_out_faults
@@ -285,18 +286,19 @@ def open_index(
 
 
 def _survey_as_before(config: DataConfig, tokenizer: Tokenizer, context: int | None, known: Sequence[Path]) -> Survey:
-    """Survey a node's files. They are chosen as in 0.7.0 if only that gives the index that the node must have."""
+    """Survey a node's files. They are chosen as in 0.8.0 or 0.7.0 if only that gives the index that it must have."""
     paths = local_paths(config.path, config.val_path)
     expected = config.files
     if config.source == "private":  # Private data pins nothing, so it keeps its files until the user changes them.
         earlier = next((index for index in known if is_unchanged_since(index, paths)), None)
         expected = hashlib.sha256(earlier.read_bytes()).hexdigest() if earlier else None
     survey = survey_once(_survey, config, tokenizer, context)
-    if paths and expected not in (None, survey.index.digest()):
-        with as_released(paths), contextlib.suppress(DataError):
-            released = survey_once(_survey, config, tokenizer, context)
-            if released.index.digest() == expected:
-                survey = released
+    for as_before in (as_formerly_converted, as_released):
+        if paths and expected not in (None, survey.index.digest()):
+            with as_before(paths), contextlib.suppress(DataError):
+                released = survey_once(_survey, config, tokenizer, context)
+                if released.index.digest() == expected:
+                    survey = released
     _, on_survey = _watchers.get()
     on_survey(survey)
     return survey

@@ -7,6 +7,7 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,13 +16,16 @@ from atoll.protocol.base.units import several
 from ..formats.rows import json_rows
 from ..formats.streams import Source, detect_encoding, head_of
 from ..secret_files import secret_in
-from .output import Output, Unreadable
+from .output import FORMER, VERSION, Output, Unreadable
 
 _KEYS = ("mapping", "chat_messages")
 _CITATION = re.compile(r" ?(\ue200(?!entity)[^\ue200\ue201]*\ue201|【[^【】†]*†[^【】]*】)|[\ue203\ue204\ue206]")
 _ENTITY = re.compile(r'\ue200entity\ue202\["[^"]*", ?"([^"]*)"[^\ue200\ue201]*\ue201')
 """ChatGPT's marks for a source, and for a name that it shows as a link."""
 _PLACEHOLDER = re.compile(r"```\nThis block is not supported on your current device yet\.\n```\n?")
+_THOUGHT = re.compile(r"(?is)<antThinking>((?!<antThinking>).)*?</antThinking>\s*|(?<![^\n])<antThinking>.*")
+_ARTIFACT_TAG = re.compile(r'(?i)<antArtifact(\s+[\w-]+="[^"]*")+\s*>\n?|(?<!`)\n?</antArtifact>')
+"""Claude's marks of 2024. An answer that was stopped may lack the closing tag."""
 _HAS_FILE = "a picture or a file that the export does not hold as text"
 
 Row = Mapping[str, Any]
@@ -48,19 +52,20 @@ def is_chat_export(source: Source) -> bool:
     return False
 
 
-def convert_chats(path: Path) -> Output:
+def convert_chats(path: Path, version: int = VERSION) -> Output:
     """Return JSON Lines with the current branch of each conversation."""
     output = Output()
-    output.parts[""] = _lines(Source(path.name, path), output.losses)
+    output.parts[""] = _lines(Source(path.name, path), output.losses, version)
     return output
 
 
-def _lines(source: Source, losses: list[str]) -> Iterator[str]:
+def _lines(source: Source, losses: list[str], version: int) -> Iterator[str]:
     faults: Counter[str] = Counter()
     is_empty = True
     for row in json_rows(source, _KEYS):
         try:
-            messages = _messages(_chatgpt_turns(row) if "mapping" in row else _claude_turns(row), faults)
+            turns = _chatgpt_turns(row) if "mapping" in row else _claude_turns(row, version)
+            messages = _messages(turns, faults)
         except (AttributeError, KeyError, TypeError):
             faults["left out for an unknown structure"] += 1
             continue
@@ -126,7 +131,7 @@ def _chatgpt_turns(row: Row) -> Iterator[_Turn]:
         yield _Turn(message["author"]["role"], text, has_picture or bool(metadata.get("attachments")))
 
 
-def _claude_turns(row: Row) -> Iterator[_Turn]:
+def _claude_turns(row: Row, version: int) -> Iterator[_Turn]:
     messages = row["chat_messages"]
     if any(message.get("parent_message_uuid") for message in messages):  # Older exports have no branches.
         nodes = {message["uuid"]: message for message in messages}
@@ -134,6 +139,8 @@ def _claude_turns(row: Row) -> Iterator[_Turn]:
         if leaf not in nodes:
             leaf = max(reversed(messages), key=lambda message: message.get("created_at") or "")["uuid"]
         messages = _branch(nodes, leaf, "parent_message_uuid")
+    elif version != FORMER:
+        messages = _in_order(messages)
     for message in messages:
         # "text" also has the thoughts, and a placeholder for each use of a tool.
         blocks = message.get("content") or [{"type": "text", "text": _PLACEHOLDER.sub("", message.get("text") or "")}]
@@ -141,7 +148,26 @@ def _claude_turns(row: Row) -> Iterator[_Turn]:
         texts = [*pasted, *map(_claude_text, blocks)]
         is_user = message["sender"] in ("human", "user")
         has_file = is_user and len(message.get("files") or ()) > sum(map(bool, pasted))
-        yield _Turn("user" if is_user else "assistant", "\n\n".join(filter(None, texts)), has_file)
+        text = "\n\n".join(filter(None, texts))
+        if not is_user and version != FORMER:
+            text = _ARTIFACT_TAG.sub("", _THOUGHT.sub("", text))
+        yield _Turn("user" if is_user else "assistant", text, has_file)
+
+
+def _in_order(messages: list[Row]) -> list[Row]:
+    """Sort messages by their numbers or times, if all have one. A question and its answer may have the same time."""
+    if all(isinstance(message.get("index"), int) for message in messages):
+        return sorted(messages, key=lambda message: message["index"])
+    try:
+        times = [datetime.fromisoformat(message["created_at"].replace("Z", "+00:00")) for message in messages]
+    except (AttributeError, KeyError, ValueError):
+        return messages
+    counts = Counter(times)
+
+    def place(at: int) -> tuple[datetime, bool]:
+        return times[at], counts[times[at]] == 2 and messages[at]["sender"] == "assistant"
+
+    return [messages[at] for at in sorted(range(len(messages)), key=place)]
 
 
 def _claude_text(block: Row) -> str:

@@ -7,7 +7,8 @@ import functools
 import hashlib
 import os
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,14 +23,14 @@ from ..cache import disk_errors, write_atomically
 from ..formats.documents import format_of
 from ..formats.streams import Source
 from .chat_exports import convert_chats, is_chat_export
-from .output import Output, Unreadable
+from .output import FORMER, VERSION, Output, Unreadable
 from .pdf import convert_pdf
 from .word import convert_document
 from .workbooks import convert_workbook
 
-VERSION = 2
-"""Raise this when a converter gives another result, so that new runs do not use the cached one."""
 _RECORD = "record.json"
+former_roots: ContextVar[frozenset[str]] = ContextVar("former_roots", default=frozenset())
+"""The absolute paths that are inside :func:`as_formerly_converted`."""
 
 
 class Kind(NamedTuple):
@@ -38,7 +39,7 @@ class Kind(NamedTuple):
     name: str
     suffix: str
     """What is added to the name of the original to name the result."""
-    read: Callable[[Path], Output]
+    read: Callable[[Path, int], Output]
 
 
 WORKBOOK = Kind("workbook", ".csv", convert_workbook)
@@ -69,7 +70,22 @@ def kind_of(path: Path) -> Kind | None:
     return _BY_SUFFIX.get(path.suffix.lower())
 
 
-def convert(path: Path, kind: Kind) -> Conversion:
+@contextlib.contextmanager
+def as_formerly_converted(paths: Iterable[str | Path]) -> Iterator[None]:
+    """Within the block, convert the files at ``paths`` as 0.8.0 did, so that a run of that release keeps its text."""
+    token = former_roots.set(frozenset(os.path.abspath(os.path.expanduser(path)) for path in paths))
+    try:
+        yield
+    finally:
+        former_roots.reset(token)
+
+
+def version_for(root: str) -> int:
+    """Return the version of the converters for the files at a path that the user has named."""
+    return FORMER if root in former_roots.get() else VERSION
+
+
+def convert(path: Path, kind: Kind, version: int = VERSION) -> Conversion:
     """Return the plain form of a file.
 
     Raises:
@@ -78,8 +94,8 @@ def convert(path: Path, kind: Kind) -> Conversion:
     """
     status = path.stat()
     digest = _digest(path, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
-    folder = cache_home() / "converted" / f"{digest}-{VERSION}{kind.suffix}"
-    record = _stored(folder) or _write(path, kind, folder)
+    folder = cache_home() / "converted" / f"{digest}-{version}{kind.suffix}"
+    record = _stored(folder) or _write(path, kind, version, folder)
     return Conversion({name: folder / str(number) for number, name in enumerate(record.sizes)}, record.losses)
 
 
@@ -96,8 +112,8 @@ def _stored(folder: Path) -> _Record | None:
     return None
 
 
-def _write(path: Path, kind: Kind, folder: Path) -> _Record:
-    output = _read(path, kind)
+def _write(path: Path, kind: Kind, version: int, folder: Path) -> _Record:
+    output = _read(path, kind, version)
     sizes = {}
     with disk_errors(folder):
         folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # Only the user may be able to read the original.
@@ -115,9 +131,9 @@ def _write(path: Path, kind: Kind, folder: Path) -> _Record:
     return record
 
 
-def _read(path: Path, kind: Kind) -> Output:
+def _read(path: Path, kind: Kind, version: int) -> Output:
     try:
-        return kind.read(path)
+        return kind.read(path, version)
     except (Unreadable, ImportError):
         raise
     except Exception as error:  # The parsers raise nearly every type for a damaged file.

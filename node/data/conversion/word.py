@@ -7,14 +7,20 @@ text and the document's properties are left out.
 from __future__ import annotations
 
 import posixpath
+import re
 import zipfile
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
-from .output import Output, Unreadable, check_size, open_office_file
+from atoll.protocol.base.units import several
 
-Element = Any
+from .equations import STRUCTURES, linear
+from .notation import LOWERED, RAISED, UNKNOWN, Span, in_font, unknown_signs, written
+from .office_xml import Element, attribute, children, is_on, setting, tag_of
+from .output import FORMER, VERSION, Output, Unreadable, check_size, open_office_file
+from .word_styles import Format, Styles, has
+
 _UNSEEN = frozenset({"del", "moveFrom", "pPr", "rPr", "sdtPr", "Fallback", "rt"})
 """Elements whose content is deleted, is no text, or repeats other text."""
 _CHARACTERS = {"tab": "\t", "ptab": "\t", "br": "\n", "cr": "\n", "noBreakHyphen": "-"}
@@ -23,9 +29,14 @@ _ROMAN = (
     (9, "ix"), (5, "v"), (4, "iv"), (1, "i"),
 )  # fmt: skip
 _MAX_LABEL = 100
+_MAX_COLUMNS = 63
+_OBJECTS = frozenset({"OLEObject", "chart", "relIds", "altChunk"})
+"""Elements that refer to content in another format: old equations, sheets, charts, diagrams and inserted files."""
+_SOFT_BREAK = "\f"
+"""Separates lines only if there is text on both sides."""
 
 
-def convert_document(path: Path) -> Output:
+def convert_document(path: Path, version: int = VERSION) -> Output:
     """Return the text of a .docx file. Raises :class:`Unreadable`."""
     with open_office_file(path) as archive:
         targets = {link.get("Type").rpartition("/")[2]: link.get("Target") for link in _parse(archive, "_rels/.rels")}
@@ -35,18 +46,20 @@ def convert_document(path: Path) -> Output:
             name = posixpath.join(posixpath.dirname(main), name)
             return _parse(archive, name) if name in archive.namelist() else None
 
-        reader = _Reader(_Lists(beside("numbering.xml"), beside("styles.xml")))
+        styles = beside("styles.xml")
+        lists = _Lists(beside("numbering.xml"), styles)
+        reader = _Reader(lists) if version == FORMER else _FormatReader(lists, Styles(styles))
         lines = list(reader.lines(_parse(archive, main)))
         for kind in ("footnote", "endnote"):
-            for note in _children(beside(f"{kind}s.xml"), kind):
-                number = reader.notes.get((kind, _attribute(note, "id")))
+            for note in children(beside(f"{kind}s.xml"), kind):
+                number = reader.notes.get((kind, attribute(note, "id")))
                 if number is not None:
                     lines.append(f"[{number}] " + "\n".join(reader.lines(note)).strip())
     text = "\n".join(lines).strip("\n")
     if not text.strip():
         raise Unreadable("it has no text; if its pages are pictures, recognise their text with an OCR program")
     check_size(len(text))
-    return Output({"": [text, "\n"]})
+    return Output({"": [text, "\n"]}, reader.losses())
 
 
 def _parse(archive: zipfile.ZipFile, name: str) -> Element:
@@ -57,63 +70,44 @@ def _parse(archive: zipfile.ZipFile, name: str) -> Element:
     return etree.fromstring(archive.read(name), parser)
 
 
-def _tag(element: Element) -> str:
-    """Return a tag without its namespace, which differs between the strict and the usual form of the standard."""
-    return str(element.tag).rpartition("}")[2]
-
-
-def _children(element: Element, tag: str) -> list[Element]:
-    return [] if element is None else element.findall(f"{{*}}{tag}")
-
-
-def _attribute(element: Element, name: str) -> str | None:
-    return next((value for key, value in element.items() if key.rpartition("}")[2] == name), None)
-
-
-def _setting(element: Element, *tags: str) -> str | None:
-    """Return the value of the descendant at a path of tags, "" if it has none, or None if it is missing."""
-    found = None if element is None else element.find("/".join(f"{{*}}{tag}" for tag in tags))
-    return None if found is None else _attribute(found, "val") or ""
-
-
 class _Lists:
     """Counts the items of lists and numbered headings, whose labels a document does not store."""
 
     def __init__(self, numbering: Element, styles: Element) -> None:
-        self._styles = {_attribute(style, "styleId"): style for style in _children(styles, "style")}
-        self._lists = {_attribute(entry, "numId"): entry for entry in _children(numbering, "num")}
+        self._styles = {attribute(style, "styleId"): style for style in children(styles, "style")}
+        self._lists = {attribute(entry, "numId"): entry for entry in children(numbering, "num")}
         self._levels = {
-            _attribute(entry, "abstractNumId"): _children(entry, "lvl") for entry in _children(numbering, "abstractNum")
+            attribute(entry, "abstractNumId"): children(entry, "lvl") for entry in children(numbering, "abstractNum")
         }
         self._counts: dict[str | None, dict[int, int]] = {}
         self._begun: set[str | None] = set()
 
     def label(self, paragraph: Element) -> str:
         """Return what stands before the next paragraph, such as "2.1 " or "- "."""
-        style = self._styles.get(_setting(paragraph, "pPr", "pStyle"))
-        name = _setting(paragraph, "pPr", "numPr", "numId") or _setting(style, "pPr", "numPr", "numId")
+        style = self._styles.get(setting(paragraph, "pPr", "pStyle"))
+        name = setting(paragraph, "pPr", "numPr", "numId") or setting(style, "pPr", "numPr", "numId")
         if name not in self._lists:
             return ""
-        depth = int(_setting(paragraph, "pPr", "numPr", "ilvl") or _setting(style, "pPr", "numPr", "ilvl") or 0)
-        kind = _setting(self._lists[name], "abstractNumId")
+        depth = int(setting(paragraph, "pPr", "numPr", "ilvl") or setting(style, "pPr", "numPr", "ilvl") or 0)
+        kind = setting(self._lists[name], "abstractNumId")
         levels = self._levels.get(kind, [])[: depth + 1]
         if len(levels) <= depth:
             return ""
-        if _setting(levels[depth], "numFmt") == "bullet":
+        if setting(levels[depth], "numFmt") == "bullet":
             return "  " * depth + "- "
 
         # Lists of one kind count on from each other, unless one says where it starts.
         counts = self._counts.setdefault(kind, {})
-        restart = _setting(self._lists[name], "lvlOverride", "startOverride")
+        restart = setting(self._lists[name], "lvlOverride", "startOverride")
         if restart and name not in self._begun:
             counts[depth] = int(restart) - 1
         self._begun.add(name)
-        starts = [int(_setting(level, "start") or 1) for level in levels]
+        starts = [int(setting(level, "start") or 1) for level in levels]
         counts[depth] = counts.get(depth, starts[depth] - 1) + 1
         self._counts[kind] = {at: count for at, count in counts.items() if at <= depth}
-        label = (_setting(levels[depth], "lvlText") or "")[:_MAX_LABEL]
+        label = (setting(levels[depth], "lvlText") or "")[:_MAX_LABEL]
         for at, level in enumerate(levels):
-            label = label.replace(f"%{at + 1}", _numeral(counts.get(at, starts[at]), _setting(level, "numFmt") or ""))
+            label = label.replace(f"%{at + 1}", _numeral(counts.get(at, starts[at]), setting(level, "numFmt") or ""))
         return f"{label} " if label else ""
 
 
@@ -131,45 +125,167 @@ def _numeral(number: int, style: str) -> str:
 
 
 class _Reader:
-    """Turns the elements of a document into lines, and numbers the notes that they refer to."""
+    """Turns the elements of a document into lines, and numbers the notes that they refer to.
+
+    It ignores formatting, and gives the results of version :data:`.FORMER`.
+    """
 
     def __init__(self, lists: _Lists) -> None:
         self._lists = lists
         self.notes: dict[tuple[str, str | None], int] = {}
 
+    def losses(self) -> list[str]:
+        return []
+
     def lines(self, parent: Element) -> Iterator[str]:
         joined = ""  # The text of paragraphs whose end was deleted.
         for element in parent:
-            tag = _tag(element)
+            tag = tag_of(element)
             if tag == "p":
-                joined += "".join(self._texts(element))
-                if all(_setting(element, "pPr", "rPr", change) is None for change in ("del", "moveFrom")):
+                joined += self._text(element)
+                if self._ends_line(element, joined):
                     yield self._lists.label(element) + joined
                     joined = ""
             elif tag == "tr":
-                if _setting(element, "trPr", "del") is None:
-                    yield "\t".join(self.lines(element))
+                if setting(element, "trPr", "del") is None:
+                    yield from self._row(element)
             elif tag == "tc":
                 yield " ".join(filter(None, self.lines(element)))
             elif tag not in _UNSEEN:
-                yield from self.lines(element)
+                yield from self._block(element)
         if joined:
             yield joined
 
-    def _texts(self, parent: Element) -> Iterator[str]:
-        for element in parent:
-            tag = _tag(element)
-            if tag == "t":
-                yield element.text or ""
-            elif tag in _CHARACTERS:
-                if _attribute(element, "type") != "page" or element.getnext() is not None:
-                    yield _CHARACTERS[tag]
-            elif tag in ("footnoteReference", "endnoteReference"):
-                key = (tag.removesuffix("Reference"), _attribute(element, "id"))
-                yield f"[{self.notes.setdefault(key, len(self.notes) + 1)}]"
-            elif tag == "txbxContent":
-                yield from (f"{line}\n" for line in self.lines(element))
-            elif tag == "r" and _setting(element, "rPr", "vanish") not in (None, "0", "false", "off"):
+    def _block(self, element: Element) -> Iterator[str]:
+        return self.lines(element)
+
+    def _row(self, row: Element) -> Iterator[str]:
+        yield "\t".join(self.lines(row))
+
+    def _ends_line(self, paragraph: Element, text: str) -> bool:
+        return all(setting(paragraph, "pPr", "rPr", change) is None for change in ("del", "moveFrom"))
+
+    def _text(self, parent: Element) -> str:
+        return "".join(map(self._inline, parent))
+
+    def _inline(self, element: Element) -> str:
+        tag = tag_of(element)
+        if tag == "t":
+            return element.text or ""
+        if tag in _CHARACTERS:
+            return _CHARACTERS[tag] if attribute(element, "type") != "page" or element.getnext() is not None else ""
+        if tag in ("footnoteReference", "endnoteReference"):
+            key = (tag.removesuffix("Reference"), attribute(element, "id"))
+            return f"[{self.notes.setdefault(key, len(self.notes) + 1)}]"
+        if tag == "txbxContent":
+            return "".join(f"{line}\n" for line in self.lines(element))
+        is_hidden = tag == "r" and is_on(element, "rPr", "vanish")
+        return "" if is_hidden or tag in _UNSEEN else self._text(element)
+
+
+class _FormatReader(_Reader):
+    """Also reads what styles, fonts, equations, form fields and merged cells say."""
+
+    def __init__(self, lists: _Lists, styles: Styles) -> None:
+        super().__init__(lists)
+        self._styles = styles
+        self._lost: Counter[str] = Counter()
+        self._above: dict[tuple[Element, int], str] = {}
+        """The text of the last cell in each column of each table."""
+        self._repeated = 0
+
+    def losses(self) -> list[str]:
+        losses = unknown_signs(self._lost["symbols"])
+        if self._lost["objects"]:
+            objects = several(self._lost["objects"], "embedded object")
+            losses.append(f"{UNKNOWN} stands for {objects}, such as a chart or an equation of an old kind")
+        if self._lost["hidden"]:
+            losses.append("hidden text is left out")
+        return losses
+
+    def _block(self, element: Element) -> Iterator[str]:
+        if tag_of(element) in _OBJECTS or tag_of(element) in ("oMath", "oMathPara"):
+            yield written(self._spans(element, {}))
+        else:
+            yield from self.lines(element)
+
+    def _row(self, row: Element) -> Iterator[str]:
+        table = next(row.iterancestors("{*}tbl"), None)
+        cells = [""] * _columns(row, "trPr", "gridBefore")
+        for cell in row.iter("{*}tc"):
+            if next(cell.iterancestors("{*}tr")) is not row:
                 continue
-            elif tag not in _UNSEEN:
-                yield from self._texts(element)
+            separator = "; " if children(cell, "tbl") else " "  # The rows of an inner table stay apart.
+            text = re.sub(r"[\t\n]+", " ", separator.join(filter(None, self.lines(cell))))
+            if not text and setting(cell, "tcPr", "vMerge") in ("", "continue"):
+                text = self._above.get((table, len(cells)), "")
+                self._repeated += len(text)
+                check_size(self._repeated)
+            self._above[table, len(cells)] = text
+            cells += [text] + [""] * (_columns(cell, "tcPr", "gridSpan") - 1)
+        yield "\t".join(cells)
+
+    def _ends_line(self, paragraph: Element, text: str) -> bool:
+        is_hidden = any(has(self._styles.format_of(mark), "vanish") for mark in children(paragraph, "pPr"))
+        return super()._ends_line(paragraph, text) and not (is_hidden and not text)
+
+    def _text(self, parent: Element) -> str:
+        text = written(span for element in parent for span in self._spans(element, {}))
+        return re.sub(rf"\n?{_SOFT_BREAK}+", "\n", text.strip(_SOFT_BREAK))
+
+    def _spans(self, element: Element, form: Format) -> Iterator[Span]:
+        tag = tag_of(element)
+        if tag == "r":
+            form = self._styles.format_of(element)
+            if has(form, "vanish"):
+                self._lost["hidden"] += len(children(element, "t"))
+                return
+        if tag in ("t", "sym", "symEx", "noBreakHyphen"):
+            text = self._characters(element, form)
+            yield Span(text, _level(text, form), has(form, "strike") or has(form, "dstrike"))
+        elif tag in _OBJECTS or (tag == "instrText" and re.match(r"(?i)\s*eq\s", element.text or "")):
+            self._lost["objects"] += 1
+            yield Span(UNKNOWN)
+        elif tag in STRUCTURES and "math" in element.tag:
+            yield Span(linear(element, self._text))
+        elif tag in ("checkBox", "ddList"):
+            yield Span(_choice(element))
+        elif tag == "br" and attribute(element, "type") == "page":
+            yield Span(_SOFT_BREAK)
+        elif tag == "txbxContent":
+            yield Span(_SOFT_BREAK + "\n".join(self.lines(element)) + _SOFT_BREAK)
+        elif tag in _CHARACTERS or tag.endswith("noteReference"):
+            yield Span(self._inline(element))
+        elif tag not in _UNSEEN:
+            for child in element:
+                yield from self._spans(child, form)
+                if tag == "oMathPara" and tag_of(child) == "oMath":
+                    yield Span(_SOFT_BREAK if child.getnext() is not None else "")
+
+    def _characters(self, element: Element, form: Format) -> str:
+        code = attribute(element, "char")
+        stored = chr(int(code, 16)) if code else self._inline(element)
+        text = in_font(stored, attribute(element, "font") or form.get("rFonts", ""))
+        self._lost["symbols"] += max(text.count(UNKNOWN) - stored.count(UNKNOWN), 0)
+        return text
+
+
+def _columns(element: Element, *tags: str) -> int:
+    return min(int(setting(element, *tags) or 0), _MAX_COLUMNS)
+
+
+def _level(text: str, form: Format) -> str | None:
+    """Return whether text is raised or lowered. Some authors move a small number by hand, in half points."""
+    shift = form.get("position", "")
+    if re.fullmatch(r"-?\d+", shift) and abs(int(shift)) >= 4 and re.fullmatch(r"[-−]?\d{1,2}", text):
+        return RAISED if int(shift) > 0 else LOWERED
+    return form.get("vertAlign")
+
+
+def _choice(field: Element) -> str:
+    """Return what a check box or a drop-down list of a form shows."""
+    if tag_of(field) == "checkBox":
+        return "☒" if is_on(field, "checked" if children(field, "checked") else "default") else "☐"
+    entries = [attribute(entry, "val") or "" for entry in children(field, "listEntry")]
+    chosen = int(setting(field, "result") or setting(field, "default") or 0)
+    return "".join(entries[chosen : chosen + 1])

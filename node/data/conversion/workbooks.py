@@ -9,39 +9,51 @@ import warnings
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from .cell_formats import shown
-from .output import Output, Unreadable, check_size, open_office_file
+from .notation import Span, in_font, written
+from .output import FORMER, VERSION, Output, Unreadable, check_size, open_office_file
 
 _UNCALCULATED = re.compile(rb'<c (?![^<>]*t="str")[^<>]*><f[^<>]*>[^<>]*</f>(<v ?/>|<v></v>)?</c>')
 """Matches a formula without a result, as libraries write it. A result that is empty text has the type "str"."""
 _HIDDEN = re.compile(rb'<(row|col) [^<>]*hidden="(1|true)"')
+_MERGED = re.compile(rb'<(?:\w+:)?mergeCell ref="([A-Z]+)(\d+):[A-Z]+(\d+)"')
+_USUAL_NAMESPACES = {
+    b"http://purl.oclc.org/ooxml/spreadsheetml/main": b"http://schemas.openxmlformats.org/spreadsheetml/2006/main",
+    b"http://purl.oclc.org/ooxml/officeDocument/": b"http://schemas.openxmlformats.org/officeDocument/2006/",
+}
+"""What openpyxl expects in place of the namespaces of Strict Open XML."""
 
 
-def convert_workbook(path: Path) -> Output:
+def convert_workbook(path: Path, version: int = VERSION) -> Output:
     """Return a part for each sheet that is neither hidden nor empty. Raises :class:`Unreadable`."""
     import openpyxl
 
+    is_former = version == FORMER
     has_hidden_cells = False
     with open_office_file(path) as archive:
         for content in _sheet_contents(archive):
             if b"</f>" in content and _UNCALCULATED.search(content):
                 raise Unreadable("it has formulas without results; open it in a spreadsheet program, and save it again")
             has_hidden_cells |= bool(_HIDDEN.search(content))
+        usual_form = None if is_former else _from_strict(archive)
     output = Output()
     if has_hidden_cells:
         output.losses.append("hidden rows and columns are read like the others, so delete any that are private")
     size = 0
-    with path.open("rb") as file, warnings.catch_warnings():
+    with usual_form or path.open("rb") as file, warnings.catch_warnings():
         warnings.filterwarnings("ignore", module="openpyxl")  # It names the features that saving would lose.
-        workbook = openpyxl.load_workbook(file, read_only=True, data_only=True, keep_links=False)
+        workbook = openpyxl.load_workbook(
+            file, read_only=True, data_only=True, keep_links=False, rich_text=not is_former
+        )
         for sheet in workbook.worksheets:
             if sheet.sheet_state != "visible":
                 output.losses.append(f"the hidden sheet {sheet.title} is left out")
                 continue
+            sheet.reset_dimensions()  # Some programs state a wrong size, which would cut off rows.
             rows = []
-            for row in _rows(sheet):
+            for row in _rows(_plain_cells(sheet) if is_former else _with_merged_cells(sheet)):
                 size += sum(map(len, row)) + len(row)  # Many cells can refer to one long text.
                 check_size(size)
                 rows.append(row)
@@ -60,13 +72,78 @@ def _sheet_contents(archive: zipfile.ZipFile) -> Iterator[bytes]:
     return map(archive.read, sheets)
 
 
-def _rows(sheet: Any) -> Iterator[list[str]]:
+def _from_strict(archive: zipfile.ZipFile) -> IO[bytes] | None:
+    """Return a workbook of Strict Open XML in the usual form, or None for any other."""
+    if "_rels/.rels" not in archive.namelist() or b"//purl.oclc.org/ooxml/" not in archive.read("_rels/.rels"):
+        return None
+    file = io.BytesIO()
+    with zipfile.ZipFile(file, "w") as copy:
+        for name in dict.fromkeys(archive.namelist()):
+            if name.endswith((".xml", ".rels")):
+                content = archive.read(name)
+                for strict, usual in _USUAL_NAMESPACES.items():
+                    content = content.replace(b'="' + strict, b'="' + usual)
+                copy.writestr(name, content.replace(b' dateCompatibility="0"', b""))
+    return file
+
+
+def _plain_cells(sheet: Any) -> Iterator[list[str]]:
+    for cells in sheet.iter_rows():
+        yield ["" if cell.value is None else shown(cell.value, cell.number_format) for cell in cells]
+
+
+def _with_merged_cells(sheet: Any) -> Iterator[list[str]]:
+    """Yield the rows with what their fonts say. A merged cell is repeated in each row that has cells of its own."""
+    from openpyxl.utils import column_index_from_string
+
+    merged: dict[int, list[tuple[int, int]]] = {}  # The column and the last row of the cells that start in a row.
+    with sheet._get_source() as source:  # A sheet that is only read does not list its merged cells.
+        content = source.read()
+    for letters, first, last in _MERGED.findall(content):
+        merged.setdefault(int(first), []).append((column_index_from_string(letters.decode()) - 1, int(last)))
+    inline = _inline_texts(content)
+    running: dict[int, tuple[int, str]] = {}
+    for number, cells in enumerate(sheet.iter_rows(), 1):
+        row = ["" if cell.value is None else _formatted(cell, inline) for cell in cells]
+        running = {column: (last, text) for column, (last, text) in running.items() if last >= number}
+        for column, (_, text) in running.items() if any(row) else ():
+            row += [""] * (column + 1 - len(row))
+            row[column] = text
+        for column, last in merged.get(number, ()):
+            running[column] = (last, row[column] if column < len(row) else "")
+        yield row
+
+
+def _inline_texts(content: bytes) -> dict[str, Any]:
+    """Return the formatted texts that a sheet holds itself, by their cells. openpyxl reads only their letters."""
+    from openpyxl.cell.rich_text import CellRichText
+    from openpyxl.xml.functions import fromstring
+
+    if b"inlineStr" not in content or b"rPr>" not in content:
+        return {}
+    texts = fromstring(content).iterfind(".//{*}c/{*}is")
+    return {text.getparent().get("r"): CellRichText.from_tree(text) for text in texts if text.find("{*}t") is None}
+
+
+def _formatted(cell: Any, inline: dict[str, Any]) -> str:
+    def span(value: object, font: Any, name: str | None) -> Span:
+        return Span(in_font(shown(value, cell.number_format), name or ""), font.vertAlign, bool(font.strike))
+
+    value = inline.get(cell.coordinate, cell.value) if inline else cell.value
+    pieces = value if isinstance(value, list) else [value]  # A list has text in several formats.
+    return written(
+        span(piece.text, piece.font, piece.font.rFont)
+        if hasattr(piece, "font")
+        else span(piece, cell.font, cell.font.name)
+        for piece in pieces
+    )
+
+
+def _rows(cells: Iterator[list[str]]) -> Iterator[list[str]]:
     """Yield the rows without their empty cells at the end. Several empty rows between others become one."""
-    sheet.reset_dimensions()  # Some programs state a wrong size, which would cut off rows.
     has_rows = False
     has_gap = False
-    for cells in sheet.iter_rows():
-        row = ["" if cell.value is None else shown(cell.value, cell.number_format) for cell in cells]
+    for row in cells:
         while row and not row[-1]:
             row.pop()
         if not row:

@@ -5,12 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any
 
 from atoll.node.data.pinning import absolute
-from atoll.node.data.released_choice import released_sources
-from atoll.node.data.selection import as_released
+from atoll.node.data.released_choice import ReleasedSources, released_sources
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.data_config import SHARDED, DataConfig
 from atoll.node.models.module_config import is_module
@@ -132,9 +130,9 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     raw = _with(raw, {key: value for key, value in _round_sizes(current, values).items() if key not in values})
     raw = _with(raw, _following(before, raw, values.keys()))
     has_new_data = any(key.startswith("data.") for key in changed)
-    released = _released_sources(current, values) if has_new_data else []
+    released = _released_sources(current, values) if has_new_data else ReleasedSources()
     if has_new_data:
-        with as_released(released):
+        with released.kept():
             raw["data"] = _data_table(raw, values, changed)
     # Only these need the model's files, which the organiser's machine may lack.
     has_shapes = raw["codec"]["name"] == "lowrank" or raw["round"]["average"] == "radial"
@@ -145,7 +143,7 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
         raw["state"]["layers"] = ()
     if raw["codec"]["name"] != "lowrank":
         raw["state"]["columns"] = ()
-    with as_released(released):
+    with released.kept():
         raw = complete(raw, digest=False) if has_new_data or is_reshaped else _with_defaults(raw)
     if share:
         raw["data"] = {**raw["data"], "rehearsal": share}
@@ -286,10 +284,10 @@ def _with_defaults(raw: Mapping[str, Any]) -> dict[str, Any]:
     return full | {name: raw[name] for name in ("model", "data", "inner")}
 
 
-def _released_sources(current: Manifest, values: Mapping[str, Any]) -> list[Path]:
-    """Return the sources that keep the files which 0.7.0 has chosen. --data without weights chooses them anew."""
+def _released_sources(current: Manifest, values: Mapping[str, Any]) -> ReleasedSources:
+    """Return the sources that keep the files of an earlier release. --data without weights chooses them anew."""
     if "data.path" in values and "weights" not in current.data and "data.weights" not in values:
-        return []
+        return ReleasedSources()
     return released_sources(DataConfig.from_table(current.data))
 
 

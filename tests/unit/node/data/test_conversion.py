@@ -132,9 +132,9 @@ def test_a_word_document_gives_its_visible_text():
 
 
 def test_a_pdf_gives_its_paragraphs_without_headers():
-    text = text_of(WRITTEN / "handbook.pdf").replace("1 In summer.\n", "")
+    text = text_of(WRITTEN / "handbook.pdf").replace("1\tIn summer.\n", "")
     assert text.partition("6:00\n")[2].split() == ESSAY.split()
-    assert ".1 See the table." in text
+    assert "~~five~~six.¹ See the table." in text
     # A paragraph whose last line is full cannot be told from one that goes on.
     assert len(set(text.splitlines()) & set(ESSAY.splitlines())) >= 39
 
@@ -146,7 +146,7 @@ def test_a_numbered_heading_at_the_top_of_pages_is_no_running_header(tmp_path):
         for number, rule in enumerate(rules, 7)
     ]
     text = text_of(put(tmp_path, {"a.pdf": pdf(*pages)}) / "a.pdf")
-    assert text == "".join(f"Rule {rule}\nMoor at the bow.\nPay at the office.\n" for rule in rules)
+    assert text == "".join(f"Rule {rule}\nMoor at the bow.\nPay at the office.\nPart {rule}\n" for rule in rules)
 
 
 def test_only_the_hyphens_of_the_typesetter_are_removed(tmp_path):

@@ -1,0 +1,31 @@
+"""Looks into the XML of Office files without regard to namespaces, which differ between the forms of the standard."""
+
+from __future__ import annotations
+
+from typing import Any
+
+Element = Any
+OFF = ("0", "false", "off")
+"""The values that switch a setting off."""
+
+
+def tag_of(element: Element) -> str:
+    return str(element.tag).rpartition("}")[2]
+
+
+def children(element: Element, tag: str) -> list[Element]:
+    return [] if element is None else element.findall(f"{{*}}{tag}")
+
+
+def attribute(element: Element, name: str) -> str | None:
+    return next((value for key, value in element.items() if key.rpartition("}")[2] == name), None)
+
+
+def setting(element: Element, *tags: str) -> str | None:
+    """Return the value of the descendant at a path of tags, "" if it has none, or None if it is missing."""
+    found = None if element is None else element.find("/".join(f"{{*}}{tag}" for tag in tags))
+    return None if found is None else attribute(found, "val") or ""
+
+
+def is_on(element: Element, *tags: str) -> bool:
+    return setting(element, *tags) not in (None, *OFF)

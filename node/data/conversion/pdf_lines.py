@@ -1,0 +1,226 @@
+"""Builds the lines of a PDF's page from the positions of its characters, which show cells and raised text."""
+
+from __future__ import annotations
+
+import ctypes
+import itertools
+import math
+import re
+import statistics
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from .notation import LOWERED, RAISED, UNKNOWN, Span, in_font, symbol_font, written
+
+HYPHEN_AT_WRAP = "\x02\ufffe"
+"""PDFium's marks for a hyphen at the end of a line, whose word it has joined."""
+WITHOUT_SPACES = re.compile("[\u3000-\u30ff\u3400-\u9fff\uff00-\uffef]")
+MARGIN = 0.12
+"""The share of a page's height, at its top and at its bottom, in which running headers stand."""
+
+Box = tuple[float, float, float, float]
+"""The left, bottom, right and top edge."""
+
+
+class Line(NamedTuple):
+    """A line of a page. Positions are in points, from the bottom left."""
+
+    text: str
+    left: float
+    right: float
+    top: float
+    height: float
+    first_word: float
+    """The width of the part that would have had to fit on the line before."""
+    is_in_margin: bool = False
+    is_apart: bool = False
+    """Whether it is no part of a paragraph, as a row of a table is not."""
+
+
+@dataclass(slots=True)
+class _Glyph:
+    """A character, with its position on a page that is turned so that it stands upright."""
+
+    text: str
+    left: float
+    right: float
+    top: float
+    height: float
+    baseline: float
+    size: float
+    turns: int
+    before: str
+    """The space or line break that PDFium has before it."""
+    level: str | None = None
+    is_struck: bool = False
+
+
+def read_lines(page: Any, characters: Any) -> list[Line]:
+    """Return the lines of a page. Tabs separate the cells of a table."""
+    rows: list[list[_Glyph]] = []
+    for glyph in _glyphs(characters):
+        if rows and _continues(rows[-1][-1], glyph):
+            rows[-1].append(glyph)
+        else:
+            rows.append([glyph])
+    strokes = _strokes(page)
+    for row in rows:
+        _mark_levels(row)
+        _mark_struck(row, strokes)
+    return [_line(row, page.get_bbox()) for row in rows]
+
+
+def _turned(box: Box, turns: int) -> Box:
+    left, bottom, right, top = box
+    for _ in range(turns):
+        left, bottom, right, top = bottom, -right, top, -left
+    return left, bottom, right, top
+
+
+def _glyphs(characters: Any) -> Iterator[_Glyph]:
+    from pypdfium2 import raw
+
+    matrix = raw.FS_MATRIX()
+    x = ctypes.c_double()
+    y = ctypes.c_double()
+    font = ctypes.create_string_buffer(256)
+    before = ""
+    for at in range(characters.count_chars()):
+        code = raw.FPDFText_GetUnicode(characters.raw, at)
+        text = chr(code) if code <= 0x10FFFF else "\ufffd"
+        if text.isspace():
+            before = "\n" if text in "\r\n" else before or " "
+            continue
+        font.value = b""
+        raw.FPDFText_GetFontInfo(characters.raw, at, font, len(font), None)
+        name = font.value.decode("latin-1")
+        # PDFium knows the usual codes of Symbol.
+        if code >> 8 == 0xF0 or ("ings" in name and symbol_font(name)):
+            text = in_font(text, name).replace(UNKNOWN, "\ufffd")
+        if text == " ":
+            before = before or " "
+            continue
+        raw.FPDFText_GetMatrix(characters.raw, at, matrix)
+        raw.FPDFText_GetCharOrigin(characters.raw, at, x, y)
+        turns = round(math.atan2(matrix.b, matrix.a) / (math.pi / 2)) % 4
+        left, bottom, right, top = _turned(characters.get_charbox(at, loose=True), turns)
+        baseline = _turned((x.value, y.value, x.value, y.value), turns)[1]
+        height = top - bottom
+        size = raw.FPDFText_GetFontSize(characters.raw, at) * math.hypot(matrix.c, matrix.d)
+        if not height / 4 < size < height * 4:  # Fonts that are drawn in the file have any scale.
+            size = height
+        yield _Glyph(text, left, right, top, height, baseline, size, turns, before)
+        before = ""
+
+
+def _continues(last: _Glyph, glyph: _Glyph) -> bool:
+    """Return whether a character is on the line of the one before. PDFium both adds and misses line breaks."""
+    if last.text in HYPHEN_AT_WRAP or last.turns != glyph.turns:
+        return False
+    size = max(last.size, glyph.size)
+    is_level = abs(glyph.baseline - last.baseline) <= 0.7 * size
+    if glyph.before == "\n":
+        return is_level and glyph.left > last.right - size / 4
+    return is_level or bool(WITHOUT_SPACES.match(glyph.text))  # These may be written downwards.
+
+
+def _gap(last: _Glyph, glyph: _Glyph) -> float:
+    """Return the distance of two characters in either direction, as a share of the font's size."""
+    return max(glyph.left - last.right, last.left - glyph.right) / (max(last.size, glyph.size) or 1)
+
+
+def _level(glyph: _Glyph, base: _Glyph) -> str | None:
+    rise = (glyph.baseline - base.baseline) / (base.size or 1)
+    if 0.45 * base.size < glyph.size < 0.9 * base.size:  # Beside a large initial, the text is smaller still.
+        return RAISED if rise > 0.15 else LOWERED if rise < -0.07 else None
+    is_moved_digit = glyph.text.isdigit() and glyph.before != " " and glyph.size == base.size
+    return RAISED if is_moved_digit and rise > 0.25 else None
+
+
+def _mark_levels(row: list[_Glyph]) -> None:
+    base = row[0]
+    for last, glyph in itertools.pairwise(row):
+        glyph.level = _level(glyph, base) if _gap(last, glyph) < 0.4 else None
+        if glyph.level is None:
+            base = glyph
+    # The mark with which a footnote starts has its base after it.
+    mark = list(itertools.takewhile(lambda glyph: glyph.text.isdigit() and glyph.size == row[0].size, row))
+    if 0 < len(mark) < len(row) and row[len(mark)].size > row[0].size and _level(row[0], row[len(mark)]) == RAISED:
+        for glyph in mark:
+            glyph.level = RAISED
+
+
+def _strokes(page: Any) -> dict[int, list[Box]]:
+    """Return the thin horizontal lines that a page draws, by their rounded height above its bottom."""
+    from pypdfium2.raw import FPDF_PAGEOBJ_PATH
+
+    strokes: dict[int, list[Box]] = {}
+    for drawing in page.get_objects([FPDF_PAGEOBJ_PATH], max_depth=1):
+        left, bottom, right, top = box = drawing.get_bounds()
+        if top - bottom < 2.5 < right - left:
+            strokes.setdefault(round((bottom + top) / 2), []).append(box)
+    return strokes
+
+
+def _mark_struck(row: list[_Glyph], strokes: dict[int, list[Box]]) -> None:
+    """Mark the characters through which a line runs. Unlike the rule of a table, it ends where they do."""
+    base = next((glyph for glyph in row if not glyph.level), row[0])
+    for height, boxes in strokes.items() if base.turns == 0 else ():
+        if not 0.17 * base.size < height - base.baseline < 0.45 * base.size:
+            continue
+        for left, _, right, _ in boxes:
+            crossed = [glyph for glyph in row if left < (glyph.left + glyph.right) / 2 < right]
+            if crossed and max(crossed[0].left - left, right - crossed[-1].right) < 0.7 * base.size:
+                for glyph in crossed:
+                    glyph.is_struck = True
+
+
+def _separators(row: list[_Glyph]) -> Iterator[str]:
+    """Yield what stands before each character: nothing, a space or a tab."""
+    pairs = [(last, glyph, _gap(last, glyph)) for last, glyph in itertools.pairwise(row)]
+    in_words = [gap for last, glyph, gap in pairs if not glyph.before and (last.text + glyph.text).isalpha()]
+    tracking = max(statistics.median(in_words or [0]), 0)
+    # A justified line may have wide spaces, but they are all alike.
+    space = min((gap for _, glyph, gap in pairs if glyph.before == " " and gap > 0.1), default=0)
+    cell_gap = min(max(0.9, 2.5 * space), 2) + tracking
+    yield ""
+    for last, glyph, gap in pairs:
+        if gap > cell_gap:
+            yield "\t"
+        elif glyph.before == " ":
+            yield " "
+        elif glyph.before or last.text.isdigit() or glyph.text.isdigit():
+            yield (
+                " "
+                if gap > tracking + (0.12 if glyph.before or (last.text + glyph.text).isdigit() else 0.3)
+                and last.text.isascii()
+                else ""
+            )
+        else:
+            yield ""
+
+
+def _line(row: list[_Glyph], page: Box) -> Line:
+    separators = list(_separators(row))
+    spans = (
+        Span(separator + glyph.text, glyph.level, glyph.is_struck)
+        for separator, glyph in zip(separators, row, strict=True)
+    )
+    text = written(spans).encode("utf-16", "surrogatepass").decode("utf-16", "replace")  # Join the halves of an emoji.
+    first = row[0]
+    word_length = next((at for at, separator in enumerate(separators) if separator), len(row))
+    word_end = first if WITHOUT_SPACES.match(first.text) else row[word_length - 1]
+    base = next((glyph for glyph in row if not glyph.level), first)
+    _, bottom, _, top = _turned(page, first.turns)
+    is_in_margin = min(top - base.baseline, base.baseline - bottom) < MARGIN * (top - bottom)
+    first_word = word_end.right - first.left
+    return Line(text, first.left, row[-1].right, base.top, base.height, first_word, is_in_margin, _is_row(text))
+
+
+def _is_row(text: str) -> bool:
+    """Return whether a line has cells or mostly numbers. The tab after the label of a list item makes no cell."""
+    words = text.split()
+    numbers = sum(bool(re.fullmatch(r"\W*\d[\d\W]*", word)) for word in words)
+    has_cells = "\t" in re.sub(r"^(\W|\(?\w{1,3}[.)]|\d+(\.\d+)+)\t", "", text)
+    return has_cells or (numbers > 1 and 2 * numbers >= len(words))

@@ -1,0 +1,64 @@
+"""Finds the format of a Word document's text, which it may have directly or from styles."""
+
+from __future__ import annotations
+
+from .office_xml import OFF, Element, attribute, children, setting, tag_of
+
+Format = dict[str, str]
+"""The value of each property by its tag."""
+_TOGGLES = ("vanish", "strike")
+"""Properties that are off again if two styles of different kinds set them."""
+
+
+class Styles:
+    """The styles of a document."""
+
+    def __init__(self, styles: Element) -> None:
+        self._styles = {attribute(style, "styleId"): style for style in children(styles, "style")}
+        usual = (
+            name
+            for name, style in self._styles.items()
+            if attribute(style, "type") == "paragraph" and attribute(style, "default") not in (None, *OFF)
+        )
+        self._usual = next(usual, None)
+        self._defaults = _own_format(None if styles is None else styles.find("{*}docDefaults/{*}rPrDefault"))
+        self._formats: dict[str | None, Format] = {None: {}}
+
+    def format_of(self, run: Element) -> Format:
+        """Return the format of a run, or that of a paragraph's end if given the paragraph's properties."""
+        table = next(run.iterancestors("{*}tbl"), None)
+        paragraph = next(run.iterancestors("{*}p"), None)
+        names = (
+            setting(table, "tblPr", "tblStyle"),
+            setting(paragraph, "pPr", "pStyle") or self._usual,
+            setting(run, "rPr", "rStyle"),
+        )
+        found: Format = {}
+        for name in names:
+            style = self._of_style(name)
+            toggled = {key: "0" if has(found, key) == has(style, key) else "1" for key in _TOGGLES if key in style}
+            found |= style | toggled
+        return self._defaults | found | _own_format(run)
+
+    def _of_style(self, name: str | None) -> Format:
+        if name not in self._formats:
+            self._formats[name] = {}  # A style may be based on itself.
+            style = self._styles.get(name)
+            self._formats[name] = self._of_style(setting(style, "basedOn")) | _own_format(style)
+        return self._formats[name]
+
+
+def has(found: Format, key: str) -> bool:
+    """Return whether a property is switched on."""
+    return found.get(key, "0") not in OFF
+
+
+def _own_format(element: Element) -> Format:
+    found = {}
+    for properties in children(element, "rPr"):
+        for entry in properties:
+            if tag_of(entry) != "rFonts":
+                found[tag_of(entry)] = attribute(entry, "val") or ""
+            elif font := attribute(entry, "asciiTheme") or attribute(entry, "ascii"):
+                found["rFonts"] = font
+    return found

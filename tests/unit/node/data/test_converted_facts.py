@@ -1,0 +1,248 @@
+"""Conversion keeps what formatting and layout say, and runs of release 0.8.0 keep the text that they have pinned."""
+
+import io
+import json
+import shutil
+import zipfile
+
+import openpyxl
+import pytest
+from openpyxl.cell.rich_text import CellRichText, TextBlock
+from openpyxl.cell.text import InlineFont
+from openpyxl.styles import Font
+
+from atoll.node.data.conversion.output import FORMER, VERSION
+from atoll.node.data.conversion.store import as_formerly_converted, convert, kind_of
+from atoll.node.data.pinning import open_index, pin_sharded
+from atoll.node.data.tokens.tokenizer import ByteTokenizer
+from atoll.node.organiser.drafts.manifest_draft import build_manifest
+from atoll.node.organiser.steering.changes import revise
+
+from .chats import config
+from .inputs import TEXT, put
+from .test_conversion import CHATGPT, FAQ, page, pdf, survey, workbook
+
+
+@pytest.fixture(autouse=True)
+def own_cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
+
+
+@pytest.fixture
+def converted(tmp_path):
+    def text_and_losses(name, content, version=VERSION):
+        path = put(tmp_path, {name: content}) / name
+        parts, losses = convert(path, kind_of(path), version)
+        return "".join(part.read_text("utf-8") for part in parts.values()).rstrip("\n"), losses
+
+    return text_and_losses
+
+
+def zipped(files):
+    with zipfile.ZipFile(file := io.BytesIO(), "w") as archive:
+        for name, content in files.items():
+            archive.writestr(name, content)
+    return file.getvalue()
+
+
+def document(body, styles=""):
+    spaces = 'xmlns="urn:word" xmlns:m="urn:math"'
+    link = '<Relationship Type="a/officeDocument" Target="word/document.xml"/>'
+    return zipped(
+        {
+            "_rels/.rels": f"<Relationships>{link}</Relationships>",
+            "word/document.xml": f"<document {spaces}><body>{body}</body></document>",
+            "word/styles.xml": f"<styles {spaces}>{styles}</styles>",
+        }
+    )
+
+
+def run(text, form=""):
+    return f"<r><rPr>{form}</rPr><t>{text}</t></r>"
+
+
+def symbol(font, code):
+    return f'<r><sym font="{font}" char="{code}"/></r>'
+
+
+def math(tag, **parts):
+    return f"<m:{tag}>" + "".join(f"<m:{name}>{part}</m:{name}>" for name, part in parts.items()) + f"</m:{tag}>"
+
+
+UP = '<vertAlign val="superscript"/>'
+HALF = math("f", num=run(1), den=run(2))
+PARAGRAPHS = {
+    "50 μg": run("50 ") + symbol("Symbol", "F06D") + run("g"),
+    "5 μm": run("5 ") + run("m", '<rFonts ascii="Symbol"/>') + run("m"),
+    "✓✗": symbol("Wingdings", "F0FC") + run("\uf0fb", '<rFonts ascii="Wingdings"/>'),
+    "10⁻¹²": run(10) + run("-1", UP) + run(2, UP),
+    "2^(n+1) on the 1st": run(2) + run("n+1", UP) + run(" on the 1") + run("st", UP),
+    "4 m²": run("4 m") + run(2, '<position val="6"/>'),
+    "101₂": run(101) + run(2, '<vertAlign val="subscript"/>'),
+    "~~£120~~£150": run("£1", "<strike/>") + run(20, "<dstrike/>") + run("£150", '<strike val="0"/>'),
+    "1/2 litre": f"<m:oMath>{HALF}</m:oMath>" + run(" litre"),
+    "1 1/2": f"<m:oMath>{run(1)}{HALF}</m:oMath>",
+    "(a+1)/(10³)": math("f", num=run("a+1"), den=math("sSup", e=run(10), sup=run(3))),
+    "³√(27)": math("rad", deg=run(3), e=run(27)),
+    "2(3)": run(2) + math("d", e=run(3)),
+    "☒ Paid": "<r><fldChar><ffData><checkBox><checked/></checkBox></ffData></fldChar></r>" + run(" Paid"),
+    "12\n34": run(12) + '<r><br type="page"/></r>' + run(34),
+    "1\n2\n3": run(1) + f"<r><txbxContent><p>{run(2)}</p></txbxContent></r>" + run(3),
+}
+
+
+@pytest.mark.parametrize("expected", PARAGRAPHS)
+def test_a_paragraph_keeps_what_its_formatting_says(converted, expected):
+    assert converted("a.docx", document(f"<p>{PARAGRAPHS[expected]}</p>")) == (expected, [])
+
+
+def test_what_cannot_be_read_is_marked_and_counted(converted):
+    body = run(5) + symbol("Webdings", "F021") + "<r><object><OLEObject/></object></r>" + run(0)
+    text, (symbols, objects) = converted("a.docx", document(f"<p>{body}</p>"))
+    assert text == "5[?][?]0"
+    assert "1 symbol" in symbols
+    assert "1 embedded object" in objects
+
+
+def test_text_that_a_style_hides_is_left_out(converted):
+    styles = '<style styleId="Note"><rPr><vanish/></rPr></style><style styleId="Aside"><basedOn val="Note"/></style>'
+    aside = '<pPr><pStyle val="Aside"/></pPr>'
+    body = "<p>" + run("Open") + run(" secret", '<rStyle val="Note"/>') + "</p>"
+    body += f"<p>{aside}{run('secret')}</p><p>{aside}" + run("Shown", '<vanish val="0"/>') + "</p>"
+    body += f'<tbl><tblPr><tblStyle val="Note"/></tblPr><tr><tc><p>{run("secret")}</p></tc></tr></tbl>'
+    assert converted("a.docx", document(body, styles)) == ("Open\nShown", ["hidden text is left out"])
+
+
+def test_merged_cells_of_a_document_keep_their_rows_and_columns(converted):
+    def cell(text, form=""):
+        return f"<tc><tcPr>{form}</tcPr><p>{run(text)}</p></tc>"
+
+    first = cell("Boat", '<gridSpan val="2"/>') + cell("£40", '<vMerge val="restart"/>')
+    second = cell("Canoe") + cell("red") + cell("", "<vMerge/>")
+    assert converted("a.docx", document(f"<tbl><tr>{first}</tr><tr>{second}</tr></tbl>"))[0] == (
+        "Boat\t\t£40\nCanoe\tred\t£40"
+    )
+
+
+def at(x, y, text, size=10):
+    return f"BT /F {size} Tf {x} {y} Td ({text}) Tj ET\n".encode()
+
+
+BODY = page("Moor at the bow.", "Pay at the office.")
+
+
+@pytest.mark.parametrize("line", ["Lesson {}", "Hire: $40 a day", "Hire: $4{} a day", "Seats: {}"])
+@pytest.mark.parametrize("y", [760, 40])
+def test_a_line_with_a_number_at_the_edge_of_each_page_stays(converted, line, y):
+    text, _ = converted("a.pdf", pdf(*(BODY + b"\n" + at(50, y, line.format(number)) for number in range(1, 9))))
+    assert text.splitlines()[2::3] == [line.format(number) for number in range(1, 9)]
+
+
+@pytest.mark.parametrize("label", ["{}", "- {} -", "Page {} of 3"])
+def test_page_numbers_go_and_a_running_header_is_kept_once_and_named(converted, label):
+    pages = (at(50, 760, "Harbour guide") + BODY + b"\n" + at(50, 40, label.format(number)) for number in (1, 2, 3))
+    text, losses = converted("a.pdf", pdf(*pages))
+    assert text.splitlines() == ["Harbour guide", *["Moor at the bow.", "Pay at the office."] * 3]
+    assert losses == ['running headers are kept only once: "Harbour guide"']
+
+
+ROWS = [("Harbour Rovers", 3, 0), ("Lighthouse Town", 1, 2)]
+TABLE = b"".join(
+    at(x, 700 - 12 * row, cell) for row, cells in enumerate(ROWS) for x, cell in zip((50, 300, 330), cells, strict=True)
+)
+PAGES = {
+    "Harbour Rovers\t3\t0\nLighthouse Town\t1\t2": TABLE,
+    "Score\t3\t0": at(50, 700, "Score") + b"BT /F 10 Tf 30 Tc 200 700 Td (30) Tj ET",
+    "It costs 40¹ a day": at(50, 700, "It costs 40") + at(116, 704, 1, 6) + at(126, 700, "a day"),
+    "¹ 20 in winter": at(50, 704, 1, 6) + at(58, 700, "20 in winter"),
+    "~~120~~150": at(50, 700, 120150) + b"50 702.7 18 0.5 re f",
+    "120150": at(50, 700, 120150) + b"50 698 18 0.5 re f 0 702.7 500 0.5 re f",
+}
+
+
+@pytest.mark.parametrize("expected", PAGES)
+def test_a_page_keeps_what_its_layout_says(converted, expected):
+    assert converted("a.pdf", pdf(PAGES[expected])) == (expected, [])
+
+
+def saved(book):
+    book.save(file := io.BytesIO())
+    return file.getvalue()
+
+
+def test_a_strict_workbook_gives_the_rows_of_the_usual_form(converted):
+    def strict(content):
+        usual = b"schemas.openxmlformats.org/"
+        content = content.replace(usual + b"spreadsheetml/2006", b"purl.oclc.org/ooxml/spreadsheetml")
+        return content.replace(usual + b"officeDocument/2006", b"purl.oclc.org/ooxml/officeDocument")
+
+    with zipfile.ZipFile(io.BytesIO(workbook(A=FAQ))) as archive:
+        content = zipped({name: strict(archive.read(name)) for name in archive.namelist()})
+    assert converted("a.xlsx", content)[0].splitlines() == [",".join(row) for row in FAQ]
+
+
+def test_a_merged_cell_stands_in_each_of_its_rows(converted):
+    rows = [["Title"], ["Dogs?", "No."], ["Cats?"], ["Rats?"], ["Fish?"]]
+    book = openpyxl.load_workbook(io.BytesIO(workbook(A=rows)))
+    book.active.merge_cells("A1:B1")
+    book.active.merge_cells("B2:B4")
+    assert converted("a.xlsx", saved(book))[0].split() == ["Title,", "Dogs?,No.", "Cats?,No.", "Rats?,No.", "Fish?,"]
+
+
+def test_a_cell_keeps_what_its_font_says(converted):
+    book = openpyxl.Workbook()
+    book.active.append([CellRichText("10", TextBlock(InlineFont(vertAlign="superscript"), "6")), 120, "ü"])
+    book.active["B1"].font = Font(strike=True)
+    book.active["C1"].font = Font(name="Wingdings")
+    assert converted("a.xlsx", saved(book))[0] == "10⁶,~~120~~,✓"
+
+
+def test_an_old_export_of_claude_is_put_in_order_and_loses_its_thoughts(converted):
+    artifact = '<antArtifact identifier="a" type="text/markdown" title="a > b">\nAt six.\n</antArtifact>'
+    turns = [
+        ("assistant", "02", f"<antThinking>Hmm.\nA list?</antThinking>\n\n{artifact}"),
+        ("assistant", "03", "At noon.\n<antThinking>It was stopped"),
+        ("human", "03", "And low water?"),
+        ("human", "01", "When is high water?"),
+    ]
+    messages = [{"sender": who, "created_at": f"2024-07-01T10:00:{at}Z", "text": text} for who, at, text in turns]
+    text, _ = converted("conversations.json", json.dumps([{"uuid": "c", "chat_messages": messages}]))
+    contents = [message["content"] for message in json.loads(text)["messages"]]
+    assert contents == ["When is high water?", "At six.", "And low water?", "At noon."]
+
+
+@pytest.mark.parametrize("account", [{}, {"user.json": "{}"}], ids=["without the account", "whole"])
+def test_the_uploads_and_canvases_of_an_export_are_skipped(tmp_path, account):
+    others = dict.fromkeys(["textdocs/plan.md", "file-Ab1-cv.txt", "user-Ab1/file_00.txt", "notes.txt"], TEXT)
+    folder = put(tmp_path / "in", {"conversations.json": json.dumps([CHATGPT])} | others | account)
+    assert [file.name for file in survey(folder).selection.files] == ["conversations.json.jsonl", "notes.txt"]
+
+
+@pytest.fixture
+def documents(tmp_path):
+    paragraphs = f"<p>{PARAGRAPHS['10⁻¹²']}</p><p>{run(TEXT)}</p>"
+    return put(tmp_path / "in", {"a.docx": document(paragraphs), "b.pdf": pdf(TABLE), "c.txt": TEXT * 2})
+
+
+@pytest.mark.parametrize("has_index", [True, False], ids=["pinned index", "index computed again"])
+def test_the_originals_of_an_older_run_give_its_text_again(tmp_path, documents, has_index):
+    with as_formerly_converted([documents]):
+        pinned = pin_sharded(config(reader=4, path=str(documents)), ByteTokenizer())
+    if has_index:
+        shutil.copy(tmp_path / "cache" / "files" / pinned.files, tmp_path / "index")
+    shutil.rmtree(tmp_path / "cache")
+    _, paths = open_index(pinned, ByteTokenizer(), tmp_path / "index")
+    word, table, _ = (path.read_text("utf-8") for path in paths)
+    assert word.startswith("10-12\n")
+    assert "\t" not in table
+
+
+@pytest.mark.parametrize("version", [FORMER, VERSION])
+def test_a_change_of_a_run_keeps_its_converted_files(documents, version):
+    (documents / "a.docx").unlink()
+    put(documents, {"b.pdf": pdf(at(50, 700, "Score") + at(200, 700, 3))})  # Its two texts have the same size.
+    with as_formerly_converted([documents] if version == FORMER else []):
+        old = build_manifest({"data": config(reader=4, path=str(documents)).to_table()}, digest=False)
+    changed = revise(old, {"data.val_tokens": 500})
+    pdf_text, _ = open_index(config(**changed.data), ByteTokenizer())[1]
+    assert ("\t" in pdf_text.read_text()) == (version == VERSION)
