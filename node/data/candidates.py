@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -26,6 +26,7 @@ class Candidate:
         label: The path in which the name of a split is looked for, if that is not ``name``.
         is_titled: Whether its path names no split, whatever words it has.
         is_secret: Whether it plainly holds a key, a token or passwords.
+        emptied: The unused columns of a converted sheet, whose cells ``path`` does not have.
     """
 
     name: str
@@ -40,6 +41,7 @@ class Candidate:
     label: str = ""
     is_titled: bool = False
     is_secret: bool = False
+    emptied: Sequence[str] = ()
 
     @property
     def found_at(self) -> Path | None:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from atoll.node.hub.access import cache_home
 from atoll.node.models.files import link
+from atoll.protocol.base.errors import DataError
 from atoll.protocol.sync.file_list import (
     ListedFile,
     OnProgress,
@@ -20,7 +21,8 @@ from atoll.protocol.sync.file_list import (
 
 from .cache import disk_errors
 from .conversion.output import FORMER, VERSION, Unreadable
-from .conversion.store import convert, kind_of
+from .conversion.store import WORKBOOK, convert, kind_of
+from .unused_columns import with_only
 
 
 def original_names(name: str) -> list[str]:
@@ -77,10 +79,17 @@ def _keep_results(original: Path, wanted: Sequence[ListedFile]) -> None:
     for version in (VERSION, FORMER):
         with contextlib.suppress(Unreadable):  # The search then names the file that is missing.
             for path in convert(original, kind, version).parts.values() if wanted else ():
-                found = [file for file in wanted if _has_content(path, file)]
-                wanted = [file for file in wanted if file not in found]
-                for file in found:
-                    keep(file, path)
+                wanted = [file for file in wanted if not _keep_if_pinned(path, file, is_sheet=kind is WORKBOOK)]
+
+
+def _keep_if_pinned(path: Path, file: ListedFile, *, is_sheet: bool) -> bool:
+    if is_sheet and file.column and not _has_content(path, file):
+        with contextlib.suppress(DataError):  # It may be another sheet.
+            path = with_only(path, file.column).path
+    is_pinned = _has_content(path, file)
+    if is_pinned:
+        keep(file, path)
+    return is_pinned
 
 
 def _has_content(path: Path, file: ListedFile) -> bool:

@@ -28,7 +28,6 @@ Position = Annotated[int, msgspec.Meta(ge=0, le=1 << 32)]
 class IndexedFile(ListedFile, frozen=True, omit_defaults=True):
     """A data file. ``column`` is the key of its text column, or None if it is detected after the download."""
 
-    column: str | None = None
     origin: str | None = None
     """For a Hub file among several sources, ``hf://OWNER/NAME@COMMIT/PATH``. Peers do not share such a file."""
 

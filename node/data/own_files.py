@@ -16,12 +16,13 @@ from atoll.protocol.sync.file_list import OnProgress
 
 from .candidates import Candidate, Selection
 from .conversion.output import FORMER, Unreadable
-from .conversion.store import CHAT_EXPORT, Kind, convert, kind_of, version_for
+from .conversion.store import CHAT_EXPORT, WORKBOOK, Kind, convert, kind_of, version_for
 from .formats.columns import is_examples
 from .formats.documents import find_columns
 from .formats.streams import Source
 from .layout import MORE_SPLITS, words_of
 from .secret_files import why_secret
+from .unused_columns import reduce_sheet
 
 NO_COLUMN = "no text column"
 LISTED = 5
@@ -47,6 +48,8 @@ def prepare_own_files(selection: Selection, config: DataConfig, on_progress: OnP
     _skip_rest_of_exports(selection, exports)
     _convert_all(selection, kinds, config, on_progress)
     _skip_secrets(selection, config)
+    if config.source != "private":
+        _empty_unused_columns(selection, config)
     if exports:
         names = _listing([file.name for file in exports])
         selection.warnings.append(f"the chats in {names} are personal, and {_exposure(config)}")
@@ -96,6 +99,14 @@ def _skip_secrets(selection: Selection, config: DataConfig) -> None:
         selection.warnings.append(f"left out {several(len(left_out), 'file')} with secrets: {_listing(left_out)}")
     if used := [f"{file.name} ({reasons[file.name]})" for file in secrets if file.is_named]:
         selection.warnings.append(f"you have named a secret as data: {_listing(used)}; {_exposure(config)}")
+
+
+def _empty_unused_columns(selection: Selection, config: DataConfig) -> None:
+    for file in selection.files:
+        is_sheet = file.original is not None and file.name.endswith(WORKBOOK.suffix)
+        if is_sheet and not file.emptied and version_for(file.root) != FORMER:
+            file.path, file.emptied = reduce_sheet(_path(file), config)
+            file.size = file.path.stat().st_size
 
 
 def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfig, on_progress: OnProgress) -> None:

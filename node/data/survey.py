@@ -59,6 +59,8 @@ class Survey:
     """The columns that the card of a Hub data set lists."""
     report: Report = field(default_factory=Report)
     """The columns that are not used, and the rows that are left out."""
+    shared_unused: list[str] = field(default_factory=list)
+    """The unused columns that volunteers get, because they are in local files that are shared whole."""
     example_shards: list[int] = field(default_factory=list)
     """The numbers of the shards that hold examples, or on the Hub are likely to."""
     tally: Tally | None = None
@@ -205,6 +207,10 @@ def survey_local(
         survey.report.spell(encoder.report.spelled, encoder.report.unknown)
     if repeats:
         survey.warnings += repeats.warnings()
+    if config.source == "files":
+        survey.shared_unused = list(survey.report.unused)
+    for name in (name for file in selection.files for name in file.emptied):
+        survey.report.ignore(name, is_counted=False)
     return survey
 
 

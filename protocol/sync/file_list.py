@@ -51,6 +51,7 @@ class ListedFile(msgspec.Struct, frozen=True, omit_defaults=True):
 
     name: str
     pieces: list[Piece]
+    column: str | None = None
 
     @property
     def size(self) -> int:
@@ -77,7 +78,7 @@ def parse_index(content: bytes) -> list[ListedFile]:
     """Return the local files in the index of a run with ``source = "files"``."""
     try:
         files = msgspec.json.decode(content, type=_Index).files
-        return [ListedFile(file.name, file.pieces) for file in files if file.origin is None]
+        return [ListedFile(file.name, file.pieces, file.column) for file in files if file.origin is None]
     except msgspec.MsgspecError as error:
         raise DataError(f"the run's data index is malformed ({error}); ask the organiser to sign again") from None
 

@@ -252,7 +252,11 @@ def broken_rows(survey: Survey) -> list[str]:
 def survey_warnings(survey: Survey) -> list[str]:
     """Return what is unused, left out or truncated in a data set."""
     lengths = survey.tally.lines(survey.index.context) if survey.tally and survey.index.context else []
-    return [*survey.warnings, *survey.report.lines(), *lengths]
+    lines = survey.report.lines()
+    shared = dict.fromkeys(name for part in survey.parts or [survey] for name in part.shared_unused)
+    if shared:
+        lines.append(f"volunteers get whole files, with the unused {', '.join(shared)}; delete what is private")
+    return [*survey.warnings, *lines, *lengths]
 
 
 def data_warnings(manifest: Manifest, folder: Path | None = None) -> list[str]:

@@ -15,6 +15,7 @@ from atoll.node.data.conversion.output import FORMER, VERSION
 from atoll.node.data.conversion.store import as_formerly_converted, convert, kind_of
 from atoll.node.data.pinning import open_index, pin_sharded
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
+from atoll.node.organiser.drafts.data_checks import survey_warnings
 from atoll.node.organiser.drafts.manifest_draft import build_manifest
 from atoll.node.organiser.steering.changes import revise
 
@@ -216,6 +217,31 @@ def test_the_uploads_and_canvases_of_an_export_are_skipped(tmp_path, account):
     others = dict.fromkeys(["textdocs/plan.md", "file-Ab1-cv.txt", "user-Ab1/file_00.txt", "notes.txt"], TEXT)
     folder = put(tmp_path / "in", {"conversations.json": json.dumps([CHATGPT])} | others | account)
     assert [file.name for file in survey(folder).selection.files] == ["conversations.json.jsonl", "notes.txt"]
+
+
+CONTACTS = [["question", "Phone", "answer", None], *([ask, "555 0100", tell, "rude"] for ask, tell in FAQ[1:])]
+
+
+@pytest.mark.parametrize("fields", [{}, {"text_field": "answer"}, {"columns": "prompt=answer,completion=question"}])
+def test_the_unused_columns_of_a_sheet_are_not_shared(tmp_path, fields):
+    path = put(tmp_path, {"faq.xlsx": workbook(A=[["Our questions"], *CONTACTS])}) / "faq.xlsx"
+    found = survey(path, **fields)
+    assert "phone" in found.report.unused
+    assert not any("volunteers get" in line for line in survey_warnings(found))
+
+    # A node that has the original and the index derives the same file.
+    pinned = pin_sharded(config(reader=4, path=str(path), **fields), ByteTokenizer())
+    shutil.copy(tmp_path / "cache" / "files" / pinned.files, tmp_path / "index")
+    shutil.rmtree(tmp_path / "cache")
+    (shared,) = open_index(pinned, ByteTokenizer(), tmp_path / "index")[1]
+    assert [word in shared.read_text() for word in ("At noon.", "555", "rude")] == [True, False, False]
+
+
+@pytest.mark.parametrize("source", ["files", "private"])
+def test_the_unused_columns_of_a_file_that_is_shared_whole_are_named(tmp_path, source):
+    path = put(tmp_path, {"faq.csv": "".join(",".join(row[:3]) + "\n" for row in CONTACTS)}) / "faq.csv"
+    warning = "volunteers get whole files, with the unused phone; delete what is private"
+    assert (warning in survey_warnings(survey(path, source=source))) == (source == "files")
 
 
 @pytest.fixture
