@@ -88,7 +88,7 @@ def at_level(text: str, level: str | None) -> str:
         return text
     sign, small = _SMALL[level]
     if core[0] in small and all(character in small or character in ", " for character in core):
-        return text.translate(str.maketrans(small))
+        return "".join(small.get(character, character) for character in text)
     if level == RAISED and _SAME_ON_THE_LINE.fullmatch(core):
         return text
     return text.replace(core, sign + (core if len(core) == 1 else f"({core})"))

@@ -21,7 +21,7 @@ from atoll.node.organiser.steering.changes import revise
 
 from .chats import config
 from .inputs import TEXT, put
-from .test_conversion import CHATGPT, FAQ, page, pdf, survey, workbook
+from .originals import CHATGPT, FAQ, page, pdf, survey, workbook
 
 
 @pytest.fixture(autouse=True)
