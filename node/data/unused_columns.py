@@ -11,11 +11,11 @@ import itertools
 from pathlib import Path
 from typing import NamedTuple
 
-from atoll.node.models.data_config import DataConfig
+from atoll.node.models.data_config import DataConfig, parse_columns
 from atoll.protocol.base.errors import DataError
 
 from .cache import write_atomically
-from .formats.columns import is_examples, parse_columns
+from .formats.columns import is_examples
 from .formats.documents import Reader, find_columns
 from .formats.report import Report
 from .formats.rows import TITLE_ROWS, column_key
