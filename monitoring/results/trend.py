@@ -12,6 +12,7 @@ from itertools import pairwise
 import numpy as np
 
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.schedules import holds_peak
 
 from ..curves import Point
 from ..recruiting import has_own_loop
@@ -32,7 +33,7 @@ def decay_of(manifest: Manifest) -> Decay:
     """Return how a run's learning rate falls. A user's own loop has a schedule that the manifest does not know."""
     if has_own_loop(manifest) or manifest.inner.get("final_lr") == 1:
         return "none"
-    return "late" if manifest.inner.get("decay") == "wsd" else "gradual"
+    return "late" if holds_peak(manifest.inner.get("decay")) else "gradual"
 
 
 def restart_of(manifest: Manifest) -> int:

@@ -485,10 +485,11 @@ class HivemindTransport(Transport):
         """Return whether dialling back ``host`` would prove nothing about the peer that connected from it.
 
         That is the case for this machine's own addresses, and for its default gateway: behind a proxy such as Docker's,
-        every connection appears to come from there. The rule does not apply when we listen only on loopback, because
-        then all of our peers are local.
+        every connection appears to come from there. The rule does not apply when we listen only on loopback and
+        announce no other address, such as a forwarder's, because then all of our peers are local.
         """
-        if all(is_loopback(address) for address in self._supervisor.options.listen):
+        options = self._supervisor.options
+        if all(is_loopback(address) for address in (*options.listen, *options.announce)):
             return False
         return is_own(host) or host in default_gateways()
 

@@ -16,6 +16,7 @@ from atoll.node.models.files import MissingFile, cache_errors, new_file, obtain,
 from atoll.protocol.base.errors import AtollError, NetworkError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.shutdown import aside
+from atoll.protocol.libp2p.peers.names import NEXT_ADDRESS_AFTER
 
 from ..trainer.base_supervisor import Log
 from ..trainer.channel import Failed, error_named
@@ -114,7 +115,9 @@ class Member:
             await asyncio.sleep(RETRY_DELAY)
 
     async def _introduce(self) -> Connection:
-        reader, writer = await asyncio.open_connection(*self._endpoint, limit=MAX_LINE)
+        reader, writer = await asyncio.open_connection(
+            *self._endpoint, limit=MAX_LINE, happy_eyeballs_delay=NEXT_ADDRESS_AFTER
+        )
         try:
             connection = Connection(reader, writer, ToMember)
             connection.send(self._hello)

@@ -202,17 +202,18 @@ def test_a_visitor_through_a_proxy_is_dialled_only_at_a_public_address_of_anothe
 
 
 @pytest.mark.parametrize(
-    ("listen", "near"),
+    ("listen", "announce", "near"),
     [
-        (["/ip4/127.0.0.1/tcp/4001"], set()),  # its like is there too
-        (["/ip4/127.0.0.1/tcp/4001", "/ip4/0.0.0.0/tcp/4001"], {"127.0.0.1", "127.0.0.9", "172.17.0.1"}),
+        (["/ip4/127.0.0.1/tcp/4001"], [], set()),  # its like is there too
+        (["/ip4/127.0.0.1/tcp/4001"], ["/dns4/run.example/tcp/4001"], {"127.0.0.1", "127.0.0.9", "172.17.0.1"}),
+        (["/ip4/127.0.0.1/tcp/4001", "/ip4/0.0.0.0/tcp/4001"], [], {"127.0.0.1", "127.0.0.9", "172.17.0.1"}),
     ],
 )
 def test_what_is_near_depends_on_where_a_peer_listens(
-    listen: list[str], near: set[str], monkeypatch: pytest.MonkeyPatch
+    listen: list[str], announce: list[str], near: set[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hivemind_transport, "default_gateways", lambda: {"172.17.0.1"})
-    one: Any = SimpleNamespace(_supervisor=SimpleNamespace(options=SimpleNamespace(listen=listen)))
+    one: Any = SimpleNamespace(_supervisor=SimpleNamespace(options=SimpleNamespace(listen=listen, announce=announce)))
     hosts = ("127.0.0.1", "127.0.0.9", "172.17.0.1", "192.0.2.7", "2001:db8::7")
     assert {host for host in hosts if HivemindTransport._says_nothing(one, host)} == near
 
