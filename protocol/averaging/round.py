@@ -118,7 +118,7 @@ class Round:
         """Run the all-reduce and the vote, and return the commit. The round's tasks have ended when it returns.
 
         Raises:
-            RoundVoid: The round was aborted.
+            RoundAborted: The round was aborted.
         """
         state = self.state
         self.outcome.add_done_callback(lambda _: state.presence.give_up_on_silent())

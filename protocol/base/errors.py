@@ -33,7 +33,7 @@
     │   └── DiskFull                7   no space left; a run goes on without checkpoints
     ├── VersionError                8   the run uses another protocol version
     ├── SimulationError             1   a simulation cannot continue (tests and tools only)
-    └── RoundVoid                   -   a round ended without a commit (never reaches the user)
+    └── RoundAborted                -   a round ended without a commit (never reaches the user)
 
 Exit codes are stable. Besides those above, 0 means success, 1 a bug in atoll and 130 Ctrl-C, and ``atoll verify``
 also uses 9 and 10. A message should say what was expected, what was found and what to do.

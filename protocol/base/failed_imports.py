@@ -6,8 +6,6 @@ import sys
 import traceback
 from types import TracebackType
 
-from atoll.installation import pip_install
-
 from .printable import printable
 
 _BUILT_FOR_TORCH = ("torchvision", "torchaudio", "torchao", "torchcodec", "flash_attn", "xformers")
@@ -27,7 +25,9 @@ def explain_failed_import(error: BaseException) -> str | None:
         is_absent = isinstance(root, ModuleNotFoundError) and wanted_module == wanted_package
         if is_absent and package not in _BUILT_FOR_TORCH:
             user = "" if package is None else f", which {package} imports,"
-            return f"the module {wanted_module}{user} is not installed; add its package with `{pip_install('PACKAGE')}`"
+            return (
+                f"the module {wanted_module}{user} is not installed; add its package with `atoll env install PACKAGE`"
+            )
         package = package or wanted_package
     if package is None:
         return None

@@ -99,7 +99,7 @@ class Discovery:
     clock: Callable[[], float]
     is_active: Callable[[PeerId], bool]
     make_stream: Callable[[Pipe, PeerId], Stream]
-    forwarder: Forwarder
+    forwarder: Forwarder = field(default_factory=Forwarder)
     _jitter: random.Random = field(default_factory=random.Random, init=False)
 
     def wake(self) -> None:

@@ -26,10 +26,14 @@ _FAMILIES = {"dns4": socket.AF_INET, "dns6": socket.AF_INET6}
 _PIECE = 1 << 18
 
 
+def _start_task(work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+    return asyncio.create_task(work, name=name)
+
+
 class Forwarder:
     """Carries the daemon's connections. ``spawn`` starts a named task that is cancelled when the transport closes."""
 
-    def __init__(self, spawn: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]) -> None:
+    def __init__(self, spawn: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]] = _start_task) -> None:
         self._spawn = spawn
         self._local_ends: set[bytes] = set()
 
