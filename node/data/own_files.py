@@ -29,9 +29,13 @@ LISTED = 5
 """The most files that one warning names."""
 _ACCOUNT_FILES = ("user.json", "users.json", "chat.html")
 """One of these shows that a folder is a whole chat export."""
-_OF_AN_EXPORT = re.compile(r"[^/]*\.json|chat\.html|projects/[^/]*\.json|(file[-_]|user-|dalle-generations/).*")
+_OF_AN_EXPORT = re.compile(r"[^/]*\.json|chat\.html|projects/[^/]*\.json")
+_FORMERLY_OF_AN_EXPORT = re.compile(rf"{_OF_AN_EXPORT.pattern}|(file[-_]|user-|dalle-generations/).*")
+_UUID = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+_ID = r"(?![A-Z]?[a-z]+\b)[A-Za-z0-9]{20,}"
+"""The id of an upload or an account: 22 to 32 random letters and digits, and so no word."""
 _ONLY_OF_AN_EXPORT = re.compile(
-    r"(textdocs/|file[-_]|user-[^/]*/|dalle-generations/|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}/|projects/.*\.json$).*"
+    rf"(textdocs/|file[-_]{_ID}|user-{_ID}|dalle-generations/|{_UUID}/|projects/{_UUID}).*"
     r"|(message_feedback|model_comparisons|shared_conversations|group_chats|shopping|sora|projects|memories)\.json"
 )
 """What is skipped beside the conversations even if the account's files have been deleted."""
@@ -73,10 +77,14 @@ def _exposure(config: DataConfig) -> str:
 
 def _skip_rest_of_exports(selection: Selection, exports: Sequence[Candidate]) -> None:
     """Skip the account's details, its uploads and the page with all branches, which lie beside the conversations."""
-    folders = {_path(file).parent for file in exports}
-    folders = {folder for folder in folders if any((folder / name).exists() for name in _ACCOUNT_FILES)}
-    parts = [(folder, _OF_AN_EXPORT) for folder in folders]
-    parts += {(_path(file).parent, _ONLY_OF_AN_EXPORT) for file in exports if version_for(file.root) != FORMER}
+    parts = set()
+    for export in exports:
+        folder = _path(export).parent
+        is_former = version_for(export.root) == FORMER
+        if any((folder / name).exists() for name in _ACCOUNT_FILES):
+            parts.add((folder, _FORMERLY_OF_AN_EXPORT if is_former else _OF_AN_EXPORT))
+        if not is_former:
+            parts.add((folder, _ONLY_OF_AN_EXPORT))
     names = {file.name for file in exports}
 
     def reason(file: Candidate) -> str | None:

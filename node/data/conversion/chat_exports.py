@@ -23,9 +23,12 @@ _CITATION = re.compile(r" ?(\ue200(?!entity)[^\ue200\ue201]*\ue201|【[^【】�
 _ENTITY = re.compile(r'\ue200entity\ue202\["[^"]*", ?"([^"]*)"[^\ue200\ue201]*\ue201')
 """ChatGPT's marks for a source, and for a name that it shows as a link."""
 _PLACEHOLDER = re.compile(r"```\nThis block is not supported on your current device yet\.\n```\n?")
-_THOUGHT = re.compile(r"(?is)<antThinking>((?!<antThinking>).)*?</antThinking>\s*|(?<![^\n])<antThinking>.*")
-_ARTIFACT_TAG = re.compile(r'(?i)<antArtifact(\s+[\w-]+="[^"]*")+\s*>\n?|(?<!`)\n?</antArtifact>')
-"""Claude's marks of 2024. An answer that was stopped may lack the closing tag."""
+_CODE = r"^[ \t]*(?P<fence>`{3,}|~{3,})[^`\n]*\n.*?(^[ \t]*(?P=fence)[`~]*[ \t\r]*$|\Z)|`[^`\n]+`"
+_THOUGHT = r"<antThinking>((?!<antThinking>).)*?</antThinking>\s*"
+_STOPPED_THOUGHT = r"^<antThinking>((?!\n\n|<antThinking>).)*\Z"
+_ARTIFACT_TAG = r'<antArtifact(\s+[\w-]+="[^"]*")+\s*>\n?|\n?</antArtifact>'
+_MARK = re.compile(rf"(?ims)(?P<code>{_CODE})|{_THOUGHT}|(?P<stopped>{_STOPPED_THOUGHT})|{_ARTIFACT_TAG}")
+"""Claude's marks of 2024, and code, in which they are text. An answer that was stopped may lack the closing tag."""
 _HAS_FILE = "a picture or a file that the export does not hold as text"
 
 Row = Mapping[str, Any]
@@ -64,7 +67,7 @@ def _lines(source: Source, losses: list[str], version: int) -> Iterator[str]:
     is_empty = True
     for row in json_rows(source, _KEYS):
         try:
-            turns = _chatgpt_turns(row) if "mapping" in row else _claude_turns(row, version)
+            turns = _chatgpt_turns(row) if "mapping" in row else _claude_turns(row, version, faults)
             messages = _messages(turns, faults)
         except (AttributeError, KeyError, TypeError):
             faults["left out for an unknown structure"] += 1
@@ -131,7 +134,7 @@ def _chatgpt_turns(row: Row) -> Iterator[_Turn]:
         yield _Turn(message["author"]["role"], text, has_picture or bool(metadata.get("attachments")))
 
 
-def _claude_turns(row: Row, version: int) -> Iterator[_Turn]:
+def _claude_turns(row: Row, version: int, faults: Counter[str]) -> Iterator[_Turn]:
     messages = row["chat_messages"]
     if any(message.get("parent_message_uuid") for message in messages):  # Older exports have no branches.
         nodes = {message["uuid"]: message for message in messages}
@@ -141,6 +144,7 @@ def _claude_turns(row: Row, version: int) -> Iterator[_Turn]:
         messages = _branch(nodes, leaf, "parent_message_uuid")
     elif version != FORMER:
         messages = _in_order(messages)
+    has_stopped = False
     for message in messages:
         # "text" also has the thoughts, and a placeholder for each use of a tool.
         blocks = message.get("content") or [{"type": "text", "text": _PLACEHOLDER.sub("", message.get("text") or "")}]
@@ -150,7 +154,10 @@ def _claude_turns(row: Row, version: int) -> Iterator[_Turn]:
         has_file = is_user and len(message.get("files") or ()) > sum(map(bool, pasted))
         text = "\n\n".join(filter(None, texts))
         if not is_user and version != FORMER:
-            text = _ARTIFACT_TAG.sub("", _THOUGHT.sub("", text))
+            if not has_stopped and any(mark["stopped"] for mark in _MARK.finditer(text)):
+                has_stopped = True
+                faults["shortened by a last paragraph that starts with <antThinking>"] += 1
+            text = _MARK.sub(r"\g<code>", text)
         yield _Turn("user" if is_user else "assistant", text, has_file)
 
 

@@ -11,6 +11,13 @@ from .office_xml import Element, children, is_on, setting, tag_of
 STRUCTURES = frozenset(
     {"f", "sSup", "sSub", "sSubSup", "sPre", "rad", "d", "nary", "func", "limLow", "limUpp", "acc", "bar", "m", "eqArr"}
 )
+_GAP = "\v"
+"""Keeps a structure apart from its neighbours: 1½ is not 11/2, and ½x is not 1/2x. XML cannot hold this character."""
+
+
+def with_gaps(text: str) -> str:
+    """Finish text that has results of :func:`linear`: put a space where one of them would run into its neighbour."""
+    return re.sub(rf"(?<=[^\s(\[]){_GAP}+(?=[^\s)\].,;:!?]|[.,]\d)", " ", text).replace(_GAP, "")
 
 
 def linear(element: Element, text_of: Callable[[Element], str]) -> str:
@@ -24,47 +31,45 @@ def linear(element: Element, text_of: Callable[[Element], str]) -> str:
         value = setting(element, f"{tag}Pr", name)
         return default if value is None else value
 
+    def moved(name: str, level: str) -> str:
+        return at_level(part(name), level, is_equation=True)
+
     def limits() -> str:
-        return at_level(part("sub"), LOWERED) + at_level(part("sup"), RAISED)
+        return moved("sub", LOWERED) + moved("sup", RAISED)
 
     match tag:
         case "f":
             bar = "¦" if option("type", "bar") == "noBar" else "/"
-            fraction = _grouped(part("num")) + bar + _grouped(part("den"))
-            # 1½ is not 11/2, and ½x is not 1/2x.
-            before = " " if _has_structure_or_run(element.getprevious()) else ""
-            after = " " if _has_structure_or_run(element.getnext()) else ""
-            return before + fraction + after
+            return _GAP + grouped(part("num")) + bar + grouped(part("den")) + _GAP
         case "sPre":
-            return limits() + part("e")
+            return _GAP + limits() + part("e")
         case "rad":
-            degree = "" if is_on(element, "radPr", "degHide") else part("deg")
-            return f"{at_level(degree, RAISED)}√({part('e')})"
+            degree = "" if is_on(element, "radPr", "degHide") else moved("deg", RAISED)
+            return f"{_GAP if degree else ''}{degree}√({part('e')})"
         case "d":
             items = option("sepChr", "|").join(map(text_of, children(element, "e")))
             return option("begChr", "(") + items + option("endChr", ")")
         case "nary":
-            return f"{option('chr', '∫')}{limits()} {part('e')}"
+            return f"{option('chr', '∫')}{limits()} {part('e')}{_GAP}"
         case "func":
-            return f"{part('fName')} {part('e')}"
+            return f"{part('fName')} {part('e')}{_GAP}"
         case "limLow" | "limUpp":
-            return part("e") + at_level(part("lim"), LOWERED if tag == "limLow" else RAISED)
+            return part("e") + moved("lim", LOWERED if tag == "limLow" else RAISED)
         case "acc":
-            return _grouped(part("e")) + option("chr", "\u0302")
+            return grouped(part("e")) + option("chr", "\u0302")
         case "bar":
             line = "\u0305" if option("pos", "bot") == "top" else "\u0332"
             return "".join(character + line for character in part("e"))
         case "m":
-            return "; ".join(", ".join(map(text_of, children(row, "e"))) for row in children(element, "mr"))
+            rows = (", ".join(map(text_of, children(row, "e"))) for row in children(element, "mr"))
+            return _GAP + "; ".join(rows) + _GAP
         case "eqArr":
-            return "; ".join(map(text_of, children(element, "e")))
+            return _GAP + "; ".join(map(text_of, children(element, "e"))) + _GAP
     base = part("e")
-    return (f"({base})" if "/" in base and not base.endswith(")") else base) + limits()
+    is_power = element.find("{*}e/{*}sSup") is not None  # (10²)³ is not 10²³.
+    return (f"({base})" if is_power or ("/" in base and not base.endswith(")")) else base) + limits()
 
 
-def _grouped(text: str) -> str:
+def grouped(text: str) -> str:
+    """Return a part of a fraction, in brackets unless it is one number or letter."""
     return text if re.fullmatch(r"[\d.,]+|\w|\([^()]*\)", text) else f"({text})"
-
-
-def _has_structure_or_run(element: Element) -> bool:
-    return element is not None and tag_of(element) in {"r", *STRUCTURES}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
+from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -14,11 +15,12 @@ UNKNOWN = "[?]"
 RAISED = "superscript"
 LOWERED = "subscript"
 _SMALL = {
-    RAISED: ("^", dict(zip("0123456789+-−–=()", "⁰¹²³⁴⁵⁶⁷⁸⁹⁺⁻⁻⁻⁼⁽⁾", strict=True))),
+    RAISED: ("^", dict(zip("0123456789+-−–=()e", "⁰¹²³⁴⁵⁶⁷⁸⁹⁺⁻⁻⁻⁼⁽⁾ᵉ", strict=True))),
     LOWERED: ("_", dict(zip("0123456789+-−–=()", "₀₁₂₃₄₅₆₇₈₉₊₋₋₋₌₍₎", strict=True))),
 }
-_SAME_ON_THE_LINE = re.compile(r"st|nd|rd|th|er|re|[eè]me|e|TM|[\Wªº]*|\[[^\]]*\]")
+_SAME_ON_THE_LINE = re.compile(r"st|nd|rd|th|er|re|[eè]me|TM|(?:[^\w∞]|[ªº])*|\[[^\]]*\]")
 """The endings of ordinals, signs such as ® and *, and references such as [3]."""
+_SAME_IN_AN_EQUATION = re.compile("[′″‴'°]+")
 
 
 def _codes(rows: dict[int, str]) -> dict[int, str]:
@@ -81,7 +83,7 @@ def written(spans: Iterable[Span]) -> str:
     return "".join(texts)
 
 
-def at_level(text: str, level: str | None) -> str:
+def at_level(text: str, level: str | None, is_equation: bool = False) -> str:
     """Return raised or lowered text in small digits if it is a number, and otherwise after ``^`` or ``_``."""
     core = text.strip()
     if level not in _SMALL or not core:
@@ -89,7 +91,7 @@ def at_level(text: str, level: str | None) -> str:
     sign, small = _SMALL[level]
     if core[0] in small and all(character in small or character in ", " for character in core):
         return "".join(small.get(character, character) for character in text)
-    if level == RAISED and _SAME_ON_THE_LINE.fullmatch(core):
+    if level == RAISED and (_SAME_IN_AN_EQUATION if is_equation else _SAME_ON_THE_LINE).fullmatch(core):
         return text
     return text.replace(core, sign + (core if len(core) == 1 else f"({core})"))
 
@@ -100,17 +102,29 @@ def symbol_font(name: str) -> str | None:
     return family if family in _FONTS else None
 
 
+def is_private(character: str) -> bool:
+    """Return whether a character has a code that only symbol fonts show."""
+    return ord(character) & ~0xFF == _PRIVATE_PAGE
+
+
 def in_font(text: str, name: str) -> str:
     """Return what text shows in a font, with :data:`UNKNOWN` for the signs of symbol fonts that are not listed."""
     signs = _FONTS.get(symbol_font(name) or "", {})
 
     def shown(character: str) -> str:
         code = ord(character)
-        if code & ~0xFF == _PRIVATE_PAGE:
+        if is_private(character):
             return signs.get(code & 0xFF, UNKNOWN)
         return signs.get(code, UNKNOWN) if signs and code <= 0xFF and not character.isspace() else character
 
     return "".join(map(shown, text)) if signs or not text.isascii() else text
+
+
+def counted_in_font(text: str, name: str, lost: Counter[str]) -> str:
+    """Return :func:`in_font`, and count the signs that it cannot read in ``lost["symbols"]``."""
+    shown = in_font(text, name)
+    lost["symbols"] += max(shown.count(UNKNOWN) - text.count(UNKNOWN), 0)
+    return shown
 
 
 def unknown_signs(count: int) -> list[str]:

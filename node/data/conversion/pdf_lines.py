@@ -8,9 +8,10 @@ import math
 import re
 import statistics
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+from .equations import grouped
 from .notation import LOWERED, RAISED, UNKNOWN, Span, in_font, symbol_font, written
 
 HYPHEN_AT_WRAP = "\x02\ufffe"
@@ -54,17 +55,19 @@ class _Glyph:
     """The space or line break that PDFium has before it."""
     level: str | None = None
     is_struck: bool = False
+    bar: Box | None = None
+    """The stroke that belongs to it, if it is a whole fraction."""
 
 
 def read_lines(page: Any, characters: Any) -> list[Line]:
     """Return the lines of a page. Tabs separate the cells of a table."""
     rows: list[list[_Glyph]] = []
-    for glyph in _glyphs(characters):
+    strokes = _strokes(page)
+    for glyph in _with_fractions(list(_glyphs(characters)), strokes):
         if rows and _continues(rows[-1][-1], glyph):
             rows[-1].append(glyph)
         else:
             rows.append([glyph])
-    strokes = _strokes(page)
     for row in rows:
         _mark_levels(row)
         _mark_struck(row, strokes)
@@ -163,15 +166,67 @@ def _strokes(page: Any) -> dict[int, list[Box]]:
     return strokes
 
 
+def _is_halfway_up(height: float, glyph: _Glyph) -> bool:
+    return glyph.turns == 0 and 0.17 * glyph.size < height - glyph.baseline < 0.45 * glyph.size
+
+
+def _with_fractions(glyphs: list[_Glyph], strokes: dict[int, list[Box]]) -> list[_Glyph]:
+    """Return the characters with one such as ``1/2`` in place of each stacked fraction."""
+    at = 1
+    while strokes and at < len(glyphs):
+        low, high = sorted((glyphs[at - 1].baseline, glyphs[at].baseline))
+        if 0.6 * glyphs[at].size < high - low < 2.5 * glyphs[at].size:
+            bars = (bar for height, boxes in strokes.items() if low < height < high for bar in boxes)
+            at = next(filter(None, (_join_fraction(glyphs, at, bar) for bar in bars)), at)
+        at += 1
+    return glyphs
+
+
+def _join_fraction(glyphs: list[_Glyph], at: int, bar: Box) -> int | None:
+    """Join the characters around ``at`` if a stroke is the bar of their fraction, and return the position after it.
+
+    Unlike an underline or the rule of a table, a bar is as wide as the characters, and halfway up the text beside it.
+    """
+    left, bottom, right, top = bar
+    height = (bottom + top) / 2
+
+    def is_part(place: int) -> bool:
+        glyph = glyphs[place]
+        return left < (glyph.left + glyph.right) / 2 < right and abs(glyph.baseline - height) < 1.5 * glyph.size
+
+    start = at - len(list(itertools.takewhile(is_part, range(at - 1, -1, -1))))
+    end = at + len(list(itertools.takewhile(is_part, range(at, len(glyphs)))))
+    if not start < at < end:
+        return None
+    parts = glyphs[start:end]
+    above = [glyph for glyph in parts if glyph.baseline > height]
+    below = [glyph for glyph in parts if glyph.baseline <= height]
+    overhang = max(min(glyph.left for glyph in parts) - left, right - max(glyph.right for glyph in parts))
+    neighbours = glyphs[max(start - 1, 0) : start] + glyphs[end : end + 1]
+    beside = [glyph for glyph in neighbours if max(left - glyph.right, glyph.left - right) < glyph.size]
+    base = next((glyph for glyph in beside if _is_halfway_up(height, glyph)), None)
+    if base is None or not above or not below or overhang > 0.35 * base.size:
+        return None
+    for half in (above, below):
+        _mark_levels(half)
+    text = "/".join(grouped(_text(half, list(_separators(half)))) for half in (above, below))
+    if end < len(glyphs) and glyphs[end] in beside:
+        glyphs[end].before = "" if glyphs[end].text in ").,;:!?" else " "
+    before = " " if start and glyphs[start - 1] in beside else parts[0].before
+    glyphs[start:end] = [replace(base, text=text, left=left, right=right, before=before, bar=bar)]
+    return start + 1
+
+
 def _mark_struck(row: list[_Glyph], strokes: dict[int, list[Box]]) -> None:
     """Mark the characters through which a line runs. Unlike the rule of a table, it ends where they do."""
     base = next((glyph for glyph in row if not glyph.level), row[0])
-    for height, boxes in strokes.items() if base.turns == 0 else ():
-        if not 0.17 * base.size < height - base.baseline < 0.45 * base.size:
+    for height, boxes in strokes.items():
+        if not _is_halfway_up(height, base):
             continue
-        for left, _, right, _ in boxes:
+        for left, _, right, _ in set(boxes) - {glyph.bar for glyph in row}:
             crossed = [glyph for glyph in row if left < (glyph.left + glyph.right) / 2 < right]
-            if crossed and max(crossed[0].left - left, right - crossed[-1].right) < 0.7 * base.size:
+            is_through = any(0 < height - glyph.baseline < 0.7 * glyph.size for glyph in crossed)
+            if is_through and max(crossed[0].left - left, right - crossed[-1].right) < 0.7 * base.size:
                 for glyph in crossed:
                     glyph.is_struck = True
 
@@ -201,13 +256,17 @@ def _separators(row: list[_Glyph]) -> Iterator[str]:
             yield ""
 
 
-def _line(row: list[_Glyph], page: Box) -> Line:
-    separators = list(_separators(row))
+def _text(row: list[_Glyph], separators: list[str]) -> str:
     spans = (
         Span(separator + glyph.text, glyph.level, glyph.is_struck)
         for separator, glyph in zip(separators, row, strict=True)
     )
-    text = written(spans).encode("utf-16", "surrogatepass").decode("utf-16", "replace")  # Join the halves of an emoji.
+    return written(spans).encode("utf-16", "surrogatepass").decode("utf-16", "replace")  # Join the halves of an emoji.
+
+
+def _line(row: list[_Glyph], page: Box) -> Line:
+    separators = list(_separators(row))
+    text = _text(row, separators)
     first = row[0]
     word_length = next((at for at, separator in enumerate(separators) if separator), len(row))
     word_end = first if WITHOUT_SPACES.match(first.text) else row[word_length - 1]

@@ -6,20 +6,21 @@ text and the document's properties are left out.
 
 from __future__ import annotations
 
+import itertools
 import posixpath
 import re
 import zipfile
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from atoll.protocol.base.units import several
 
-from .equations import STRUCTURES, linear
-from .notation import LOWERED, RAISED, UNKNOWN, Span, in_font, unknown_signs, written
+from .equations import STRUCTURES, linear, with_gaps
+from .notation import LOWERED, RAISED, UNKNOWN, Span, counted_in_font, is_private, unknown_signs, written
 from .office_xml import Element, attribute, children, is_on, setting, tag_of
 from .output import FORMER, VERSION, Output, Unreadable, check_size, open_office_file
-from .word_styles import Format, Styles, has
+from .word_styles import Format, Styles, font_of, has, own_format
 
 _UNSEEN = frozenset({"del", "moveFrom", "pPr", "rPr", "sdtPr", "Fallback", "rt"})
 """Elements whose content is deleted, is no text, or repeats other text."""
@@ -28,6 +29,8 @@ _ROMAN = (
     (1000, "m"), (900, "cm"), (500, "d"), (400, "cd"), (100, "c"), (90, "xc"), (50, "l"), (40, "xl"), (10, "x"),
     (9, "ix"), (5, "v"), (4, "iv"), (1, "i"),
 )  # fmt: skip
+_PLAIN_BULLETS = "o*-−–—·•∙‣⁃●○◦❍■▪◆◊♦⬧⧫⬥❖➢➤►▶"
+"""Bullets that say nothing of their item, unlike ✓ or ✗."""
 _MAX_LABEL = 100
 _MAX_COLUMNS = 63
 _OBJECTS = frozenset({"OLEObject", "chart", "relIds", "altChunk"})
@@ -82,8 +85,8 @@ class _Lists:
         self._counts: dict[str | None, dict[int, int]] = {}
         self._begun: set[str | None] = set()
 
-    def label(self, paragraph: Element) -> str:
-        """Return what stands before the next paragraph, such as "2.1 " or "- "."""
+    def label(self, paragraph: Element, bullet_of: Callable[[Element], str]) -> str:
+        """Return what stands before the next paragraph, such as "2.1 ". ``bullet_of`` gives a level's bullet."""
         style = self._styles.get(setting(paragraph, "pPr", "pStyle"))
         name = setting(paragraph, "pPr", "numPr", "numId") or setting(style, "pPr", "numPr", "numId")
         if name not in self._lists:
@@ -94,7 +97,9 @@ class _Lists:
         if len(levels) <= depth:
             return ""
         if setting(levels[depth], "numFmt") == "bullet":
-            return "  " * depth + "- "
+            changed = self._lists[name].iterfind("{*}lvlOverride/{*}lvl")
+            own = next((level for level in changed if attribute(level, "ilvl") == str(depth)), levels[depth])
+            return "  " * depth + bullet_of(own) + " "
 
         # Lists of one kind count on from each other, unless one says where it starts.
         counts = self._counts.setdefault(kind, {})
@@ -144,7 +149,7 @@ class _Reader:
             if tag == "p":
                 joined += self._text(element)
                 if self._ends_line(element, joined):
-                    yield self._lists.label(element) + joined
+                    yield self._lists.label(element, self._bullet) + joined
                     joined = ""
             elif tag == "tr":
                 if setting(element, "trPr", "del") is None:
@@ -158,6 +163,9 @@ class _Reader:
 
     def _block(self, element: Element) -> Iterator[str]:
         return self.lines(element)
+
+    def _bullet(self, level: Element) -> str:
+        return "-"
 
     def _row(self, row: Element) -> Iterator[str]:
         yield "\t".join(self.lines(row))
@@ -205,32 +213,43 @@ class _FormatReader(_Reader):
 
     def _block(self, element: Element) -> Iterator[str]:
         if tag_of(element) in _OBJECTS or tag_of(element) in ("oMath", "oMathPara"):
-            yield written(self._spans(element, {}))
+            yield with_gaps(written(self._spans(element, {})))
         else:
             yield from self.lines(element)
 
+    def _bullet(self, level: Element) -> str:
+        form = own_format(level)
+        stored = (setting(level, "lvlText") or "")[:_MAX_LABEL].strip()
+        if len(stored) == 1 and is_private(stored) and not font_of(stored, form):
+            form["hAnsi font"] = "Symbol"  # The font of the usual bullet.
+        sign = self._shown(stored, form)
+        return "-" if sign in _PLAIN_BULLETS else sign
+
     def _row(self, row: Element) -> Iterator[str]:
+        is_hidden = is_on(row, "trPr", "hidden")
+        self._lost["hidden"] += is_hidden
         table = next(row.iterancestors("{*}tbl"), None)
         cells = [""] * _columns(row, "trPr", "gridBefore")
         for cell in row.iter("{*}tc"):
             if next(cell.iterancestors("{*}tr")) is not row:
                 continue
             separator = "; " if children(cell, "tbl") else " "  # The rows of an inner table stay apart.
-            text = re.sub(r"[\t\n]+", " ", separator.join(filter(None, self.lines(cell))))
+            text = "" if is_hidden else re.sub(r"[\t\n]+", " ", separator.join(filter(None, self.lines(cell))))
             if not text and setting(cell, "tcPr", "vMerge") in ("", "continue"):
                 text = self._above.get((table, len(cells)), "")
                 self._repeated += len(text)
                 check_size(self._repeated)
             self._above[table, len(cells)] = text
             cells += [text] + [""] * (_columns(cell, "tcPr", "gridSpan") - 1)
-        yield "\t".join(cells)
+        if not is_hidden:
+            yield "\t".join(cells)
 
     def _ends_line(self, paragraph: Element, text: str) -> bool:
         is_hidden = any(has(self._styles.format_of(mark), "vanish") for mark in children(paragraph, "pPr"))
         return super()._ends_line(paragraph, text) and not (is_hidden and not text)
 
     def _text(self, parent: Element) -> str:
-        text = written(span for element in parent for span in self._spans(element, {}))
+        text = with_gaps(written(span for element in parent for span in self._spans(element, {})))
         return re.sub(rf"\n?{_SOFT_BREAK}+", "\n", text.strip(_SOFT_BREAK))
 
     def _spans(self, element: Element, form: Format) -> Iterator[Span]:
@@ -265,9 +284,12 @@ class _FormatReader(_Reader):
     def _characters(self, element: Element, form: Format) -> str:
         code = attribute(element, "char")
         stored = chr(int(code, 16)) if code else self._inline(element)
-        text = in_font(stored, attribute(element, "font") or form.get("rFonts", ""))
-        self._lost["symbols"] += max(text.count(UNKNOWN) - stored.count(UNKNOWN), 0)
-        return text
+        font = attribute(element, "font")
+        return counted_in_font(stored, font, self._lost) if font else self._shown(stored, form)
+
+    def _shown(self, stored: str, form: Format) -> str:
+        pieces = itertools.groupby(stored, lambda character: font_of(character, form))
+        return "".join(counted_in_font("".join(piece), font, self._lost) for font, piece in pieces)
 
 
 def _columns(element: Element, *tags: str) -> int:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from .notation import is_private, symbol_font
 from .office_xml import OFF, Element, attribute, children, setting, tag_of
 
 Format = dict[str, str]
-"""The value of each property by its tag."""
+"""The value of each property by its tag, and the font for each kind of character."""
 _TOGGLES = ("vanish", "strike")
 """Properties that are off again if two styles of different kinds set them."""
 
@@ -21,7 +22,7 @@ class Styles:
             if attribute(style, "type") == "paragraph" and attribute(style, "default") not in (None, *OFF)
         )
         self._usual = next(usual, None)
-        self._defaults = _own_format(None if styles is None else styles.find("{*}docDefaults/{*}rPrDefault"))
+        self._defaults = own_format(None if styles is None else styles.find("{*}docDefaults/{*}rPrDefault"))
         self._formats: dict[str | None, Format] = {None: {}}
 
     def format_of(self, run: Element) -> Format:
@@ -38,13 +39,13 @@ class Styles:
             style = self._of_style(name)
             toggled = {key: "0" if has(found, key) == has(style, key) else "1" for key in _TOGGLES if key in style}
             found |= style | toggled
-        return self._defaults | found | _own_format(run)
+        return self._defaults | found | own_format(run)
 
     def _of_style(self, name: str | None) -> Format:
         if name not in self._formats:
             self._formats[name] = {}  # A style may be based on itself.
             style = self._styles.get(name)
-            self._formats[name] = self._of_style(setting(style, "basedOn")) | _own_format(style)
+            self._formats[name] = self._of_style(setting(style, "basedOn")) | own_format(style)
         return self._formats[name]
 
 
@@ -53,12 +54,24 @@ def has(found: Format, key: str) -> bool:
     return found.get(key, "0") not in OFF
 
 
-def _own_format(element: Element) -> Format:
+def font_of(character: str, found: Format) -> str:
+    """Return the font of a character. A run has one for ASCII, one for complex scripts and one for the rest."""
+    if is_private(character):
+        return next(filter(symbol_font, (found.get(f"{kind} font", "") for kind in ("hAnsi", "ascii", "cs"))), "")
+    if has(found, "cs") or has(found, "rtl"):
+        return found.get("cs font", "")
+    return found.get("ascii font" if character.isascii() else "hAnsi font", "")
+
+
+def own_format(element: Element) -> Format:
+    """Return the format that an element states itself."""
     found = {}
     for properties in children(element, "rPr"):
         for entry in properties:
             if tag_of(entry) != "rFonts":
                 found[tag_of(entry)] = attribute(entry, "val") or ""
-            elif font := attribute(entry, "asciiTheme") or attribute(entry, "ascii"):
-                found["rFonts"] = font
+                continue
+            for kind, theme in (("ascii", "asciiTheme"), ("hAnsi", "hAnsiTheme"), ("cs", "cstheme")):
+                if font := attribute(entry, theme) or attribute(entry, kind):
+                    found[f"{kind} font"] = font
     return found

@@ -7,18 +7,19 @@ import io
 import re
 import warnings
 import zipfile
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any
 
 from .cell_formats import shown
-from .notation import Span, in_font, written
+from .notation import Span, counted_in_font, unknown_signs, written
 from .output import FORMER, VERSION, Output, Unreadable, check_size, open_office_file
 
 _UNCALCULATED = re.compile(rb'<c (?![^<>]*t="str")[^<>]*><f[^<>]*>[^<>]*</f>(<v ?/>|<v></v>)?</c>')
 """Matches a formula without a result, as libraries write it. A result that is empty text has the type "str"."""
 _HIDDEN = re.compile(rb'<(row|col) [^<>]*hidden="(1|true)"')
-_MERGED = re.compile(rb'<(?:\w+:)?mergeCell ref="([A-Z]+)(\d+):[A-Z]+(\d+)"')
+_MERGED = re.compile(rb'<(?:\w+:)?mergeCell ref="([A-Z]+)(\d+):([A-Z]+)(\d+)"')
 _USUAL_NAMESPACES = {
     b"http://purl.oclc.org/ooxml/spreadsheetml/main": b"http://schemas.openxmlformats.org/spreadsheetml/2006/main",
     b"http://purl.oclc.org/ooxml/officeDocument/": b"http://schemas.openxmlformats.org/officeDocument/2006/",
@@ -42,6 +43,7 @@ def convert_workbook(path: Path, version: int = VERSION) -> Output:
     if has_hidden_cells:
         output.losses.append("hidden rows and columns are read like the others, so delete any that are private")
     size = 0
+    lost: Counter[str] = Counter()
     with usual_form or path.open("rb") as file, warnings.catch_warnings():
         warnings.filterwarnings("ignore", module="openpyxl")  # It names the features that saving would lose.
         workbook = openpyxl.load_workbook(
@@ -53,7 +55,7 @@ def convert_workbook(path: Path, version: int = VERSION) -> Output:
                 continue
             sheet.reset_dimensions()  # Some programs state a wrong size, which would cut off rows.
             rows = []
-            for row in _rows(_plain_cells(sheet) if is_former else _with_merged_cells(sheet)):
+            for row in _rows(_plain_cells(sheet) if is_former else _with_merged_cells(sheet, lost)):
                 size += sum(map(len, row)) + len(row)  # Many cells can refer to one long text.
                 check_size(size)
                 rows.append(row)
@@ -64,6 +66,11 @@ def convert_workbook(path: Path, version: int = VERSION) -> Output:
                 output.parts[sheet.title] = [_as_csv(rows, width)]
     if not output.parts:
         raise Unreadable("its visible sheets are empty")
+    output.losses += unknown_signs(lost["symbols"])
+    if lost["headings"]:
+        output.losses.append(
+            "merged cells at the top of a table are taken for headings, and stand only in its first row"
+        )
     return output
 
 
@@ -92,24 +99,38 @@ def _plain_cells(sheet: Any) -> Iterator[list[str]]:
         yield ["" if cell.value is None else shown(cell.value, cell.number_format) for cell in cells]
 
 
-def _with_merged_cells(sheet: Any) -> Iterator[list[str]]:
-    """Yield the rows with what their fonts say. A merged cell is repeated in each row that has cells of its own."""
+def _with_merged_cells(sheet: Any, lost: Counter[str]) -> Iterator[list[str]]:
+    """Yield the rows with what their fonts say.
+
+    A merged cell is repeated in each row that has cells of its own. A heading is not, as it would become an example.
+    """
     from openpyxl.utils import column_index_from_string
 
     merged: dict[int, list[tuple[int, int]]] = {}  # The column and the last row of the cells that start in a row.
     with sheet._get_source() as source:  # A sheet that is only read does not list its merged cells.
         content = source.read()
-    for letters, first, last in _MERGED.findall(content):
+    grouping = set()  # The rows with a cell across several columns.
+    for letters, first, last_letters, last in _MERGED.findall(content):
+        if letters != last_letters:
+            grouping.add(int(first))
         merged.setdefault(int(first), []).append((column_index_from_string(letters.decode()) - 1, int(last)))
     inline = _inline_texts(content)
     running: dict[int, tuple[int, str]] = {}
+    widest = 0
     for number, cells in enumerate(sheet.iter_rows(), 1):
-        row = ["" if cell.value is None else _formatted(cell, inline) for cell in cells]
+        row = ["" if cell.value is None else _formatted(cell, inline, lost) for cell in cells]
         running = {column: (last, text) for column, (last, text) in running.items() if last >= number}
         for column, (_, text) in running.items() if any(row) else ():
             row += [""] * (column + 1 - len(row))
             row[column] = text
-        for column, last in merged.get(number, ()):
+        width = sum(map(bool, row))
+        is_first = widest < 2 <= width  # Only titles stand above it.
+        widest = max(widest, width)
+        tall = [(column, last) for column, last in merged.get(number, ()) if last > number]
+        if is_first and tall and (len(tall) > 1 or number in grouping):  # A single one is usual in a first row of data.
+            lost["headings"] += 1
+            tall = []
+        for column, last in tall:
             running[column] = (last, row[column] if column < len(row) else "")
         yield row
 
@@ -125,9 +146,10 @@ def _inline_texts(content: bytes) -> dict[str, Any]:
     return {text.getparent().get("r"): CellRichText.from_tree(text) for text in texts if text.find("{*}t") is None}
 
 
-def _formatted(cell: Any, inline: dict[str, Any]) -> str:
+def _formatted(cell: Any, inline: dict[str, Any], lost: Counter[str]) -> str:
     def span(value: object, font: Any, name: str | None) -> Span:
-        return Span(in_font(shown(value, cell.number_format), name or ""), font.vertAlign, bool(font.strike))
+        text = counted_in_font(shown(value, cell.number_format), name or "", lost)
+        return Span(text, font.vertAlign, bool(font.strike))
 
     value = inline.get(cell.coordinate, cell.value) if inline else cell.value
     pieces = value if isinstance(value, list) else [value]  # A list has text in several formats.

@@ -46,7 +46,7 @@ def zipped(files):
     return file.getvalue()
 
 
-def document(body, styles=""):
+def document(body, styles="", numbering=""):
     spaces = 'xmlns="urn:word" xmlns:m="urn:math"'
     link = '<Relationship Type="a/officeDocument" Target="word/document.xml"/>'
     return zipped(
@@ -54,6 +54,7 @@ def document(body, styles=""):
             "_rels/.rels": f"<Relationships>{link}</Relationships>",
             "word/document.xml": f"<document {spaces}><body>{body}</body></document>",
             "word/styles.xml": f"<styles {spaces}>{styles}</styles>",
+            "word/numbering.xml": f"<numbering {spaces}>{numbering}</numbering>",
         }
     )
 
@@ -83,6 +84,15 @@ PARAGRAPHS = {
     "~~£120~~£150": run("£1", "<strike/>") + run(20, "<dstrike/>") + run("£150", '<strike val="0"/>'),
     "1/2 litre": f"<m:oMath>{HALF}</m:oMath>" + run(" litre"),
     "1 1/2": f"<m:oMath>{run(1)}{HALF}</m:oMath>",
+    "Add 1 1/2.": run("Add 1") + f"<m:oMath>{HALF}</m:oMath>" + run("."),
+    "1/2 1/2 3": f"<m:oMath>{HALF}</m:oMath>" * 2 + run(3),
+    "2 ³√(8)": run(2) + math("rad", deg=run(3), e=run(8)),
+    "10ᵉ": math("sSup", e=run(10), sup=run("e")),
+    "2ᵉ": run(2) + run("e", UP),
+    "2^(rd)": math("sSup", e=run(2), sup=run("rd")),
+    "(10²)³": math("sSup", e=math("sSup", e=run(10), sup=run(2)), sup=run(3)),
+    "£5 μ": run("£5 m", '<rFonts ascii="Symbol" hAnsi="Arial"/>'),
+    "≤5 m": run("£5 m", '<rFonts ascii="Arial" hAnsi="Symbol"/>'),
     "(a+1)/(10³)": math("f", num=run("a+1"), den=math("sSup", e=run(10), sup=run(3))),
     "³√(27)": math("rad", deg=run(3), e=run(27)),
     "2(3)": run(2) + math("d", e=run(3)),
@@ -125,6 +135,26 @@ def test_merged_cells_of_a_document_keep_their_rows_and_columns(converted):
     )
 
 
+def test_a_hidden_row_is_left_out_and_lends_no_text(converted):
+    rows = [("", "", "Open"), ("<hidden/>", '<vMerge val="restart"/>', "secret"), ("", "<vMerge/>", "")]
+    table = "".join(
+        f"<tr><trPr>{row}</trPr><tc><tcPr>{cell}</tcPr><p>{run(text)}</p></tc></tr>" for row, cell, text in rows
+    )
+    assert converted("a.docx", document(f"<tbl>{table}</tbl>")) == ("Open", ["hidden text is left out"])
+
+
+@pytest.mark.parametrize(
+    ("stored", "font", "sign"),
+    [("\uf0fc", "Wingdings", "✓"), ("\uf0fb", "Wingdings", "✗"), ("\uf0b7", "Symbol", "-"), ("o", "Courier", "-")],
+)
+def test_a_bullet_that_says_something_stays(converted, stored, font, sign):
+    level = f'<lvl><numFmt val="bullet"/><lvlText val="{stored}"/><rPr><rFonts ascii="{font}"/></rPr></lvl>'
+    numbering = f'<abstractNum abstractNumId="1">{level}</abstractNum><num numId="1"><abstractNumId val="1"/></num>'
+    content = document(f'<p><pPr><numPr><numId val="1"/></numPr></pPr>{run("Dogs")}</p>', numbering=numbering)
+    assert converted("a.docx", content) == (f"{sign} Dogs", [])
+    assert converted("a.docx", content, FORMER) == ("- Dogs", [])
+
+
 def at(x, y, text, size=10):
     return f"BT /F {size} Tf {x} {y} Td ({text}) Tj ET\n".encode()
 
@@ -147,16 +177,52 @@ def test_page_numbers_go_and_a_running_header_is_kept_once_and_named(converted, 
     assert losses == ['running headers are kept only once: "Harbour guide"']
 
 
+def numbered(y, cells, first):
+    def line(number):
+        return b"".join(at(50 + 250 * column, y, cell.format(number)) for column, cell in enumerate(cells))
+
+    body = at(50, 500, "Moor at the bow.") + at(50, 488, "Pay at the office.")
+    return pdf(*(body + line(number) for number in range(first, first + 3)))
+
+
+@pytest.mark.parametrize(
+    ("y", "cells", "first"),
+    [
+        (600, ["{}"], 2019),
+        (760, ["{}"], 2019),
+        (600, ["{}"], 1),
+        (400, ["For the prices, see page {}"], 20),
+        (40, ["For the prices, see page {}"], 1),
+        (760, ["Berth", "{}"], 11),
+    ],
+)
+def test_a_number_that_only_goes_up_with_the_pages_stays(converted, y, cells, first):
+    text, losses = converted("a.pdf", numbered(y, cells, first))
+    assert all("\t".join(cells).format(first + page) in text for page in range(3))
+    assert losses == []
+
+
+@pytest.mark.parametrize(("y", "cells", "first"), [(760, ["Guide", "{}"], 1), (40, ["{}"], 345), (130, ["{}"], 1)])
+def test_a_doubtful_page_number_is_named(converted, y, cells, first):
+    text, losses = converted("a.pdf", numbered(y, cells, first))
+    assert str(first) not in text
+    assert f'left out of "{" ".join(cells).format(first)}"' in losses[-1]
+
+
 ROWS = [("Harbour Rovers", 3, 0), ("Lighthouse Town", 1, 2)]
 TABLE = b"".join(
     at(x, 700 - 12 * row, cell) for row, cells in enumerate(ROWS) for x, cell in zip((50, 300, 330), cells, strict=True)
 )
+BAR = b"80.5 702.5 5 0.4 re f"
 PAGES = {
     "Harbour Rovers\t3\t0\nLighthouse Town\t1\t2": TABLE,
     "Score\t3\t0": at(50, 700, "Score") + b"BT /F 10 Tf 30 Tc 200 700 Td (30) Tj ET",
     "It costs 40¹ a day": at(50, 700, "It costs 40") + at(116, 704, 1, 6) + at(126, 700, "a day"),
     "¹ 20 in winter": at(50, 704, 1, 6) + at(58, 700, "20 in winter"),
     "~~120~~150": at(50, 700, 120150) + b"50 702.7 18 0.5 re f",
+    "Add 1 1/2 cups": at(50, 700, "Add 1") + at(81, 704, 1, 7) + at(81, 697, 2, 7) + at(90, 700, "cups") + BAR,
+    "1/16 inch": at(81, 704, 1, 5) + at(80, 698, 16, 5) + at(90, 700, "inch") + BAR,
+    "1\n2": at(81, 704, 1, 7) + at(81, 696, 2, 7) + BAR,
     "120150": at(50, 700, 120150) + b"50 698 18 0.5 re f 0 702.7 500 0.5 re f",
 }
 
@@ -190,12 +256,23 @@ def test_a_merged_cell_stands_in_each_of_its_rows(converted):
     assert converted("a.xlsx", saved(book))[0].split() == ["Title,", "Dogs?,No.", "Cats?,No.", "Rats?,No.", "Fish?,"]
 
 
+@pytest.mark.parametrize("titles", [[], [["Title"]]])
+def test_a_merged_heading_is_not_repeated(converted, titles):
+    rows = [*titles, ["question", "answer", "info"], [None, None, "phone"], ["Dogs?", "No.", "1"]]
+    book = openpyxl.load_workbook(io.BytesIO(workbook(A=rows)))
+    for column in "AB":
+        book.active.merge_cells(f"{column}{len(titles) + 1}:{column}{len(titles) + 2}")
+    text, (loss,) = converted("a.xlsx", saved(book))
+    assert text.split()[-3:] == ["question,answer,info", ",,phone", "Dogs?,No.,1"]
+    assert "taken for headings" in loss
+
+
 def test_a_cell_keeps_what_its_font_says(converted):
     book = openpyxl.Workbook()
-    book.active.append([CellRichText("10", TextBlock(InlineFont(vertAlign="superscript"), "6")), 120, "ü"])
+    book.active.append([CellRichText("10", TextBlock(InlineFont(vertAlign="superscript"), "6")), 120, "ü!?"])
     book.active["B1"].font = Font(strike=True)
     book.active["C1"].font = Font(name="Wingdings")
-    assert converted("a.xlsx", saved(book))[0] == "10⁶,~~120~~,✓"
+    assert converted("a.xlsx", saved(book)) == ("10⁶,~~120~~,✓✏[?]", ["[?] stands for 1 symbol that cannot be read"])
 
 
 def test_an_old_export_of_claude_is_put_in_order_and_loses_its_thoughts(converted):
@@ -207,16 +284,38 @@ def test_an_old_export_of_claude_is_put_in_order_and_loses_its_thoughts(converte
         ("human", "01", "When is high water?"),
     ]
     messages = [{"sender": who, "created_at": f"2024-07-01T10:00:{at}Z", "text": text} for who, at, text in turns]
-    text, _ = converted("conversations.json", json.dumps([{"uuid": "c", "chat_messages": messages}]))
+    text, (loss,) = converted("conversations.json", json.dumps([{"uuid": "c", "chat_messages": messages}]))
     contents = [message["content"] for message in json.loads(text)["messages"]]
     assert contents == ["When is high water?", "At six.", "And low water?", "At noon."]
+    assert loss.startswith("1 conversation shortened")
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        "It is:\n```\n<antThinking>\n```\nThe price is 40.",
+        "````md\n```\n<antThinking>a</antThinking>\n</antArtifact>\n````",
+        "Write `<antThinking>` before and `</antThinking>` after.",
+        "It is:\n<antThinking>\n\nThe price is 40.",
+    ],
+)
+def test_a_tag_that_an_answer_only_shows_stays(converted, answer):
+    thought = "" if "`" not in answer else "\n<antThinking>Is `a` enough?</antThinking>"
+    messages = [{"sender": "human", "text": "Which tag?"}, {"sender": "assistant", "text": answer + thought}]
+    text, losses = converted("conversations.json", json.dumps([{"uuid": "c", "chat_messages": messages}]))
+    assert (json.loads(text)["messages"][1]["content"], losses) == (answer, [])
 
 
 @pytest.mark.parametrize("account", [{}, {"user.json": "{}"}], ids=["without the account", "whole"])
 def test_the_uploads_and_canvases_of_an_export_are_skipped(tmp_path, account):
-    others = dict.fromkeys(["textdocs/plan.md", "file-Ab1-cv.txt", "user-Ab1/file_00.txt", "notes.txt"], TEXT)
+    name = "Ab1" * 8
+    uploads = ["textdocs/plan.md", f"file-{name}-cv.txt", f"file_{'0f' * 16}-cv.txt", f"user-{name}/file_00.txt"]
+    own = ["file-sharing-rules.txt", "file_policy.txt", "notes.txt", "user-guide/boats.txt"]
+    others = {name: TEXT + name for name in uploads + own}
     folder = put(tmp_path / "in", {"conversations.json": json.dumps([CHATGPT])} | others | account)
-    assert [file.name for file in survey(folder).selection.files] == ["conversations.json.jsonl", "notes.txt"]
+    assert [file.name for file in survey(folder).selection.files] == ["conversations.json.jsonl", *own]
+    with as_formerly_converted([folder]):
+        assert ("file_policy.txt" in survey(folder).selection.skipped) == bool(account)
 
 
 CONTACTS = [["question", "Phone", "answer", None], *([ask, "555 0100", tell, "rude"] for ask, tell in FAQ[1:])]
