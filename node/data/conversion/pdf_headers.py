@@ -107,7 +107,8 @@ def _counting_numbers(edges: list[list[Line]], often: int) -> dict[tuple[int, Li
 
 def _is_page_number(number: _Number, line: Line, page: list[Line]) -> bool:
     """Tell a page's number from a year or a berth's. If it is ahead of its page, it must be alone or called a page."""
-    if not line.is_in_margin:
-        return number.lead <= 0 and not number.rest and line.top == min(other.top for other in page)
     is_called_page = any(pattern.search(line.text) for pattern in _CALLED_PAGE)
-    return number.lead <= 0 or is_called_page or not (number.rest or _YEAR.search(line.text))
+    if line.is_in_margin:
+        return is_called_page or number.lead <= 0 or not (number.rest or _YEAR.search(line.text))
+    is_last = line.top == min(other.top for other in page)
+    return is_last and (is_called_page or (number.lead <= 0 and not number.rest))
