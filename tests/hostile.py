@@ -37,7 +37,16 @@ from atoll.protocol.rules.commits import bitmap, members_in
 from atoll.protocol.sim.links import HEADER, Piece
 from atoll.protocol.sim.stream import SimStream
 from atoll.protocol.wire.control_messages import Invite
-from atoll.protocol.wire.messages import Commit, Member, Partition, Roster, decode, encode, hash_of, signed_roster_bytes
+from atoll.protocol.wire.messages import (
+    Commit,
+    Member,
+    Partition,
+    Roster,
+    decode,
+    encode,
+    hash_of,
+    roster_signing_bytes,
+)
 from atoll.protocol.wire.transport import Stream
 
 HONEST = ["p0", "p1", "p2"]
@@ -374,7 +383,7 @@ async def pickle_without_a_frame(wire: Wire) -> None:
 
 
 def _with_seal(wire: Wire, seal: Roster) -> Hello:
-    signature = wire.round.around.signer.sign(signed_roster_bytes(hash_of(seal)))
+    signature = wire.round.around.signer.sign(roster_signing_bytes(hash_of(seal)))
     return msgspec.structs.replace(wire.hello, seal=seal, signature=signature)
 
 
@@ -686,7 +695,9 @@ class HostileRound(Round):
         stream = await self.around.transport.open(self.peers[part.reducer], PROTOCOL, timeout=5.0)
         counting = contextlib.ExitStack()
         counting.enter_context(self.work.traffic.counting(stream))
-        wire = self._made_wire(part, stream, Hello(self.seal, self.state.signature, part.first, part.count, part.first))
+        wire = self._made_wire(
+            part, stream, Hello(self.roster, self.state.signature, part.first, part.count, part.first)
+        )
         try:
             await self.case.act(wire)
             await wire.until_closed()
@@ -707,7 +718,7 @@ class HostileRound(Round):
             self.work._hold(index, wire.packed(index, [self.me], told))
 
     async def serve(self, stream: Stream, hello: Hello) -> None:
-        part = next((p for p in self.seal.parts if (p.first, p.count) == (hello.first, hello.count)), None)
+        part = next((p for p in self.roster.parts if (p.first, p.count) == (hello.first, hello.count)), None)
         if not self._reduces or part is None or part.reducer != self.me:
             await super().serve(stream, hello)
             return

@@ -1,6 +1,6 @@
 """Looks after the Hub repository of ``--publish``: checks that it is the run's, tags the steps, and bounds its size.
 
-The functions raise like :func:`.hub_access.writing`.
+The functions raise like :func:`.writing.writing`.
 """
 
 from __future__ import annotations

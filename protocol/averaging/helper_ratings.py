@@ -25,7 +25,7 @@ CAREFUL_ROUNDS = 8
 MIN_SHARE_OF_MEDIAN = 0.25
 """The lowest rate as a share of the median member's, so that a helper keeps a chance to show more."""
 _MAX_RATE = 1e15
-"""The highest rate that a seal can state."""
+"""The highest rate that a roster can state."""
 
 
 class _Rating(NamedTuple):
@@ -94,7 +94,7 @@ class HelperRatings:
                 self._ratings[peer] = _Rating(0.0)
 
     def _rate_partition(self, current: Round, partition: Partition, seconds: float) -> _Rating:
-        """Return the new rating of a helper that has delivered its partition within ``seconds`` of the seal."""
+        """Return the new rating of a helper that has delivered its partition within ``seconds`` of the roster."""
         roster = current.roster
         manifest = current.around.manifest
         peer = current.peers[partition.reducer]
@@ -120,7 +120,7 @@ class HelperRatings:
         sealed_rate = roster.helpers[partition.reducer - len(roster.members)].rate
         if is_vouched:
             return _Rating(min(GROWTH * max(sealed_rate, reached), _MAX_RATE))
-        # The coordinator's rate in the seal is no evidence for a stranger.
+        # The coordinator's rate in the roster is no evidence for a stranger.
         kept = before.rate if before is not None else min(sealed_rate, TOP * _median_rate(roster.members))
         return _Rating(max(kept, GROWTH * reached))
 

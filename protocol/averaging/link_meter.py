@@ -72,7 +72,7 @@ def _best_from_median(receipts: list[_Sample]) -> float:
 
 
 class LinkMeter:
-    """One member's measurements in one round. Times are seconds since the seal, and rates are bytes per second.
+    """One member's measurements in one round. Times are seconds since the roster, and rates are bytes per second.
 
     Args:
         seal: The roster.

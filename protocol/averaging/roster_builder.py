@@ -1,4 +1,4 @@
-"""The state of a coordinator's matchmaking, and the roster that results (docs/spec/protocol.md, Call and seal)."""
+"""The state of a coordinator's matchmaking, and the roster that results (docs/spec/protocol.md, Matchmaking)."""
 
 from __future__ import annotations
 
@@ -284,7 +284,7 @@ def _usable_helpers(helpers: Sequence[Helper], members: Sequence[Member], unfit:
 def _drop_unused_helpers(
     parts: Sequence[Partition], helpers: Sequence[Helper], member_count: int
 ) -> tuple[list[Partition], tuple[Helper, ...]]:
-    """Return the renumbered partitions and the helpers that have one, because a valid seal lists no others.
+    """Return the renumbered partitions and the helpers that have one, because a valid roster lists no others.
 
     The helpers' indices follow those of the members. If a roster of three uses only its second helper, that helper's
     index changes from 4 to 3.
@@ -354,7 +354,7 @@ def _credible_download(member: Member, members: Sequence[Member]) -> float:
 def _make_pace(
     pacing: Pacing, members: Sequence[Member], manifest: Manifest, wire: ChunkLayout, full_deadline: float
 ) -> Pace:
-    """Return the seal's record of the slow members. ``full_deadline`` is that of a round that waits for them."""
+    """Return the roster's record of the slow members. ``full_deadline`` is that of a round that waits for them."""
     rules = manifest.round
     spare = min(pacing.spare, full_deadline)  # Members refuse a roster with more spare time.
     deadline = deadline_seconds(members, wire, manifest.codec.format, rules.silence, rules.in_flight, pacing.slow)

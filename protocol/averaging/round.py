@@ -48,8 +48,8 @@ class Round:
     Args:
         around: The peer's services.
         seal: The sealed roster.
-        signature: The coordinator's signature of the seal.
-        roster_id: The hash of the seal.
+        signature: The coordinator's signature of the roster.
+        roster_id: The hash of the roster.
         theta: This peer's frozen local weights (float32, the whole model; only the fragment is read), or the island's
             encoding of them. None if this peer's weight is 0.
     """
@@ -112,7 +112,7 @@ class Round:
         :meth:`run`."""
         self.state.ends = max(self.state.ends, until)
 
-    # --- from the seal to the outcome
+    # --- from the roster to the outcome
 
     async def run(self) -> Commit:
         """Run the all-reduce and the vote, and return the commit. The round's tasks have ended when it returns.
@@ -139,8 +139,8 @@ class Round:
                 reason = "the commit's chunks did not arrive in time"
             self._say_aborted(reason)
             raise RoundAborted(reason) from None
-        except RoundAborted as void:
-            self._say_aborted(str(void))
+        except RoundAborted as aborted:
+            self._say_aborted(str(aborted))
             raise
         except PeerMisbehaved as error:
             self._say_aborted(str(error))

@@ -42,7 +42,7 @@ class Merging:
         radial: The tensors that are merged radially, or None to use the weighted mean for all.
         fragment: The fragment that chunk indices refer to.
         robust: Whether weights are capped by a median and contributions are clipped (:mod:`.robust`).
-        speed_of: Returns a member's allowance, as a multiple of the median member's work. It is granted, as by
+        allowance_of: Returns a member's allowance, as a multiple of the median member's work. It is granted, as by
             ``ticket issue --speed``, and not measured. It is None in a run without allowances.
         checked: Whether reducers attest their averages (:mod:`atoll.protocol.rules.attestation`).
         is_precise: Whether inner products are summed in float64 wherever two contributions oppose each other.

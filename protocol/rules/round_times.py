@@ -18,7 +18,7 @@ from .deadline import SLOWEST, slowest_link
 from .manifest import Manifest
 
 ROUNDING = 1.25
-"""The model may exceed the seal's transfer time by this factor without changing it, because chunks are whole."""
+"""The model may exceed the roster's transfer time by this factor without changing it, because chunks are whole."""
 STRETCH = 2.0
 """Slow stated rates can make a transfer this many times as long as it would be with the median link.
 
@@ -82,7 +82,7 @@ def times_of(roster: Roster, manifest: Manifest, relay: Relay, usual: float) -> 
         travel = min(travel, longest + usual)
         spare = min(spare, longest + usual + rules.silence)
         if manifest.trains_through and roster.slow:
-            # The seal reaches a slow member later than a reducer, so its last chunk would often come just too late.
+            # The roster reaches a slow member later than a reducer, so its last chunk would often come just too late.
             spare += waits.LATENCY(rules.silence)
         coordinator = roster.peers.index(roster.coordinator)
         if busy.get(coordinator, 0.0) > longest:

@@ -80,7 +80,7 @@ class Ballot(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
 
 class Join(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="enter"):
-    """Accepts a :class:`Invite`: the sender has taken its snapshot and joins the round."""
+    """Accepts an :class:`Invite`: the sender has taken its snapshot and joins the round."""
 
     call: Nonce
     member: AnyMember
@@ -98,21 +98,21 @@ class Relayed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
 
 
 class Assist(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="assist"):
-    """A helper's answer to a :class:`Invite`: it will reduce at up to ``rate`` bytes per second, or any rate if 0."""
+    """A helper's answer to an :class:`Invite`: it will reduce at up to ``rate`` bytes per second, or any rate if 0."""
 
     call: Nonce
     rate: Ratio
 
 
 class Busy(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="busy"):
-    """Declines a :class:`Invite` because the sender has already joined another coordinator's round."""
+    """Declines an :class:`Invite` because the sender has already joined another coordinator's round."""
 
     call: Nonce
     coordinator: Peer
 
 
 class Refuse(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="refuse"):
-    """Declines a :class:`Invite` because the sender is at another head or its island cannot take part.
+    """Declines an :class:`Invite` because the sender is at another head or its island cannot take part.
 
     A coordinator sends it to the peers that have joined when it withdraws its call.
     """

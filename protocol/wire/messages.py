@@ -219,13 +219,13 @@ class Roster(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
 
 class HelpedRoster(Roster, frozen=True):
-    """A seal with one more element, which only a round with helpers has."""
+    """A roster with one more element, which only a round with helpers has."""
 
     helping: Annotated[tuple[Helper, ...], msgspec.Meta(max_length=MAX_HELPERS)] = ()
 
 
-# A struct always encodes all its fields. A message therefore decodes either form of a seal as a HelpedSeal, and calls
-# shorten_seal so that a seal without the last element is encoded without it again. The same holds for bodies
+# A struct always encodes all its fields. A message therefore decodes either form of a roster as a HelpedSeal, and calls
+# shorten_seal so that a roster without the last element is encoded without it again. The same holds for bodies
 # and members.
 if TYPE_CHECKING:
     AnyRoster = Roster
@@ -242,7 +242,7 @@ def shorten_roster(message: Any) -> None:
 
 
 def helped(roster: Roster, helpers: tuple[Helper, ...]) -> Roster:
-    """Return a plain seal with helpers added, or unchanged if there are none."""
+    """Return a plain roster with helpers added, or unchanged if there are none."""
     if not helpers:
         return roster
     return HelpedRoster(**msgspec.structs.asdict(roster), helping=helpers)
@@ -428,7 +428,7 @@ def vote_bytes(commit_id: bytes) -> bytes:
     return b"atoll vote 1\0" + commit_id
 
 
-def signed_roster_bytes(roster_id: bytes) -> bytes:
+def roster_signing_bytes(roster_id: bytes) -> bytes:
     """Return the bytes that a coordinator signs to finalise a roster."""
     return b"atoll seal 1\0" + roster_id
 

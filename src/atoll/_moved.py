@@ -580,7 +580,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Part": "Partition",
         "Seal": "Roster",
         "HelpedSeal": "HelpedRoster",
-        "seal_bytes": "signed_roster_bytes",
+        "seal_bytes": "roster_signing_bytes",
     },
     "protocol.wire.ticket": {
         "Seat": "Badge",
@@ -635,16 +635,24 @@ class _AliasImporter:
         new = MODULES[placeholder.__name__.removeprefix("atoll.")]
         module = importlib.import_module(f"atoll.{new}")
         homes = {name: home for old in NAMES if MODULES[old] == new for name, home in NAMES[old].items()}
-        if homes:
-            _forward(module, homes)
+        # `from PACKAGE import MODULE` looks in the package's new place, which that module may have left.
+        departed = {}
+        for old, target in MODULES.items():
+            package, _, name = old.rpartition(".")
+            if MODULES.get(package) == new and target != f"{new}.{name}":
+                departed[name] = target
+        if homes or departed:
+            _forward(module, homes, departed)
         # The import system returns whatever it finds in sys.modules after this call.
         sys.modules[placeholder.__name__] = module
 
 
-def _forward(module: ModuleType, homes: dict[str, str]) -> None:
-    """Make ``module`` resolve the names in ``homes`` on access (PEP 562)."""
+def _forward(module: ModuleType, homes: dict[str, str], submodules: dict[str, str]) -> None:
+    """Make ``module`` resolve the names in ``homes``, and its former ``submodules``, on access (PEP 562)."""
 
     def __getattr__(name: str) -> object:
+        if name in submodules:
+            return importlib.import_module(f"atoll.{submodules[name]}")
         if name not in homes:
             raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
         home, _, new_name = homes[name].partition(":")

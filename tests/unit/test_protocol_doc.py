@@ -34,7 +34,7 @@ from atoll.protocol.wire.messages import (
     encode,
     hash_of,
     head_of,
-    signed_roster_bytes,
+    roster_signing_bytes,
     vote_bytes,
 )
 
@@ -122,7 +122,7 @@ def vectors() -> dict[str, bytes]:
     made = example()
     first, second = made.seals
     roster, commit = hash_of(second), hash_of(made.bodies[1])
-    signature = A.sign(signed_roster_bytes(roster))
+    signature = A.sign(roster_signing_bytes(roster))
     part = next(part for part in second.parts if PEERS[part.reducer] is A)
     b = PEERS.index(B)
     vote = made.commits[1].votes[b]

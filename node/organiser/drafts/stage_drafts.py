@@ -21,7 +21,7 @@ from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.stages import MAX_FRAME_VALUES, initial_digest_of
-from atoll.protocol.rules.versions import NEWEST_PROTOCOL, lowest_version
+from atoll.protocol.rules.versions import NEWEST_PROTOCOL, lowest_version, version_of
 from atoll.protocol.wire.messages import NO_DIGEST
 
 from .given import stage_count as stage_count
@@ -38,7 +38,7 @@ STAGE_FIELDS = (
 """The fields that follow from the number of stages and the model."""
 IN_FLIGHT_PER_STAGE = 3
 """The default number of micro-batches in a lane, per stage. It hides a delay per hop of one micro-batch's compute."""
-LAYERS_PROTOCOL = 4
+LAYERS_PROTOCOL = version_of("model.layer_hashes")
 """The protocol version from which the stages of a Hugging Face model fetch their own layers."""
 _BY_LAYER = range(LAYERS_PROTOCOL, NEWEST_PROTOCOL + 1)
 _OWN_KEYS = ("cuts", "stage_hashes", "layer_hashes", "bottleneck", "init_from")

@@ -73,7 +73,7 @@ class PartitionWork:
         return self._assignments[partition.first, partition.count].progressed_at
 
     def finished_after(self, partition: Partition) -> float | None:
-        """Return the seconds from the seal to the last average of a sealed partition, unless it was reassigned."""
+        """Return the seconds from the roster to the last average of a sealed partition, unless it was reassigned."""
         key = partition.first, partition.count
         is_reassigned = (
             self._state.peers[partition.reducer] in self._state.faults.failed or key not in self._assignments
@@ -180,7 +180,7 @@ class PartitionWork:
         state = self._state
         around = state.around
         course = self._course(partition)
-        # Members time their receipts from the seal, so a partition that was reassigned later sends none.
+        # Members time their receipts from the roster, so a partition that was reassigned later sends none.
         sends_receipts = state.is_paced and partition in state.roster.parts
         window_left = state.started + around.window - state.now()
         reducer = Reducer(

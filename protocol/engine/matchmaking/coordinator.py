@@ -2,7 +2,7 @@
 
 Start at :meth:`Coordinator.call`. A peer takes part in the round if it is invited (``_choose`` and ``_invite``), and
 enters in time (``_collect``). The coordinator may still give the call up, and then releases the peers that have
-entered. See docs/spec/protocol.md, Call and seal.
+entered. See docs/spec/protocol.md, Matchmaking.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from atoll.protocol.wire.control_messages import (
     Report,
     SignedRoster,
 )
-from atoll.protocol.wire.messages import Member, hash_of, signed_roster_bytes
+from atoll.protocol.wire.messages import Member, hash_of, roster_signing_bytes
 from atoll.protocol.wire.transport import PeerId
 
 CAUTION = 1.1
@@ -230,7 +230,7 @@ class Coordinator:
         if not isinstance(message, Busy):
             self._penalties.excuse(peer, Role.MEMBER)
         if calling is None or calling.nonce != message.call:
-            # That call is over, so a peer that joins it now must not wait for a seal.
+            # That call is over, so a peer that joins it now must not wait for a roster.
             if isinstance(message, Join) and not self._may_be_sealed(peer, message):
                 self._messenger.post(peer, Release(message.call))
             return
@@ -242,7 +242,7 @@ class Coordinator:
                 calling.changed.set()
             case Refuse():
                 self._head_tracker.learn(peer, message.head)
-                calling.entered.pop(peer, None)  # The peer may have joined and then given up waiting for the seal.
+                calling.entered.pop(peer, None)  # The peer may have joined and then given up waiting for the roster.
                 calling.helpers.pop(peer, None)
                 if message.head == calling.base and peer in calling.invited:
                     calling.refused.add(peer)
@@ -464,7 +464,7 @@ class Coordinator:
                 await asyncio.wait([head_check], timeout=waits.SLOW_ANSWER(self._silence))
         return self._head_tracker.plan is not None
 
-    # --- the seal
+    # --- the roster
 
     def _sign_roster(self, calling: Calling, own_entry: Member) -> SignedRoster:
         """Sign the roster, send it to its members, and release the peers that it leaves out."""
@@ -484,7 +484,7 @@ class Coordinator:
             helpers=self._runner.ratings.believe(calling.helpers, members),
             swarm_size=len(self._directory.candidates()) + 1,
         )
-        signed_roster = SignedRoster(roster, self._context.signer.sign(signed_roster_bytes(hash_of(roster))))
+        signed_roster = SignedRoster(roster, self._context.signer.sign(roster_signing_bytes(hash_of(roster))))
         included = [PeerId(peer) for peer in roster.peers]
         self._messenger.post_all(included, signed_roster)
         self._release(calling, kept=included)

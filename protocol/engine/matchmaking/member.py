@@ -1,7 +1,7 @@
 """The member's side of matchmaking: answer invitations, join one and wait for its sealed roster.
 
 :meth:`RoundMember.called` runs when an invitation arrives, and only declines or queues it. The main loop then passes a
-queued invitation to :meth:`RoundMember.take_part`. See docs/spec/protocol.md, Call and seal.
+queued invitation to :meth:`RoundMember.take_part`. See docs/spec/protocol.md, Matchmaking.
 """
 
 from __future__ import annotations
@@ -179,28 +179,28 @@ class RoundMember:
     async def take_part(self, invitation: Invitation) -> None:
         """Accept an invitation, wait for the sealed roster and take part in the round."""
         coordinator = invitation.coordinator
-        call = invitation.call
-        if self._answer_to(coordinator, call) is not Answer.ENTER:
+        invite = invitation.call
+        if self._answer_to(coordinator, invite) is not Answer.ENTER:
             return  # The invitation is out of date.
         self._election.pass_over(self._trigger.idle_before(coordinator))
-        self._call_state.enter(coordinator, call)
-        self._remember_entered(coordinator, call)
+        self._call_state.enter(coordinator, invite)
+        self._remember_entered(coordinator, invite)
         must_withdraw = False
         try:
-            own_entry, snapshot = await self._island_control.enter(call)
+            own_entry, snapshot = await self._island_control.enter(invite)
             must_withdraw = True
             self._send_relayed_share(coordinator)
-            signed_roster = await self._await_roster(coordinator, Join(call.call, own_entry, self._flights.seen()))
-            if signed_roster is not None and self._review(coordinator, call, own_entry, signed_roster.seal):
+            signed_roster = await self._await_roster(coordinator, Join(invite.call, own_entry, self._flights.seen()))
+            if signed_roster is not None and self._review(coordinator, invite, own_entry, signed_roster.seal):
                 must_withdraw = False  # From here on, the round resumes the island.
                 await self._runner.run(signed_roster, snapshot)
         except ResourceError as error:
             await self._trigger.stand_back(error)
-            self._send_refusal(coordinator, call)
+            self._send_refusal(coordinator, invite)
         finally:
             self._call_state.wait_no_more()
             if must_withdraw:
-                await self._island_control.withdraw(call)
+                await self._island_control.withdraw(invite)
             self._call_state.be_free()
 
     def _remember_entered(self, coordinator: PeerId, invite: Invite) -> None:
@@ -221,9 +221,9 @@ class RoundMember:
     async def _await_roster(self, coordinator: PeerId, entry: Join) -> SignedRoster | None:
         """Send our entry and wait for the roster. Return None if the coordinator gives up or takes too long."""
         future_roster = self._call_state.sealed
-        call = self._call_state.awaited
+        invite = self._call_state.awaited
         assert future_roster is not None
-        assert call is not None
+        assert invite is not None
         entered_at = self._transport.now()
         sent_at = entered_at
         self._messenger.post(coordinator, entry)
@@ -239,18 +239,18 @@ class RoundMember:
                     self._messenger.give_up(coordinator)
                 else:
                     self._election.held(coordinator, self._seconds_since(entered_at))
-                    self._send_refusal(coordinator, call)
+                    self._send_refusal(coordinator, invite)
                 self._election.void(coordinator)
                 self._log_failed_call("its coordinator sent no list of members")
                 return None
             await self._wait_for_news(future_roster)
         signed_roster = future_roster.result()
         if signed_roster is None and self._call_state.failed:
-            self._blame_for_failed_call(coordinator, call, self._seconds_since(entered_at))
+            self._blame_for_failed_call(coordinator, invite, self._seconds_since(entered_at))
         return signed_roster
 
     async def _wait_for_news(self, future_roster: asyncio.Future[SignedRoster | None]) -> None:
-        """Wait a little for the seal. Other rounds in flight are finished here, because the main loop is waiting."""
+        """Wait a little for the roster. Other rounds in flight are finished here, because the main loop is waiting."""
         if not self._flights.several:
             await asyncio.wait([future_roster], timeout=waits.POLL(self._silence))
             return

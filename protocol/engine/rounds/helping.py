@@ -16,7 +16,7 @@ from atoll.protocol.engine.shared.context import Context
 from atoll.protocol.rules.commits import check_roster, verify_commit
 from atoll.protocol.rules.round_slots import slot_after
 from atoll.protocol.wire.control_messages import Aborted, Assist, Control, Invite, Reassign, Refuse, SignedRoster
-from atoll.protocol.wire.messages import Commit, Roster, hash_of, signed_roster_bytes
+from atoll.protocol.wire.messages import Commit, Roster, hash_of, roster_signing_bytes
 from atoll.protocol.wire.transport import PeerId
 
 SPARE_ROUNDS = 2
@@ -59,7 +59,7 @@ class Helping:
 
     Args:
         checks: Keeps the evidence of its averages.
-        surround: Returns the services for the round of a seal and its roster id.
+        surround: Returns the services for the round of a roster and its roster id.
     """
 
     def __init__(self, context: Context, checks: Checks, surround: Callable[[Roster, bytes], Surroundings]) -> None:
@@ -69,7 +69,7 @@ class Helping:
         self._manifest = context.manifest
         self._rounds: dict[bytes, HelperRound] = {}
         self._answered: dict[PeerId, bytes] = {}
-        """The last call of each coordinator that got an offer, until its seal arrives."""
+        """The last call of each coordinator that got an offer, until its roster arrives."""
         self.has_answered = False
         """Whether this process has made an offer, and so may be named in a roster."""
         self._has_warned = False
@@ -137,7 +137,7 @@ class Helping:
         return has_room
 
     def offer_seal(self, sealed: SignedRoster) -> None:
-        """Start the round of a seal that follows an offer. Raises :class:`PeerMisbehaved` if it is invalid."""
+        """Start the round of a roster that follows an offer. Raises :class:`PeerMisbehaved` if it is invalid."""
         context = self._context
         roster = sealed.seal
         coordinator = PeerId(roster.coordinator)
@@ -146,7 +146,7 @@ class Helping:
         ):
             return
         roster_id = hash_of(roster)
-        if not context.signer.verify(coordinator, signed_roster_bytes(roster_id), sealed.signature):
+        if not context.signer.verify(coordinator, roster_signing_bytes(roster_id), sealed.signature):
             raise PeerMisbehaved("a roster whose signature does not verify")
         del self._answered[coordinator]
         check_roster(roster, self._manifest, context.layout)

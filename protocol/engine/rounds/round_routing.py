@@ -15,7 +15,7 @@ from atoll.protocol.engine.shared.context import Context
 from atoll.protocol.engine.trigger.call_state import CallState
 from atoll.protocol.rules.commits import check_roster
 from atoll.protocol.wire.control_messages import Aborted, Ballot, Doubt, Ping, Reassign, Receipt, SignedRoster
-from atoll.protocol.wire.messages import decode, hash_of, signed_roster_bytes
+from atoll.protocol.wire.messages import decode, hash_of, roster_signing_bytes
 from atoll.protocol.wire.transport import PeerId, Stream
 
 from .helping import Helping
@@ -69,7 +69,7 @@ class RoundRouting:
             return
         if isinstance(message, Ping) and self._answers_pings():
             self._pinged[peer] = message.roster
-            if not self._awaits_roster():  # Otherwise the ping may have overtaken that seal.
+            if not self._awaits_roster():  # Otherwise the ping may have overtaken that roster.
                 self._leave_earlier_rosters()
         self._keep_early(self._transport.now(), peer, message)
 
@@ -137,7 +137,7 @@ class RoundRouting:
         self._deliver_early(current)
 
     def _deliver_early(self, current: Round) -> None:
-        """Give a new round the messages that have arrived before its seal."""
+        """Give a new round the messages that have arrived before its roster."""
         early = list(self._early)
         self._early.clear()
         for arrived_at, peer, message in early:
@@ -150,7 +150,7 @@ class RoundRouting:
                 self._refuse(peer, str(error))
 
     async def serve(self, stream: Stream) -> None:
-        """Serve an incoming reduce stream. Its first frame carries the roster, and may arrive before the seal."""
+        """Serve an incoming reduce stream. Its first frame carries the roster, so it need not wait for that."""
         peer = stream.peer
         # The pass of a box's node may come only with the roster, which :meth:`_check_hello` validates.
         if not (self._manifest.has_boxes or self._manifest.admits(peer)):
@@ -185,7 +185,7 @@ class RoundRouting:
             raise PeerMisbehaved("a reduce stream for a roster that does not list both peers")
         if self._round_of(roster_id) is not None:
             return
-        if not self._signer.verify(PeerId(roster.coordinator), signed_roster_bytes(roster_id), hello.signature):
+        if not self._signer.verify(PeerId(roster.coordinator), roster_signing_bytes(roster_id), hello.signature):
             raise PeerMisbehaved("a reduce stream for a roster that its coordinator did not sign")
         check_roster(roster, self._manifest, self._layout)
 

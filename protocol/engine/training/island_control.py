@@ -5,7 +5,7 @@ trained since its last contribution, up to ``round.weight_cap``. ``Merging.chunk
 average from them, and ``work_of`` its counted tokens. The entry also asks for the samples of its next lease.
 
 Without overlap, the island is *frozen* from then until the round ends. With overlap, its weights are copied, and it
-trains *ahead* of the round, as in a hosted run. See docs/spec/protocol.md, Call and seal.
+trains *ahead* of the round, as in a hosted run. See docs/spec/protocol.md, Matchmaking.
 """
 
 from __future__ import annotations

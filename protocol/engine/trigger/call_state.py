@@ -11,7 +11,7 @@ from atoll.protocol.engine.shared.context import Context
 from atoll.protocol.engine.shared.penalties import Role
 from atoll.protocol.rules.commits import check_roster
 from atoll.protocol.wire.control_messages import Invite, SignedRoster
-from atoll.protocol.wire.messages import Roster, hash_of, signed_roster_bytes
+from atoll.protocol.wire.messages import Roster, hash_of, roster_signing_bytes
 from atoll.protocol.wire.transport import PeerId
 
 from .leader_election import LeaderElection
@@ -111,7 +111,7 @@ class CallState:
         coordinator = PeerId(roster.coordinator)
         if call is None or not self._awaits(coordinator, roster.nonce):
             return
-        if not self._context.signer.verify(coordinator, signed_roster_bytes(hash_of(roster)), sealed.signature):
+        if not self._context.signer.verify(coordinator, roster_signing_bytes(hash_of(roster)), sealed.signature):
             # Keep waiting, because the coordinator's genuine seal may still arrive.
             self._context.refuse(sender, "a roster whose signature does not verify")
             return
@@ -126,7 +126,7 @@ class CallState:
         self.resolve(sealed)
 
     def _check_roster(self, roster: Roster, invite: Invite) -> None:
-        """Raise :class:`PeerMisbehaved` unless a seal is sound, and is the one that the invitation announced."""
+        """Raise :class:`PeerMisbehaved` unless a roster is sound, and is the one that the invitation announced."""
         check_roster(roster, self._context.manifest, self._context.layout)
         if (roster.round, roster.leases, roster.fragment) != (invite.round, invite.leases, invite.fragment):
             raise PeerMisbehaved("a roster that does not match the invitation")

@@ -42,7 +42,7 @@ from atoll.protocol.wire.messages import (
     Vote,
     encode,
     hash_of,
-    signed_roster_bytes,
+    roster_signing_bytes,
     vote_bytes,
 )
 from atoll.protocol.wire.transport import PeerId, Stream
@@ -341,7 +341,7 @@ async def seal_another_roster_for_each_with_the_last_number(swarm: Swarm, peer: 
             return
         for number, other in enumerate([other for other in to if other != peer.transport.peer_id]):
             seal = msgspec.structs.replace(message.seal, limit=message.seal.deadline * (1 + (number + 1) / 1000))
-            peer.messenger.post(other, SignedRoster(seal, peer.signer.sign(signed_roster_bytes(hash_of(seal)))))
+            peer.messenger.post(other, SignedRoster(seal, peer.signer.sign(roster_signing_bytes(hash_of(seal)))))
 
     peer._trigger.due = call  # type: ignore[method-assign]
     peer.messenger.post_all = lie  # type: ignore[method-assign]

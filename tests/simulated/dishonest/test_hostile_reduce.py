@@ -448,7 +448,7 @@ def test_repeated_reassignments_do_not_accumulate_averages_in_memory(monkeypatch
 
     class Again(Round):
         async def _lead(self) -> None:
-            if not (self.around.transport.peer_id == hostile == self.seal.coordinator and self.seal.parts):
+            if not (self.around.transport.peer_id == hostile == self.roster.coordinator and self.roster.parts):
                 await super()._lead()
                 return
             while not self.outcome.done():
@@ -562,7 +562,7 @@ def test_a_reassignment_that_gives_one_reducer_too_many_partitions_is_refused(mo
 
     class Crowding(Round):
         async def _lead(self) -> None:
-            if self.around.transport.peer_id == hostile == self.seal.coordinator and self.seal.parts:
+            if self.around.transport.peer_id == hostile == self.roster.coordinator and self.roster.parts:
                 victim = next(i for i, peer in enumerate(self.peers) if peer != hostile)
                 parts = [Partition(victim, index, 1) for index in range(MAX_REDUCED + 1)]
                 self.around.messenger.post_all(

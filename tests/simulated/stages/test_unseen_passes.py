@@ -10,7 +10,7 @@ from atoll.protocol.averaging.all_reduce import Hello
 from atoll.protocol.engine.peer import REDUCE
 from atoll.protocol.pipeline.network import StageNetwork
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
-from atoll.protocol.wire.messages import encode, hash_of, signed_roster_bytes
+from atoll.protocol.wire.messages import encode, hash_of, roster_signing_bytes
 
 from ..lanes import StagedRun, staged_manifest
 
@@ -68,7 +68,7 @@ def test_a_stranger_cannot_vouch_for_itself_with_a_roster():
         seal = peer.store.commit(peer.head.id).body.seal
         members = [one if one.peer == "sim-a/1" else replace(one, peer="sim-x") for one in seal.members]
         seal = replace(seal, members=members, coordinator="sim-x")
-        signature = FastSigner(transport.peer_id).sign(signed_roster_bytes(hash_of(seal)))
+        signature = FastSigner(transport.peer_id).sign(roster_signing_bytes(hash_of(seal)))
         stream = await StageNetwork(transport).stage(1).open("sim-a/1", REDUCE, timeout=5)
         await stream.send(encode(Hello(seal, signature, 0, 1, 0)))
         await asyncio.sleep(1)

@@ -68,6 +68,19 @@ def test_every_form_of_import_works_in_a_new_process():
     assert done.stdout.split() == ["Accounts", "atoll.protocol.base.errors", "Badge", "atoll.protocol.base.digest"]
 
 
+@pytest.mark.slow
+@pytest.mark.cold
+def test_a_module_that_has_left_a_moved_package_is_imported_from_it():
+    """An earlier import by the full path would hide a failure, so this needs a new process."""
+    lines = []
+    for old, new in MODULES.items():
+        package, _, name = old.rpartition(".")
+        if package.startswith("protocol.") and package in MODULES and new != f"{MODULES[package]}.{name}":
+            lines.append(f"from atoll.{package} import {name}; assert {name}.__name__ == 'atoll.{new}'")
+    assert lines
+    subprocess.run([sys.executable, "-c", "\n".join(lines)], check=True)
+
+
 def test_atoll_itself_uses_no_old_path():
     for package in PACKAGES:
         for path in sources(package):

@@ -179,7 +179,11 @@ CLAUDE = {
 
 @pytest.mark.parametrize("rows", [[CHATGPT], [CLAUDE | {"chat_messages": []}, CLAUDE]], ids=["ChatGPT", "Claude"])
 def test_a_chat_export_gives_the_current_branch_and_nothing_of_the_account(tmp_path, rows):
-    others = {"user.json": '{"email": "a@example.org"}', "chat.html": TEXT, "file-Ab1Cd2Ef3Gh4Ij5Kl6Mn7O-upload.txt": TEXT}
+    others = {
+        "user.json": '{"email": "a@example.org"}',
+        "chat.html": TEXT,
+        "file-Ab1Cd2Ef3Gh4Ij5Kl6Mn7O-upload.txt": TEXT,
+    }
     others["projects/1.json"] = json.dumps({"description": TEXT})
     folder = put(tmp_path / "export", {"conversations.json": json.dumps(rows)} | others)
     turns = [{"role": "user", "content": "When is high water?"}, {"role": "assistant", "content": "At six."}]
