@@ -23,7 +23,6 @@ from atoll.protocol.sync.file_list import SEPARATOR, OnProgress, local_paths, pa
 
 from . import hub, text
 from .cache import write_atomically
-from .conversion.store import as_formerly_converted
 from .converted_files import keep, locate_copy, publish_converted
 from .counting import count_examples, find_losses, hold_out_rows
 from .faults import MAX_FILES, REMEDY, find_faults, held_out_faults
@@ -135,6 +134,8 @@ def data_table(
         candidates = local_candidates(paths, as_list(val_data))
         rules = {key: value for key, value in (further or {}).items() if key in _SELECTING}
         config = DataConfig.from_table(sharded_table([], None, text_field) | rules)
+        # It chooses the converters. Whether it suits the other fields depends on the source that is found here.
+        config = config.model_copy(update={"sampling": (further or {}).get("sampling")})
         files = select(candidates, text_field, ", ".join(paths), config, on_progress=_watchers.get()[0]).files
         is_plain = all(f.split == "train" and format_of(f.name) == "text" and not compression_of(f.name) for f in files)
         is_small = sum(file.size for file in candidates) <= SMALL_TEXT
@@ -286,19 +287,18 @@ def open_index(
 
 
 def _survey_as_before(config: DataConfig, tokenizer: Tokenizer, context: int | None, known: Sequence[Path]) -> Survey:
-    """Survey a node's files. They are chosen as in 0.8.0 or 0.7.0 if only that gives the index that it must have."""
+    """Survey a node's files. They are chosen as in 0.7.0 if only that gives the index that the node must have."""
     paths = local_paths(config.path, config.val_path)
     expected = config.files
     if config.source == "private":  # Private data pins nothing, so it keeps its files until the user changes them.
         earlier = next((index for index in known if is_unchanged_since(index, paths)), None)
         expected = hashlib.sha256(earlier.read_bytes()).hexdigest() if earlier else None
     survey = survey_once(_survey, config, tokenizer, context)
-    for as_before in (as_formerly_converted, as_released):
-        if paths and expected not in (None, survey.index.digest()):
-            with as_before(paths), contextlib.suppress(DataError):
-                released = survey_once(_survey, config, tokenizer, context)
-                if released.index.digest() == expected:
-                    survey = released
+    if paths and expected not in (None, survey.index.digest()):
+        with as_released(paths), contextlib.suppress(DataError):
+            released = survey_once(_survey, config, tokenizer, context)
+            if released.index.digest() == expected:
+                survey = released
     _, on_survey = _watchers.get()
     on_survey(survey)
     return survey

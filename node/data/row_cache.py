@@ -22,7 +22,6 @@ from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError, why_unreadable
 from atoll.protocol.sync.file_list import local_paths
 
-from .conversion.store import former_roots
 from .formats.columns import is_examples
 from .formats.documents import Chunk, Reader
 from .formats.report import Report
@@ -93,7 +92,7 @@ def survey_once(
         return read(config, tokenizer, context)
     files = local_candidates(local_paths(config.path, config.val_path))
     stamps = tuple(_stamp(file.path) for file in files if file.path)
-    key = (read, _settings(config, _RESULTS), _name(tokenizer), context, stamps, kept_roots.get(), former_roots.get())
+    key = (read, _settings(config, _RESULTS), _name(tokenizer), context, stamps, kept_roots.get())
     if key not in memory.surveys:
         memory.surveys[key] = read(config, tokenizer, context)
     return cast(_Survey, memory.surveys[key])  # The key includes ``read``.

@@ -109,7 +109,7 @@ class DataConfig(Table):
     trains on no copy of a held-out row."""
     sampling: int | None = Field(default=None, ge=1, le=3)
     """2 mixes many files in every round, holds out text from the whole corpus, and starts every sequence of plain text
-    with the tokenizer's BOS. 3 also holds out at most a tenth of any file."""
+    with the tokenizer's BOS. 3 also holds out at most a tenth of any file, and has the second converters."""
     mix_mb: int | None = Field(default=None, ge=1, le=1_000_000)
     """The most megabytes of a source's files that a node mixes at once. The default is 1000. A new run lowers it
     if its sources or epochs would otherwise cost too much disk space or traffic."""
@@ -209,6 +209,11 @@ class DataConfig(Table):
     @property
     def spares_files(self) -> bool:
         """Whether validation takes at most a tenth of any file, and an epoch has all the rest."""
+        return (self.sampling or 1) >= 3
+
+    @property
+    def has_second_converters(self) -> bool:
+        """Whether converted files keep what their formatting says, and sheets lose the cells that are not read."""
         return (self.sampling or 1) >= 3
 
     @property

@@ -30,7 +30,7 @@ from .workbooks import convert_workbook
 
 _RECORD = "record.json"
 former_roots: ContextVar[frozenset[str]] = ContextVar("former_roots", default=frozenset())
-"""The absolute paths that are inside :func:`as_formerly_converted`."""
+"""The paths that are inside :func:`as_formerly_converted`."""
 
 
 class Kind(NamedTuple):
@@ -72,8 +72,8 @@ def kind_of(path: Path) -> Kind | None:
 
 @contextlib.contextmanager
 def as_formerly_converted(paths: Iterable[str | Path]) -> Iterator[None]:
-    """Within the block, convert the files at ``paths`` as 0.8.0 did, so that a run of that release keeps its text."""
-    token = former_roots.set(frozenset(os.path.abspath(os.path.expanduser(path)) for path in paths))
+    """Within the block, convert the files at ``paths`` as 0.8.0 did, which a run below ``data.sampling = 3`` needs."""
+    token = former_roots.set(frozenset(map(str, paths)))
     try:
         yield
     finally:

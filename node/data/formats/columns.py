@@ -6,7 +6,7 @@ The result is stored in the index, in the syntax of ``--columns``. A column of p
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from atoll.node.models.data_config import COLUMN_ROLES, DataConfig, parse_columns
@@ -66,6 +66,12 @@ def is_examples(column: str | None) -> bool:
     """Return whether the stored columns of a file are those of examples, as opposed to plain text."""
     role, equals, _ = (column or "").partition("=")
     return bool(equals) and role in COLUMN_ROLES
+
+
+def columns_named(names: Iterable[str], keys: Collection[str]) -> set[str]:
+    """Return the columns that ``names`` refer to in a table with ``keys``. A name may be A,B or COLUMN.KEY."""
+    parts = (part.strip() for name in names if name for part in ([name] if name in keys else name.split(",")))
+    return {part if part in keys else part.partition(".")[0] for part in parts}
 
 
 def cells_of(row: Mapping[Any, Any]) -> dict[str, Any]:

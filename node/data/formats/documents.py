@@ -27,7 +27,7 @@ from .characters import lower
 from .columns import KNOWN, cells_of, choose_columns, is_examples, looks_like_prose
 from .columns import NoTextColumn as NoTextColumn
 from .conversations import is_empty, is_turns
-from .examples import Example, example_of
+from .examples import Example, example_of, list_unused
 from .literals import count_spelled
 from .nested import unnested
 from .report import LeftOut, Report, Unsupported
@@ -152,7 +152,7 @@ def find_columns(source: Source, config: DataConfig) -> str:
     sample = _sample(source, _table_rows(source, config))
     if sample:
         report = Report()
-        sample = list(_normalised(sample, config, report))
+        sample = list(_normalised(sample, {}, config, report))
         if not sample:
             raise NoTextColumn(f"{name} cannot be used: {next(iter(report.dropped))}")
     rows = [cells_of(row) for row in sample if isinstance(row, dict)]
@@ -316,13 +316,15 @@ def _table_rows(source: Source, config: DataConfig) -> Rows:
         yield from rows
 
 
-def _normalised(rows: Iterable[Any], config: DataConfig, report: Report) -> Iterator[Any]:
+def _normalised(rows: Iterable[Any], roles: dict[str, str], config: DataConfig, report: Report) -> Iterator[Any]:
     named = parse_columns(config.columns) if config.columns else {}
     for row in rows:
         try:
             yield normalised(row, named, report) if config.reader else row
         except LeftOut as reason:
             report.drop(str(reason))
+            if isinstance(row, dict):
+                list_unused(cells_of(row), roles, report)
 
 
 class Reader:
@@ -381,12 +383,13 @@ class Reader:
             yield Chunk(previous, is_last=source.is_last)
 
     def _examples(self, source: Source, roles: dict[str, str], config: DataConfig) -> Iterator[Chunk]:
-        for row in _normalised(_table_rows(source, config), config, self.report):
+        for row in _normalised(_table_rows(source, config), roles, config, self.report):
             if isinstance(row, dict) or (isinstance(row, list) and is_turns(row)):
                 cells = cells_of(row) if isinstance(row, dict) else {"messages": row}
                 for example in _examples_in(cells, roles, config, self.report):
                     if isinstance(example, LeftOut):
                         self.report.drop(str(example))
+                        list_unused(cells, roles, self.report)
                     else:
                         yield Chunk(example=example)
             else:

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from .columns import ANSWERS, NAMES, QUESTIONS
+from .columns import ANSWERS, NAMES, QUESTIONS, columns_named
 from .conversations import Turn, decoded, is_empty, is_turns, tools_of, turns_of
 from .report import LeftOut, Report, Unsupported
 
@@ -16,6 +16,7 @@ MEDIA = ("image", "images", "video", "videos", "audio", "audios")
 PREFERENCE = "preference data: the chosen answers are trained, and the rejected ones are not used"
 UNPAIRED = "unpaired preference data: the answers that are labelled true are trained"
 MAX_ID = 1 << 31
+_BESIDE_IDS = ("attention_mask", "position_ids", "seq_lengths", "labels", "completion_mask", "assistant_masks")
 
 
 class Example(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -99,6 +100,19 @@ def example_of(cells: Mapping[str, Any], roles: Mapping[str, str], report: Repor
     for key in row.left:
         report.ignore(key)
     return example
+
+
+def list_unused(cells: Mapping[str, Any], roles: Mapping[str, str], report: Report) -> None:
+    """List the columns of a left-out row that no row would use. The row is still in the file that is shared."""
+    optional = ["system", "history", "tools", "label"]
+    optional += ["input"] if roles.get("instruction") else []
+    optional += ["rejected"] if roles.get("chosen") else []
+    used = columns_named(roles.values(), cells) | {"chat_template_kwargs"}
+    used.update(name for role in optional if role not in roles for name in NAMES[role])
+    used.update(_BESIDE_IDS if "input_ids" in roles else ())
+    for key, cell in cells.items():
+        if key not in used and not is_empty(cell) and cell == cell:  # pandas marks an empty cell with NaN.
+            report.ignore(key, is_counted=False)
 
 
 def shared_length(first: Sequence[Any], second: Sequence[Any]) -> int:

@@ -57,18 +57,9 @@ class Report(msgspec.Struct, omit_defaults=True):
             reason = "other reasons"
         self.dropped[reason] = self.dropped.get(reason, 0) + rows
 
-    @staticmethod
-    def name_of(column: str) -> str:
-        """Return what a column or key is called in ``unused``."""
-        return printable(column, 80) or "the column without a name"
-
-    def merely_unused(self) -> list[str]:
-        """Return the unused columns and keys, except those that were counted, which have lines of their own."""
-        return [name for name in self.unused if not any(text.startswith(f"{name} is ") for text in self.counted)]
-
     def ignore(self, name: str, *, is_counted: bool = True) -> None:
         """List a column or key as unused, and count it if it bears on which text is trained."""
-        name = self.name_of(name)
+        name = printable(name, 80) or "the column without a name"
         _append(self.unused, name)
         if is_counted and _DECISIVE.match(name):
             self.count(f"{name} is not used, which changes the trained text")
@@ -103,7 +94,8 @@ class Report(msgspec.Struct, omit_defaults=True):
                 f"{self.unknown_share:.0%} of the tokens are unknown to the tokenizer, so the model never sees that "
                 "text, and its loss means little; choose a --model or --tokenizer that can spell it"
             )
-        names = self.merely_unused()
+        # An unused key that was counted has a line of its own.
+        names = [name for name in self.unused if not any(text.startswith(f"{name} is ") for text in self.counted)]
         if names:
             lines.append(f"not used: {', '.join(names)}")
         for text, times in self.counted.items():

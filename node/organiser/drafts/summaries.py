@@ -160,8 +160,18 @@ def _sizes(survey: Survey) -> list[str]:
         count = survey.count(split)
         documents = "" if count is None else f"{several(count, 'document')} in "
         amount = f"{documents}{several(len(files), 'file')}, {human_bytes(sum(file.size for file in files))}"
+        if split == "validation" and (pieces := _pieces_for_validation(survey)):
+            amount += f", and {pieces} of the training files"
         lines.append(f"{title}: {amount if files else _automatic_validation(survey)}")
     return lines
+
+
+def _pieces_for_validation(survey: Survey) -> str:
+    """Count the rows and excerpts that are chosen for validation beside whole files, or return "" if there are none."""
+    whole = [file for file in survey.selection.used_for("validation") if file.split == "train"]
+    rows = len(survey.index.held_out) - sum((survey.documents or {}).get(file.name, 1) for file in whole)
+    counts = {"row": rows, "excerpt": sum(map(len, survey.index.excerpts.values()))}
+    return " and ".join(several(count, noun) for noun, count in counts.items() if count > 0)
 
 
 def _automatic_validation(survey: Survey) -> str:

@@ -5,11 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 from atoll.monitoring.phase_rows import settings_of
+from atoll.node.data.conversion.store import kind_of
 from atoll.node.data.pinning import absolute
-from atoll.node.data.released_choice import ReleasedSources, released_sources
+from atoll.node.data.released_choice import released_sources
+from atoll.node.data.selection import as_released, local_candidates
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.data_config import SHARDED, DataConfig
 from atoll.node.models.module_config import is_module
@@ -21,7 +24,7 @@ from atoll.protocol.rules.manifest import OPTIONAL, Manifest
 from atoll.protocol.rules.phases import FIXED, check_change
 from atoll.protocol.rules.tables.tuning_section import TUNED_KEYS
 from atoll.protocol.rules.versions import lowest_version, version_of
-from atoll.protocol.sync.file_list import split_paths
+from atoll.protocol.sync.file_list import local_paths, split_paths
 from atoll.protocol.wire.address import RunAddress, is_page_url, trim_address
 
 from ..drafts.given import Given
@@ -136,10 +139,12 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     raw = _with(raw, {key: value for key, value in _round_sizes(current, values).items() if key not in values})
     raw = _with(raw, _following(before, raw, values.keys()))
     has_new_data = any(key.startswith("data.") for key in changed)
-    released = _released_sources(current, values) if has_new_data else ReleasedSources()
+    released = _released_sources(current, values) if has_new_data else []
     if has_new_data:
-        with released.kept():
+        with as_released(released):
             raw["data"] = _data_table(raw, values, changed)
+        if "data.sampling" in changed and "data.val_path" not in values:
+            _check_kept_validation(DataConfig.from_table(current.data), DataConfig.from_table(raw["data"]))
     # Only these need the model's files, which the organiser's machine may lack.
     has_factors = get_codec(raw["codec"]["name"]).has_factors
     has_shapes = has_factors or raw["round"]["average"] == "radial"
@@ -150,7 +155,7 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
         raw["state"]["layers"] = ()
     if not has_factors:
         raw["state"]["columns"] = ()
-    with released.kept():
+    with as_released(released):
         raw = complete(raw, digest=False) if has_new_data or is_reshaped else _with_defaults(raw)
     if share:
         raw["data"] = {**raw["data"], "rehearsal": share}
@@ -291,10 +296,10 @@ def _with_defaults(raw: Mapping[str, Any]) -> dict[str, Any]:
     return full | {name: raw[name] for name in ("model", "data", "inner")}
 
 
-def _released_sources(current: Manifest, values: Mapping[str, Any]) -> ReleasedSources:
-    """Return the sources that keep the files of an earlier release. --data without weights chooses them anew."""
+def _released_sources(current: Manifest, values: Mapping[str, Any]) -> list[Path]:
+    """Return the sources that keep the files which 0.7.0 has chosen. --data without weights chooses them anew."""
     if "data.path" in values and "weights" not in current.data and "data.weights" not in values:
-        return ReleasedSources()
+        return []
     return released_sources(DataConfig.from_table(current.data))
 
 
@@ -302,6 +307,16 @@ def _keeps_some_data(table: Mapping[str, Any], values: Mapping[str, Any]) -> boo
     """Return whether validation data or the nodes' private data stays, although --data names no earlier path."""
     keeps_validation = bool(table.get("val_path")) and "data.val_path" not in values
     return keeps_validation or [table["source"]] == values["data.path"] == ["private"]
+
+
+def _check_kept_validation(old: DataConfig, new: DataConfig) -> None:
+    """Raise :class:`UsageError` if a new ``data.sampling`` would give the validation data that stays another text."""
+    files = local_candidates(local_paths(new.val_path))
+    if old.has_second_converters != new.has_second_converters and any(f.path and kind_of(f.path) for f in files):
+        raise UsageError(
+            "this data.sampling converts the validation data anew, so its losses would not compare with earlier ones; "
+            "leave it out, or name the validation data again with --val-data"
+        )
 
 
 def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[str]) -> dict[str, Any]:

@@ -13,7 +13,7 @@ FAQ = [["question", "answer"], ["When is high water?", "At six."], ["And low wat
 
 
 def survey(path, **fields):
-    return survey_of(config(reader=4, path=str(path), **fields), None)
+    return survey_of(config(reader=4, sampling=3, path=str(path), **fields), None)
 
 
 def workbook(**sheets):

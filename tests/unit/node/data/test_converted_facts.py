@@ -12,7 +12,7 @@ from openpyxl.cell.text import InlineFont
 from openpyxl.styles import Font
 
 from atoll.node.data.conversion.output import FORMER, VERSION
-from atoll.node.data.conversion.store import as_formerly_converted, convert, kind_of
+from atoll.node.data.conversion.store import convert, kind_of
 from atoll.node.data.pinning import open_index, pin_sharded
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.organiser.drafts.data_checks import survey_warnings
@@ -230,7 +230,7 @@ def test_the_unused_columns_of_a_sheet_are_not_shared(tmp_path, fields):
     assert not any("volunteers get" in line for line in survey_warnings(found))
 
     # A node that has the original and the index derives the same file.
-    pinned = pin_sharded(config(reader=4, path=str(path), **fields), ByteTokenizer())
+    pinned = pin_sharded(config(reader=4, sampling=3, path=str(path), **fields), ByteTokenizer())
     shutil.copy(tmp_path / "cache" / "files" / pinned.files, tmp_path / "index")
     shutil.rmtree(tmp_path / "cache")
     (shared,) = open_index(pinned, ByteTokenizer(), tmp_path / "index")[1]
@@ -252,8 +252,7 @@ def documents(tmp_path):
 
 @pytest.mark.parametrize("has_index", [True, False], ids=["pinned index", "index computed again"])
 def test_the_originals_of_an_older_run_give_its_text_again(tmp_path, documents, has_index):
-    with as_formerly_converted([documents]):
-        pinned = pin_sharded(config(reader=4, path=str(documents)), ByteTokenizer())
+    pinned = pin_sharded(config(reader=4, sampling=2, path=str(documents)), ByteTokenizer())
     if has_index:
         shutil.copy(tmp_path / "cache" / "files" / pinned.files, tmp_path / "index")
     shutil.rmtree(tmp_path / "cache")
@@ -267,8 +266,8 @@ def test_the_originals_of_an_older_run_give_its_text_again(tmp_path, documents, 
 def test_a_change_of_a_run_keeps_its_converted_files(documents, version):
     (documents / "a.docx").unlink()
     put(documents, {"b.pdf": pdf(at(50, 700, "Score") + at(200, 700, 3))})  # Its two texts have the same size.
-    with as_formerly_converted([documents] if version == FORMER else []):
-        old = build_manifest({"data": config(reader=4, path=str(documents)).to_table()}, digest=False)
+    data = config(reader=4, sampling=2 if version == FORMER else 3, path=str(documents))
+    old = build_manifest({"data": data.to_table()}, digest=False)
     changed = revise(old, {"data.val_tokens": 500})
     pdf_text, _ = open_index(config(**changed.data), ByteTokenizer())[1]
     assert ("\t" in pdf_text.read_text()) == (version == VERSION)
