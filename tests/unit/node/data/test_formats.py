@@ -183,7 +183,7 @@ def test_rows_that_are_left_out_are_counted_by_reason(tmp_path, tokenizer):
         "it has invalid bytes, or a value that JSON cannot hold": 1,
         "the column messages holds no conversation": 1,
     }
-    assert report.unused == ["chat_template_kwargs.mood", "messages.name", "tools"]
+    assert report.unused == ["text", "chat_template_kwargs.mood", "messages.name", "tools"]
 
 
 @pytest.mark.slow
