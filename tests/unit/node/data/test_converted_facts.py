@@ -314,8 +314,7 @@ def test_the_uploads_and_canvases_of_an_export_are_skipped(tmp_path, account):
     others = {name: TEXT + name for name in uploads + own}
     folder = put(tmp_path / "in", {"conversations.json": json.dumps([CHATGPT])} | others | account)
     assert [file.name for file in survey(folder).selection.files] == ["conversations.json.jsonl", *own]
-    with as_formerly_converted([folder]):
-        assert ("file_policy.txt" in survey(folder).selection.skipped) == bool(account)
+    assert ("file_policy.txt" in survey(folder, sampling=2).selection.skipped) == bool(account)
 
 
 CONTACTS = [["question", "Phone", "answer", None], *([ask, "555 0100", tell, "rude"] for ask, tell in FAQ[1:])]
