@@ -24,6 +24,7 @@ class FakeRouter:
         self.is_secure = False
         """Whether only the address in an entry may remove it, as in miniupnpd's secure mode."""
         self.keeps_labels = True
+        self.lists_entries = True
         self.is_down = False
         self.searches = 0
         self.additions = 0
@@ -54,7 +55,7 @@ class FakeRouter:
         return {"NewExternalIPAddress": self.outside}
 
     def _GetSpecificPortMappingEntry(self, asked):
-        if asked.NewExternalPort not in self.table:
+        if not self.lists_entries or asked.NewExternalPort not in self.table:
             raise UpnpActionError(error_code=714)
         client, port, _ = self.table[asked.NewExternalPort]
         label = self.labels.get(asked.NewExternalPort, "")

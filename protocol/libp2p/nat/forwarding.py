@@ -6,11 +6,12 @@ import asyncio
 import importlib
 import ipaddress
 import logging
+import math
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from atoll.protocol.base.errors import NetworkError, UsageError
@@ -76,6 +77,8 @@ class _Written:
 
     entry: Entry
     due_at: float
+    ends_at: float
+    is_listed: bool = False
 
 
 class Forwarding:
@@ -97,6 +100,7 @@ class Forwarding:
         self._label = f"{LABEL} {peer[-8:] if peer else secrets.token_hex(4)}"
         self._router: Router | None = None
         self._written: dict[int, _Written] = {}
+        self._takes_leases = False
 
     async def renew(self) -> str:
         """Ask for each port that the router lacks or will soon drop, and return the router's public IP address.
@@ -135,7 +139,9 @@ class Forwarding:
     async def _forward(self, router: Router, outside_port: int, wanted: Entry) -> None:
         found = await router.entry(outside_port)
         if found is None:
-            await self._write(router, outside_port, wanted)
+            await self._forward_unlisted(router, outside_port, wanted)
+        elif found.label == LABEL and not self._is_own(outside_port, found, wanted):
+            await self._replace_unnamed(router, outside_port, found, wanted)
         elif not self._is_own(outside_port, found, wanted):
             if not found.leads_to(wanted):  # An entry that the user has made for this peer serves as it is.
                 raise _taken(outside_port, found)
@@ -143,6 +149,37 @@ class Forwarding:
             await self._redirect(router, outside_port, found, wanted)
         elif self._is_due(outside_port):
             await self._prolong(router, outside_port, wanted)
+
+    async def _forward_unlisted(self, router: Router, outside_port: int, wanted: Entry) -> None:
+        """Ask for a port that the router does not list. Some routers list none, even those that they forward."""
+        written = self._written.get(outside_port)
+        if written is None or written.is_listed or time.monotonic() >= written.ends_at:
+            self._written.pop(outside_port, None)  # Whatever holds the port now may be somebody else's.
+            try:
+                await self._write(router, outside_port, wanted)
+            except PortConflict as error:
+                raise PortConflict(
+                    f"{error}. If atoll has crashed here, wait {LEASE} s or delete its entry in those settings"
+                ) from None
+        elif self._is_due(outside_port) or not written.entry.leads_to(wanted):
+            await self._prolong(router, outside_port, wanted)
+        else:
+            # Only a request restores the port after the router's restart. A conflict is with our own entry.
+            with suppress(PortConflict):
+                await self._write(router, outside_port, wanted)
+
+    async def _replace_unnamed(self, router: Router, outside_port: int, found: Entry, wanted: Entry) -> None:
+        """Write over an entry of release 0.8.0, if the router allows it. It names no peer, so never delete it."""
+        try:
+            await self._write(router, outside_port, wanted)
+        except PortConflict:
+            raise _taken(outside_port, found) from None
+        log.warning(
+            "replaced the router's entry for TCP port %d, which an older atoll made for %s; if that still runs there, "
+            "choose another port",
+            outside_port,
+            printable(found.host, 45),
+        )
 
     def _is_own(self, outside_port: int, found: Entry, wanted: Entry) -> bool:
         """Return whether an entry is this peer's. Another machine in the home may run atoll too."""
@@ -157,12 +194,14 @@ class Forwarding:
         return written is None or time.monotonic() >= written.due_at
 
     async def _write(self, router: Router, outside_port: int, wanted: Entry) -> None:
-        lease = await router.forward(outside_port, wanted, LEASE)
+        lease = await router.forward(outside_port, wanted, LEASE, takes_leases=self._takes_leases)
+        self._takes_leases = lease > 0
         due_at = time.monotonic() + (lease / 2 if lease else PERMANENT_EVERY)
-        self._written[outside_port] = _Written(wanted, due_at)
+        written = _Written(wanted, due_at, ends_at=time.monotonic() + (lease or math.inf))
+        self._written[outside_port] = written
         listed = await router.entry(outside_port)
         if listed is not None and listed.leads_to(wanted):
-            self._written[outside_port] = _Written(listed, due_at)
+            self._written[outside_port] = replace(written, entry=listed, is_listed=True)
 
     async def _prolong(self, router: Router, outside_port: int, wanted: Entry) -> None:
         try:
@@ -253,7 +292,7 @@ def _taken(outside_port: int, found: Entry) -> PortConflict:
     holder = printable(f"{found.host}:{found.port}, named '{found.label}'", 100)
     return PortConflict(
         f"the router has another entry for TCP port {outside_port} ({holder}); choose a port that no other machine "
-        "uses, or delete that entry in the router's settings"
+        "uses, or delete that entry in the router's settings if it is left from an earlier start of atoll"
     )
 
 

@@ -39,6 +39,7 @@ _DEVICES = [f"urn:schemas-upnp-org:device:InternetGatewayDevice:{version}" for v
 _CONNECTIONS = (":WANIPConnection:", ":WANPPPConnection:")
 _ONE_SERVICE = '<root xmlns="urn:schemas-upnp-org:device-1-0"><device><serviceList>{}</serviceList></device></root>'
 _CONFLICT = 718
+_ONLY_PERMANENT = 725
 
 
 class _Refused(NetworkError):
@@ -88,8 +89,10 @@ class Router:
             is_enabled=listed.get("NewEnabled") is not False,
         )
 
-    async def forward(self, outside_port: int, entry: Entry, seconds: int) -> int:
+    async def forward(self, outside_port: int, entry: Entry, seconds: int, *, takes_leases: bool = False) -> int:
         """Forward a port for ``seconds``, or without an end if the router takes no lease. Return the lease, or 0.
+
+        If the router is known to take leases (``takes_leases``), only the standard's code counts as a refused lease.
 
         Raises:
             PortConflict: The router says that the port is taken. Some also say so when their rules forbid it.
@@ -109,7 +112,8 @@ class Router:
             fix = "allow this machine to open ports in the router's settings"
             if error.code == _CONFLICT:
                 raise PortConflict(f"{refusal}; choose a port that no other machine uses, or {fix}") from None
-            if seconds:  # The standard's code for a refused lease is 725, but routers also use others, such as 402.
+            # Routers also refuse a lease with other codes than the standard's, such as 402.
+            if seconds and (error.code == _ONLY_PERMANENT or not takes_leases):
                 return await self.forward(outside_port, entry, 0)
             raise NetworkError(f"{refusal}; {fix}") from None
         return seconds

@@ -103,7 +103,7 @@ def test_a_stale_entry_does_not_keep_a_server_from_starting(router):
     assert "delete the entries 'atoll his-peer'" in warnings[0]
 
 
-@pytest.mark.parametrize("label", ["camera", "atoll", "atoll 12345678"])
+@pytest.mark.parametrize("label", ["camera", "atoll 12345678"])
 def test_an_entry_of_another_machine_stays_even_if_the_router_would_replace_it(router, label):
     router.on_repeat = "any"
     router.table[1], router.labels[1] = ("192.168.1.9", 1, 0), label
@@ -112,6 +112,66 @@ def test_an_entry_of_another_machine_stays_even_if_the_router_would_replace_it(r
         asyncio.run(ports.renew())
     asyncio.run(ports.close())
     assert router.table == {1: ("192.168.1.9", 1, 0)}
+
+
+def test_an_entry_of_an_older_release_is_replaced_only_if_the_router_allows_it(router, caplog):
+    router.table[1], router.labels[1] = (MOVED, 1, 0), "atoll"
+    with pytest.raises(NetworkError, match="named 'atoll'"):
+        asyncio.run(Forwarding({1: 1}).renew())
+    assert router.table == {1: (MOVED, 1, 0)}
+    router.on_repeat = "any"
+    asyncio.run(Forwarding({1: 1}).renew())
+    assert router.table == {1: (INSIDE, 1, LEASE)}
+    assert f"an older atoll made for {MOVED}" in caplog.text
+
+
+def renew_at(monkeypatch, ports, now):
+    monkeypatch.setattr(forwarding, "time", SimpleNamespace(monotonic=lambda: now))
+    asyncio.run(ports.renew())
+
+
+def test_a_router_that_lists_nothing_and_refuses_a_repeat_keeps_forwarding(router, monkeypatch):
+    router.lists_entries, router.on_repeat = False, "none"
+    ports = Forwarding({1: 1})
+    for now, additions in ((0, 1), (15, 1), (LEASE / 2, 2)):
+        renew_at(monkeypatch, ports, now)
+        assert router.additions == additions
+    router.restart("11.0.0.1")
+    renew_at(monkeypatch, ports, LEASE / 2 + 15)
+    assert router.table == {1: (INSIDE, 1, LEASE)}
+
+
+@pytest.mark.parametrize("has_restarted", [True, False])
+def test_an_unlisted_entry_that_may_be_anothers_stays(router, monkeypatch, has_restarted):
+    router.lists_entries, router.on_repeat = False, "none"
+    ports = Forwarding({1: 1}, PEER)
+    renew_at(monkeypatch, ports, 0)
+    router.table[1] = MOVED, 1, 0
+    if has_restarted:
+        ports = Forwarding({1: 1}, PEER)
+    with pytest.raises(NetworkError, match=f"wait {LEASE} s"):
+        renew_at(monkeypatch, ports, LEASE)
+    asyncio.run(ports.close())
+    assert router.table == {1: (MOVED, 1, 0)}
+
+
+def test_a_passing_error_does_not_make_an_entry_permanent(router, monkeypatch):
+    ports = Forwarding({1: 1})
+    renew_at(monkeypatch, ports, 0)
+    router.lease_refusal = 501
+    with pytest.raises(NetworkError, match="501"):
+        renew_at(monkeypatch, ports, LEASE / 2)
+    router.lease_refusal = None
+    renew_at(monkeypatch, ports, LEASE / 2 + 15)
+    assert (router.table, router.additions) == ({1: (INSIDE, 1, LEASE)}, 2)
+
+
+def test_a_renamed_entry_from_a_crash_is_named_with_the_fix(router):
+    router.keeps_labels, router.lease_refusal = False, 725
+    asyncio.run(Forwarding({1: 1}, PEER).renew())
+    router.inside = MOVED
+    with pytest.raises(NetworkError, match=f"{INSIDE}:1, named 'UPnP'.*delete that entry.*earlier start"):
+        asyncio.run(Forwarding({1: 1}, PEER).renew())
 
 
 def test_the_users_own_entry_is_used_and_left_alone(router):
