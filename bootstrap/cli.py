@@ -32,7 +32,7 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.libp2p.daemon.ports import ALL_INTERFACES
 from atoll.protocol.libp2p.streams.rate_options import read_caps, read_relay_rate
-from atoll.protocol.watch.page_texts import Recruiting
+from atoll.protocol.watch.about import Recruiting
 
 from .archive import ArchiveOptions, parse_size
 from .relay_options import HelperOption, RelayOption, RelayRateOption

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from atoll.installation import pip_install
 from atoll.protocol.base.errors import ResourceError, UsageError
-from atoll.protocol.watch.page_texts import Recruiting
+from atoll.protocol.watch.about import Recruiting
 
 LOOPBACK = "127.0.0.1"
 OFF = "off"

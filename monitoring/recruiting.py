@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import format_rate, human_bytes
-from atoll.protocol.watch.page_texts import is_public_url
+from atoll.protocol.watch.about import is_public_url
 
 if TYPE_CHECKING:
     from atoll.protocol.rules.manifest import Manifest

@@ -27,11 +27,12 @@ from atoll.protocol.rules.deadline import encoded_size
 from atoll.protocol.rules.inner_optimizers import INNER_OPTIMIZERS, MUON
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.watch.feed import Feed
 from atoll.protocol.watch.last_vote import serve_last_vote
 from atoll.protocol.watch.lies import LieRow, earliest, lies_by_peer, read_lies
 from atoll.protocol.watch.outlook import Outlook, ask_outlook, serve_outlook
-from atoll.protocol.watch.page_texts import PageTexts, Recruiting
+from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.watch.prompts import serve_prompts
 from atoll.protocol.watch.proxy import serve_proxy
 from atoll.protocol.wire.address import RunAddress, peer_of

@@ -22,6 +22,7 @@ from atoll.protocol.base.state_folder import folder_error
 FILE = "results.jsonl"
 SOURCES = (
     "hub_code.py",
+    "installation.py",
     "node/compare/division.py",
     "node/compare/local_round.py",
     "node/compare/lowrank.py",
@@ -44,6 +45,7 @@ SOURCES = (
 
 REAL_SOURCES = (
     "hub_code.py",
+    "installation.py",
     "node/commands/**/*.py",
     "node/compare/real.py",
     "node/data/**/*.py",

@@ -18,7 +18,7 @@ from atoll.node.data.pinning import absolute
 from atoll.node.data.sources import split_weights
 from atoll.node.planning.traffic_budget import TrafficBudget
 from atoll.protocol.sync.file_list import SCHEME
-from atoll.protocol.watch.page_texts import Recruiting
+from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.wire.address import listen_addresses, read_address
 
 from . import HTTP_PORT, PORT

@@ -15,7 +15,8 @@ from atoll.protocol.libp2p.transport import HivemindTransport
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.sync.files import fetch_file
-from atoll.protocol.watch.page_texts import PageTexts, Recruiting
+from atoll.protocol.watch.about import Recruiting
+from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.address import Multiaddr, RunAddress
 from atoll.protocol.wire.transport import PeerId
 

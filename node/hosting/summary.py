@@ -19,7 +19,8 @@ from atoll.protocol.base.units import human_bytes, several
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import GRANTERS_PROTOCOL
 from atoll.protocol.sync.file_list import split_paths
-from atoll.protocol.watch.page_texts import PageTexts, Recruiting
+from atoll.protocol.watch.about import Recruiting
+from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
 
 from .auto_tuning import TuningStatus

@@ -16,7 +16,8 @@ from atoll.protocol.membership.names import NameBook
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.files import files_beside
-from atoll.protocol.watch.page_texts import PageTexts, Recruiting
+from atoll.protocol.watch.about import Recruiting
+from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.address import Multiaddr, RunAddress
 
 from .. import needs

@@ -60,7 +60,8 @@ from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import check_not_banned
-from atoll.protocol.watch.page_texts import PageTexts, Recruiting
+from atoll.protocol.watch.about import Recruiting
+from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import load_identity
 

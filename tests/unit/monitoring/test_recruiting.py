@@ -10,8 +10,8 @@ from atoll.monitoring import recruiting
 from atoll.monitoring.recruiting import describe_hardware, install_command
 from atoll.monitoring.service import describe_run
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.watch.named_metrics import check_metrics
-from atoll.protocol.watch.page_texts import Recruiting
 from tests.simulated.swarm import manifest
 from tests.simulated.tickets import with_tickets
 from tests.unit.protocol.wire.invitations import ADDRESS

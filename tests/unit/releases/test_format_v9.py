@@ -26,8 +26,9 @@ from atoll.node.organiser.drafts.given import Tables
 from atoll.node.runtime import joining, server_moves
 from atoll.protocol.libp2p.peers import shortcuts
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.watch.credits import read_credits
-from atoll.protocol.watch.page_texts import PageTexts, Recruiting
+from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.local_address import listener_of
 

@@ -241,7 +241,7 @@ def test_an_edited_draft_is_what_new_would_have_made(
         text = text.replace(old, new)
     for comment in ("", "# mine\n"):
         Path("reef.toml").write_text(text + comment)
-        guards = {"nodes": 2, "robust": True, "allowance": 1, "minority": True}
+        guards = {"nodes": 2, "robust": True, "allowance": 1, "minority": True, "strict": True}
         unsigned = new_manifest("reef", **options, access={"steerable": True}, round=guards)
         rules = {"check": True, "pace": "majority", "helpers": True}
         unsigned = unsigned.replace(round=rules, outer={"group_scaling": True})

@@ -908,7 +908,7 @@ def test_what_simulates_peers_is_part_of_the_key() -> None:
     types, manifest drafts (the manifest is in the key), the scenario, and the models of time and links."""
     found = unhashed("atoll.node.compare.simulate", SOURCES)
     found = {path for path in found if path.partition("/")[0] not in ("base", "wire", "organiser", "drafts")}
-    found -= {"membership/bandwidth.py", "monitor/command_warnings.py"}
+    found -= {"membership/bandwidth.py", "monitor/command_warnings.py", "peers/http_proxy.py", "peers/names.py"}
     assert found <= {"compare/scenario.py", "compare/link.py", "sync/file_list.py", "sync/files.py"}
 
 

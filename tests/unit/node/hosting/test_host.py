@@ -29,7 +29,8 @@ from atoll.protocol.archive.reader import ReadOnlyDisk
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.page_texts import PageTexts, Recruiting
+from atoll.protocol.watch.about import Recruiting
+from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.identity import load_identity
 from tests.support.hosting import SMALL, corpus, free_port
 

@@ -52,7 +52,7 @@ def test_a_run_that_goes_as_planned_is_left_alone(protocol):
         (["protocol=5"], CROWD, 400),
         (["protocol=5", "round.overlap=0", "round.fragments=1"], QUARTER, 100),
         (["protocol=4", "round.by=steps"], QUARTER, 100),
-        ([], SLOW_THIRD, 100),
+        (["protocol=8"], SLOW_THIRD, 100),  # Only `sparse` mends this, which later protocols replace with `int2`.
         ([], CROWD, 400),
     ],
 )
