@@ -33,7 +33,7 @@ from atoll.protocol.watch.last_vote import serve_last_vote
 from atoll.protocol.watch.lies import LieRow, earliest, lies_by_peer, read_lies
 from atoll.protocol.watch.outlook import Outlook, ask_outlook, serve_outlook
 from atoll.protocol.watch.page_texts import PageTexts
-from atoll.protocol.watch.prompts import serve_prompts
+from atoll.protocol.watch.prompt_requests import serve_prompts
 from atoll.protocol.watch.proxy import serve_proxy
 from atoll.protocol.wire.address import RunAddress, peer_of
 from atoll.protocol.wire.identity import Signer

@@ -144,7 +144,7 @@ async def replace_prompts(
         NetworkError: No server answers.
     """
     from atoll.node.monitor.run_client import RunClient
-    from atoll.protocol.watch.prompts import send_prompts
+    from atoll.protocol.watch.prompt_requests import send_prompts
     from atoll.protocol.wire.address import RunAddress, peer_of
     from atoll.protocol.wire.identity import load_identity
 

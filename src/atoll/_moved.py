@@ -405,7 +405,7 @@ MODULES = {
     "protocol.watch.results.drift": "monitoring.results.drift",
     "protocol.watch.results.epochs": "monitoring.results.epochs",
     "protocol.watch.results.last_vote": "protocol.watch.last_vote",
-    "protocol.watch.results.prompt_requests": "protocol.watch.prompts",
+    "protocol.watch.results.prompt_requests": "protocol.watch.prompt_requests",
     "protocol.watch.results.publication": "monitoring.results.publication",
     "protocol.watch.results.trend": "monitoring.results.trend",
     "protocol.watch.results.verdict": "monitoring.results.verdict",

@@ -16,7 +16,8 @@ from atoll.monitoring.service import describe_event, describe_run
 from atoll.monitoring.updates import PhaseRow
 from atoll.protocol.base.errors import TransportError
 from atoll.protocol.sim.network import SimNetwork
-from atoll.protocol.watch.prompts import Prompt, Turn, send_prompts, serve_prompts
+from atoll.protocol.watch.prompt_requests import send_prompts, serve_prompts
+from atoll.protocol.watch.prompts import Prompt, Turn
 from atoll.protocol.wire.identity import FastSigner
 from tests.simulated.swarm import manifest
 from tests.simulated.tickets import BOOTSTRAP, OWNER
