@@ -151,7 +151,7 @@ def _explained(page: str, error: Exception, connection: Connection) -> NetworkEr
         return PageDown(f"{connection.proxy} does not connect to {page} ({cause}); {connection.proxy_advice}")
     if _is_unknown_name(error):
         return PageDown(_unknown_name(url.host, cause) + _unset_proxy(url))
-    from_inside = _FROM_INSIDE + _unset_proxy(url) if connection.ip is None and not is_local(url.host) else ""
+    from_inside = _unset_proxy(url) + _FROM_INSIDE if connection.ip is None and not is_local(url.host) else ""
     if is_timeout:
         return PageDown(f"{page} does not answer in time; check the URL, and that its port is open{from_inside}")
     advice = f"check the URL and its port, and that the server is running{from_inside}"

@@ -61,7 +61,7 @@ from .peers.address_book import Acquaintances
 from .peers.diagnosis import Diagnosis
 from .peers.discovery import PROBE_TIMEOUT, BootstrapPeer, Discovery, by_peer, parse_seeds
 from .peers.forwarder import Forwarder
-from .peers.http_proxy import HttpProxy
+from .peers.http_proxy import HttpProxy, unset_proxy_advice
 from .peers.liveness import Liveness
 from .peers.run_handshake import STREAMS, WHICH, which_handler
 from .streams.frames import FrameStream
@@ -506,10 +506,10 @@ class HivemindTransport(Transport):
                 await self._dht.joined.wait()
         except TimeoutError:
             reasons = list(self.seed_status().values())
-            # For a different peer, run or version, a wrong MTU and a proxy, the reason already includes the remedy.
-            known = all(any(sign in reason for sign in (" answers: ", "MTU", "; the proxy in ")) for reason in reasons)
+            # For a different peer, run or version, and for a wrong MTU, the reason already includes the remedy.
+            known = all(any(sign in reason for sign in (" answers: ", "MTU")) for reason in reasons)
             check = "that the address is current, that the bootstrap peer is running, and that no firewall blocks it"
-            advice = "" if known else f". Check {check}"
+            advice = "" if known else f". Check {check}{unset_proxy_advice()}"
             if not known and await self._discovery.may_lack_shortcut():
                 advice += ". In the server's own home, first give `atoll node` the page's local URL (docs/host.md)"
             if any("x509" in reason for reason in reasons):

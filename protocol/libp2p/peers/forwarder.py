@@ -11,7 +11,8 @@ import contextlib
 import re
 import socket
 import ssl
-from collections.abc import Callable, Coroutine
+import time
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from atoll.protocol.base.errors import PeerUnreachable
@@ -24,6 +25,10 @@ from .names import NEXT_ADDRESS_AFTER
 
 _FAMILIES = {"dns4": socket.AF_INET, "dns6": socket.AF_INET6}
 _PIECE = 1 << 18
+_RESOLVER_PATIENCE = 50.0
+"""Extra seconds for a dial. The daemon first looks up the names that it remembers, even if no resolver answers."""
+_STALE_AFTER = 3.0
+"""Seconds after which an unused connection is replaced, because a proxy or a server soon drops a silent one."""
 
 
 def _start_task(work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
@@ -63,11 +68,20 @@ class Forwarder:
             raise PeerUnreachable(f"this machine cannot open a port on loopback ({error.strerror})") from None
         local = f"/ip4/127.0.0.1/tcp/{listener.getsockname()[1]}{'/ws' if server.is_websocket else ''}"
         is_dialled = asyncio.Event()
-        carrying = self._spawn(self._carry(listener, local, is_dialled, remote, server), f"forward to {peer}")
+        opened_at = time.monotonic()
+
+        async def fresh_remote() -> Streams:
+            nonlocal remote
+            if time.monotonic() - opened_at >= _STALE_AFTER:
+                remote[1].transport.abort()
+                remote = await asyncio.wait_for(_open(server, proxy), timeout)
+            return remote
+
+        carrying = self._spawn(self._carry(listener, local, is_dialled, fresh_remote, server), f"forward to {peer}")
         carrying.add_done_callback(lambda _: listener.close())
         carrying.add_done_callback(lambda _: remote[1].transport.abort())
         try:
-            await daemon.connect(peer, [local], timeout)
+            await daemon.connect(peer, [local], timeout + _RESOLVER_PATIENCE)
         except PeerUnreachable as error:
             # The daemon also lists the addresses that it remembers, and our port means nothing to a user.
             found = re.search(rf"at {re.escape(local)}: (.*?)(; at /|$)", str(error))
@@ -77,11 +91,19 @@ class Forwarder:
                 carrying.cancel()
 
     async def _carry(
-        self, listener: socket.socket, local: str, is_dialled: asyncio.Event, remote: Streams, server: Multiaddr
+        self,
+        listener: socket.socket,
+        local: str,
+        is_dialled: asyncio.Event,
+        fresh_remote: Callable[[], Awaitable[Streams]],
+        server: Multiaddr,
     ) -> None:
-        """Accept one connection, and copy between it and ``remote`` until either ends."""
+        """Accept one connection, and copy between it and the server until either ends."""
         where = multiaddr_bytes(local)
-        with contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError), contextlib.ExitStack() as stack:
+        with (
+            contextlib.suppress(OSError, EOFError, PeerUnreachable, asyncio.LimitOverrunError),
+            contextlib.ExitStack() as stack,
+        ):
             with listener:
                 listener.setblocking(False)
                 accepted, _ = await asyncio.get_running_loop().sock_accept(listener)
@@ -89,6 +111,7 @@ class Forwarder:
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             reader, writer = await asyncio.open_connection(sock=accepted)
             stack.callback(writer.close)
+            remote = await fresh_remote()
             self._local_ends.add(where)
             stack.callback(self._local_ends.discard, where)
             if server.is_websocket:

@@ -26,6 +26,11 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 HTTPS_PORT = 443
 _VARIABLES = ("https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY")
 _LOOK_UP_WITHIN = 2.0
+_LOGIN_STATUSES = (401, 407)  # tinyproxy answers a wrong password with 401.
+
+
+class LoginRefused(PeerUnreachable):
+    """The proxy does not accept the user name and password. Repeating them can lock the account."""
 
 
 @dataclass(frozen=True)
@@ -67,7 +72,8 @@ class HttpProxy:
                 raise PeerUnreachable(f"{self} does not speak HTTP; check its port")
             status = int(found[1])
             if not 200 <= status < 300:
-                raise PeerUnreachable(f"{self} {refusal(status, server.name, server.port)}")
+                kind = LoginRefused if status in _LOGIN_STATUSES else PeerUnreachable
+                raise kind(f"{self} {refusal(status, server.name, server.port)}")
             on_failure.pop_all()
         return reader, writer
 
@@ -81,6 +87,14 @@ async def proxy_for(server: Multiaddr) -> HttpProxy | None:
         if all(map(is_local, await look_up(server.host, server.name, _LOOK_UP_WITHIN))):
             return None
     return HttpProxy(variable, os.environ[variable])
+
+
+def unset_proxy_advice() -> str:
+    """Return advice for a user who has set a proxy only for http, which does not carry a node."""
+    is_set = os.environ.get("http_proxy") or os.environ.get("HTTP_PROXY")
+    if not is_set or any(map(os.environ.get, _VARIABLES)):
+        return ""
+    return ". If this machine needs its proxy for the server, set https_proxy too"
 
 
 def is_local(host: str) -> bool:
@@ -117,8 +131,8 @@ def is_well_formed(proxy_url: str) -> bool:
 
 def malformed_url(variable: str) -> str:
     return (
-        f"{variable} is not a URL such as http://USER:PASSWORD@HOST:PORT; in a password, write / as %2F, ? as %3F and "
-        "# as %23"
+        f"{variable} is not a URL such as http://USER:PASSWORD@HOST:PORT; in a password, write / as %2F, ? as %3F, "
+        "# as %23, [ as %5B and ] as %5D"
     )
 
 
@@ -128,7 +142,7 @@ def _with_scheme(proxy_url: str) -> str:
 
 def refusal(status: int, host: str, port: int) -> str:
     """Word a proxy's answer to ``CONNECT``, and its remedy. The subject of the sentence is the proxy."""
-    if status in (401, 407):  # tinyproxy answers a wrong password with 401.
+    if status in _LOGIN_STATUSES:
         return (
             f"wants a valid user name and password (HTTP {status}); put them into its URL, as in "
             "http://USER:PASSWORD@HOST:PORT"

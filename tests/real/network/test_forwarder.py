@@ -3,11 +3,14 @@
 import asyncio
 import contextlib
 import socket
+import subprocess
+import sys
 
 import pytest
 
 from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.libp2p.peers import discovery
+from atoll.protocol.libp2p.peers.http_proxy import HttpProxy
 from atoll.protocol.libp2p.transport import HivemindTransport
 from atoll.protocol.wire.address import Multiaddr
 from tests.support.mock_proxy import MockProxy, set_proxy
@@ -30,9 +33,9 @@ def no_names(monkeypatch):
 
 
 @contextlib.asynccontextmanager
-async def peer(identity, seeds=(), listen=None):
+async def peer(identity, seeds=(), listen=None, **more):
     transport = await HivemindTransport.create(
-        identity_path=identity, run_id=bytes(32), seeds=list(seeds), validator=lambda *_: True, listen=listen
+        identity_path=identity, run_id=bytes(32), seeds=list(seeds), validator=lambda *_: True, listen=listen, **more
     )
     try:
         yield transport
@@ -72,6 +75,7 @@ def test_a_refused_port_is_explained(tmp_path, monkeypatch):
                 with pytest.raises(NetworkError, match=r"https_proxy refuses port 31337.*ask the organiser") as raised:
                     await node.wait_joined(0)
                 assert "secret" not in str(raised.value)
+                assert "that the bootstrap peer is running" in str(raised.value)
 
     asyncio.run(scenario())
 
@@ -98,3 +102,40 @@ def test_libp2ps_backoff_does_not_delay_the_return_behind_a_tunnel(tmp_path, mon
             assert outage or node._forwarder._local_ends, "libp2p itself skips the address for 5 s"
 
     asyncio.run(scenario())
+
+
+async def reconnect_with_silent_resolver(folder):
+    """Runs in a network namespace whose resolver is at 127.0.0.1."""
+    named = f"/dns/{NAME}/tcp/80"
+    with socket.socket(type=socket.SOCK_DGRAM) as resolver, pytest.MonkeyPatch.context() as patch:
+        resolver.bind(("127.0.0.1", 53))
+        patch.setattr(socket, "getaddrinfo", lambda *_, **__: [])
+        async with (
+            peer(folder / "server", listen=["/ip4/127.0.0.1/tcp/0"], announce=[named]) as server,
+            MockProxy(port_of(server)) as proxy,
+            peer(folder / "node") as node,
+        ):
+            through = HttpProxy("https_proxy", f"127.0.0.1:{proxy.port}")
+            daemon = node._supervisor.current()
+            for _ in range(2):
+                await node._forwarder.dial(
+                    daemon, server.peer_id, Multiaddr.parse(named), through, discovery.DIAL_TIMEOUT
+                )
+                assert server.peer_id in await daemon.peers()
+                await daemon.disconnect(server.peer_id)
+            assert b"invalid" in resolver.recv(512, socket.MSG_DONTWAIT), "the daemon has asked for the name"
+            assert len(proxy.requests) == 3, "the connection that had to wait was replaced"
+
+
+@pytest.mark.long
+def test_a_proxied_node_reconnects_although_its_resolver_is_silent(tmp_path):
+    if subprocess.run("unshare -rnm ip link set lo up", shell=True, check=False).returncode:
+        pytest.skip("needs network namespaces")
+    (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\n")
+    setup = 'ip link set lo up && mount --bind "$0" /etc/resolv.conf && exec "$@"'
+    code = (
+        "import asyncio, pathlib, sys; from tests.real.network import test_forwarder as here; "
+        "asyncio.run(here.reconnect_with_silent_resolver(pathlib.Path(sys.argv[1])))"
+    )
+    inside = [sys.executable, "-c", code, tmp_path]
+    subprocess.run(["unshare", "-rnm", "sh", "-c", setup, tmp_path / "resolv.conf", *inside], check=True, timeout=100)

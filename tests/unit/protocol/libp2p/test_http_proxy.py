@@ -9,7 +9,7 @@ import pytest
 
 from atoll.protocol.base.errors import PeerUnreachable
 from atoll.protocol.libp2p.peers.discovery import BootstrapPeer, Discovery
-from atoll.protocol.libp2p.peers.http_proxy import HttpProxy, proxy_for
+from atoll.protocol.libp2p.peers.http_proxy import HttpProxy, proxy_for, unset_proxy_advice
 from atoll.protocol.libp2p.peers.names import resolved
 from atoll.protocol.wire.address import Multiaddr
 from tests.support.mock_proxy import MockProxy, set_proxy
@@ -61,6 +61,7 @@ def test_local_and_exempt_servers_get_no_proxy(monkeypatch, address, hosts, no_p
         ("http://ada:s%2Fecret@HERE", 503, "server may be down"),
         ("http://ada:ecret/1@HERE", None, "write / as %2F"),
         ("http://ada:1#ecret@HERE", None, "write / as %2F"),
+        ("http://ada:[ecret@HERE", None, "as %5B"),
         ("socks5://ada:ecret@HERE", None, "only an http:// or https:// proxy"),
     ],
 )
@@ -94,3 +95,26 @@ def test_the_proxy_is_used_only_if_the_direct_way_fails(monkeypatch, direct_prob
 def test_many_ipv6_addresses_do_not_crowd_out_the_one_of_ipv4(monkeypatch):
     let_names_have(monkeypatch, *(f"2001:db8::{last}" for last in range(1, 10)), "192.0.2.1")
     assert "/ip4/192.0.2.1/tcp/1" in asyncio.run(resolved(["/dns/run.example.org/tcp/1"], 20))
+
+
+@pytest.mark.parametrize("status", [401, 407])
+def test_a_refused_password_is_not_sent_again_soon(monkeypatch, caplog, status):
+    async def scenario():
+        async with MockProxy(status=status) as mock:
+            set_proxy(monkeypatch, f"http://ada:secret@127.0.0.1:{mock.port}")
+            clock = Mock()
+            seeds = [BootstrapPeer(name, ["/ip4/11.0.0.1/tcp/443"]) for name in "ab"]
+            discovery = Discovery(Mock(), Mock(), Mock(), seeds, "", clock=clock, is_active=Mock(), make_stream=Mock())
+            for clock.return_value, sent in [(0, 1), (600, 1), (2000, 2)]:
+                reasons = await asyncio.gather(*(discovery._dial_through_proxy(seed, "down") for seed in seeds))
+                assert all("If this machine needs the proxy" in reason and "password" in reason for reason in reasons)
+                assert len(mock.requests) == sent
+
+    asyncio.run(scenario())
+    assert caplog.text.count("locking the account") == 1
+
+
+@pytest.mark.parametrize("variable", ["http_proxy", "https_proxy", "all_proxy"])
+def test_a_proxy_only_for_http_gets_a_hint(monkeypatch, variable):
+    set_proxy(monkeypatch, "http://127.0.0.1:1", variable)
+    assert ("set https_proxy too" in unset_proxy_advice()) == (variable == "http_proxy")
