@@ -122,6 +122,7 @@ async def reconnect_with_silent_resolver(folder):
                     daemon, server.peer_id, Multiaddr.parse(named), through, discovery.DIAL_TIMEOUT
                 )
                 assert server.peer_id in await daemon.peers()
+                await asyncio.sleep(1)  # The daemon learns the name after it has connected.
                 await daemon.disconnect(server.peer_id)
             assert b"invalid" in resolver.recv(512, socket.MSG_DONTWAIT), "the daemon has asked for the name"
             assert len(proxy.requests) == 3, "the connection that had to wait was replaced"
