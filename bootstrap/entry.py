@@ -204,6 +204,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         from atoll.monitoring.stored import stored_results
         from atoll.protocol.archive.results import serve_results
         from atoll.protocol.archive.stated_license import serve_license
+        from atoll.protocol.audit.keeper import AuditKeeper
         from atoll.protocol.membership.admission import TicketAdmission, open_admission
         from atoll.protocol.phases.disks import FolderDisks
         from atoll.protocol.phases.gossip import PhaseGossip, fetch_phases
@@ -236,6 +237,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         if options.archive is not None:
             await stack.enter_async_context(CreditKeeper(gossip, signer, run.folder, is_archive=True))
         await stack.enter_async_context(ProofKeeper(gossip, signer, run.folder, is_bootstrap=True))
+        await stack.enter_async_context(AuditKeeper(gossip, signer, FolderDisks(run.folder), is_bootstrap=True))
         await serve_results(
             transport, partial(stored_results, run.folder), partial(phases.admits, passes=transport.passes)
         )

@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from atoll.node.sizing.host import HostSettings
+    from atoll.protocol.audit.keeper import AuditKeeper
     from atoll.protocol.base.vectors import Floats
     from atoll.protocol.diloco.global_state import GlobalState
     from atoll.protocol.engine.peer import Peer
@@ -138,6 +139,8 @@ class Session:
     """The locked folder, which restores files that disappear."""
     proofs: ProofKeeper | None = None
     """Stores the proofs of lies that this session's peers find, and exchanges news of liars with bootstrap peers."""
+    audits: AuditKeeper | None = None
+    """Keeps the auditor's records, and shuts out the members that were removed."""
     follows_page: bool = False
     """Whether the peer knows the run's page, at which it finds a server that has moved."""
     _peer: weakref.ref[Peer] | None = None
@@ -178,6 +181,8 @@ class Session:
         async with contextlib.AsyncExitStack() as stack:
             if self.proofs is not None:
                 await stack.enter_async_context(self.proofs.attending(peer))
+            if self.audits is not None:
+                await stack.enter_async_context(self.audits.attending(peer))
             if self.steering is not None:
                 await stack.enter_async_context(self.steering.follower.attending(peer))
             yield
@@ -221,6 +226,7 @@ async def open_session(
         with telling_failure(log):
             # The import takes seconds, so it runs in a thread to keep Ctrl-C responsive.
             await aside(partial(importlib.import_module, "atoll.protocol.libp2p.transport"))
+            from atoll.protocol.audit.keeper import AuditKeeper
             from atoll.protocol.libp2p.transport import HivemindTransport
             from atoll.protocol.phases.disks import FolderDisks
             from atoll.protocol.phases.follower import PhaseFollower
@@ -291,6 +297,7 @@ async def open_session(
                 raise phases.newest.error
             manifest = phases.newest.manifest
             check_admitted(manifest, signer.peer_id, folder, transport.passes)
+            audits = await stack.enter_async_context(AuditKeeper(gossip, signer, disks))
             if not manifest.phase or manifest.round.helpers:  # A later phase that takes no helpers is waited out.
                 check_helping(manifest, caps, free=available_memory())
             source = DataConfig.from_table(manifest.data) if local_data is None else local_data(manifest)
@@ -305,6 +312,7 @@ async def open_session(
             inner = InnerConfig.from_table(manifest.inner)
             session = Session(folder, run.run_id, manifest, model, source, inner, signer, transport, store, log, files)
             session.state, session.role = locked, role
+            session.audits = audits
             session.follows_page = moves is not None
             session.proofs = await stack.enter_async_context(ProofKeeper(gossip, signer, folder))
             if first.access.steerable:

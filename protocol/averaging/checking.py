@@ -31,6 +31,7 @@ from atoll.protocol.rules.deadline import chunk_seconds, slowest_link
 from atoll.protocol.rules.pace import Course
 from atoll.protocol.wire.control_messages import Doubt
 from atoll.protocol.wire.messages import Body, encode
+from atoll.protocol.wire.transport import PeerId
 
 from .evidence import fetch
 from .inspection.free_riding import EXAMINE_EVERY
@@ -100,7 +101,9 @@ class Checker:
     def attester(self, course: Course) -> Attester:
         """Return the attester of a partition that this peer reduces."""
         state = self._state
-        shelf = self._checks.evidence.shelf(state.roster_id, state.members)
+        auditor = state.around.manifest.audit.auditor
+        readers = [*state.members, PeerId(auditor)] if auditor else state.members
+        shelf = self._checks.evidence.shelf(state.roster_id, readers)
         # Only sealed partitions are examined for free riders. The first reducer of a reassigned one may have passed
         # contributions on, so a copy could arrive before its original.
         examined: set[int] = set()
@@ -115,7 +118,8 @@ class Checker:
         asked_for = state.silence
         if not state.has_commit:  # The other members may go on until the deadline.
             asked_for = max(state.ends - state.now(), state.silence)
-        self._checks.evidence.retire(state.roster_id, asked_for + self._evidence_seconds())
+        is_audited = state.has_commit and bool(state.around.manifest.audit.auditor)
+        self._checks.evidence.retire(state.roster_id, asked_for + self._evidence_seconds(), is_audited=is_audited)
         self._screen = None
 
     # --- choosing what to check

@@ -1,8 +1,8 @@
-"""Keeps the signed contributions that a reducer has merged, and serves them to the members (``evidence/1``).
+"""Keeps the signed contributions that a reducer has merged, and serves them (``evidence/1``).
 
-The member sends one frame: the roster id and the hash of an averaged chunk. The reducer answers with one frame for each
-of that chunk's contributors, in roster order, which holds the contribution and its signature (:func:`signed_suffix`).
-From protocol 10, the frame ends with the coefficient that the reducer gave this contribution.
+A member or the auditor sends one frame: the roster id and the hash of an averaged chunk. The reducer answers with one
+frame for each of that chunk's contributors, in roster order, which holds the contribution and its signature
+(:func:`signed_suffix`). From protocol 10, the frame ends with the coefficient that the reducer gave this contribution.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class Shelf:
     """The evidence of one round. It is thread-safe, and its scratch file goes away with it.
 
     Args:
-        peers: The members of the roster, who may read it.
+        peers: Those who may read it: the members of the roster, and the auditor.
         folder: The folder for the scratch file, or None to keep everything in RAM.
         reserve: The bytes that must stay free on its disk.
     """
@@ -166,6 +166,8 @@ class Evidence:
         self._folder = folder
         self._reserve = reserve
         self._shelves: dict[bytes, Shelf] = {}
+        self._for_auditor = b""
+        """The roster id of the last committed round of an audited run. Its shelf stays until the next one's does."""
         self._open_requests = 0
         self._needed_at = -math.inf
         """When a round or a request last ended."""
@@ -184,19 +186,29 @@ class Evidence:
             return self._folder is not None and shutil.disk_usage(self._folder).free >= self._reserve + size
         return False
 
-    def retire(self, roster_id: bytes, seconds: float) -> None:
-        """Drop a round's shelf after so many seconds, and warn if it is incomplete."""
+    def retire(self, roster_id: bytes, seconds: float, *, is_audited: bool = False) -> None:
+        """Drop a round's shelf after so many seconds, and warn if it is incomplete.
+
+        An auditor asks only when it has downloaded the averages, so an audited shelf stays for one more round.
+        """
+        if is_audited:
+            asyncio.get_running_loop().call_later(seconds, self._keep_for_auditor, roster_id)
         shelf = self._shelves.get(roster_id)
         if shelf is None:
             return
         self._needed_at = asyncio.get_running_loop().time()
-        asyncio.get_running_loop().call_later(seconds, self._shelves.pop, roster_id, None)
+        if not is_audited:
+            asyncio.get_running_loop().call_later(seconds, self._shelves.pop, roster_id, None)
         if shelf.dropped:
             message = (
                 f"neither the disk nor RAM had room for {human_bytes(shelf.dropped)} of the contributions that this "
                 f"node averaged, so it fails the other members' checks; free that much space in {self._folder}"
             )
             self._events("warning", message=message)
+
+    def _keep_for_auditor(self, roster_id: bytes) -> None:
+        self._shelves.pop(self._for_auditor, None)
+        self._for_auditor = roster_id
 
     def is_needed(self, quiet: float) -> bool:
         """Return whether a request is open, or may be on its way because a round or a request has just ended.
@@ -206,6 +218,17 @@ class Evidence:
         if all(shelf.is_empty for shelf in self._shelves.values()):
             return False
         return self._open_requests > 0 or asyncio.get_running_loop().time() < self._needed_at + quiet
+
+    async def read(self, request: bytes) -> list[bytes]:
+        """Return the frames with which :meth:`serve` would answer this peer itself, or none."""
+        shelf = self._shelves.get(request[:32])
+        if shelf is None:
+            return []
+        entries = shelf.take(self._transport.peer_id, request[32:])
+        return [bytes(await self._payload(shelf, data)) + suffix for data, suffix in entries]
+
+    async def _payload(self, shelf: Shelf, data: BytesLike | _Stored) -> BytesLike:
+        return await self._transport.offload(shelf.read, data) if isinstance(data, _Stored) else data
 
     async def serve(self, stream: Stream) -> None:
         """Answer one request. The stream is closed without an answer if there is none."""
@@ -225,7 +248,7 @@ class Evidence:
                     earlier.abort()
                 shelf.streams[stream.peer] = stream
             for data, suffix in entries:
-                payload = await self._transport.offload(shelf.read, data) if isinstance(data, _Stored) else data
+                payload = await self._payload(shelf, data)
                 # A frame gets a minute, plus its time at 10 kB/s.
                 async with asyncio.timeout(6 * REQUEST_SECONDS + len(payload) / 1e4):
                     await stream.send(payload, suffix)

@@ -73,6 +73,14 @@ class Lie(NamedTuple):
     reason: str
 
 
+class Attested(NamedTuple):
+    """The inputs of an averaged chunk, in roster order."""
+
+    contributions: list[memoryview]
+    coefficients: bytes
+    """They are empty before protocol 10."""
+
+
 def signed_limit(codec: Codec, elements: int, merging: Merging) -> int:
     """Return the most bytes of a signed contribution to a chunk of ``elements`` values."""
     return NORM_BYTES * merging.most_norms + codec.encoded_size(elements) + SUFFIX
@@ -137,15 +145,29 @@ def find_lie(notary: Notary, data: bytes, signed: Sequence[bytes]) -> Lie | None
     if not notary.is_enough(inside):
         return lie(f"includes only {len(inside)} of {len(notary.expected)} members")
 
+    attested = attested_contributions(notary, data, signed)
+    if attested is None:
+        return lie("has a contribution that its member did not sign")
+    reason = _difference(gauge, averaged, attested.contributions, attested.coefficients)
+    return None if reason is None else lie(reason)
+
+
+def attested_contributions(notary: Notary, data: bytes, signed: Sequence[bytes]) -> Attested | None:
+    """Return what a well-formed average was merged from, or None if a member has not signed its part. CPU-heavy.
+
+    Raises:
+        PeerMisbehaved: The frames of evidence are not those that the reducer has attested.
+    """
+    index = index_of(data)
+    _, attestation = detach(data)
     frames, coefficients = split_coefficients(signed, notary.coefficient_size)
     contributions = [split_signed(frame) for frame in frames]
     inputs = [(blake3(payload).digest(), signature) for payload, signature in contributions]
     if inputs_digest(inputs, coefficients) != attestation.inputs:
         raise PeerMisbehaved(f"other contributions to chunk {index} than its reducer has attested")
-    if not _are_signed(notary, index, inside, inputs):
-        return lie("has a contribution that its member did not sign")
-    reason = _difference(gauge, averaged, [payload for payload, _ in contributions], coefficients)
-    return None if reason is None else lie(reason)
+    if not _are_signed(notary, index, notary.gauge.inside(notary.gauge.unpack(index, data)), inputs):
+        return None
+    return Attested([payload for payload, _ in contributions], coefficients)
 
 
 def _are_signed(notary: Notary, index: int, inside: Sequence[int], inputs: Sequence[tuple[bytes, bytes]]) -> bool:

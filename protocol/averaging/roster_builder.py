@@ -15,6 +15,7 @@ from atoll.protocol.rules.cost import Link, Load, Relay, Routes, cut, divide
 from atoll.protocol.rules.deadline import ASSUMED, deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.pace import Pacing, Slack, choose_pace, most_slow
+from atoll.protocol.rules.statements import has_valid_statement
 from atoll.protocol.rules.versions import MERGING_PROTOCOL
 from atoll.protocol.wire.control_messages import Ballot, Join
 from atoll.protocol.wire.identity import Signer
@@ -130,7 +131,10 @@ class Calling:
         others = [
             member
             for member in self.entered.values()
-            if member.weight <= weight_cap and manifest.admits_member(member) and has_valid_scales(member, manifest)
+            if member.weight <= weight_cap
+            and manifest.admits_member(member)
+            and has_valid_scales(member, manifest)
+            and has_valid_statement(member, manifest)
         ]
         others.sort(key=lambda member: (-member.weight, member.peer))
         allowed = within_allowances([own, *others], manifest)

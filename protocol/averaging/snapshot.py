@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+from atoll.protocol.wire.messages import Span
 
 
 @dataclass(frozen=True)
@@ -15,3 +17,6 @@ class Snapshot:
     leased: int
     stopped: float = 0.0
     """Seconds for which this operation paused training, or 0 if training was paused anyway."""
+    history: tuple[Span, ...] = field(default=(), compare=False)
+    """The sample units of the newest steps in the frozen weights, in their order. They include at least those that any
+    fragment has yet to contribute, and none of a step that is unfinished or was lost. Only audits need them."""

@@ -163,6 +163,10 @@ class Banned(NetworkError):
     """The run's organiser has banned this peer."""
 
 
+class Removed(Banned):
+    """This peer has kept failing its audits, and the run removes such members."""
+
+
 class TransportError(NetworkError):
     """Communication with a peer failed. The protocol normally recovers from this."""
 

@@ -377,6 +377,11 @@ class Peer:
         return bool(self._head_tracker.ahead)
 
     @property
+    def is_applying(self) -> bool:
+        """Whether a commit is changing the global weights now."""
+        return self._context.moving
+
+    @property
     def is_in_round(self) -> bool:
         """Whether others count on this peer now, for a round in flight or one that is being formed."""
         return self._loop.is_in_round
@@ -445,7 +450,7 @@ class Peer:
             spawn(self._reporter.run())
             spawn(self.guide.keep())
             spawn(self.clock.run())
-            if self.manifest.access.admit == "ticket":
+            if self.manifest.access.admit == "ticket" or self.manifest.audit.auditor:
                 spawn(self._stop_when_refused())
             self._hold_ups.start()
             await asyncio.wait([spawn(self._loop.run(), name="peer")])
@@ -474,6 +479,14 @@ class Peer:
         for peer in [*liars, *in_their_boxes]:
             if peer != self.transport.peer_id:
                 self._runner.checks.exclude(PeerId(peer))
+
+    def exclude_reducers(self, peers: Collection[str]) -> None:
+        """Give exactly these peers no partition when this one coordinates, because they withhold their evidence."""
+        self._runner.withholders = [PeerId(peer) for peer in peers]
+
+    async def own_evidence(self, request: bytes) -> list[bytes]:
+        """Return the frames of ``evidence/1`` for a chunk that this peer has reduced, or none if they are gone."""
+        return await self._runner.checks.evidence.read(request)
 
     def stop(self) -> None:
         """Ask the peer to leave as soon as its current step allows. Uncommitted progress is not averaged."""

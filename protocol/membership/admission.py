@@ -11,12 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Literal
-from weakref import WeakValueDictionary
 
 from atoll.protocol.base.aio import Tasks, Wakeup
 from atoll.protocol.base.errors import (
@@ -24,7 +22,6 @@ from atoll.protocol.base.errors import (
     PeerMisbehaved,
     PeerUnreachable,
     StreamClosed,
-    TicketRefused,
     TransportError,
 )
 from atoll.protocol.base.refusal_log import Events, Refusals
@@ -42,7 +39,7 @@ from atoll.protocol.wire.ticket import (
     is_genuine,
     make_claim,
 )
-from atoll.protocol.wire.transport import DHT_READ, Admission, PeerId, Standing, Stream, Transport
+from atoll.protocol.wire.transport import DHT_READ, PUBLIC, Admission, PeerId, Standing, Stream, Transport
 
 from .lobby import Lobby
 from .ticket_acceptor import TicketAcceptor
@@ -63,8 +60,6 @@ from .ticket_guests import Guests
 from .ticket_refusals import REFUSAL_TEXTS
 from .ticket_refusals import refusal_of as refusal_of
 
-PUBLIC = frozenset({PROTOCOL, "manifest/1", "phases/1", "/atoll/run/1"})
-"""The services that need no ticket."""
 READ_ONLY = frozenset(
     {DHT_READ, "sync/1", "files/1", "watch/1", "anchor/1", "delegated-anchor/1", "archive/1", "clock/1", "dialback/1"}
     | {"upload/1", "restore/1", "offers/1", "names/1", "credits/1", "proofs/1", "about/1", "disk/1", "disk-forecast/1"}
@@ -125,13 +120,8 @@ class TicketAdmission(Admission):
         self._claim: Claim | None = None
         """This peer's claim, unless it is a bootstrap peer."""
         self._wants_badge = False
-        self._refusal: TicketRefused | None = None
-        self._is_refused = asyncio.Event()
         self._introduced_at: dict[PeerId, float] = {}
         """When each peer last accepted our ticket."""
-        self._streams: WeakValueDictionary[int, Stream] = WeakValueDictionary()
-        """The streams that need a ticket, so that they can be aborted when it ends."""
-        self._numbers = itertools.count()
         self._lobby = Lobby()
         self._clock_offset: float | None = None
         """A bootstrap peer's Unix time minus our monotonic time."""
@@ -164,7 +154,7 @@ class TicketAdmission(Admission):
     def admits(self, peer: str) -> bool:
         if peer == self._transport.peer_id:
             return self._claim is None or self.own_badge is not None  # A bootstrap peer or a member, but no guest.
-        is_allowed = peer not in self.servers.removed and self._admits(peer)
+        is_allowed = peer not in self.servers.removed and super().admits(peer)
         return self.is_bootstrap(peer) or (is_allowed and self._holds_badge(peer))
 
     @property
@@ -215,16 +205,12 @@ class TicketAdmission(Admission):
 
     def _is_guest(self, peer: PeerId) -> bool:
         ticket = self._guests.ticket_of(peer)
-        return ticket is not None and self._admits(peer) and self.book.why_ended(ticket, self.now()) is None
+        return ticket is not None and super().admits(peer) and self.book.why_ended(ticket, self.now()) is None
 
     def check(self) -> None:
         if self._tasks.failure is not None:
             raise self._tasks.failure
-        if self._refusal is not None:
-            raise self._refusal
-
-    async def ended(self) -> None:
-        await self._is_refused.wait()
+        super().check()
 
     # --- streams
 
@@ -236,8 +222,7 @@ class TicketAdmission(Admission):
         is_recent = self._transport.now() - self._introduced_at.get(peer, float("-inf")) < INTRODUCED_FOR
         if not (is_recent and self.admits(peer)):
             await self.introduce(peer, timeout)
-        stream = self._streams[next(self._numbers)] = await connect()
-        return stream
+        return await super().open(peer, protocol, timeout, connect)
 
     async def handle(
         self, stream: Stream, protocol: str, handler: Callable[[Stream], Awaitable[None]], origin: str = ""
@@ -245,9 +230,7 @@ class TicketAdmission(Admission):
         if not self.allows(stream.peer, protocol):
             stream.abort()
         elif self.standing(stream.peer) is not Standing.APPLICANT:
-            if protocol not in PUBLIC:
-                self._streams[next(self._numbers)] = stream
-            await handler(stream)
+            await handler(self._track(stream, protocol))
         else:
             self._lobby.enter(stream, origin)
             try:
@@ -258,10 +241,7 @@ class TicketAdmission(Admission):
 
     def _end_streams(self) -> None:
         """Abort the streams of peers whose tickets have ended."""
-        for number, stream in list(self._streams.items()):
-            if self.standing(stream.peer) is Standing.APPLICANT:
-                del self._streams[number]
-                stream.abort()
+        self._abort_streams(lambda peer: self.standing(peer) is Standing.APPLICANT)
 
     # --- joining
 
@@ -352,9 +332,8 @@ class TicketAdmission(Admission):
         if self._claim is None:
             return
         reason = reason or self._own_reason()
-        if reason is not None and self._refusal is None:
-            self._refusal = refusal_of(reason, self._manifest, self._claim.ticket)
-            self._is_refused.set()
+        if reason is not None:
+            self.refuse(refusal_of(reason, self._manifest, self._claim.ticket))
 
     # --- the opener's side
 

@@ -52,6 +52,7 @@ from .pace import check_pace
 from .position import START as START
 from .position import Position as Position
 from .round_slots import reach, slot_of
+from .statements import has_valid_statement
 from .versions import COUNTED_WEIGHT_PROTOCOL
 
 
@@ -231,6 +232,8 @@ def _check_members(roster: Roster, manifest: Manifest) -> None:
             raise PeerMisbehaved(f"weight {member.weight} above the cap {manifest.round.weight_cap}", member.peer)
         if not has_valid_scales(member, manifest):
             raise PeerMisbehaved("scales that do not match the manifest's state.selective", roster.coordinator)
+        if not has_valid_statement(member, manifest):
+            raise PeerMisbehaved("a statement of samples that the manifest does not allow", roster.coordinator)
     if len(within_allowances(roster.members, manifest)) < count:
         raise PeerMisbehaved("a roster with more nodes of one box than its allowance", roster.coordinator)
     if lacks_contributors(roster.members, manifest, roster.slow):

@@ -39,6 +39,7 @@ from .manifest_checks import (
     MAX_FRAGMENTS,
     MAX_NORMS,
     SIGNING,
+    check_audits,
     check_combinations,
     check_fragments,
     check_rank,
@@ -146,6 +147,7 @@ class Manifest(Settings):
                 f"a server cannot tune a run with {self.tuning_obstacle}; leave out tuning.server, which "
                 "`atoll run auto-tune --off` does in a live run"
             )
+        check_audits(self)
         check_rank(self)
         check_fragments(self)
         check_tensors(self)

@@ -46,6 +46,17 @@ def check_combinations(manifest: Settings) -> None:
         raise ValueError('budget.by = "tokens" needs round.by = "tokens" and round.nodes; set budget.by = "steps"')
 
 
+def check_audits(manifest: Settings) -> None:
+    """Check that an auditor can repeat the run's rounds, and that the owner can undo a removal."""
+    if manifest.audit.auditor and manifest.audit_obstacle:
+        raise ValueError(
+            f"a run with {manifest.audit_obstacle} cannot be audited; leave out audit.auditor, which "
+            "`atoll run audit --off` does in a live run"
+        )
+    if manifest.audit.remove and not manifest.access.steerable:
+        raise ValueError("audit.remove needs access.steerable, so that the owner can undo a removal; leave it out")
+
+
 def check_rank(manifest: Settings) -> None:
     """Check that the low-rank codec's settings are consistent with the other tables."""
     codec = manifest.codec

@@ -1,6 +1,7 @@
 """The typed tables of a manifest and the types of their fields, in one place. :mod:`.tables` defines them."""
 
 from .tables.access_section import MAX_PEERS, AccessSection
+from .tables.audit_section import AuditSection
 from .tables.budget_section import BudgetSection
 from .tables.codec_section import CodecSection
 from .tables.outer_section import OuterSection
@@ -35,6 +36,7 @@ __all__ = [
     "MAX_TEXT",
     "SECONDS",
     "AccessSection",
+    "AuditSection",
     "BudgetSection",
     "CodecSection",
     "Columns",

@@ -11,6 +11,7 @@ from .field_marks import Since, marked
 from .inner_optimizers import INNER_OPTIMIZERS
 from .manifest_sections import (
     AccessSection,
+    AuditSection,
     BudgetSection,
     CodecSection,
     OuterSection,
@@ -83,6 +84,7 @@ TYPED_TABLES: Mapping[str, type[Section]] = {
     "access": AccessSection,
     "stages": StagesSection,
     "tuning": TuningSection,
+    "audit": AuditSection,
 }
 
 

@@ -31,6 +31,7 @@ MAX_MEMBERS = 256
 MAX_HELPERS = 4
 MAX_KINDS = 4
 """The most kinds of selective tensors."""
+MAX_STATED_SPANS = 136
 MAX_CHUNKS = 1 << 20
 MAX_GROUPS = 1024
 """The most groups that a chain remembers."""
@@ -66,6 +67,14 @@ class Span(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     count: Natural
 
 
+class Trained(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A member's statement of the work in its contribution, from which an auditor can repeat it."""
+
+    steps: Natural
+    spans: Annotated[tuple[Span, ...], msgspec.Meta(max_length=MAX_STATED_SPANS)]
+    """The sample units of those steps, in their order."""
+
+
 class Member(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """One member of a roster, with the values that it reported when it joined the round."""
 
@@ -99,6 +108,11 @@ class Member(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
         """How far it has moved each kind of selective tensor (:mod:`atoll.protocol.diloco.selective`), if it says."""
         return self.stated_scales if isinstance(self, ScaledMember) else ()
 
+    @property
+    def trained(self) -> Trained | None:
+        """The samples in its contribution, if it says (:mod:`atoll.protocol.rules.statements`)."""
+        return self.statement if isinstance(self, AuditedMember) else None
+
 
 class ScaledMember(Member, frozen=True):
     """A member with one more element, which only a run with ``state.selective`` has."""
@@ -106,15 +120,27 @@ class ScaledMember(Member, frozen=True):
     stated_scales: Annotated[tuple[Ratio, ...], msgspec.Meta(max_length=MAX_KINDS)] = ()
 
 
+class AuditedMember(ScaledMember, frozen=True):
+    """A member with a further element, which only a run with an auditor has."""
+
+    statement: Trained | None = None
+
+
 if TYPE_CHECKING:
     AnyMember = Member
 else:
-    AnyMember = ScaledMember
+    AnyMember = AuditedMember
 
 
-def with_scales(member: Member, scales: tuple[float, ...]) -> Member:
-    """Return a member with these scales. Without any, it is a plain one, which is encoded as in older protocols."""
+def with_scales(member: Member, scales: tuple[float, ...], trained: Trained | None = None) -> Member:
+    """Return a member with these scales, and with a statement if one is given or it has one.
+
+    The result has no unused elements. Without either, it is a plain member, which is encoded as in older protocols.
+    """
     fields = msgspec.structs.astuple(member)[: len(Member.__struct_fields__)]
+    trained = trained or member.trained
+    if trained is not None:
+        return AuditedMember(*(*fields, scales, trained))
     if scales:
         return ScaledMember(*(*fields, scales))
     return Member(*fields) if isinstance(member, ScaledMember) else member
@@ -180,8 +206,8 @@ class Roster(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
     def __post_init__(self) -> None:
         for number, member in enumerate(self.members):
-            if isinstance(member, ScaledMember) and not member.stated_scales:
-                self.members[number] = with_scales(member, ())
+            if isinstance(member, ScaledMember) and member.trained is None:
+                self.members[number] = with_scales(member, member.scales)
 
     @property
     def helpers(self) -> tuple[Helper, ...]:

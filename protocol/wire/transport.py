@@ -8,13 +8,16 @@ randomness only from its transport.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from enum import Enum
 from functools import cached_property
 from typing import NamedTuple, NewType, ParamSpec, TypeVar
+from weakref import WeakValueDictionary
 
+from atoll.protocol.base.errors import AtollError, PeerUnreachable
 from atoll.protocol.base.rates import UNCAPPED, Caps
 
 from .passes import Passes
@@ -126,6 +129,9 @@ class Dht(ABC):
 DHT_READ, DHT_WRITE = "dht/read", "dht/write"
 """The names under which the DHT asks :meth:`Admission.allows`. To write is also to be a DHT node."""
 
+PUBLIC = frozenset({"admission/1", "manifest/1", "phases/1", "audits/1", "/atoll/run/1"})
+"""The services that need no ticket, and that a dismissed peer may still use."""
+
 
 class Servers(NamedTuple):
     """What the owner's transitions say about the run's bootstrap peers."""
@@ -139,8 +145,9 @@ class Servers(NamedTuple):
 class Admission:
     """Decides which peers take part in the run at this moment. Ask it each time, because the answer can change.
 
-    This class serves runs that are open or list their peers. It lets all streams pass, since each protocol of such a
-    run checks the manifest. :class:`atoll.protocol.membership.admission.TicketAdmission` enforces tickets.
+    This class serves runs that are open or list their peers. Each protocol of such a run checks the manifest, so it
+    stops only the streams of dismissed peers.
+    :class:`atoll.protocol.membership.admission.TicketAdmission` enforces tickets.
 
     Args:
         admits: Returns whether the manifest admits a peer.
@@ -157,6 +164,13 @@ class Admission:
         self._admits = admits
         self._bootstrap_peers = list(bootstrap_peers)
         self._added_peers: list[PeerId] = []
+        self.dismissed: frozenset[str] = frozenset()
+        """The members that were removed for failing their audits (:mod:`atoll.protocol.audit`)."""
+        self._streams: WeakValueDictionary[int, Stream] = WeakValueDictionary()
+        """The streams that are not public, so that they can be aborted when their peer is no longer admitted."""
+        self._numbers = itertools.count()
+        self._refusal: AtollError | None = None
+        self._is_refused = asyncio.Event()
 
     @property
     def badge(self) -> bytes:
@@ -179,11 +193,27 @@ class Admission:
 
     def admits(self, peer: str) -> bool:
         """Return whether ``peer`` may take part now."""
-        return self._admits(peer)
+        return peer not in self.dismissed and self._admits(peer)
+
+    def dismiss(self, peers: Iterable[str]) -> None:
+        """Refuse exactly these peers from now on, besides those that the run does not admit, and end their streams."""
+        self.dismissed = frozenset(peers)
+        self._abort_streams(lambda peer: peer in self.dismissed)
+
+    def _track(self, stream: Stream, protocol: str) -> Stream:
+        if protocol not in PUBLIC:
+            self._streams[next(self._numbers)] = stream
+        return stream
+
+    def _abort_streams(self, is_refused: Callable[[PeerId], bool]) -> None:
+        for number, stream in list(self._streams.items()):
+            if is_refused(stream.peer):
+                del self._streams[number]
+                stream.abort()
 
     def allows(self, peer: PeerId, service: str) -> bool:
         """Return whether the transport lets ``peer`` use a stream protocol or the DHT."""
-        return True
+        return service in PUBLIC or peer not in self.dismissed
 
     def standing(self, peer: PeerId) -> Standing | None:
         """Return the standing of a peer that has no badge, or None to leave it to :meth:`Transport.guard`."""
@@ -193,13 +223,18 @@ class Admission:
         self, peer: PeerId, protocol: str, timeout: float, connect: Callable[[], Awaitable[Stream]]
     ) -> Stream:
         """Open a stream with ``connect``, once both peers have accepted each other. See :meth:`Transport.open`."""
-        return await connect()
+        if peer in self.dismissed and protocol not in PUBLIC:
+            raise PeerUnreachable(f"{peer} was removed from the run")
+        return self._track(await connect(), protocol)
 
     async def handle(
         self, stream: Stream, protocol: str, handler: Callable[[Stream], Awaitable[None]], origin: str = ""
     ) -> None:
         """Pass an incoming stream to ``handler`` if it is allowed. ``origin`` is its IP address, if known."""
-        await handler(stream)
+        if self.allows(stream.peer, protocol):
+            await handler(self._track(stream, protocol))
+        else:
+            stream.abort()
 
     def add_bootstrap_peers(self, peers: Iterable[PeerId]) -> None:
         """Set the bootstrap peers that the owner has added in a transition, which need no ticket."""
@@ -207,10 +242,17 @@ class Admission:
 
     async def ended(self) -> None:
         """Wait until this peer itself is no longer admitted. :meth:`check` then raises the reason."""
-        await asyncio.Event().wait()
+        await self._is_refused.wait()
+
+    def refuse(self, reason: AtollError) -> None:
+        """End this peer's own admission. The first reason stays."""
+        self._refusal = self._refusal or reason
+        self._is_refused.set()
 
     def check(self) -> None:
-        """Raise :class:`TicketRefused` if this peer itself is no longer admitted."""
+        """Raise :class:`TicketRefused` or :class:`Removed` if this peer itself is no longer admitted."""
+        if self._refusal is not None:
+            raise self._refusal
 
     async def close(self) -> None:
         """Stop all background work. The transport calls this when it closes."""

@@ -100,6 +100,7 @@ class SimulatedIsland(Island):
         """Units ever used when leases were taken back, each time."""
         self.restored: list[range] = []
         """Leases that an earlier life of its process had not used, and had saved."""
+        self._restored_pending: list[range] = []
         self._time: Callable[[], float] | None = None
         """The virtual clock."""
         self._spans: deque[Span] = deque()
@@ -336,7 +337,8 @@ class SimulatedIsland(Island):
     def _snapshot(self) -> Snapshot:
         self.brought, self.brought_count = (self.local.copy(), tuple(self.pending)), self.count
         self.brought_steps = self._steps
-        return Snapshot(self._steps, self._units * self.tokens_per_unit, self._units, self._leased)
+        history = tuple(Span(units.start, len(units)) for units in [*self._restored_pending, *self.used][-256:])
+        return Snapshot(self._steps, self._units * self.tokens_per_unit, self._units, self._leased, history=history)
 
     def keep(self) -> str:
         assert self.paused
@@ -347,6 +349,7 @@ class SimulatedIsland(Island):
     def restore(self, kept: str) -> None:
         told = json.loads(kept)
         self.pending = [range(start, stop) for start, stop in told["pending"]]
+        self._restored_pending = list(self.pending)
         self._units = sum(map(len, self.pending))
         self._steps = told["steps"]
         self.restored = [range(start, start + count) for start, count in told["spans"]]

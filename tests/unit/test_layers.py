@@ -26,6 +26,7 @@ ORDER = {
         "archive",
         "pipeline",
         "phases",
+        "audit",
         "watch",
     ],
     "node": [

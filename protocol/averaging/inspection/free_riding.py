@@ -56,8 +56,8 @@ def marks_of(gauge: Gauge, index: int, arrived: Mapping[int, BytesLike], previou
     for place, row in enumerate(nonzero_rows):
         is_same = gaps_between[place] < SAME_GAP
         repeats_earlier = is_same[:place].any()
-        # It counts as a copy only if at most a third of the contributors, besides the original, share it.
-        is_rare = is_same.sum() <= count // 3 + 1
+        # It counts as a copy only if at most half of the contributors share it, or a third besides the original.
+        is_rare = is_same.sum() <= max(count // 2, count // 3 + 1)
         if most_differ_from_previous and gaps_to_previous[place] < SAME_GAP:
             marks[members[row]] = Mark.AVERAGE
         elif most_pairs_differ and repeats_earlier and is_rare:

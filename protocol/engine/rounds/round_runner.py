@@ -110,6 +110,8 @@ class RoundRunner(RoundRouting):
         self._spawn = core.tasks.spawn
         self._unfit: dict[PeerId, None] = {}
         """The peers that failed as reducers in a round on this base."""
+        self.withholders: list[PeerId] = []
+        """The peers from which the run's auditor gets no evidence."""
         self.checks = Checks(core.transport, core.events, core.store.vectors.folder, core.manifest.layout.parameters)
         self.checks.on_fault = self._penalise_reducer
         succession.liars = self.checks.liars
@@ -453,7 +455,7 @@ class RoundRunner(RoundRouting):
             # A failed relay explains it too, if they are behind NAT and we are not. Then we do have to reduce.
             forgiven = {member.peer for member in members if member.reachable or not self._context.reachable}
             penalised = [peer for peer in penalised if peer not in forgiven]
-        return [*self._unfit, *penalised, *self.checks.liars]
+        return [*self._unfit, *penalised, *self.checks.liars, *self.withholders]
 
     def new_head(self) -> None:
         """Forget the reducer failures of the previous base."""

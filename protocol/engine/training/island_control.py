@@ -29,8 +29,9 @@ from atoll.protocol.diloco.staleness import HALF, shorten
 from atoll.protocol.engine.shared.context import Context
 from atoll.protocol.rules.counting.lease_accounts import LEASES_HELD
 from atoll.protocol.rules.round_slots import slot_after
+from atoll.protocol.rules.statements import statement_of, units_in
 from atoll.protocol.wire.control_messages import Invite
-from atoll.protocol.wire.messages import GENESIS, Body, Member, with_scales
+from atoll.protocol.wire.messages import GENESIS, Body, Member, Trained, with_scales
 
 Floats = NDArray[np.float32]
 LEASED_AHEAD = 4
@@ -179,7 +180,8 @@ class IslandControl:
             download=self._context.rates.download,
             reachable=self._context.reachable,
         )
-        return with_scales(entry, scales), snapshot
+        trained = self._statement(snapshot, call.fragment) if weight else None
+        return with_scales(entry, scales, trained), snapshot
 
     async def _prepare_contribution(self, invite: Invite) -> tuple[Snapshot, int]:
         """Take the snapshot that the round will average. Return its counters, and our weight in tokens."""
@@ -208,7 +210,17 @@ class IslandControl:
         tokens, steps = self.after_shortening(work.tokens, work.steps, fragment)
         # Work that has missed rounds may be discounted (``round.stale``). After that, ``round.weight_cap`` applies.
         tokens, steps = self._manifest.stale.stated(tokens, steps, self.accounts.age(fragment))
+        trained = self._statement(snapshot, fragment)
+        if trained is not None:  # Tokens beyond the stated samples would fail an audit.
+            tokens = min(tokens, units_in(trained.spans) * self._manifest.tokens_per_unit)
         return self._manifest.merging.stated(tokens, steps)
+
+    def _statement(self, snapshot: Snapshot, fragment: int) -> Trained | None:
+        """Return the samples in this peer's frozen contribution to a fragment, or None if the run has no auditor."""
+        if not self._manifest.audit.auditor:
+            return None
+        work = self.accounts.snapshot(snapshot, fragment)
+        return statement_of(snapshot.history, work.units, work.steps, self._manifest)
 
     def counted(self) -> Snapshot:
         """Return the island's current counters."""

@@ -23,6 +23,7 @@ from atoll.protocol.rules.versions import COEFFICIENTS_PROTOCOL, COUNTING_PROTOC
 from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED, member_allowance
 
 from .access_section import AccessSection
+from .audit_section import AuditSection
 from .budget_section import BudgetSection
 from .codec_section import CodecSection
 from .outer_section import OuterSection
@@ -58,6 +59,7 @@ class Settings(Section):
     access: AccessSection = Field(description="who may take part")
     stages: StagesSection = Field(default=StagesSection(), description="the pipeline stages of the model")
     tuning: TuningSection = Field(default=TuningSection(), description="how far a server may tune the run by itself")
+    audit: AuditSection = Field(default=AuditSection(), description="who checks that the members have trained")
 
     @field_validator("protocol")
     @classmethod
@@ -86,12 +88,14 @@ class Settings(Section):
 
     @model_serializer(mode="wrap")
     def _without_unused_tables(self, handler: SerializerFunctionWrapHandler) -> Any:
-        """Leave ``[stages]`` and ``[tuning]`` out of every dump of a run without them, so that its hashes stay."""
+        """Leave the optional tables out of every dump of a run without them, so that its hashes stay."""
         values = handler(self)
         if self.stages.count == 1:
             values.pop("stages", None)
         if self.tuning == TuningSection():
             values.pop("tuning", None)
+        if self.audit == AuditSection():
+            values.pop("audit", None)
         return values
 
     @cached_property
@@ -144,6 +148,30 @@ class Settings(Section):
         if not self.round.nodes:
             return "round.nodes = 0"
         return "" if self.round.by == "tokens" else f'round.by = "{self.round.by}"'
+
+    @property
+    def audit_obstacle(self) -> str:
+        """What keeps an auditor from repeating the rounds of this run, or an empty string."""
+        if self.stages.count > 1:
+            return "stages"
+        if self.model.get("source") == "module":
+            return "its own training loop"
+        if self.data.get("source") == "private":
+            return "private data"
+        if self.codec.kind.has_factors:
+            return f"the {self.codec.name} codec"
+        if not self.round.robust:
+            return "round.robust = false"
+        return "" if self.round.is_checked else "round.check = false"
+
+    @property
+    def removes_failed(self) -> bool:
+        """Whether members that keep failing their audits are removed.
+
+        They are not where the owner has listed each peer. A stolen server cannot add members to such a run, so
+        removing the honest ones would give it a power that it lacks (docs/spec/audits.md).
+        """
+        return self.audit.remove and bool(self.audit.auditor) and self.access.admit != "list"
 
     @property
     def has_lossy_buffers(self) -> bool:

@@ -54,6 +54,9 @@ def test_the_omitted_values():
         ("tuning", "max_tokens"): 0,
         ("tuning", "keep"): (),
         ("tuning", "until"): 0,
+        ("audit", "auditor"): "",
+        ("audit", "remove"): False,
+        ("audit", "pardoned"): (),
     }
 
 
@@ -97,6 +100,7 @@ def test_the_first_versions():
         *(Feature(9, "data", key, is_any_value=True) for key in ("rehearsal", "fill", "hold_out")),
         Feature(7, "round", "reclaim"),
         Feature(10, "round", "strict"),
+        *(Feature(10, "audit", key) for key in ("auditor", "remove", "pardoned")),
         Feature(7, "state", "exact"),
         *(Feature(7, "tuning", key) for key in ("server", "expires", "changes", "max_tokens", "keep")),
     ]
@@ -163,6 +167,11 @@ def tables_using(feature):
     if feature.key == "server":
         tuning = {"server": Ed25519Signer.from_seed(bytes(32)).peer_id}
         return {"round": rules, "inner": {"batch": 1}, "access": {"steerable": True}, "tuning": tuning}
+    if feature.section == "audit":
+        peer = Ed25519Signer.from_seed(bytes(32)).peer_id
+        value = {"auditor": peer, "remove": True, "pardoned": [f"{peer}@1"]}[feature.key]
+        checked = {"robust": True, "check": True}
+        return {"round": checked, "access": {"steerable": True}, "audit": {feature.key: value}}
     if feature.section == "budget":
         return {"round": rules, "inner": {"batch": 1}, "budget": {"by": "tokens"}}
     if feature.section == "data" and feature.above:

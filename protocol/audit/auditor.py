@@ -1,0 +1,312 @@
+"""The auditor: decides when to audit and whom, and turns the verdicts into signed records.
+
+It only reads what its peer has applied, in tasks of its own, so no round ever waits for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from typing import NamedTuple
+
+import numpy as np
+from msgspec.structs import replace
+
+from atoll.protocol.base.aio import Tasks, Wakeup
+from atoll.protocol.base.errors import AtollError
+from atoll.protocol.base.printable import printable
+from atoll.protocol.engine.peer import Peer
+from atoll.protocol.rules.commits import position_of
+from atoll.protocol.rules.counting.work import work_of
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import Position
+from atoll.protocol.wire.messages import Body, Head
+
+from .allowance import Allowance
+from .collection import Collector, Delivery, Start, copy_start
+from .keeper import AuditKeeper
+from .records import Activity, Cause, FailedAudit, TrackRecord
+from .replay import Calibration, Replay, Verdict, can_judge
+from .samples import SampleBook
+from .trainer import OpenTrainer
+
+FAILURES = 2
+"""The failed audits for which a member is named. They are of different rounds."""
+REMEMBERED = 4
+"""The number of a member's last verdicts among which those are counted."""
+MAX_DOUBTED = 1024
+"""The most members whose unconfirmed failures are remembered."""
+REPORT_EVERY = 300.0
+"""The most seconds between two reports of the auditor's activity."""
+RETRY = (30.0, 1800.0)
+"""The shortest and the longest pause, in seconds, after an audit has ended with an error."""
+
+Credited = Callable[[Manifest, Body], Awaitable[Mapping[str, int]]]
+"""Returns the tokens of each contributor to a chain's commit and its ancestors."""
+
+
+class _Round(NamedTuple):
+    """A commit that has averaged a fragment."""
+
+    body: Body
+    base: Head
+    """The head that it was applied to."""
+    faults: dict[str, Cause]
+    """What is false in each contributor's statement, if anything."""
+
+
+class Auditor:
+    """Audits the members of every phase that names this peer. One object serves all phases of a process.
+
+    It logs the event ``audit`` for each member that it has examined.
+
+    Args:
+        keeper: Stores and publishes the records.
+        open_trainer: Provides the trainer for an audit.
+        credited: Counts the members' tokens.
+    """
+
+    def __init__(self, keeper: AuditKeeper, open_trainer: OpenTrainer, credited: Credited) -> None:
+        self._keeper = keeper
+        self._open_trainer = open_trainer
+        self._credited = credited
+        self._transport = keeper.gossip.transport
+        self._events = keeper.gossip.events
+        self._random = np.random.default_rng(list(self._transport.nonce()))
+        self._allowance = Allowance()
+        self._calibration = Calibration()
+        self._doubted: dict[str, deque[FailedAudit | None]] = {}
+        """The last verdicts of each member that has failed one of them. None stands for a pass."""
+        self._rounds: deque[_Round] = deque(maxlen=1)
+        self._samples: SampleBook | None = None
+        self._changed = Wakeup()
+
+    @contextlib.asynccontextmanager
+    async def attending(self, peer: Peer) -> AsyncIterator[None]:
+        """Wrap ``peer.run()``, and audit meanwhile if its manifest names this peer."""
+        tasks = Tasks()
+        if peer.manifest.audit.auditor == self._transport.peer_id:
+            self._calibration = Calibration()  # Other settings give another level.
+            self._rounds.clear()
+            for work in self._follow(peer), self._audit_rounds(peer), self._keep_reporting():
+                tasks.spawn(work, name="auditor").add_done_callback(self._report_defect)
+        try:
+            yield
+        finally:
+            await tasks.end()
+
+    def _report_defect(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and task.exception() is not None:
+            self._events("warning", message=f"the audits have stopped until the next start: {task.exception()!r}")
+
+    # --- following the chain
+
+    async def _follow(self, peer: Peer) -> None:
+        """Read each commit that the peer applies. After a fork or a gap in its log, start again from its head."""
+        position: Position | None = None
+        while True:
+            await asyncio.sleep(peer.manifest.round.silence / 20)
+            if peer.replica is None or peer.is_applying or (position is not None and position.head == peer.head):
+                continue
+            newest = peer.replica.position
+            bodies = None if position is None else await self._transport.offload(_between, peer, position, newest)
+            if position is None or bodies is None:
+                self._samples = SampleBook(peer.manifest, newest)
+                self._allowance.begin(peer.manifest, newest.head.outer_step)
+            else:
+                self._read(peer.manifest, position, bodies)
+            position = newest
+            self._changed.pulse()
+
+    def _read(self, manifest: Manifest, position: Position, bodies: list[tuple[bytes, Body]]) -> None:
+        assert self._samples is not None
+        for commit_id, body in bodies:
+            following = position_of(body, commit_id)
+            faults = self._samples.add(body, following.cursor)
+            if body.chunks:
+                self._rounds.append(_Round(body, position.head, faults))
+                self._allowance.earn(manifest, body)
+            position = following
+
+    # --- auditing
+
+    async def _audit_rounds(self, peer: Peer) -> None:
+        pause = RETRY[0]
+        while not peer.finished:
+            if not (self._is_due(peer) and self._keeper.has_asked):
+                await self._changed.wait(peer.manifest.round.silence)
+                continue
+            try:
+                await self._audit_next_round(peer)
+            except (AtollError, OSError, MemoryError) as error:
+                obstacle = printable(str(error) or type(error).__name__)[:300]
+                if obstacle != self._keeper.book.activity.obstacle:
+                    self._events("warning", message=f"an audit could not be done, and is tried again: {obstacle}")
+                await self._keeper.publish([replace(self._keeper.book.activity, obstacle=obstacle)])
+                await asyncio.sleep(pause)
+                pause = min(2 * pause, RETRY[1])
+            else:
+                pause = RETRY[0]
+
+    def _is_due(self, peer: Peer) -> bool:
+        if self._samples is None or peer.replica is None or peer.is_applying or peer.is_behind:
+            return False
+        return self._allowance.is_left or any(self._needs_repeat(last) for last in self._rounds)
+
+    def _needs_repeat(self, last: _Round) -> bool:
+        """Return whether a member of a round has made a false statement or failed its last audit, and is not named."""
+        return any(self._is_doubted(member.peer, last) for member in last.body.seal.members if member.weight)
+
+    def _is_doubted(self, peer: str, last: _Round) -> bool:
+        verdicts = self._doubted.get(peer)
+        has_just_failed = verdicts is not None and verdicts[-1] is not None
+        return self._may_audit(peer) and (has_just_failed or peer in last.faults)
+
+    def _may_audit(self, peer: str) -> bool:
+        return peer != self._transport.peer_id and not self._record_of(peer).is_named
+
+    async def _audit_next_round(self, peer: Peer) -> None:
+        """Keep the present weights, wait for the commit that builds on them, and audit one of its members."""
+        head = peer.head
+        start = await self._transport.offload_writing(copy_start, peer, self._random)
+        if peer.is_applying or peer.head != head:
+            return
+        while peer.head.outer_step == head.outer_step or peer.is_applying:
+            await self._changed.wait(peer.manifest.round.silence)
+        if not self._rounds or self._rounds[-1].body.outer_step <= head.outer_step:
+            await self._changed.wait(peer.manifest.round.silence)  # The commit has not been read yet.
+        audited = next((last for last in self._rounds if last.base.outer_step == head.outer_step), None)
+        if audited is None or not await self._transport.offload(_descends, peer, audited.base, head):
+            return  # The peer has gone over to another fork, or is further already.
+        began = self._transport.now()
+        delivery = await Collector(peer, audited.body, start.windows).collect()
+        await self._note_delivery(delivery)
+        number = self._choose(peer.manifest, audited, start)
+        if number is None:
+            self._allowance.spend_on_fetch(peer.manifest, audited.body)
+        else:
+            await self._audit(peer.manifest, audited, start, number, began)
+
+    def _choose(self, manifest: Manifest, audited: _Round, start: Start) -> int | None:
+        """Return the member to audit: a doubted one, or else any, by its tokens divided by 1 + its passed audits."""
+        members = audited.body.seal.members
+        weights = {
+            number: work.counted / (1 + self._record_of(members[number].peer).passed)
+            for number, work in enumerate(work_of(audited.body, manifest))
+            if work.counted and self._may_audit(members[number].peer) and can_judge(number, start)
+        }
+        doubted = {n: weight for n, weight in weights.items() if self._is_doubted(members[n].peer, audited)}
+        weights = doubted or (weights if self._allowance.is_left else {})
+        if not weights:
+            return None
+        chances = np.array(list(weights.values()))
+        return int(self._random.choice(list(weights), p=chances / chances.sum()))
+
+    async def _audit(self, manifest: Manifest, audited: _Round, start: Start, number: int, began: float) -> None:
+        body = audited.body
+        member = body.seal.members[number]
+        credited = (await self._credited(manifest, body)).get(member.peer, 0)
+        cause = audited.faults.get(member.peer, "replay")
+        verdict = Verdict("failed")
+        tokens = 0
+        if cause == "replay":
+            assert member.trained is not None
+            replay = Replay(manifest, self._transport, start, number, member.trained, self._random)
+            try:
+                async with self._open_trainer() as trainer:
+                    verdict = await replay.judge(trainer, self._calibration)
+            finally:
+                tokens = replay.units * manifest.tokens_per_unit
+                self._allowance.spend(tokens)
+        seconds = self._transport.now() - began
+        self._events(
+            "audit",
+            peer=member.peer,
+            outer_step=body.outer_step,
+            outcome=verdict.outcome,
+            test=cause,
+            score=round(verdict.score, 3),
+            level=round(verdict.level, 3),
+            tokens=tokens,
+            seconds=round(seconds, 1),
+        )
+        failure = FailedAudit(manifest.phase, body.outer_step, cause, verdict.score, verdict.level)
+        before = self._record_of(member.peer)
+        record = before
+        if verdict.outcome == "passed":
+            self._note_verdict(member.peer, None)
+            record = replace(before, passed=before.passed + 1, checked_tokens=credited, checked_step=body.outer_step)
+        elif verdict.outcome == "failed":
+            self._allowance.grant_after_failure(manifest, body)
+            record = replace(before, failed=self._note_verdict(member.peer, failure))
+        changed = [record] if record != before else []
+        await self._keeper.publish([*changed, _counted(self._keeper.book.activity, verdict, tokens, seconds)])
+
+    # --- records
+
+    def _record_of(self, peer: str) -> TrackRecord:
+        record = self._keeper.records().get(peer)
+        if record is not None:
+            return record
+        return TrackRecord(peer, checked_step=0 if self._samples is None else self._samples.joined_at(peer))
+
+    def _note_verdict(self, peer: str, failure: FailedAudit | None) -> tuple[FailedAudit, ...]:
+        """Remember a member's failure or pass, and return the failures for which it is now named, if any."""
+        verdicts = self._doubted.pop(peer, deque(maxlen=REMEMBERED))
+        verdicts.append(failure)
+        failures = tuple(verdict for verdict in verdicts if verdict is not None)
+        if len(failures) >= FAILURES:
+            return failures
+        if failures:
+            self._doubted[peer] = verdicts
+        if len(self._doubted) > MAX_DOUBTED:
+            del self._doubted[next(iter(self._doubted))]
+        return ()
+
+    async def _note_delivery(self, delivery: Delivery) -> None:
+        records = [self._record_of(peer) for peer in sorted(delivery.delivered | delivery.withheld)]
+        changed = [
+            replace(record, withheld=record.withheld + 1 if record.peer in delivery.withheld else 0)
+            for record in records
+            if record.withheld or record.peer in delivery.withheld
+        ]
+        if changed:
+            await self._keeper.publish(changed)
+
+    async def _keep_reporting(self) -> None:
+        """Sign the records of earlier auditors, so that newcomers get them too. Then show that this one is alive."""
+        while not self._keeper.has_asked:  # noqa: ASYNC110 - a server may be down for long
+            await asyncio.sleep(1.0)
+        book = self._keeper.book
+        inherited = [signed for signed in book.all() if signed.auditor != self._transport.peer_id and signed.subject]
+        await self._keeper.publish([signed.record for signed in inherited])
+        while True:
+            await self._keeper.publish([book.activity])
+            await asyncio.sleep(REPORT_EVERY)
+
+
+def _counted(activity: Activity, verdict: Verdict, tokens: int, seconds: float) -> Activity:
+    """Return the auditor's activity with one more audit."""
+    if verdict.outcome == "skipped":
+        activity = replace(activity, skipped=activity.skipped + 1)
+    else:
+        activity = replace(activity, audits=activity.audits + 1)
+    return replace(activity, tokens=activity.tokens + tokens, seconds=seconds, obstacle="")
+
+
+def _between(peer: Peer, before: Position, after: Position) -> list[tuple[bytes, Body]] | None:
+    """Return the ids and bodies of the commits from one position to another, or None if the log has no such path."""
+    entries = peer.store.chain(after.head.id, before.head.height + 1)
+    if not entries or entries[0].parent != before.head.id:
+        return None
+    commits = [(entry.id, peer.store.commit(entry.id)) for entry in entries]
+    found = [(commit_id, commit.body) for commit_id, commit in commits if commit is not None]
+    return found if len(found) == len(entries) else None
+
+
+def _descends(peer: Peer, later: Head, head: Head) -> bool:
+    """Return whether ``later`` is ``head``, or follows from it by logged commits."""
+    entries = peer.store.chain(later.id, head.height + 1)
+    return later == head or (bool(entries) and entries[0].parent == head.id)

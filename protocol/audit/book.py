@@ -1,0 +1,136 @@
+"""The auditor's records that one peer holds, and what follows from them in the run's newest phase."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from atoll.protocol.base.errors import PeerMisbehaved
+from atoll.protocol.rules.phases import Phase
+from atoll.protocol.wire.anchor import Verifier
+from atoll.protocol.wire.messages import encode
+
+from .records import Activity, Signed, TrackRecord
+
+FOLDER = "audits"
+FILE = "records"
+MAX_NAMED = 4096
+"""The most named peers that are remembered. One that is forgotten gains no more than a new identity would."""
+MAX_OTHERS = 10_000
+"""The most further records. Of both kinds, those that were signed longest ago are dropped first."""
+
+
+def auditor_of(phase: Phase) -> str:
+    """Return the peer whose records count: the phase's auditor, or else the last one before it, if there was any."""
+    earlier: Phase | None = phase
+    while earlier is not None and not earlier.manifest.audit.auditor:
+        earlier = earlier.previous
+    return "" if earlier is None else earlier.manifest.audit.auditor
+
+
+class AuditBook:
+    """The newest record about each peer. Those of an earlier auditor stay until the present one replaces them."""
+
+    def __init__(self) -> None:
+        self._signed: dict[str, Signed] = {}
+        """By subject, in the order in which they were added."""
+
+    @classmethod
+    def read(cls, folder: Path) -> AuditBook:
+        """Read the book of a state folder, which may be in use. It is empty if there is none."""
+        book = cls()
+        with contextlib.suppress(OSError):
+            book.load((folder / FOLDER / FILE).read_bytes())
+        return book
+
+    def load(self, data: bytes) -> None:
+        """Take the result of :meth:`dump`. If it is damaged, the servers supply the records again."""
+        with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            self._signed = {signed.subject: signed for signed in msgspec.msgpack.decode(data, type=list[Signed])}
+
+    def dump(self) -> bytes:
+        return encode(self.all())
+
+    # --- exchanging records
+
+    def all(self) -> list[Signed]:
+        return list(self._signed.values())
+
+    def signed_about(self, peer: str) -> Signed | None:
+        return self._signed.get(peer)
+
+    def serial_of(self, auditor: str) -> int:
+        """Return the highest serial of an auditor's records, or 0."""
+        return max((signed.serial for signed in self._signed.values() if signed.auditor == auditor), default=0)
+
+    def after(self, auditor: str, serial: int) -> list[Signed]:
+        """Return an auditor's records with a higher serial, in their order."""
+        later = [signed for signed in self._signed.values() if signed.auditor == auditor and signed.serial > serial]
+        return sorted(later, key=lambda signed: signed.serial)
+
+    def add(self, records: Iterable[Signed], phase: Phase, verifier: Verifier) -> bool:
+        """Add the records of the phase's auditor, and return whether any was news. Those of others are ignored.
+
+        Raises:
+            PeerMisbehaved: A signature is false. The records before it have been added.
+        """
+        auditor = auditor_of(phase)
+        has_news = False
+        try:
+            for signed in records:
+                known = self._signed.get(signed.subject)
+                is_old = known is not None and known.auditor == auditor and known.serial >= signed.serial
+                if signed.auditor != auditor or is_old:
+                    continue
+                if not signed.is_genuine(phase.first.run_id, verifier):
+                    raise PeerMisbehaved("a record that the run's auditor has not signed")
+                self._signed.pop(signed.subject, None)
+                self._signed[signed.subject] = signed
+                has_news = True
+        finally:
+            if has_news:
+                self._drop_oldest()
+        return has_news
+
+    def _drop_oldest(self) -> None:
+        members = [signed.record for signed in self._signed.values() if isinstance(signed.record, TrackRecord)]
+        named = [record for record in members if record.is_named]
+        others = [record for record in members if not record.is_named]
+        for record in [*named[:-MAX_NAMED], *others[:-MAX_OTHERS]]:
+            del self._signed[record.peer]
+
+    # --- what follows from them
+
+    def records(self, phase: Phase) -> dict[str, TrackRecord]:
+        """Return each peer's record, without the failures that the owner has pardoned up to this phase."""
+        pardons = phase.manifest.audit.pardons
+        records = {}
+        for peer, signed in self._signed.items():
+            record = signed.record
+            if isinstance(record, TrackRecord):
+                is_pardoned = record.is_named and record.failed[-1].phase < pardons.get(peer, 0)
+                records[peer] = replace(record, failed=()) if is_pardoned else record
+        return records
+
+    def removed(self, phase: Phase) -> dict[str, TrackRecord]:
+        """Return the records of the members that may not take part. The owner's machines are never among them."""
+        manifest = phase.manifest
+        if not manifest.removes_failed:
+            return {}
+        spared = {manifest.owner, manifest.audit.auditor}
+        return {peer: record for peer, record in self.records(phase).items() if record.is_named and peer not in spared}
+
+    @property
+    def activity(self) -> Activity:
+        signed = self._signed.get("")
+        return signed.record if signed is not None and isinstance(signed.record, Activity) else Activity()
+
+    @property
+    def active_at(self) -> float | None:
+        """The Unix time of :attr:`activity` on the auditor's clock, or None if no auditor has reported."""
+        signed = self._signed.get("")
+        return None if signed is None else signed.serial / 1000

@@ -1,0 +1,115 @@
+"""What an auditor signs: one record for each member that it has judged, and one about its own work."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from atoll.protocol.wire.anchor import Verifier
+from atoll.protocol.wire.identity import Signer
+from atoll.protocol.wire.messages import Natural, Peer, Ratio, Signature, encode
+from atoll.protocol.wire.transport import PeerId
+
+MAX_FAILED = 4
+"""The most failed audits in a record."""
+WITHHELD_LIMIT = 3
+"""A reducer that has withheld its evidence in so many audits in a row gets no more partitions."""
+
+Cosine = Annotated[float, msgspec.Meta(ge=-2, le=2)]
+Cause = Literal["replay", "foreign", "repeated", "tokens"]
+CAUSES: dict[Cause, str] = {
+    "replay": "its update does not match a replay of its samples",
+    "foreign": "it states samples that were not leased to it",
+    "repeated": "it states samples for which it has been credited before",
+    "tokens": "it claims more tokens than its stated samples hold",
+}
+
+
+class FailedAudit(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """The figures of one failed audit."""
+
+    phase: Natural
+    outer_step: Natural
+    cause: Cause
+    score: Cosine = 0.0
+    """How well the update has matched its replay. It is 0 if the stated samples were false."""
+    level: Cosine = 0.0
+    """The score of an honest update that the auditor has made itself."""
+
+    def __str__(self) -> str:
+        text = f"at outer step {self.outer_step}, {CAUSES[self.cause]}"
+        if self.cause != "replay":
+            return text
+        return f"{text} (a score of {self.score:.2f}, where honest work gets {self.level:.2f})"
+
+
+class TrackRecord(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="member"):
+    """What the audits of a run have found about one peer."""
+
+    peer: Peer
+    passed: Natural = 0
+    """The audits that it has passed."""
+    checked_tokens: Natural = 0
+    """Its credited tokens up to the last of those. It keeps only these if it is named."""
+    checked_step: Natural = 0
+    """The outer step of that audit, or else a step before its first work. A rewind to it undoes the unchecked work."""
+    failed: Annotated[tuple[FailedAudit, ...], msgspec.Meta(max_length=MAX_FAILED)] = ()
+    """The audits for which it is named, oldest first. A failure that was not confirmed is never published."""
+    withheld: Natural = 0
+    """The audits in a row in which it has not delivered the evidence that it held as a reducer."""
+
+    @property
+    def is_named(self) -> bool:
+        """Whether it has kept failing."""
+        return bool(self.failed)
+
+    @property
+    def is_withholding(self) -> bool:
+        return self.withheld >= WITHHELD_LIMIT
+
+    def credited(self, tokens: int) -> int:
+        """Return how many of the tokens that commits have counted for this peer are credited to it."""
+        return min(tokens, self.checked_tokens) if self.is_named else tokens
+
+
+class Activity(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="auditor"):
+    """The auditor's report on its own work. It is renewed after each audit, and every few minutes between them."""
+
+    audits: Natural = 0
+    """The audits that have ended with a verdict."""
+    skipped: Natural = 0
+    """Those that could not be judged."""
+    tokens: Natural = 0
+    """The tokens on which it has trained for all of them."""
+    seconds: Ratio = 0.0
+    """The duration of the last audit."""
+    obstacle: Annotated[str, msgspec.Meta(max_length=300)] = ""
+    """Why the last attempt has failed, or an empty string. Pass it through ``printable`` before showing it."""
+
+
+class Signed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A record with its auditor's signature. Of two about the same peer, the one with the higher serial counts."""
+
+    record: TrackRecord | Activity
+    auditor: Peer
+    serial: Natural
+    """The Unix time of signing in milliseconds, raised if necessary so that each record has a higher one."""
+    signature: Signature
+
+    @property
+    def subject(self) -> str:
+        """The peer that the record is about, or an empty string for the auditor's activity."""
+        return self.record.peer if isinstance(self.record, TrackRecord) else ""
+
+    def is_genuine(self, run_id: bytes, verifier: Verifier) -> bool:
+        return verifier.verify(PeerId(self.auditor), _signed_bytes(run_id, self.record, self.serial), self.signature)
+
+
+def sign_record(run_id: bytes, record: TrackRecord | Activity, serial: int, auditor: Signer) -> Signed:
+    """Sign a record for the run whose address has this id."""
+    return Signed(record, auditor.peer_id, serial, auditor.sign(_signed_bytes(run_id, record, serial)))
+
+
+def _signed_bytes(run_id: bytes, record: TrackRecord | Activity, serial: int) -> bytes:
+    return b"atoll audit 1\0" + run_id + encode((record, serial))

@@ -1,0 +1,58 @@
+"""The ``[audit]`` table of a manifest: who repeats the members' rounds, and what follows (docs/spec/audits.md)."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pydantic import Field, field_validator
+
+from atoll.protocol.base.validation_errors import shown
+from atoll.protocol.rules.field_marks import Since
+
+from .access_section import MAX_PEERS
+from .values import Section, Strings, check_peer_id
+
+AUDIT_PROTOCOL = 10
+
+
+class AuditSection(Section):
+    """The ``[audit]`` table. Apart from the members' statements, it changes no rule of a round or a commit."""
+
+    auditor: Annotated[str, Since(AUDIT_PROTOCOL)] = Field(
+        default="",
+        max_length=128,
+        description="peer id of the node or observer that repeats members' rounds; `atoll run audit` sets it",
+    )
+    remove: Annotated[bool, Since(AUDIT_PROTOCOL)] = Field(
+        default=False, description="whether members that keep failing their audits are removed from the run"
+    )
+    pardoned: Annotated[Strings, Since(AUDIT_PROTOCOL)] = Field(
+        default=(),
+        max_length=MAX_PEERS,
+        description="entries PEER@PHASE, each of which voids a peer's failures before that phase; "
+        "`atoll run unban` adds them",
+    )
+
+    @field_validator("auditor")
+    @classmethod
+    def _auditor(cls, value: str) -> str:
+        return value and check_peer_id(value)
+
+    @field_validator("pardoned")
+    @classmethod
+    def _pardoned(cls, entries: tuple[str, ...]) -> tuple[str, ...]:
+        for entry in entries:
+            peer, _, phase = entry.partition("@")
+            if not (phase.isascii() and phase.isdigit() and len(phase) <= 4):
+                raise ValueError(f"expected a peer id, @ and the number of a phase, found {shown(entry)}")
+            check_peer_id(peer)
+        return entries
+
+    @property
+    def pardons(self) -> dict[str, int]:
+        """For each pardoned peer, the number of the first phase in which its failures count again."""
+        pardons: dict[str, int] = {}
+        for entry in self.pardoned:
+            peer, _, phase = entry.partition("@")
+            pardons[peer] = max(int(phase), pardons.get(peer, 0))
+        return pardons
