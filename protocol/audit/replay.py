@@ -4,8 +4,8 @@ Most audits end after one replay, because the update agrees with it in direction
 test can only pass a member: others could spoil it by copying the member's update.
 
 Otherwise the auditor *calibrates*, without using anything that others have sent in this round. It trains a *control* on
-other samples, and from there a *twin* on the member's samples. The twin is an honest update with the worst handicaps of
-a member: an optimizer and a residual that the replay lacks, and an average that arrives a whole round late. The member
+other samples, and from there a *twin* on the member's samples. The twin is an honest update with the handicaps of a
+member: an optimizer and a residual that the replay lacks, and an average that arrives a whole round late. The member
 fails only if it scores far below the twin.
 """
 
@@ -25,13 +25,11 @@ from atoll.protocol.wire.messages import Span, Trained
 from atoll.protocol.wire.transport import Transport
 
 from .collection import Start
-from .scores import Parts, Window, as_sent, cosine
+from .scores import Parts, Window, as_sent, cosines, overall
 from .trainer import Trainer
 
-PASSING = 0.6
-"""An update passes with this share of the twin's score. A score grows with the square root of the real work."""
-FAILING = 0.5
-"""It fails below this share. In between, the round is not judged."""
+CLEARLY = 0.75
+"""An update passes the first test with this share of the score that the last twin had in it."""
 LOWEST_LEVEL = 0.1
 """A test in which the twin scores less cannot tell honest work from any other."""
 MIN_VALUES = 2048
@@ -51,13 +49,19 @@ class Verdict(NamedTuple):
     """What honest work scores in the test that has decided."""
 
 
-class Levels(NamedTuple):
-    """The scores of one update in the tests of a calibration."""
+class Test(NamedTuple):
+    """A comparison with a twin. Between the two shares of its ``level``, the round is not judged."""
 
-    resemblance: float
-    """Its cosine with the replay. Noise, wrong gradients and old averages have none."""
-    specificity: float
-    """How much closer it is to the replay than to the control. Another member's update is not."""
+    score: float
+    level: float
+    fails_below: float
+    passes_from: float
+
+    @property
+    def outcome(self) -> Outcome:
+        if self.score >= self.passes_from * self.level:
+            return "passed"
+        return "failed" if self.score < self.fails_below * self.level else "skipped"
 
 
 @dataclass
@@ -111,10 +115,10 @@ class Replay:
         replay = _moves(weights, await self._train(trainer, self._start.weights, spans, outer_step))
         if not _is_finite(replay):
             return Verdict("skipped")
-        score = await self._offload(cosine, self._sent, replay, self._known_without(self._member))
+        score = await self._offload(self._first_score, self._sent, replay)
         calibration.age += 1
         level = calibration.level if calibration.age <= CALIBRATION_LASTS else 1.0
-        if score >= PASSING * level:
+        if score >= CLEARLY * level:
             return Verdict("passed", score, level)
 
         previous_step = max(outer_step - self._manifest.round.fragments, 0)
@@ -130,12 +134,13 @@ class Replay:
         after = await trainer.train(weights, spans, self._trained.steps, outer_step)
         return [after[window.place].copy() for window in self._windows]
 
-    def _known_without(self, member: int) -> list[list[Floats]]:
-        """Return the directions in each window that a member could have had without training."""
-        return [
-            [*window.public, *(sent for other, sent in window.sent.items() if other != member)]
+    def _first_score(self, update: Parts, replay: Parts) -> float:
+        """Return an update's cosine with the replay, apart from all that it could have had without training."""
+        known = [
+            [*window.public, *(sent for other, sent in window.sent.items() if other != self._member)]
             for window in self._windows
         ]
+        return overall(cosines(update, replay, known), replay)
 
     def _calibrated(self, replay: Parts, control: Parts, twin: Parts, calibration: Calibration) -> Verdict:
         """Judge the update against a twin. CPU-heavy."""
@@ -144,31 +149,35 @@ class Replay:
         twin = [
             as_sent(own, earlier, codec, feedback, self._random) for own, earlier in zip(twin, control, strict=True)
         ]
-        honest = self._levels(twin, replay, control)
-        found = self._levels(self._sent, replay, control)
-        # Copies could lower the twin's score in the first test, and would then let lazy members pass it.
-        first_level = max(cosine(twin, replay, self._known_without(self._member)), honest.specificity)
-        calibration.level = first_level if honest.specificity >= LOWEST_LEVEL else 1.0
+        sent_with_replay = cosines(self._sent, replay, self._public)
+        twin_with_replay = cosines(twin, replay, self._public)
+        # Noise, wrong gradients and old averages do not resemble the replay at all. The limits are low, because the
+        # twin's optimizer is nearly as fresh as the replay's, which makes those two more alike.
+        resemblance = Test(overall(sent_with_replay, replay), overall(twin_with_replay, replay), 0.2, 0.3)
+        # Another member's update is no closer to the replay than to the control. This score grows with the square root
+        # of the real work, so a quarter of it fails. The twin carries the control's momentum, and cannot take this
+        # test itself. Its level is the part of its resemblance that the control does not share with the replay.
+        shared = np.clip(cosines(control, replay, self._public), 0, 1)
+        specific = sent_with_replay - cosines(self._sent, control, self._public)
+        specificity = Test(overall(specific, replay), overall(twin_with_replay * (1 - shared), replay), 0.55, 0.65)
+
+        # Copies could lower the twin's score in the first test, which would then pass lazy members.
+        first_level = max(self._first_score(twin, replay), specificity.level)
+        calibration.level = first_level if specificity.level >= LOWEST_LEVEL else 1.0
         calibration.age = 0
-        return verdict_of(found, honest)
-
-    def _levels(self, update: Parts, replay: Parts, control: Parts) -> Levels:
-        resemblance = cosine(update, replay, self._public)
-        return Levels(resemblance, specificity=resemblance - cosine(update, control, self._public))
+        return verdict_of([specificity, resemblance])
 
 
-def verdict_of(found: Levels, honest: Levels) -> Verdict:
-    """Judge an update by the test in which it does worst, among those that honest work clearly passes.
+def verdict_of(tests: Sequence[Test]) -> Verdict:
+    """Return the worst outcome of the tests that honest work clearly passes, with the figures of the first such test.
 
     On little data, a round sees nearly every example. Only the resemblance can then be tested.
     """
-    tests = [(score, level) for score, level in zip(found, honest, strict=True) if level >= LOWEST_LEVEL]
-    if not tests:
-        return Verdict("skipped", found.resemblance, honest.resemblance)
-    score, level = min(tests, key=lambda test: test[0] / test[1])
-    if score >= PASSING * level:
-        return Verdict("passed", score, level)
-    return Verdict("failed" if score < FAILING * level else "skipped", score, level)
+    telling = [test for test in tests if test.level >= LOWEST_LEVEL]
+    if not telling:
+        return Verdict("skipped", tests[-1].score, tests[-1].level)
+    worst = min(telling, key=lambda test: ("failed", "skipped", "passed").index(test.outcome))
+    return Verdict(worst.outcome, worst.score, worst.level)
 
 
 def windows_of(member: int, start: Start) -> list[Window]:

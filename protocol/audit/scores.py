@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from atoll.protocol.base.vectors import Floats
 from atoll.protocol.codecs import Codec
@@ -21,6 +23,7 @@ FEEDBACK_ROUNDS = 16
 
 Parts = Sequence[Floats]
 """The values of one vector in each window."""
+Cosines = NDArray[np.float64]
 
 
 @dataclass
@@ -38,22 +41,25 @@ class Window:
         return int(self.place.stop - self.place.start)
 
 
-def cosine(update: Parts, replay: Parts, ignored: Sequence[Sequence[Floats]]) -> float:
-    """Return how well an update agrees with a replay, apart from the directions that are ``ignored`` in each window.
+def cosines(update: Parts, other: Parts, ignored: Sequence[Sequence[Floats]]) -> Cosines:
+    """Return the cosine of two vectors in each window, apart from the directions that are ``ignored`` there.
 
-    A window counts only if the replay has moved it. It counts as 0 if nothing is left of the update there.
+    It is 0 where nothing is left of one of them.
     """
-    total = 0.0
-    values = 0
-    for own, repeated, directions in zip(update, replay, ignored, strict=True):
-        own_rest, repeated_rest = _projected_out(np.stack([own, repeated]), directions)
-        if repeated_rest.any():
-            total += len(own) * float(own_rest @ repeated_rest)
-            values += len(own)
-    return total / max(values, 1)
+    found = []
+    for first, second, directions in zip(update, other, ignored, strict=True):
+        first_rest, second_rest = _projected_out(np.stack([first, second]), directions)
+        found.append(first_rest @ second_rest)
+    return np.array(found)
 
 
-def _projected_out(rows: Floats, directions: Sequence[Floats]) -> np.ndarray:
+def overall(values: Cosines, replay: Parts) -> float:
+    """Return the mean of the windows' values by their sizes. Those that the replay has not moved do not count."""
+    sizes = np.array([len(part) if part.any() else 0 for part in replay])
+    return float(values @ sizes / max(sizes.sum(), 1))
+
+
+def _projected_out(rows: Floats, directions: Sequence[Floats]) -> NDArray[Any]:
     """Return the rows without their parts along the directions, each with a length of 1 or 0."""
     rest = _unit_rows(rows)
     if directions:
@@ -63,10 +69,10 @@ def _projected_out(rows: Floats, directions: Sequence[Floats]) -> np.ndarray:
     return _unit_rows(rest, VANISHED)
 
 
-def _unit_rows(rows: np.ndarray, shortest: float = 0.0) -> np.ndarray:
+def _unit_rows(rows: NDArray[Any], shortest: float = 0.0) -> NDArray[Any]:
     exact = rows.astype(np.float64)
     lengths = np.linalg.norm(exact, axis=1, keepdims=True)
-    unit: np.ndarray = exact / np.where(lengths > shortest, lengths, np.inf)
+    unit: NDArray[Any] = exact / np.where(lengths > shortest, lengths, np.inf)
     return unit
 
 

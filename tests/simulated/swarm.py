@@ -209,6 +209,7 @@ class Swarm:
     scale: Scale = UNSCALED
     batch: int = 4
     """The sample units in the step that ``steps`` times."""
+    tokens_per_unit: int = 10
     rests: bool = False
     """Whether peers stand by and pause as nodes do (:mod:`.resting`). Otherwise they follow the run meanwhile."""
     checked_means: int = 1
@@ -671,7 +672,7 @@ class Swarm:
         brought = [self.contributions.get((self.name_of(m.peer), roster.hex())) for m in body.seal.members]
         for member, what in zip(body.seal.members, brought, strict=True):
             if what is not None and not body.seal.leases and self.name_of(member.peer) not in self.ignored:
-                tokens, steps, cap = 10 * what.count, what.steps, self.manifest.round.weight_cap
+                tokens, steps, cap = self.tokens_per_unit * what.count, what.steps, self.manifest.round.weight_cap
                 if self.manifest.round.stale == "discount" and member.weight:
                     # By an age that only its peer knows: one round, or another whole number of them.
                     _, age = min((abs(min(tokens // n, cap) - member.weight), n) for n in range(1, 100))
@@ -683,8 +684,9 @@ class Swarm:
                 life = self.life(self.name_of(member.peer))
                 rounded = life.partial.get(body.fragment, 0)
                 # With rounds in flight, half a unit of a rounding can reach a later contribution: 965, then 955.
-                remainder = 5 if self.manifest.round.in_flight > 1 and any(life.rounded.values()) else 0
-                if member.weight and abs(member.weight - tokens) > max(10 * rounded, remainder):
+                is_rounded = self.manifest.round.in_flight > 1 and any(life.rounded.values())
+                remainder = self.tokens_per_unit / 2 if is_rounded else 0
+                if member.weight and abs(member.weight - tokens) > max(self.tokens_per_unit * rounded, remainder):
                     self.violations.append(f"round {body.round}: weight {member.weight} for {tokens} tokens")
                 if member.weight and abs(member.steps - steps) > rounded:
                     self.violations.append(f"round {body.round}: {member.steps} steps stated, {steps} made")

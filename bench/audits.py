@@ -1,0 +1,300 @@
+"""Measures whom audits name, and what they cost, in the simulated swarm with the node's learner.
+
+Everything but the clock and the network is the product's: the leases, the rounds with ``int2``, the evidence, the
+auditor and the removal. The auditor is an observer that is as fast as one member. The model has 30,000 parameters::
+
+    python -m bench.audits cheats honest cost --first-seed 1 --seeds 3 --json audits.json
+
+``cheats``
+    Two or four of eight members cheat for 100 rounds. Each should be named within three audits of it, and the loss
+    should end within 3 % of that of the honest members alone.
+``honest``
+    The auditor works without a pause in runs that make honest updates differ from their replays. Nobody may be named.
+    Members have a second chance, so the single failures are reported too.
+``cost``
+    Eight honest members, with and without an auditor. It should take at most 3 % of their compute, and add at most 5 %
+    to a member's traffic.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import multiprocessing
+import os
+import random
+import sysconfig
+import tempfile
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+from unittest import mock
+
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+import torch
+from tests.simulated.audited import CONDUCTS, STEP_TIME, AuditedSwarm, audited
+from tests.simulated.learning import Toy
+from tests.simulated.tickets import OWNER
+from tests.support import tiny_chat, tiny_models
+
+from atoll.protocol.audit import allowance
+
+from .support.options import rows_file
+
+Row = dict[str, Any]
+NODES = 8
+ROUNDS = 100
+LIMIT = 1e6
+"""The virtual seconds after which a run counts as stalled."""
+
+
+@contextmanager
+def scratch() -> Iterator[Path]:
+    torch.set_num_threads(1)
+    with tempfile.TemporaryDirectory() as folder:
+        yield Path(folder)
+
+
+def finish(swarm: AuditedSwarm, *faults: Awaitable[None]) -> None:
+    """Run a swarm to its end, and raise if it has broken an invariant."""
+
+    async def main() -> None:
+        tasks = [asyncio.ensure_future(fault) for fault in faults]
+        await swarm.until(lambda: False, LIMIT)
+        for task in tasks:
+            task.cancel()
+
+    swarm.network.run(main())
+    swarm.check_samples()
+    if swarm.violations:
+        raise AssertionError(swarm.violations[:3])
+
+
+# --- cheats and cost
+
+
+def run_of_eight(seed: int, cheats: int, conduct: str) -> Row:
+    """Run 100 rounds. With the conduct ``absent``, the honest members are alone, and ``unaudited`` has no auditor."""
+    with scratch() as folder:
+        toy = Toy(folder, nodes=NODES, rounds=ROUNDS, seed=seed)
+        has_auditor = conduct not in ("absent", "unaudited")
+        manifest = audited(toy.manifest) if has_auditor else toy.manifest.replace().sign(OWNER)
+        names = [f"p{number}" for number in range(NODES)]
+        conducts = {} if conduct == "absent" else dict.fromkeys(names[:cheats], conduct)
+        swarm = AuditedSwarm(manifest, seed=seed, toy=toy, conducts=conducts, log=False, checked_means=25)
+        members = names[cheats:] if conduct == "absent" else names
+        for name in members:
+            swarm.add(name)
+        swarm.add("auditor", trains=False)
+        finish(swarm)
+        named = swarm.failing()
+        transports = [swarm.life(name).peer.transport for name in members]
+        steps = [swarm.records()[name].failed[-1].outer_step for name in named]
+        return {
+            "loss": swarm.final_loss(),
+            "named": len(named & conducts.keys()),
+            "wrongly_named": len(named - conducts.keys()),
+            "most_audits": max((len(swarm.verdicts(name)) for name in conducts), default=0),
+            "last_named_at": max(steps, default=0),
+            "audits": len(swarm.audits),
+            "compute": swarm.trainer.units * toy.model.context / swarm.commits[swarm.best.id].body.tokens,
+            "bytes": [transport.bytes_sent + transport.bytes_received for transport in transports],
+        }
+
+
+def report_cheats(rows: dict[tuple[Any, ...], Row], seeds: range) -> None:
+    for cheats in 2, 4:
+        alone = [rows["eight", seed, cheats, "absent"]["loss"] for seed in seeds]
+        for conduct in cheating():
+            runs = [rows["eight", seed, cheats, conduct] for seed in seeds]
+            losses = " ".join(f"{run['loss'] / loss - 1:+.1%}" for run, loss in zip(runs, alone, strict=True))
+            print(
+                f"{cheats} of 8, {conduct:26} named {sum(run['named'] for run in runs)} of {cheats * len(runs)} within "
+                f"{max(run['most_audits'] for run in runs)} audits and {max(run['last_named_at'] for run in runs)} "
+                f"rounds, wrongly {sum(run['wrongly_named'] for run in runs)}; loss {losses}"
+            )
+
+
+def report_cost(rows: dict[tuple[Any, ...], Row], seeds: range) -> None:
+    for seed in seeds:
+        with_audits, without = rows["eight", seed, 0, "honest"], rows["eight", seed, 0, "unaudited"]
+        traffic = fmean(with_audits["bytes"]) / fmean(without["bytes"]) - 1
+        print(
+            f"seed {seed}: {with_audits['audits']} audits took {with_audits['compute']:.1%} of the members' tokens, "
+            f"and added {traffic:.1%} to a member's traffic"
+        )
+
+
+def cheating() -> tuple[str, ...]:
+    return (*CONDUCTS, "lazy, 8 times")
+
+
+# --- honest members
+
+
+@dataclass(frozen=True)
+class Case:
+    """A run of four honest members."""
+
+    flags: Callable[[Path], dict[str, Any]] = lambda folder: {}
+    """Returns options of ``atoll manifest new``, and writes the files that they name."""
+    swarm: dict[str, Any] = field(default_factory=dict)
+    hosts: dict[str, dict[str, Any]] = field(default_factory=dict)
+    fault: Callable[[AuditedSwarm, random.Random], Awaitable[None]] | None = None
+
+
+async def restart_members(swarm: AuditedSwarm, chance: random.Random) -> None:
+    while True:
+        await asyncio.sleep(chance.uniform(5, 15) * STEP_TIME)
+        swarm.restart(f"p{chance.randrange(4)}")
+
+
+async def cut_members_off(swarm: AuditedSwarm, chance: random.Random) -> None:
+    """Make one member after another miss a round or two, while it trains on."""
+    while True:
+        name = f"p{chance.randrange(4)}"
+        cut = swarm.network.cut(name, [other for other in swarm.network.hosts if other != name])
+        await asyncio.sleep(chance.uniform(10, 25) * STEP_TIME)
+        cut.heal()
+        await asyncio.sleep(15 * STEP_TIME)
+
+
+def write_topics(folder: Path) -> list[str]:
+    """Write three files of different kinds, each sorted by its lines, and return their paths."""
+    library = Path(sysconfig.get_path("stdlib"))
+    texts = {
+        "code": (library / "argparse.py").read_text() + (library / "inspect.py").read_text(),
+        "prose": (library / "pydoc_data" / "topics.py").read_text()[:200_000],
+        "words": tiny_models.sentences(4000),
+    }
+    paths = []
+    for name, text in texts.items():
+        path = folder / name / "rows.jsonl"
+        path.parent.mkdir()
+        lines = sorted(line.strip() for line in text.splitlines() if line.strip())
+        rows = [{"text": " ".join(lines[first : first + 8])} for first in range(0, len(lines), 8)]
+        path.write_text("\n".join(map(json.dumps, rows)))
+        paths.append(str(path.parent))
+    return paths
+
+
+def mixture(folder: Path) -> dict[str, Any]:
+    return {"data": [f"{path}={weight}" for path, weight in zip(write_topics(folder), (3, 2, 1), strict=True)]}
+
+
+def fine_tuning(family: str, **flags: Any) -> Callable[[Path], dict[str, Any]]:
+    """Return the options for LoRA on a tiny Hugging Face model. GPT-2 has dropout."""
+
+    def options(folder: Path) -> dict[str, Any]:
+        model = tiny_models.write_model(folder / "model", family, layers=1)
+        return {"model": str(model), "lora": 8, "data": write_topics(folder)[:2], "inner_steps": 6} | flags
+
+    return options
+
+
+def rehearsal(folder: Path) -> dict[str, Any]:
+    """Return the options for a chat model on 72 conversations, nearly all of which a round sees."""
+    model = tiny_chat.write_chat_model(folder / "model")
+    data = [str(tiny_chat.write_conversations(folder / "chats"))]
+    return {"model": str(model), "lora": 8, "data": data, "context": 64, "inner_steps": 6, "rehearse": 0.25}
+
+
+SLOW = {"upload": 300.0, "download": 3000.0}
+CASES = {
+    "unequal batches": Case(swarm={"steps": {"p0": STEP_TIME / 4, "p3": 3 * STEP_TIME}}),
+    "a slow member": Case(hosts={"p0": SLOW}),
+    "fragments": Case(lambda folder: {"fragments": 2}),
+    "late averages": Case(swarm={"bandwidth": 2500.0}, hosts={"auditor": {"upload": 1e6, "download": 1e6}}),
+    "restarts": Case(swarm={"keep_every": 5.0}, fault=restart_members),
+    "stale work": Case(fault=cut_members_off),
+    "a mixture": Case(mixture),
+    "sorted data": Case(lambda folder: {"data": write_topics(folder), "words": ["data.sampling=1"]}),
+    "AdamW": Case(lambda folder: {"optimizer": "adamw"}),
+    "dropout": Case(fine_tuning("gpt2")),
+    "rehearsal": Case(rehearsal),
+    "nf4": Case(fine_tuning("llama", base_dtype="nf4")),
+    "16-bit arithmetic": Case(swarm={"precisions": {"p0": "bfloat16", "p1": "bfloat16", "p2": "float16"}}),
+}
+
+
+def run_honest(seed: int, name: str, rounds: int) -> Row:
+    case = CASES[name]
+    with scratch() as folder, mock.patch.object(allowance, "SHARE", 1.0):
+        toy = Toy(folder, nodes=4, rounds=rounds, seed=seed, **case.flags(folder))
+        options = {"seed": seed, "toy": toy, "auditor_speed": 20.0, "log": False, "checked_means": 25} | case.swarm
+        swarm = AuditedSwarm(audited(toy.manifest), **options)
+        for host in "p0", "p1", "p2", "p3", "auditor":
+            swarm.add(host, trains=host != "auditor", **case.hosts.get(host, {}))
+        finish(swarm, *([] if case.fault is None else [case.fault(swarm, random.Random(seed))]))
+        return {
+            "named": len(swarm.failing()),
+            "withholding": sum(record.is_withholding for record in swarm.records().values()),
+            "audits": [[audit[key] for key in ("name", "outcome", "test", "score", "level")] for audit in swarm.audits],
+        }
+
+
+def report_honest(rows: dict[tuple[Any, ...], Row], seeds: range, names: list[str], rounds: int) -> None:
+    total: Counter[str] = Counter()
+    for name in names:
+        runs = [rows["honest", seed, name, rounds] for seed in seeds]
+        audits = [audit for run in runs for audit in run["audits"]]
+        counts = Counter(outcome for _, outcome, *_ in audits)
+        counts.update(named=sum(run["named"] for run in runs), withholding=sum(run["withholding"] for run in runs))
+        lowest = min((score / level for *_, score, level in audits if level > 0), default=0)
+        print(f"{name:18} {dict(+counts)}; the lowest score is {lowest:.2f} of its level")
+        total += counts
+    print(f"{'all':18} {dict(total)}")
+
+
+# --- the command
+
+
+def measure(kind: str, *arguments: Any) -> Row:
+    return run_honest(*arguments) if kind == "honest" else run_of_eight(*arguments)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("parts", nargs="+", choices=["cheats", "honest", "cost"])
+    parser.add_argument("--seeds", type=int, default=1, help="the number of seeds")
+    parser.add_argument("--first-seed", type=int, default=0, help="the first of those seeds")
+    parser.add_argument("--case", action="append", choices=CASES, help="only these cases of honest members")
+    parser.add_argument("--rounds", type=int, default=18, help="the rounds of each such case")
+    parser.add_argument("--jobs", type=int, default=2, help="the number of runs at a time")
+    parser.add_argument("--json", type=rows_file, help="keep each run in this file, and skip those that it has")
+    args = parser.parse_args()
+    seeds = range(args.first_seed, args.first_seed + args.seeds)
+    names = args.case or list(CASES)
+    wanted: list[tuple[Any, ...]] = []
+    for seed in seeds:
+        if "honest" in args.parts:
+            wanted += [("honest", seed, name, args.rounds) for name in names]
+        if "cheats" in args.parts:
+            wanted += [("eight", seed, cheats, conduct) for cheats in (2, 4) for conduct in ("absent", *cheating())]
+        if "cost" in args.parts:
+            wanted += [("eight", seed, 0, conduct) for conduct in ("honest", "unaudited")]
+    stored = json.loads(args.json.read_text()) if args.json and args.json.exists() else []
+    rows = {tuple(row["run"]): row for row in stored}
+    with ProcessPoolExecutor(args.jobs, multiprocessing.get_context("spawn")) as pool:
+        for run, future in [(run, pool.submit(measure, *run)) for run in wanted if run not in rows]:
+            rows[run] = future.result() | {"run": run}
+            print(f"done: {run}", flush=True)
+            if args.json:
+                args.json.write_text(json.dumps(list(rows.values())))
+    if "honest" in args.parts:
+        report_honest(rows, seeds, names, args.rounds)
+    if "cheats" in args.parts:
+        report_cheats(rows, seeds)
+    if "cost" in args.parts:
+        report_cost(rows, seeds)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,185 @@
+"""A simulated swarm that trains a real model, with a server and an auditor. No random fault strikes the server."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from dataclasses import dataclass, field
+from functools import partial
+
+import numpy as np
+import torch
+from blake3 import blake3
+
+from atoll.protocol.audit.auditor import Auditor
+from atoll.protocol.audit.keeper import AuditKeeper
+from atoll.protocol.base.disk import MemoryDisk
+from atoll.protocol.base.errors import Removed
+from atoll.protocol.phases.gossip import PhaseGossip
+from atoll.protocol.phases.log import PhaseLog
+from atoll.protocol.rules.counting.work import credited
+from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
+from atoll.protocol.wire.messages import hash_of
+
+from .learning import ForgingIsland, LazyIsland, LearningIsland, ReplayTrainer, ShuffledIsland, Toy
+from .steered import Subfolders
+from .swarm import Swarm
+from .tickets import BOOTSTRAP, OWNER
+
+STEP_TIME = 2.0
+"""The virtual seconds of a planned step."""
+CONDUCTS = ("noise", "noise, 8 times the tokens", "last average", "near-copy", "shuffled gradients")
+"""The ways to cheat that the targets name. There are also ``lazy, N times``, in which the member claims that much."""
+
+
+def peer_id(name):
+    return Ed25519Signer.from_seed(blake3(name.encode()).digest()).peer_id
+
+
+def audited(manifest, auditor="auditor", *, remove=True):
+    """Return a run's manifest with an auditor, who is named by its host."""
+    return manifest.replace(audit={"auditor": peer_id(auditor), "remove": remove}).sign(OWNER)
+
+
+@dataclass
+class AuditedSwarm(Swarm):
+    """``conducts`` says how members cheat, by name. An auditor is added like any peer, and may also train."""
+
+    toy: Toy | None = None
+    conducts: dict[str, str] = field(default_factory=dict)
+    precisions: dict[str, str] = field(default_factory=dict)
+    auditor_speed: float = 1.0
+    """The auditor's speed, as a multiple of a planned member's."""
+
+    def __post_init__(self):
+        super().__post_init__()
+        self.batch, self.tokens_per_unit = self.toy.inner.batch, self.toy.model.context
+        self.ignored |= set(self.conducts)
+        self.random = np.random.default_rng(self.seed)
+        torch.manual_seed(self.seed)
+        self.keepers, self.auditors = {}, {}
+        self.removals = {}
+        """The error with which each removed peer has ended."""
+        self.audits = []
+        """The fields of each ``audit`` event, with the member's name as ``name``."""
+        self.trainer = ReplayTrainer(self.toy, STEP_TIME / self.batch / self.auditor_speed)
+        self.server_disk = MemoryDisk()
+        self.server = self.network.host("server", peer_id=BOOTSTRAP.peer_id)
+        self.server.run(self.serve)
+
+    # --- peers
+
+    def add(self, name, **options):
+        return super().add(name, peer_id=peer_id(name), **options)
+
+    async def serve(self, transport):
+        await self.open_keeper("server", transport, self.server_disk)
+        await asyncio.Event().wait()
+
+    async def admit(self, name, transport):
+        with contextlib.suppress(Removed):  # The peer then ends as soon as it runs.
+            await self.open_keeper(name, transport, self.disks[name])
+
+    async def open_keeper(self, name, transport, disk):
+        signer, events = FastSigner(transport.peer_id), partial(self._note, name)
+        log = PhaseLog(self.manifest, signer)
+        gossip = await PhaseGossip(transport, log, bootstrap=[BOOTSTRAP.peer_id], events=events).__aenter__()
+        self.keepers[name] = AuditKeeper(gossip, signer, Subfolders(disk), is_bootstrap=name == "server")
+        self.auditors[name] = Auditor(self.keepers[name], self.trainer.open, self._credited)
+        await self.keepers[name].__aenter__()
+
+    def _note(self, name, event, /, **fields):
+        self.events.append((self.network.loop.time(), name, event, fields))
+        if event == "audit":
+            self.audits.append(fields | {"name": self.name_of(fields["peer"])})
+
+    async def _credited(self, manifest, body):
+        return self.tokens(hash_of(body))
+
+    def _life(self, name, transport, trains, theta0=None):
+        life = super()._life(name, transport, trains, self.toy.initial.copy)
+        run = life.peer.run
+
+        async def attended_run():
+            try:
+                async with self.keepers[name].attending(life.peer), self.auditors[name].attending(life.peer):
+                    await run()
+            except Removed as error:
+                self.removals[name] = error
+
+        life.peer.run = attended_run
+        return life
+
+    def island_for(self, name):
+        step_time, conduct = self.steps.get(name, STEP_TIME), self.conducts.get(name)
+        if conduct is None:
+            return LearningIsland(self.toy, step_time, self.precisions.get(name))
+        if conduct == "shuffled gradients":
+            return ShuffledIsland(self.toy, step_time)
+        if conduct.startswith("lazy"):
+            return LazyIsland(self.toy, step_time, one_in=int(conduct.split()[1]))
+        speed = 8 if "8 times" in conduct else 1
+        return ForgingIsland(self.toy, step_time / speed, partial(self._params, name), partial(self.forge, name))
+
+    # --- cheating
+
+    def _params(self, name):
+        return self.life(name).peer.replica.params
+
+    def forge(self, name):
+        """Return a cheat's update. It is as long as an honest one, so that clipping does not catch it."""
+        conduct = self.conducts[name]
+        honest = [other for other in self.lives if other not in self.conducts and self.life(other).island is not None]
+        victim = honest[list(self.conducts).index(name) % len(honest)] if conduct == "near-copy" else honest[0]
+        island = self.life(victim).island
+        island.progress()
+        update = self._params(victim) - island.local
+        noise = self.random.standard_normal(len(update), np.float32)
+        for index in range(self.layout.count):
+            span = self.layout.span(index)
+            noise[span] *= np.sqrt(np.mean(update[span] ** 2))
+        if conduct == "near-copy":
+            return update + np.float32(0.05) * noise
+        if conduct == "last average" and (average := self._last_average(name)) is not None:
+            return average + np.float32(0.3 * np.linalg.norm(average) / np.linalg.norm(noise)) * noise
+        return noise
+
+    def _last_average(self, name):
+        peer = self.life(name).peer
+        entry = next((entry for entry in reversed(peer.store.commits(peer.head.id)) if entry.hashes), None)
+        if entry is None:
+            return None
+        means = peer.replica.means(peer.store.commit(entry.id).body, peer.store.chunks(entry.id))
+        return None if any(mean is None for mean in means) else np.concatenate(means)
+
+    # --- results
+
+    def tokens(self, head):
+        """Return what the commits up to a head have counted for each peer id."""
+        tokens = Counter()
+        for commit in self.chain(head):
+            tokens.update(dict(zip(commit.body.seal.peers, credited(commit.body, self.manifest), strict=False)))
+        return tokens
+
+    def records(self):
+        """Return the server's records by name."""
+        return {self.name_of(peer): record for peer, record in self.keepers["server"].records().items()}
+
+    def failing(self):
+        return {name for name, record in self.records().items() if record.is_named}
+
+    def verdicts(self, name):
+        return [audit["outcome"] for audit in self.audits if audit["name"] == name]
+
+    async def until(self, condition, within=float("inf")):
+        """Wait until ``condition()`` holds or the run has ended, and return whether it holds."""
+        ends = self.network.loop.time() + within
+        while not condition() and self.best.outer_step < self.manifest.outer_steps:
+            assert self.network.loop.time() < ends, f"nothing came of it in {within:g} s"
+            await asyncio.sleep(1.0)
+        return bool(condition())
+
+    def final_loss(self):
+        peers = [lives[-1].peer for name, lives in self.lives.items() if name not in self.ignored]
+        return self.toy.evaluator.loss(max(peers, key=lambda peer: peer.head.outer_step).replica.params)

@@ -1,0 +1,185 @@
+"""Simulated islands that train a real model with the node's learner, honestly or not, under the virtual clock."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import cached_property
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from atoll.node.data.loader import open_samples
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.files import looking_in
+from atoll.node.organiser.drafts.manifest_draft import Tables
+from atoll.node.organiser.drafts.new_draft import DraftOptions, write_draft
+from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.organiser.drafts.signing import sign_draft
+from atoll.node.runtime.session import data_of
+from atoll.node.training.evaluate import Evaluator
+from atoll.node.training.learner import Learner
+from atoll.node.training.options import DeviceOptions
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.statements import first_units, units_in
+from atoll.protocol.sync.files import files_beside
+from atoll.protocol.wire.messages import Span
+
+from .island import SimulatedIsland
+
+TOY = {"width": 32, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 96}
+"""A transformer of 30,000 parameters."""
+
+
+class Toy:
+    """A new run as ``atoll manifest new`` drafts it, with its model and its samples.
+
+    ``flags`` are that command's options, and ``words`` its ``--set`` words.
+    """
+
+    def __init__(self, folder: Path, *, nodes=8, rounds=100, words=(), **flags):
+        flags = {"context": 32, "batch": 4, "inner_steps": 10, "codec": "int2"} | flags
+        sizes = [] if "model" in flags else [f"model.{key}={value}" for key, value in TOY.items()]
+        tokens = nodes * rounds * flags["inner_steps"] * flags["batch"] * flags["context"]
+        file = folder / "run.toml"
+        write_draft(file, DraftOptions(RunSettings.read(flags, [*sizes, *words]), tokens, nodes))
+        sign_draft(file, folder / "owner.key")
+        self.manifest = Manifest.load(file)
+        self._files = files_beside(file)
+        tables = Tables.of(self.manifest.model_dump())
+        self.model, self.inner = tables.model, tables.inner
+        paths = [str(path).partition("=")[0] for path in flags.get("data", ())]
+        self.data = data_of(self.manifest, paths or None)
+        with looking_in(self._files):
+            self.samples = open_samples(self.data, spec_of(self.model), folder / "cache")
+            self.initial = spec_of(self.model).initial()
+
+    def learner(self, weights, precision=None):
+        """Return a learner that trains ``weights`` in place."""
+        rules = self.manifest.round
+        with looking_in(self._files):
+            return Learner(
+                self.model, self.inner, rules.inner_steps, self.manifest.budget.rounds, self.samples, weights,
+                device="cpu", micro_batch=self.manifest.batch, fragments=rules.fragments,
+                options=DeviceOptions(compile=False, precision=precision),
+            )  # fmt: skip
+
+    @cached_property
+    def evaluator(self):
+        with looking_in(self._files):
+            return Evaluator(self.model, self.data, samples=self.samples, max_tokens=100_000)
+
+
+def units_of(spans):
+    return np.concatenate([np.arange(span.start, span.start + span.count) for span in spans])
+
+
+class LearningIsland(SimulatedIsland):
+    """An honest member."""
+
+    def __init__(self, toy, step_time, precision=None):
+        rules = toy.manifest.round
+        super().__init__(
+            len(toy.initial), step_time=step_time, batch=toy.inner.batch, tokens_per_unit=toy.model.context,
+            overlap=rules.overlap > 0, several=rules.in_flight > 1,
+        )  # fmt: skip
+        self.toy, self.precision = toy, precision
+        self.outer_step = 0
+        self.batch_units = np.zeros(0, np.int64)
+
+    @cached_property
+    def learner(self):
+        return self.toy.learner(self.local, self.precision)
+
+    def _take(self, count):
+        self.batch_units = units_of(first_units(self._spans, count))
+        return super()._take(count)
+
+    def _train(self, first):
+        self.learner.step(self.batch_units, self.outer_step, self._steps)
+
+    async def resume(self, **orders):
+        await super().resume(**orders)
+        self.outer_step = orders["outer_step"]
+
+    async def move(self, runs, **orders):
+        moved = await super().move(runs, **orders)
+        self.outer_step = orders["outer_step"]
+        return moved
+
+
+class ShuffledIsland(LearningIsland):
+    """A broken GPU: each gradient has the right values in the wrong places."""
+
+    @cached_property
+    def learner(self):
+        learner = self.toy.learner(self.local)
+        step = learner.optimizer.step
+
+        def shuffled_step(*arguments):
+            for parameter in learner.optimizer.parameters:
+                if parameter.grad is not None:
+                    parameter.grad = parameter.grad.flatten()[torch.randperm(parameter.numel())].view_as(parameter)
+            return step(*arguments)
+
+        learner.optimizer.step = shuffled_step
+        return learner
+
+
+class LazyIsland(LearningIsland):
+    """Trains on only one in so many of its samples, and claims them all."""
+
+    def __init__(self, toy, step_time, one_in):
+        super().__init__(toy, step_time / one_in)
+        self.one_in = one_in
+
+    def _train(self, first):
+        self.learner.step(self.batch_units[:: self.one_in], self.outer_step, self._steps)
+
+
+class ForgingIsland(LearningIsland):
+    """Counts steps that it never takes, and sends what ``forge`` returns for the global weights.
+
+    ``forge`` may return None, and the member then trains honestly until it returns something else.
+    """
+
+    def __init__(self, toy, step_time, params, forge, is_honest=lambda: False):
+        super().__init__(toy, step_time)
+        self._params, self._forge, self._is_honest = params, forge, is_honest
+
+    def _train(self, first):
+        if self._is_honest():
+            super()._train(first)
+
+    def _snapshot(self):
+        if self._steps and not self._is_honest():
+            self.local[:] = self._params() - self._forge()
+            if self.frozen is not None:
+                self.frozen[:] = self.local
+        return super()._snapshot()
+
+
+class ReplayTrainer:
+    """An auditor's trainer, which takes ``unit_time`` virtual seconds for each sample unit."""
+
+    def __init__(self, toy, unit_time, precision=None):
+        self.weights = toy.initial.copy()
+        self.learner = toy.learner(self.weights, precision)
+        self.unit_time = unit_time
+        self.units = 0
+
+    @contextlib.asynccontextmanager
+    async def open(self):
+        yield self
+
+    async def train(self, weights, spans, steps, outer_step):
+        if weights is not None:
+            self.weights[:] = weights
+            self.learner.optimizer.reset()
+        units = units_of([Span(span.start, span.count) for span in spans])
+        for step in range(steps):
+            self.learner.step(units[step * len(units) // steps : (step + 1) * len(units) // steps], outer_step, step)
+        self.units += len(units)
+        await asyncio.sleep(self.unit_time * units_in(spans))
+        return self.weights
