@@ -186,7 +186,7 @@ def write_topics(folder: Path) -> list[str]:
 
 
 def mixture(folder: Path) -> dict[str, Any]:
-    return {"data": [f"{path}={weight}" for path, weight in zip(write_topics(folder), (3, 2, 1), strict=True)]}
+    return {"data": [f"{path}:{weight}" for path, weight in zip(write_topics(folder), (3, 2, 1), strict=True)]}
 
 
 def fine_tuning(family: str, **flags: Any) -> Callable[[Path], dict[str, Any]]:
@@ -203,7 +203,7 @@ def rehearsal(folder: Path) -> dict[str, Any]:
     """Return the options for a chat model on 72 conversations, nearly all of which a round sees."""
     model = tiny_chat.write_chat_model(folder / "model")
     data = [str(tiny_chat.write_conversations(folder / "chats"))]
-    return {"model": str(model), "lora": 8, "data": data, "context": 64, "inner_steps": 6, "rehearse": 0.25}
+    return {"model": str(model), "lora": 8, "data": data, "context": 64, "inner_steps": 6, "batch": 2, "rehearse": 0.1}
 
 
 SLOW = {"upload": 300.0, "download": 3000.0}

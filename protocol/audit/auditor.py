@@ -32,9 +32,9 @@ from .replay import Calibration, Replay, Verdict, can_judge
 from .samples import SampleBook
 from .trainer import OpenTrainer
 
-FAILURES = 2
+FAILURES = 3
 """The failed audits for which a member is named. They are of different rounds."""
-REMEMBERED = 4
+REMEMBERED = 5
 """The number of a member's last verdicts among which those are counted."""
 MAX_DOUBTED = 1024
 """The most members whose unconfirmed failures are remembered."""
@@ -214,9 +214,10 @@ class Auditor:
         if cause == "replay":
             assert member.trained is not None
             replay = Replay(manifest, self._transport, start, number, member.trained, self._random)
+            failures = sum(earlier is not None for earlier in self._doubted.get(member.peer, ()))
             try:
                 async with self._open_trainer() as trainer:
-                    verdict = await replay.judge(trainer, self._calibration)
+                    verdict = await replay.judge(trainer, self._calibration, is_decisive=failures >= FAILURES - 1)
             finally:
                 tokens = replay.units * manifest.tokens_per_unit
                 self._allowance.spend(tokens)

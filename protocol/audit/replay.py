@@ -6,11 +6,17 @@ test can only pass a member: others could spoil it by copying the member's updat
 Otherwise the auditor *calibrates*, without using anything that others have sent in this round. It trains a *control* on
 other samples, and from there a *twin* on the member's samples. The twin is an honest update with the handicaps of a
 member: an optimizer and a residual that the replay lacks, and an average that arrives a whole round late. The member
-fails only if it scores far below the twin.
+fails only if it scores far below the twin, in one of two tests:
+
+- *Resemblance* is the cosine with the replay. Noise, wrong gradients and old averages have none.
+- *Specificity* is how much closer the update is to the replay than to a control. Another member's update is no closer.
+  It grows with the square root of the real work. A failure needs a second control, which also shows how much such
+  scores scatter in this run.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
@@ -18,18 +24,22 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 from atoll.protocol.base.vectors import Floats
-from atoll.protocol.codecs import get_codec
+from atoll.protocol.codecs import MAX_MAGNITUDE, get_codec
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.statements import units_in
 from atoll.protocol.wire.messages import Span, Trained
 from atoll.protocol.wire.transport import Transport
 
 from .collection import Start
-from .scores import Parts, Window, as_sent, cosines, overall
+from .scores import Cosines, Parts, Window, as_sent, cosines, overall
 from .trainer import Trainer
 
 CLEARLY = 0.75
 """An update passes the first test with this share of the score that the last twin had in it."""
+RESEMBLANCE = (0.2, 0.3)
+"""The shares of the twin's score below which an update fails, and from which it passes. In between, the round is not
+judged. They are low, because the twin's optimizer is nearly as fresh as the replay's, which makes those two alike."""
+SPECIFICITY = (0.55, 0.65)
 LOWEST_LEVEL = 0.1
 """A test in which the twin scores less cannot tell honest work from any other."""
 MIN_VALUES = 2048
@@ -49,29 +59,30 @@ class Verdict(NamedTuple):
     """What honest work scores in the test that has decided."""
 
 
-class Test(NamedTuple):
-    """A comparison with a twin. Between the two shares of its ``level``, the round is not judged."""
-
-    score: float
-    level: float
-    fails_below: float
-    passes_from: float
-
-    @property
-    def outcome(self) -> Outcome:
-        if self.score >= self.passes_from * self.level:
-            return "passed"
-        return "failed" if self.score < self.fails_below * self.level else "skipped"
+def verdict_of(score: float, level: float, limits: tuple[float, float], scatter: float = 0.0) -> Verdict:
+    """Compare a score with the twin's ``level``. It fails only if it would also with ``scatter`` added."""
+    fails_below, passes_from = limits
+    if score >= passes_from * level:
+        return Verdict("passed", score, level)
+    return Verdict("failed" if score + scatter < fails_below * level else "skipped", score, level)
 
 
 @dataclass
 class Calibration:
-    """What the last twin has scored in the first test."""
+    """What the last twin has scored. Before there is one, only an update that is nearly its replay can be judged."""
 
-    level: float = 1.0
-    """Before there is a twin, this is the highest possible score."""
-    age: int = CALIBRATION_LASTS
-    """The audits since then."""
+    first_score: float = 1.0
+    resemblance: float = 0.0
+    scatter: float = 0.0
+    """How far the cosines between a replay and two controls have lain apart. It is large in short rounds."""
+    age: int = 0
+    """The audits since the last twin."""
+
+    def grow_old(self) -> None:
+        self.age += 1
+        if self.age > CALIBRATION_LASTS:
+            self.first_score = 1.0
+            self.resemblance = 0.0
 
 
 class Replay:
@@ -103,81 +114,112 @@ class Replay:
         self._random = random
         self._windows = windows_of(member, start)
         self._sent = [window.sent[member] for window in self._windows]
-        self._public = [window.public for window in self._windows]
+        self._weights = [start.weights[window.place] for window in self._windows]
+        self._replay: Parts = []
         self.units = 0
         """The sample units on which the auditor has trained so far."""
 
-    async def judge(self, trainer: Trainer, calibration: Calibration) -> Verdict:
-        """Return the verdict, and renew ``calibration`` if a twin was needed. Raises like ``trainer.train``."""
-        weights = [self._start.weights[window.place] for window in self._windows]
-        spans = self._trained.spans
-        outer_step = self._start.head.outer_step
-        replay = _moves(weights, await self._train(trainer, self._start.weights, spans, outer_step))
-        if not _is_finite(replay):
-            return Verdict("skipped")
-        score = await self._offload(self._first_score, self._sent, replay)
-        calibration.age += 1
-        level = calibration.level if calibration.age <= CALIBRATION_LASTS else 1.0
-        if score >= CLEARLY * level:
-            return Verdict("passed", score, level)
+    async def judge(self, trainer: Trainer, calibration: Calibration, *, is_decisive: bool) -> Verdict:
+        """Return the verdict, and renew ``calibration`` if a twin was needed. Raises like ``trainer.train``.
 
-        previous_step = max(outer_step - self._manifest.round.fragments, 0)
-        after_control = await self._train(trainer, self._start.weights, _following(spans), previous_step)
-        control = _moves(weights, after_control)
-        twin = _moves(after_control, await self._train(trainer, None, spans, outer_step))
-        if not _is_finite(twin):
+        ``is_decisive`` says that a failure would name the member. It then needs a twin of this very round.
+        """
+        try:
+            self._replay = await self._fresh_update(trainer, self._trained.spans)
+            calibration.grow_old()
+            score = await self._offload(self._first_score, self._sent)
+            if score >= CLEARLY * calibration.first_score:
+                return Verdict("passed", score, calibration.first_score)
+            resemblance = self._cosine(self._sent, self._replay)
+            verdict = verdict_of(resemblance, calibration.resemblance, RESEMBLANCE)
+            if verdict.outcome == "failed" and verdict.level >= LOWEST_LEVEL and not is_decisive:
+                return verdict
+            return await self._calibrate(trainer, calibration, resemblance)
+        except _Diverged:
             return Verdict("skipped")
-        return await self._offload(self._calibrated, replay, control, twin, calibration)
+
+    async def _calibrate(self, trainer: Trainer, calibration: Calibration, resemblance: float) -> Verdict:
+        """Judge the update against a twin."""
+        outer_step = self._start.head.outer_step
+        other_spans = _following(self._trained.spans)
+        previous_step = max(outer_step - self._manifest.round.fragments, 0)
+        after_control = await self._train(trainer, self._start.weights, other_spans, previous_step)
+        control = _moves(self._weights, after_control)
+        trained_twin = _moves(after_control, await self._train(trainer, None, self._trained.spans, outer_step))
+        twin = await self._offload(self._as_sent, trained_twin, control)
+
+        # The twin carries this control's momentum, so its own specificity would be too low. Until there is a second
+        # control, the level is the part of its resemblance that the control does not share with the replay.
+        shared = np.clip(self._cosines(control, self._replay), 0, 1)
+        level = overall(self._cosines(twin, self._replay) * (1 - shared), self._replay)
+        # Copies could lower the twin's first score, and lazy members would then pass that test.
+        first_score = max(await self._offload(self._first_score, twin), level)
+        calibration.first_score = first_score if level >= LOWEST_LEVEL else 1.0
+        calibration.resemblance = self._cosine(twin, self._replay)
+        calibration.age = 0
+
+        if calibration.resemblance < LOWEST_LEVEL:
+            return Verdict("skipped", resemblance, calibration.resemblance)
+        general = verdict_of(resemblance, calibration.resemblance, RESEMBLANCE)
+        # On little data, a round sees nearly every example. Only the resemblance can then be tested.
+        if general.outcome == "failed" or level < LOWEST_LEVEL:
+            return general
+        with_control = self._cosine(self._sent, control)
+        specific = verdict_of(resemblance - with_control, level, SPECIFICITY)
+        if specific.outcome == "passed":
+            return specific
+
+        second = await self._fresh_update(trainer, _following(other_spans))
+        level = min(level, calibration.resemblance - self._cosine(twin, second))
+        if level < LOWEST_LEVEL:
+            return general
+        among = [self._cosine(*pair) for pair in itertools.combinations([self._replay, control, second], 2)]
+        scatter = max(among) - min(among)
+        # Three cosines can agree by chance, so the scatter of earlier audits fades only slowly.
+        calibration.scatter = max(scatter, (calibration.scatter + scatter) / 2)
+        score = resemblance - (with_control + self._cosine(self._sent, second)) / 2
+        return verdict_of(score, level, SPECIFICITY, calibration.scatter)
+
+    # --- training
+
+    async def _fresh_update(self, trainer: Trainer, spans: Sequence[Span]) -> Parts:
+        """Return the pseudo-gradient of a round from the global weights, with a fresh optimizer."""
+        after = await self._train(trainer, self._start.weights, spans, self._start.head.outer_step)
+        return _moves(self._weights, after)
 
     async def _train(self, trainer: Trainer, weights: Floats | None, spans: Sequence[Span], outer_step: int) -> Parts:
         self.units += units_in(spans)
         after = await trainer.train(weights, spans, self._trained.steps, outer_step)
-        return [after[window.place].copy() for window in self._windows]
+        parts = [after[window.place].copy() for window in self._windows]
+        if not all(np.abs(part).max() < MAX_MAGNITUDE / 4 for part in parts):  # NaN fails this too.
+            raise _Diverged
+        return parts
 
-    def _first_score(self, update: Parts, replay: Parts) -> float:
+    def _as_sent(self, twin: Parts, control: Parts) -> Parts:
+        codec = get_codec(self._manifest.codec.format)
+        feedback = 0.0 if codec.lossless else self._manifest.codec.error_feedback
+        pairs = zip(twin, control, strict=True)
+        return [as_sent(delta, earlier, codec, feedback, self._random) for delta, earlier in pairs]
+
+    # --- scores
+
+    def _first_score(self, update: Parts) -> float:
         """Return an update's cosine with the replay, apart from all that it could have had without training."""
         known = [
             [*window.public, *(sent for other, sent in window.sent.items() if other != self._member)]
             for window in self._windows
         ]
-        return overall(cosines(update, replay, known), replay)
+        return overall(cosines(update, self._replay, known), self._replay)
 
-    def _calibrated(self, replay: Parts, control: Parts, twin: Parts, calibration: Calibration) -> Verdict:
-        """Judge the update against a twin. CPU-heavy."""
-        codec = get_codec(self._manifest.codec.format)
-        feedback = 0.0 if codec.lossless else self._manifest.codec.error_feedback
-        twin = [
-            as_sent(own, earlier, codec, feedback, self._random) for own, earlier in zip(twin, control, strict=True)
-        ]
-        sent_with_replay = cosines(self._sent, replay, self._public)
-        twin_with_replay = cosines(twin, replay, self._public)
-        # Noise, wrong gradients and old averages do not resemble the replay at all. The limits are low, because the
-        # twin's optimizer is nearly as fresh as the replay's, which makes those two more alike.
-        resemblance = Test(overall(sent_with_replay, replay), overall(twin_with_replay, replay), 0.2, 0.3)
-        # Another member's update is no closer to the replay than to the control. This score grows with the square root
-        # of the real work, so a quarter of it fails. The twin carries the control's momentum, and cannot take this
-        # test itself. Its level is the part of its resemblance that the control does not share with the replay.
-        shared = np.clip(cosines(control, replay, self._public), 0, 1)
-        specific = sent_with_replay - cosines(self._sent, control, self._public)
-        specificity = Test(overall(specific, replay), overall(twin_with_replay * (1 - shared), replay), 0.55, 0.65)
+    def _cosines(self, first: Parts, second: Parts) -> Cosines:
+        return cosines(first, second, [window.public for window in self._windows])
 
-        # Copies could lower the twin's score in the first test, which would then pass lazy members.
-        first_level = max(self._first_score(twin, replay), specificity.level)
-        calibration.level = first_level if specificity.level >= LOWEST_LEVEL else 1.0
-        calibration.age = 0
-        return verdict_of([specificity, resemblance])
+    def _cosine(self, first: Parts, second: Parts) -> float:
+        return overall(self._cosines(first, second), self._replay)
 
 
-def verdict_of(tests: Sequence[Test]) -> Verdict:
-    """Return the worst outcome of the tests that honest work clearly passes, with the figures of the first such test.
-
-    On little data, a round sees nearly every example. Only the resemblance can then be tested.
-    """
-    telling = [test for test in tests if test.level >= LOWEST_LEVEL]
-    if not telling:
-        return Verdict("skipped", tests[-1].score, tests[-1].level)
-    worst = min(telling, key=lambda test: ("failed", "skipped", "passed").index(test.outcome))
-    return Verdict(worst.outcome, worst.score, worst.level)
+class _Diverged(Exception):
+    """The auditor's own training has left the range of the codecs, so it shows nothing about the member."""
 
 
 def windows_of(member: int, start: Start) -> list[Window]:
@@ -199,7 +241,3 @@ def _following(spans: Sequence[Span]) -> list[Span]:
 def _moves(before: Parts, after: Parts) -> Parts:
     """Return a pseudo-gradient."""
     return [old - new for old, new in zip(before, after, strict=True)]
-
-
-def _is_finite(parts: Parts) -> bool:
-    return all(np.isfinite(part).all() for part in parts)

@@ -49,7 +49,7 @@ class Toy:
         self._files = files_beside(file)
         tables = Tables.of(self.manifest.model_dump())
         self.model, self.inner = tables.model, tables.inner
-        paths = [str(path).partition("=")[0] for path in flags.get("data", ())]
+        paths = [str(path).partition(":")[0] for path in flags.get("data", ())]
         self.data = data_of(self.manifest, paths or None)
         with looking_in(self._files):
             self.samples = open_samples(self.data, spec_of(self.model), folder / "cache")
