@@ -231,7 +231,9 @@ class TrainerProcess(Island):
         counters = self._tally.read()
         # A step that a freeze interrupted is not in the weights, so its samples are saved as unused.
         spans = self._leases.undrawn(self._leases.last_batch if counters.ran else 0)
-        return msgspec.json.encode(SavedProgress(counters.steps, counters.tokens, counters.units, spans)).decode()
+        history = [(span.start, span.count) for span in self._leases.history(counters.finished)]
+        saved = SavedProgress(counters.steps, counters.tokens, counters.units, spans, history)
+        return msgspec.json.encode(saved).decode()
 
     def restore(self, kept: str) -> None:
         if self._orders.count > self._orders_before or self._leases.granted:
@@ -245,15 +247,13 @@ class TrainerProcess(Island):
         counters.steps, counters.tokens, counters.units = told.steps, told.tokens, told.units
         self._memory.write(counters)
         self._tally.base = counters
+        self._leases.replace_history(told.history)
         self.lease([Span(start, count) for start, count in told.spans])
 
     async def _freeze(self, order: Freeze) -> Frozen:
         """Return the child's answer. While the island is parked, the weights are already in ``local``."""
         if self.is_paused:
-            counters = self._tally.read()
-            return Frozen(
-                order.number, counters.steps, counters.tokens, counters.units, counters.drawn, counters.epoch, 0.0
-            )
+            return Frozen.of(order.number, self._tally.read(), 0.0)
         answer = await self._supervisor.ask(order)
         assert isinstance(answer, Frozen)
         self._orders.last_freeze = (answer.number, self.life)
@@ -289,6 +289,7 @@ class TrainerProcess(Island):
         elif not self._shares and not apart:
             counters = self._tally.read()
             counters.steps, counters.tokens, counters.units = answer.steps, answer.tokens, answer.units
+            counters.finished = answer.finished
             self._tally.base = counters
             if not store:
                 async with self._supervisor.write_lock:
@@ -372,6 +373,7 @@ class TrainerProcess(Island):
         await self._supervisor.change(manifest, data, is_fed=feed is not None, reset=reset)
         self._orders_before = self._orders.count
         self._leases.use(InnerConfig.from_table(manifest.inner).batch, feed)
+        self._leases.replace_history([])
         counters = self._tally.read()  # The child writes no counters until its next order.
         counters.steps = counters.tokens = counters.units = counters.skipped = 0
         counters.end_hold()
@@ -451,7 +453,8 @@ class TrainerProcess(Island):
 
     def _snapshot(self, answer: Frozen, stopped: float) -> Snapshot:
         drawn = answer.drawn if answer.epoch == self._leases.epoch else 0
-        return Snapshot(answer.steps, answer.tokens, answer.units, self._leases.granted - drawn, stopped)
+        history = self._leases.history(answer.finished)
+        return Snapshot(answer.steps, answer.tokens, answer.units, self._leases.granted - drawn, stopped, history)
 
     async def _move_here(self, runs: list[Run]) -> None:
         """Apply a move to ``local`` in the parent, because the child has its own copy of the weights or is dead."""
@@ -489,6 +492,7 @@ class TrainerProcess(Island):
             # Everything that the device learned since the last commit is lost.
             counters.steps = counters.tokens = counters.units = 0
             self._tally.discard()
+            self._leases.replace_history([])
             # The step limit restarts from zero, to bound how far the child runs ahead of a round in flight. A limit of
             # 0 steps ahead only protected the pending contribution, which is lost, so it is lifted.
             self._orders.until = self._orders.ahead or None
@@ -501,3 +505,4 @@ class TrainerProcess(Island):
                 self._tally.base.units,
             )
             counters.spent = self._tally.base.spent
+            counters.finished = self._tally.base.finished

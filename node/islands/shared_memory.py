@@ -88,6 +88,11 @@ class Counters:
     held_since: float = 0.0
     """The ``time.monotonic()`` at which the current pause began, or 0 if there is none."""
 
+    finished: int = 0
+    """The sample units of all finished steps since the peer's process started, without those that died with a child."""
+    finished_before: int = 0
+    """The value of ``finished`` when the child began to work on this lease generation."""
+
     def hold(self) -> None:
         """Record that a round is pausing training, unless a pause has already begun."""
         self.held_since = self.held_since or time.monotonic()
@@ -116,13 +121,15 @@ class Counters:
 _Natural = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
 
 
-class SavedProgress(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SavedProgress(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The counters and the unused leases, as ``[start, count]`` pairs, that are saved with the local weights."""
 
     steps: _Natural
     tokens: _Natural
     units: _Natural
     spans: list[tuple[_Natural, _Natural]]
+    history: list[tuple[_Natural, _Natural]] = []
+    """The units of the newest steps in those weights, in their order."""
 
 
 _FIELDS = len(fields(Counters))

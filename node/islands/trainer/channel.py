@@ -7,7 +7,7 @@ Progress is not sent as a message. The parent reads it from the counters in :mod
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
@@ -17,6 +17,9 @@ from atoll.protocol.base.child_process import line as line
 from atoll.protocol.base.errors import error_named as error_named
 from atoll.protocol.pipeline.compute import StepShape
 from atoll.protocol.rules.stages import Activations
+
+if TYPE_CHECKING:
+    from ..shared_memory import Counters
 
 
 class Coding(msgspec.Struct, frozen=True):
@@ -300,6 +303,12 @@ class Frozen(msgspec.Struct, tag="frozen", frozen=True):
     """The lease generation that ``drawn`` refers to."""
     stopped: float
     """Seconds for which training paused to make the copy."""
+    finished: int = 0
+
+    @classmethod
+    def of(cls, number: int, counters: Counters, stopped: float) -> Frozen:
+        work = counters.steps, counters.tokens, counters.units
+        return cls(number, *work, counters.drawn, counters.epoch, stopped, counters.finished)
 
 
 class Moved(msgspec.Struct, tag="moved", frozen=True):

@@ -12,10 +12,12 @@ from typing import NamedTuple
 
 from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.diloco.overlap import left
+from atoll.protocol.wire.messages import Span
 
 from ..shared_memory import Counters, SharedMemory
 from .channel import Grant, Resize, Revoke, ToChild
 from .lease_gate import Feed, LeaseGate, Spans
+from .unit_history import UnitHistory
 
 
 class Leases:
@@ -50,6 +52,7 @@ class Leases:
         """The spans of this generation that the child may still need."""
         self._passed = 0
         """The number of units of this generation that were drawn and then removed from ``_spans``."""
+        self._history = UnitHistory()
 
     def use(self, batch: int, feed: Feed | None) -> None:
         """Set the batch and the feed. Nothing may be leased."""
@@ -93,6 +96,8 @@ class Leases:
         while self._spans and self._passed + self._spans[0][1] <= drawn:
             self._passed += self._spans.pop(0)[1]
         self._spans += new
+        self._history.trim(self._memory.read().finished)
+        self._history.add(new)
         self.granted += sum(count for _, count in new)
         self._grant(new)
 
@@ -118,12 +123,36 @@ class Leases:
 
     def revoke(self) -> None:
         """Drop all leased units."""
+        self._settle_history()
+        self._history.revoke()
         self._begin_generation([])
         self._send(Revoke(self.epoch))
 
-    def restart(self) -> None:
-        """Start a new generation with the units that a dead child did not draw."""
-        self._begin_generation(self.undrawn())
+    def restart(self, finished: int) -> None:
+        """Start a new generation with the units that a dead child did not draw.
+
+        ``finished`` is the counter of that name for the weights that have survived the child.
+        """
+        undrawn = self.undrawn()
+        self._settle_history()
+        self._history.cut(finished)
+        self._history.add(undrawn)
+        self._begin_generation(undrawn)
+
+    def history(self, finished: int) -> tuple[Span, ...]:
+        """Return the units of the newest steps at the time when the counter ``finished`` had this value."""
+        self._settle_history()
+        return self._history.before(finished)
+
+    def replace_history(self, spans: Spans) -> None:
+        """Set the units of the finished steps. The child must not be training."""
+        self._history.reset(spans, self._memory.read().finished)
+        self._history.add(self.undrawn())
+
+    def _settle_history(self) -> None:
+        counters = self._memory.read()
+        if counters.epoch == self.epoch:
+            self._history.settle(counters.finished_before)
 
     def remaining(self) -> int:
         """Return the number of leased units that have not been drawn."""

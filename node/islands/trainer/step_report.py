@@ -46,6 +46,7 @@ class StepReport:
         counters = self._memory.read()
         counters.steps += 1
         counters.units += self._units
+        counters.finished += self._units
         counters.rate = rate
         counters.consecutive_skips = self._learner.consecutive_skips
         if counters.consecutive_skips:

@@ -308,6 +308,7 @@ class Supervisor(BaseSupervisor):
             counters = self._memory.read()
             # The child has missed any revocation that happened before it started.
             counters.epoch, counters.drawn = self._leases.epoch, 0
+            counters.finished_before = counters.finished
             counters.micro_batch = ready.micro_batch
             self._memory.write(counters)
             self._tally.is_owned, self._stepped_before = False, counters.stepping
@@ -326,8 +327,8 @@ class Supervisor(BaseSupervisor):
     def _write_off(self) -> tuple[int, int, int]:
         """Update the leases and counters to match the weights that survived. No child is running."""
         before, counters = self._tally.read(), self._memory.read()
-        self._leases.restart()
         self._hooks.on_loss(counters)
+        self._leases.restart(counters.finished)
         counters.epoch, counters.drawn, counters.begun, counters.ran = self._leases.epoch, 0, 0.0, 0.0
         counters.end_hold()
         self._memory.write(counters)

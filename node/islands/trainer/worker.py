@@ -278,6 +278,7 @@ class Worker(BaseWorker):
             self.leased, self.is_in_step = 0, False
             counters = self.memory.read()
             counters.epoch, counters.drawn = message.epoch, 0
+            counters.finished_before = counters.finished
             self.memory.write(counters)
         elif isinstance(message, Freeze):
             self.freeze(message)
@@ -361,13 +362,7 @@ class Worker(BaseWorker):
                 self.paused_seconds = 0.0
             limit = counters.steps + message.ahead
             self.set_step_limit(limit if message.until is None else min(limit, message.until))
-        took = time.monotonic() - began
-        send(
-            self.control,
-            Frozen(
-                message.number, counters.steps, counters.tokens, counters.units, counters.drawn, counters.epoch, took
-            ),
-        )
+        send(self.control, Frozen.of(message.number, counters, time.monotonic() - began))
 
     def move(self, message: Move) -> None:
         assert self.frozen is not None
