@@ -70,7 +70,7 @@ def changes_of(phase: Phase) -> Changes:
 def describe_change(key: str, pair: Mapping[str, Any], longest: int = LONGEST_VALUE) -> str:
     """Return one change as text, such as ``inner.lr: 0.02 -> 0.01``. Of a list, it names what is added and removed."""
     before, after = pair["before"], pair["after"]
-    if key in ("access.banned", "tuning.keep"):  # A manifest leaves these out while they are empty.
+    if key in ("access.banned", "tuning.keep", "audit.pardoned"):  # A manifest leaves these out while they are empty.
         before, after = before or [], after or []
     if isinstance(before, list) and isinstance(after, list):
         added, removed = [f"+{x}" for x in after if x not in before], [f"-{x}" for x in before if x not in after]
@@ -91,9 +91,22 @@ def _in_words(key: str, before: Any, after: Any) -> list[str]:
         return _peer_changes(before, after, added="added a server", removed="removed a server")
     if key == "access.banned":
         return _peer_changes(before, after, added="banned …{}", removed="unbanned …{}")
+    if key.startswith("audit."):
+        return _audit_changes(key, before, after)
     if key in _PRIVATE:
         return [_PRIVATE[key]]
     return [f"{_field_in_words(key)} from {_value_in_words(before)} to {_value_in_words(after)}"]
+
+
+def _audit_changes(key: str, before: Any, after: Any) -> list[str]:
+    if not (before or after):  # A manifest leaves out an unused table.
+        return []
+    if key == "audit.auditor":
+        return [f"…{after[-6:]} audits" if after else "nobody audits"]
+    if key == "audit.remove":
+        return [f"members that fail their audits are {'removed' if after else 'only named'}"]
+    added = [entry for entry in after or () if entry not in (before or ())]
+    return [f"pardoned …{entry.partition('@')[0][-6:]}" for entry in added]
 
 
 def _peer_changes(before: Any, after: Any, *, added: str, removed: str) -> list[str]:

@@ -90,8 +90,8 @@ def host(
     """Plan, sign and start a run, and print how volunteers join it.
 
     The server introduces newcomers, shares the data, relays for nodes behind NAT, helps with the averaging, archives
-    and anchors the run, and serves its web page. If the model fits, an observer adds the validation loss. The command
-    takes the options of `atoll plan`, `atoll bootstrap` and `atoll observe`. Unless you say otherwise, it plans for
+    and anchors the run, and serves its web page. If the model fits, an observer adds the validation loss and audits.
+    The command takes the options of `atoll plan`, `atoll bootstrap` and `atoll observe`. By default, it plans for
     nodes behind NAT with 20 Mbit/s of upload and 100 Mbit/s of download, and fine-tunes for 3 to 10 epochs.
 
     Started again with the same state folder, it resumes the run. It remembers the server's options, and those that you

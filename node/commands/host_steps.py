@@ -142,9 +142,10 @@ def _write_service(ready: ReadyHost, kind: str, terminal: _Terminal) -> None:
         "logs": written.logs,
     }
     blocks = []
-    if summary.tuning is not None:  # Nobody may read the service's log, which also says this.
-        key = shlex.quote(str(ready.host.key_file))
-        blocks += summary.tuning.blocks("ADDRESS", key, is_brief=not ready.host.given.call.verbose)
+    key = shlex.quote(str(ready.host.key_file))
+    for status in summary.tuning, summary.audits:  # Nobody may read the service's log, which also says this.
+        if status is not None:
+            blocks += status.blocks("ADDRESS", key, is_brief=not ready.host.given.call.verbose)
     blocks.append([f"{written.outcome} To start the server:", written.start])
     blocks.append(["It then prints the page's URL and the volunteers' commands:", written.logs])
     terminal.show_result(fields, paragraphs(blocks))

@@ -257,6 +257,14 @@ def plan(
     volunteer_traffic: VolunteerTrafficOption = None,
     server_traffic: ServerTrafficOption = None,
     rehearse: RehearseOption = None,
+    audit: Annotated[
+        bool | None,
+        option(
+            "--audit/--no-audit",
+            "Let the server's observer check that the members of a new run train.",
+            default="if it can do three audits an hour",
+        ),
+    ] = None,
 ) -> int:
     """Predict whether a run will work and how long it will take, and choose its settings.
 
@@ -366,6 +374,7 @@ def plan(
         expected_hours=expected_hours,
         volunteer_traffic=volunteer_traffic,
         server_traffic=server_traffic,
+        audit=audit,
     )
     with reporting(), loading_model(model):
         recommendation = recommend(flags.plan_options())
@@ -402,6 +411,7 @@ def plan(
             "server_traffic": planned.traffic and planned.traffic.to_json(),
             "volunteer_traffic": planned.run_traffic and planned.run_traffic.volunteer_json(),
             "traffic_budget_cost": round(planned.budget_cost, 4),
+            "audits": planned.audits and planned.audits.to_json(),
             "helper_rate": 8 * job.helper or None,
             "preset": options.given.model.preset,
             "presets": recommendation.to_json() if recommendation else [],

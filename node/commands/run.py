@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 WAIT = 60.0
 
 run_app = typer.Typer(
-    help="Change, tune, extend, pause, stop or rewind a live run, or ban peers. Its nodes follow by themselves.",
+    help="Change, tune, extend, pause, stop or rewind a live run, or audit and ban peers. Its nodes follow.",
     no_args_is_help=True,
 )
 
@@ -286,6 +286,49 @@ def auto_tune(
 
 
 @run_app.command()
+def audit(
+    address: AddressArgument,
+    key: KeyOption = DEFAULT_KEY,
+    auditor: Annotated[
+        str | None, option("--auditor", "The name or id of the node or observer that is to audit.", "PEER")
+    ] = None,
+    off: Annotated[bool, option("--off", "Let nobody audit.")] = False,
+    remove: Annotated[
+        bool | None,
+        option("--remove/--no-remove", "Remove members that keep failing, or only name them.", default="unchanged"),
+    ] = None,
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+    json: JsonOption = False,
+    wait: WaitOption = WAIT,
+    timeout: QueryTimeoutOption = 20.0,
+) -> int:
+    """Show or change who checks that the members train, and whether those that fail are removed.
+
+    The auditor repeats a member's round now and then, and compares. It can name any member, so choose a machine that
+    you trust. --off and --no-remove do not need the server's help. Without an option, the command shows the state,
+    which needs no key in an open run.
+
+    Examples:
+
+      atoll run audit @address
+
+      atoll run audit @address --key owner.key --auditor brave-otter
+
+      atoll run audit @address --key owner.key --no-remove
+    """
+    if off and (auditor is not None or remove):
+        raise UsageError("--off lets nobody audit; leave out --auditor and --remove")
+    from atoll.node.organiser.steering.audits import describe_audits, propose_audits, read_audits
+
+    if auditor is None and remove is None and not off:
+        read = partial(read_audits, key=key if key != DEFAULT_KEY or key.exists() else None)
+        return _show(read, describe_audits, address, timeout, as_json=json)
+    options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
+    return _steer(options, partial(propose_audits, auditor=auditor, remove=remove, off=off))
+
+
+@run_app.command()
 def extend(
     address: AddressArgument,
     settings: SettingsArgument = None,
@@ -475,7 +518,7 @@ def unban(
     wait: WaitOption = WAIT,
     timeout: QueryTimeoutOption = 20.0,
 ) -> int:
-    """Let banned peers join again.
+    """Let banned peers join again, and pardon members that have failed their audits.
 
     Examples:
 
@@ -489,7 +532,7 @@ def unban(
 
 @run_app.command()
 def bans(address: AddressArgument, json: JsonOption = False, timeout: QueryTimeoutOption = 20.0) -> int:
-    """List the banned peers of a run. This needs no key.
+    """List the banned peers of a run, and the members that have failed their audits. This needs no key.
 
     Examples:
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Annotated
 
 import msgspec
+from blake3 import blake3
 
 from atoll.node.models.catalog import local_initial
 from atoll.node.models.files import link, looking_in
@@ -21,7 +22,7 @@ from atoll.protocol.archive.history import HISTORY_FOLDER, write_initial
 from atoll.protocol.base.disk import FolderDisk, replace_file
 from atoll.protocol.base.errors import ManifestError, PeerMisbehaved, StateError
 from atoll.protocol.base.filesystem import set_aside
-from atoll.protocol.base.state_folder import folder_error, state_home
+from atoll.protocol.base.state_folder import OBSERVER_FOLDER, folder_error, state_home
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
@@ -70,6 +71,8 @@ class Settings(msgspec.Struct):
     """The run's ``tuning.until`` at the last start. Another value is newer than ``until``."""
     traffic: str = ""
     """What the plan has said of the server's traffic."""
+    audits: str = ""
+    """What the plan has said of the audits."""
 
     @property
     def needs_data_copy(self) -> bool:
@@ -144,6 +147,21 @@ class HostFolder:
     def peer_id(self) -> PeerId:
         """Return the id of the bootstrap peer, whose identity is created if necessary."""
         return load_or_create_identity(self.identity).peer_id
+
+    def observer_id(self) -> PeerId:
+        """Return the id that the server's observer has, or will have."""
+        file = self.path / OBSERVER_FOLDER / "identity.key"
+        return load_identity(file).peer_id if file.exists() else self._derived_observer().peer_id
+
+    def give_observer_identity(self) -> None:
+        """Write the observer's identity, unless it has one."""
+        file = self.path / OBSERVER_FOLDER / "identity.key"
+        load_or_create_identity(file, self._derived_observer())
+
+    def _derived_observer(self) -> Ed25519Signer:
+        """The manifest may name the observer, so the server's ``identity.key`` must be enough to restore it."""
+        secret = load_or_create_identity(self.identity).marshal()
+        return Ed25519Signer.from_seed(blake3(secret, derive_key_context="atoll host observer identity 1").digest())
 
     def load(self) -> Settings | None:
         """Return the stored settings, if there are any. Raises :class:`StateError` if they are damaged."""

@@ -91,6 +91,7 @@ class RunOptions(DateOptions):
 
     name: str | None = None
     expected_hours: str | None = None
+    audit: bool | None = None
 
     # The model
     preset: str | None = None

@@ -171,6 +171,7 @@ async def _observe(server: Server, address: RunAddress, warn: Callable[[str], No
 async def _observe_once(server: Server, address: RunAddress) -> str | None:
     """Run one observer. Return None if it reports that the run is over, and otherwise how it has ended."""
     try:
+        server.folder.give_observer_identity()
         invited = RunAddress.parse(read_address(f"@{server.folder.invitation}")) if server.has_tickets else address
         text = RunAddress(address.run_id, address.peers, invited.invitation).with_secret()
         file = server.folder.write(f"{OBSERVER_FOLDER}/address", f"{text}\n", is_secret=True)

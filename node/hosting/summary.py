@@ -23,6 +23,7 @@ from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
 
+from .auditing import AuditStatus
 from .auto_tuning import TuningStatus
 from .folder import DELEGATION_DAYS, HostFolder
 from .notifying import stored_values
@@ -49,6 +50,7 @@ class Summary:
     tuning: TuningStatus | None = None
     traffic: str = ""
     """What the plan has said of the server's traffic."""
+    audits: AuditStatus | None = None
 
     def fields(self, served: dict[str, Any]) -> dict[str, Any]:
         """Return the output of ``--json``, given that of the bootstrap peer."""
@@ -66,6 +68,8 @@ class Summary:
             "pauses_on_divergence": self._pauses,
             "tunes_itself": self.tuning is not None and self.tuning.is_active,
             "until": self.tuning and self.tuning.until,
+            "auditor": self.audits and (self.audits.manifest.audit.auditor or None),
+            "observer_peer": self.audits and self.audits.observer,
             "publish": self.options.publish,
             "sign": self._signature(RunAddress.parse(address), served["peer"]),
         }
@@ -209,6 +213,8 @@ class Summary:
             )
         if self.tuning is not None:
             blocks += self.tuning.blocks(address, self._key, is_brief=is_brief)
+        if self.audits is not None:
+            blocks += self.audits.blocks(address, self._key, is_brief=is_brief)
         if self.no_observer:
             lost = "no validation loss"
             if self.options.on_checkpoint:

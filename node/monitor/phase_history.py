@@ -8,6 +8,7 @@ from typing import Any
 
 from atoll.monitoring.phase_rows import changes_of, describe_action, describe_change
 from atoll.monitoring.recruiting import unit_of
+from atoll.protocol.audit.book import auditor_of
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import format_progress
 from atoll.protocol.membership.names import fetch_names
@@ -16,6 +17,7 @@ from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import RunAddress
 
+from .audit_state import describe_named, fetch_book, named_peers, named_rows
 from .event_lines import describe_announcement
 from .run_client import PATIENCE, RunClient
 
@@ -35,7 +37,10 @@ async def read_bans(text: str, folder: Path, timeout: float, *, quiet: bool) -> 
     client = await RunClient.open(address, folder, timeout, quiet=quiet)
     try:
         phase = (await client.phases(timeout)).newest
-        names = await fetch_names(client.transport, address.peer_ids, min(timeout, PATIENCE)) if phase.bans else {}
+        book = await fetch_book(client, phase, address.peer_ids)
+        names = {}
+        if phase.bans or (book is not None and named_peers(book, phase)):
+            names = await fetch_names(client.transport, address.peer_ids, min(timeout, PATIENCE))
     finally:
         await client.close()
     rows = [
@@ -49,7 +54,12 @@ async def read_bans(text: str, folder: Path, timeout: float, *, quiet: bool) -> 
         }
         for peer, since in phase.bans.items()
     ]
-    return {"run_id": address.run_id.hex(), "bans": rows}
+    # A server gives an empty book to those whom the run does not admit.
+    is_closed = phase.manifest.access.admit != "open" and bool(auditor_of(phase))
+    named = None
+    if book is not None and not (is_closed and book.active_at is None):
+        named = named_rows(book, phase, names)
+    return {"run_id": address.run_id.hex(), "bans": rows, "named": named}
 
 
 def describe_bans(fields: dict[str, Any]) -> list[str]:
@@ -58,7 +68,11 @@ def describe_bans(fields: dict[str, Any]) -> list[str]:
     for row in fields["bans"]:
         when = f"since outer step {row['outer_step']}, {_moment(row['time'])}" if row["time"] else "from the start"
         lines.append("  ".join(filter(None, (row["peer"], row["name"], when, row["reason"]))))
-    return lines or ["nobody is banned"]
+    named = fields.get("named", [])
+    if named is None:
+        unknown = "no server has told whom the auditor has named; `atoll run audit ADDRESS --key owner.key` asks again"
+        return [*(lines or ["nobody is banned"]), unknown]
+    return [*lines, *describe_named(named)] or ["nobody is banned"]
 
 
 def history_of(log: PhaseLog) -> dict[str, Any]:

@@ -47,6 +47,7 @@ _PREDICTED = {FLAGS[name] for name in (*_SEARCHED, *_MODEL, "from_scratch", "opt
     "round.allowance",
     "round.check",
     "round.robust",
+    "audit.auditor",
     rehearsing.KEY,
     _DENSITY,
 }

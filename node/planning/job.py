@@ -78,6 +78,8 @@ class Job:
     protocol: int = NEWEST_PROTOCOL
     """The highest protocol version that the run may need."""
     rehearsal: Rehearsal = Rehearsal()
+    is_audited: bool = False
+    """Whether the run has an auditor. That is decided after its settings, and changes only the disk space."""
 
     @property
     def fill(self) -> float:

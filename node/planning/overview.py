@@ -37,12 +37,14 @@ def plan_lines(plan: Plan) -> list[str]:
     if plan.traffic is not None:
         rows["server traffic"] = plan.traffic.describe()
         rows["server's disk"] = human_bytes(plan.server.disk(has_observer=True).total)
+    if plan.audits is not None:
+        rows["audits"] = plan.audits.describe()
     closing = "These figures are calculated. --verbose adds the settings and the assumptions."
     return [*_table(rows), *_cautions(plan), closing]
 
 
 def host_lines(plan: Plan) -> list[str]:
-    """Return what ``atoll host`` says of its plan. The server names the model and a node's needs at every start."""
+    """Return what ``atoll host`` says of its plan. The server names the model, the needs and the audits itself."""
     if not plan.found.fits:
         return plan_lines(plan)
     is_assumed = plan.options.machines is None and {"gpu", "tflops"}.isdisjoint(plan.options.machine)

@@ -32,6 +32,7 @@ from atoll.protocol.base.units import human_bytes
 from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
 
 from . import DEFAULT_NODES, DOWNTIME, MAX_TICKET_GROUP, RTT, flaws, given_settings, report, units
+from .audits import AuditPlan, Observer, plan_audits
 from .budget import Budgets, date_lines, is_short_of_data
 from .corpus import assumed_cost, data_for
 from .dates import Deadline, end_of_training, format_date
@@ -67,6 +68,7 @@ class PlanOptions:
         deadline: The end that ``--days`` or ``--until`` names.
         tokenizer_notes: What to say about the tokenizer, or None until it has been chosen.
         may_spare_helper: Whether the server may leave the averaging to nodes that reach each other.
+        observer: What the observer of ``atoll host`` can give to audits, or None for ``atoll plan``.
     """
 
     given: RunSettings
@@ -95,6 +97,8 @@ class PlanOptions:
     hours: Hours = ALWAYS
     traffic_budget: TrafficBudget = field(default_factory=TrafficBudget)
     may_spare_helper: bool = True
+    audit: bool | None = None
+    observer: Observer | None = None
 
     @classmethod
     def read(cls, arguments: Mapping[str, Any]) -> PlanOptions:
@@ -162,6 +166,8 @@ class Plan:
     budget_cost: float = 0.0
     """The share by which the traffic budgets raise the loss."""
     most_epochs: float = MANY_EPOCHS
+    audits: AuditPlan | None = None
+    """It is None if the model does not fit."""
 
     @property
     def is_written(self) -> bool:
@@ -196,7 +202,7 @@ class Plan:
         """The traffic of the volunteers and of any server, or None if the run cannot finish."""
         if not self.found.fits or math.isinf(self.found.finish):
             return None
-        return TrafficPlan(self.found, self.options.given, self.options.hours, self.options.traffic_budget)
+        return TrafficPlan(self.found, self.options.given, self.options.hours, self.options.traffic_budget, self.audits)
 
     @property
     def helper_share(self) -> float:
@@ -218,6 +224,7 @@ class Plan:
             waits=self.waits,
             traffic=self.traffic,
             node_traffic=self.run_traffic,
+            audits=self.audits,
         )
         return [*tokenizer.lines, *self.budget_lines, *text, *self._hours_lines(), *epochs, *self.short_run_lines()]
 
@@ -346,13 +353,16 @@ def make_plan(options: PlanOptions) -> Plan:
     if is_saturated and "round.silence" not in given.values:
         silence = min(math.ceil(2 * prediction.round.transfer), HOME_SILENCE)
         prediction = predict(replace(job, silence=silence), prediction.settings)
+    audits = plan_audits(prediction, given, _observer(options), options.audit) if prediction.fits else None
+    if audits is not None and audits.auditor is not None:
+        prediction = predict(replace(prediction.job, is_audited=True), prediction.settings)
     remedy = report.REMEDY
     if prediction.fits and flaws.shortfall(prediction) > 1:
         remedy = budgets.remedy(prediction, deadline=deadline, epochs=options.epochs, has_tokens=bool(options.tokens))
 
     has_output = options.output is not None
     # A draft warns about its data itself.
-    plan = Plan(options, prediction, epoch, [] if has_output else data_warnings, budget_lines, remedy)
+    plan = Plan(options, prediction, epoch, [] if has_output else data_warnings, budget_lines, remedy, audits=audits)
     plan.warnings.extend(length_warnings)
     plan.warnings.extend(fine_tuning.padding_warnings(options.tokens, prediction.job.fill))
     plan.warnings.extend((options.tokenizer_notes or Notes()).warnings)
@@ -365,6 +375,14 @@ def make_plan(options: PlanOptions) -> Plan:
     return replace(
         plan, expected=expected.machines, cautions=cautions, budget_cost=budget_cost, most_epochs=budgets.most_epochs
     )
+
+
+def _observer(options: PlanOptions) -> Observer:
+    if options.observer is not None:
+        return options.observer
+    if options.server is None:
+        return Observer(obstacle="this plan has no server")
+    return Observer(obstacle="" if options.output is None else "a draft cannot name the server's observer")
 
 
 def _rehearsing(options: PlanOptions, given: RunSettings, data: PlannedData, stages: int) -> rehearsing.Rehearsing:

@@ -18,6 +18,7 @@ from atoll.protocol.rules.pace import acceptable
 from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED
 
 from . import flaws, relay_streams
+from .audits import AuditPlan
 from .machines import Machine
 from .prediction import Job, Needs, Prediction, predict, reachable_mfu
 from .search import TARGET, bottleneck, curve, fits_in, utilisation_as_planned
@@ -244,6 +245,7 @@ def to_text(
     waits: bool = False,
     traffic: TrafficPlan | None = None,
     node_traffic: TrafficPlan | None = None,
+    audits: AuditPlan | None = None,
 ) -> list[str]:
     """Return the lines of the report. ``rates`` are the run's peak learning rates, by their keys in ``[inner]``.
 
@@ -266,6 +268,8 @@ def to_text(
         return [*lines, "", *misfit_lines(found)]
 
     rows = _rows(found, rates, server, traffic, node_traffic)
+    if audits is not None:
+        rows["audits"] = audits.describe()
     lines += ["", *(f"{name:<16}{text}" for name, text in rows.items()), ""]
     if waits:
         lines.append(f"{WAITING.capitalize()}.")

@@ -73,4 +73,5 @@ def planned_size(found: Prediction, given: RunSettings) -> RunSize:
         stages=settings.stages,
         has_tickets=values.get("access.admit") == "ticket",
         is_steerable=values.get("access.steerable", given.allows("access.steerable")),
+        is_audited=found.job.is_audited,
     )

@@ -12,14 +12,17 @@ from typing import Any, NamedTuple
 
 from atoll.monitoring.attendance.hours import ALWAYS, SLOT, WEEK_SLOTS, Hours
 from atoll.node.organiser.drafts.run_settings import NAMED_DATA, RunSettings
+from atoll.protocol.archive.disk_needs import STATEMENT_BYTES
 from atoll.protocol.base.rates import LINE_BYTES
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.codecs import get_codec
 
 from . import flaws
+from .audits import AuditPlan
 from .formats import dense_codecs
 from .lanes import stage_of
 from .needs import ACTIVATION_BYTES
+from .network import COPIES
 from .prediction import Prediction, predict
 from .search import MAX_INNER_STEPS
 from .traffic_budget import MONTH as MONTH
@@ -57,10 +60,12 @@ class NodeBytes:
     data: int
     activations: int
     """What it exchanges with the neighbouring stages on other machines."""
+    audits: int = 0
+    """The members' statements, and the contributions that it gives to the auditor."""
 
     @property
     def total(self) -> int:
-        return self.rounds + self.joins + self.data + self.activations
+        return self.rounds + self.joins + self.data + self.activations + self.audits
 
 
 @dataclass(frozen=True)
@@ -71,10 +76,12 @@ class Outbound:
     relay: int
     joins: int
     files: int
+    audits: int = 0
+    """The members' statements that it relays, and the contributions that pass from it to an auditor elsewhere."""
 
     @property
     def total(self) -> int:
-        return self.helper + self.relay + self.joins + self.files
+        return self.helper + self.relay + self.joins + self.files + self.audits
 
 
 @dataclass(frozen=True)
@@ -88,6 +95,7 @@ class TrafficPlan:
     given: RunSettings
     hours: Hours = ALWAYS
     budget: TrafficBudget = NO_BUDGET
+    audits: AuditPlan | None = None
 
     @property
     def outbound(self) -> Outbound:
@@ -97,11 +105,14 @@ class TrafficPlan:
             relay=round(LINE_BYTES * (self._averages * each.relayed + self._activation_bytes())),
             joins=round(self._join_bytes()),
             files=round(self._file_bytes()),
+            audits=round(self._relayed_statement_bytes() + self._evidence_from_server()),
         )
 
     @property
     def inbound(self) -> int:
-        return round(LINE_BYTES * self._averages * self.found.round.server_bytes.received) + self.outbound.relay
+        rounds = LINE_BYTES * self._averages * self.found.round.server_bytes.received
+        audits = self._relayed_statement_bytes() + self._evidence_from_nodes()
+        return round(rounds + audits) + self.outbound.relay
 
     def of_node(self, kind: int) -> NodeBytes:
         """Return the bytes of one of the machines with this index."""
@@ -115,7 +126,8 @@ class TrafficPlan:
         peers = found.needs[kind].peers
         data = job.data.download(job.tokens, found.replicas)
         activations = 2 * self._cut_bytes() / job.nodes  # One node sends them, and another receives them.
-        return NodeBytes(round(peers * rounds), round(peers * joins), round(data), round(activations))
+        audits = (2 * self._statement_bytes() + self._evidence_from_nodes()) / found.replicas
+        return NodeBytes(round(peers * rounds), round(peers * joins), round(data), round(activations), round(audits))
 
     @property
     def volunteer(self) -> NodeBytes:
@@ -256,6 +268,37 @@ class TrafficPlan:
         # Rounds are due by tokens, so absent nodes make them rarer and smaller, and not more.
         return found.actual_rounds * found.uptime * found.groups * found.settings.fragments * stages
 
+    def _statement_bytes(self) -> float:
+        """Return the bytes of the members' statements in the rosters that all nodes send each other."""
+        if self.audits is None or self.audits.auditor is None:
+            return 0.0
+        members = math.ceil(self.found.replicas / self.found.groups)
+        roster = members * STATEMENT_BYTES
+        return LINE_BYTES * self._averages * COPIES * members * (members - 1) * roster
+
+    def _relayed_statement_bytes(self) -> float:
+        return self._relayed_share * self._statement_bytes()
+
+    def _evidence_bytes(self) -> float:
+        """Return the bytes of the contributions that the auditor fetches."""
+        cost = None if self.audits is None else self.audits.cost
+        return 0.0 if cost is None else LINE_BYTES * self.found.actual_rounds / cost.every * cost.updates
+
+    def _evidence_from_nodes(self) -> float:
+        return (1 - self.found.round.helped) * self._evidence_bytes()
+
+    def _evidence_from_server(self) -> float:
+        if self.audits is None or self.audits.auditor != "named":
+            return 0.0
+        return self.found.round.helped * self._evidence_bytes() + self._relayed_share * self._evidence_from_nodes()
+
+    @property
+    def _relayed_share(self) -> float:
+        """The share of the pairs of nodes that need the relay."""
+        job = self.found.job
+        hidden_share = sum(machine.count for machine in job.machines if machine.is_behind_nat) / job.nodes
+        return job.relayed * hidden_share**2
+
     def _cut_bytes(self) -> float:
         """Return the bytes between the machines of all lanes. A cut carries activations one way, and gradients back."""
         job = self.found.job
@@ -264,9 +307,7 @@ class TrafficPlan:
 
     def _activation_bytes(self) -> float:
         """Return the relayed bytes between stages."""
-        job = self.found.job
-        hidden_share = sum(machine.count for machine in job.machines if machine.is_behind_nat) / job.nodes
-        return job.relayed * hidden_share**2 * self._cut_bytes()
+        return self._relayed_share * self._cut_bytes()
 
     def _join_bytes(self) -> float:
         """Return a state for each node and period of attendance, and the averages that failed nodes have missed."""

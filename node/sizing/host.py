@@ -56,6 +56,8 @@ class HostSettings:
     is_robust: bool = True
     is_checked: bool = True
     """Whether reducers keep the contributions as evidence (``round.check``)."""
+    is_audited: bool = False
+    """Whether they keep that evidence for one more round."""
 
     @classmethod
     def from_manifest(
@@ -76,6 +78,7 @@ class HostSettings:
             processes,
             is_robust=rules.robust,
             is_checked=rules.is_checked,
+            is_audited=bool(manifest.audit.auditor),
         )
 
     @property
@@ -143,7 +146,10 @@ class DiskSpace:
     model: int
     """The pretrained weights in half precision and the initial weights, which are in the cache."""
     evidence: int = 0
-    """The contributions of a full group to the rounds in flight, which a node keeps if it is the only reducer."""
+    """The contributions of a full group to the rounds in flight, which a node keeps if it is the only reducer.
+
+    In an audited run, it also keeps those of the round before.
+    """
 
     @property
     def state_folder(self) -> int:
@@ -206,6 +212,7 @@ def disk_space(shape: ModelShape, settings: HostSettings, *, is_pretrained: bool
             offloaded += vector
     initial_copy = 0 if shape.frozen else vector
     saved = settings.has_residual + (settings.fragments == 1)
+    shelves = settings.in_flight + 1 if settings.is_audited else settings.in_flight
     return DiskSpace(
         checkpoints=3 * 2 * vector,
         log=2 * settings.checkpoint_every * commit_bytes(shape, settings) + EVENTS,
@@ -214,7 +221,7 @@ def disk_space(shape: ModelShape, settings: HostSettings, *, is_pretrained: bool
         temporary=2 * vector if shape.trained > SMALL else 0,
         offloaded=offloaded,
         model=2 * shape.total + initial_copy if is_pretrained else 0,
-        evidence=settings.in_flight * _group_bytes(shape, settings) if settings.is_checked else 0,
+        evidence=shelves * _group_bytes(shape, settings) if settings.is_checked else 0,
     )
 
 

@@ -23,6 +23,8 @@ COMMIT_BYTES = 1000
 """The bytes of a commit without its members and chunks."""
 MEMBER_BYTES = 550
 """What a member adds to a commit: 300 bytes of roster entry, part, leases and vote, and 250 of lease tables."""
+STATEMENT_BYTES = 25
+"""What a member's statement of its samples adds to that in an audited run."""
 CHUNK_BYTES = 38
 """What a chunk adds to a commit, without the bitmap of its contributors."""
 ROW_BYTES = 300
@@ -56,6 +58,7 @@ class RunSize:
     is_steerable: bool = True
     exact: int = 0
     """The parameters that are sent as float32 with every codec."""
+    is_audited: bool = False
 
     @classmethod
     def from_manifest(cls, manifest: Manifest) -> RunSize:
@@ -71,6 +74,7 @@ class RunSize:
             has_tickets=manifest.access.admit == "ticket",
             is_steerable=manifest.access.steerable,
             exact=manifest.state.exact,
+            is_audited=bool(manifest.audit.auditor),
         )
 
     @property
@@ -85,6 +89,8 @@ class RunSize:
         Each chain is taken to make one lease-only commit for every outer step. Those have a roster, but no chunks.
         """
         member = MEMBER_BYTES + MAX_BADGE if self.has_tickets else MEMBER_BYTES
+        if self.is_audited:
+            member += STATEMENT_BYTES
         rosters = 2 * self.stages * (COMMIT_BYTES + self.members * member)
         chunks = math.ceil(self.parameters / self.fragments / self.chunk)
         return rosters + chunks * (CHUNK_BYTES + math.ceil(self.members / 8))

@@ -246,11 +246,12 @@ def load_identity(path: str | os.PathLike[str]) -> Ed25519Signer:
     return signer
 
 
-def load_or_create_identity(path: str | os.PathLike[str]) -> Ed25519Signer:
+def load_or_create_identity(path: str | os.PathLike[str], new: Ed25519Signer | None = None) -> Ed25519Signer:
     """Load the identity file at ``path``, first creating it with mode 0600 if it does not exist.
 
     The file holds a private key in libp2p's format, which a p2p daemon reads directly. It is created atomically and
-    never overwritten. Two processes that create it at the same time get the same identity.
+    never overwritten. Two processes that create it at the same time get the same identity. That is ``new``, or by
+    default a random one.
 
     Raises:
         StateError: The file is truncated, is not an identity, or cannot be read or written.
@@ -260,7 +261,7 @@ def load_or_create_identity(path: str | os.PathLike[str]) -> Ed25519Signer:
     if not os.path.lexists(path):
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            _create(path, Ed25519Signer.generate().marshal())
+            _create(path, (new or Ed25519Signer.generate()).marshal())
         except OSError as error:
             raise _storage_error(f"cannot create the identity file {path}", error) from None
     return load_identity(path)

@@ -98,6 +98,7 @@ class PlanFlags(SettingFlags):
     expected_hours: str | None = None
     volunteer_traffic: str | None = None
     server_traffic: str | None = None
+    audit: bool | None = None
 
     def plan_options(self) -> PlanOptions:
         from atoll.node.planning.planner import PlanOptions

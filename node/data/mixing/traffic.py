@@ -73,9 +73,13 @@ class DataCost:
             starts = max(_starts(nodes, tokens / self.epoch_tokens), 1.0)
         affordable = min(starts * self.window, DEFAULT_LIMIT + EXTRA_SHARE * needed)
         extra = max(affordable, starts * self.least_window)
-        is_kept = (1 + UNPACKED) * self.size <= self.disk
-        passes = 1 if is_kept else max(math.ceil(tokens / self.epoch_tokens), 1)
+        passes = 1 if self.is_kept else max(math.ceil(tokens / self.epoch_tokens), 1)
         return min(needed + extra, passes * self.size)
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether the default cache holds all files, so that none is downloaded twice."""
+        return (1 + UNPACKED) * self.size <= self.disk
 
     @property
     def disk(self) -> int:

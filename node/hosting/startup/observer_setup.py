@@ -16,8 +16,10 @@ from atoll.protocol.base.errors import AtollError, NetworkError, UsageError
 from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import Phase
 
 from .. import publishing
+from ..auditing import AuditStatus
 from ..options import ObserverOptions, local_paths
 from ..prompting import keep_prompts
 from .context import Host
@@ -37,6 +39,12 @@ def why_no_observer(host: Host, manifest: Manifest) -> str:
         sizes = f"about {human_bytes(needed)} of RAM, and {human_bytes(free)} are available"
         return f"the server would need {sizes}. Run `atoll observe ADDRESS` elsewhere, or add --observer"
     return ""
+
+
+def audit_status(host: Host, newest: Phase, no_observer: str) -> AuditStatus:
+    """Return who audits. The plan's words hold until the owner changes the run."""
+    planned = "" if newest.owners_count else host.settings.audits
+    return AuditStatus(newest.manifest, host.folder.observer_id(), no_observer, planned)
 
 
 def claim_repository(host: Host, manifest: Manifest, no_observer: str) -> None:

@@ -14,17 +14,19 @@ from atoll.node.organiser.drafts.signing import sign_draft
 from atoll.node.organiser.drafts.summaries import Notes
 from atoll.node.organiser.drafts.unused_settings import warn
 from atoll.node.planning import HOME_TRAFFIC, given_settings, overview
+from atoll.node.planning.audits import Observer
 from atoll.node.planning.models import planned_shape, resolved
 from atoll.node.planning.planner import Plan, PlanOptions, plan_for_host, write_plan
 from atoll.node.planning.recommendation import recommend
 from atoll.node.planning.traffic_budget import HOME_UP
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.units import human_bytes
 from atoll.protocol.libp2p.streams.rate_options import read_caps
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.versions import NEWEST_PROTOCOL
 from atoll.protocol.watch.page_texts import store_planned_traffic
 
-from .. import auto_tuning, needs
+from .. import auditing, auto_tuning, needs
 from ..options import RunOptions, ServerOptions
 from ..time_zone import with_zone
 from .context import Host
@@ -36,7 +38,7 @@ def plan_and_sign(host: Host) -> bool:
     with host.command_line.showing_progress():
         options = _complete_options(host)
         _check_least_room(host, options)  # Planning reads the data, which can take long.
-        plan = plan_for_host(options)
+        plan = plan_for_host(replace(options, observer=_observer(host, options)))
         _keep_plan(host, options, plan)
         lines = plan.lines(host.room.server_plan(plan.server.run)) if _is_verbose(host) else overview.host_lines(plan)
         _tell(host, Notes(lines, plan.warnings, cautions=lines))
@@ -44,7 +46,7 @@ def plan_and_sign(host: Host) -> bool:
         if draft is None:
             return False
         _tell(host, draft.notes)
-        _sign(host, options, draft)
+        _sign(host, plan, draft)
     if plan.run_traffic is not None:
         store_planned_traffic(host.folder.path, plan.run_traffic.describe_volunteer())
         host.settings.traffic = plan.run_traffic.describe()
@@ -107,11 +109,35 @@ def _check_least_room(host: Host, options: PlanOptions) -> None:
     host.room.spare_disk(needs.least_run(shape, stages))
 
 
+def _observer(host: Host, options: PlanOptions) -> Observer:
+    """Return what the observer can give to the audits of the new run."""
+    values = options.given.values
+    peer = host.folder.observer_id()
+    if values.get("access.admit") == "list" and peer not in values.get("access.peers", ()):
+        return Observer(obstacle=f"access.peers does not list the observer, {peer}")
+    return auditing.observer_here(host.options, host.settings.observer_memory)
+
+
+def _keep_audits(host: Host, plan: Plan) -> None:
+    if plan.audits is None:
+        return
+    host.settings.audits = plan.audits.describe()
+    cost = plan.audits.cost
+    observer = plan.options.observer
+    if plan.audits.auditor != "observer" or cost is None or observer is None:
+        return
+    if host.given.run.audit:
+        host.options = host.options.over(ServerOptions(observer=True))
+    if cost.ram > observer.ram:
+        print_warning(f"the server lacks {human_bytes(cost.ram - observer.ram)} of RAM for audits, so they may fail")
+
+
 def _keep_plan(host: Host, options: PlanOptions, plan: Plan) -> None:
     """Check the disk for the planned run, and store what a restart must know of the plan."""
     job = plan.found.job
     size = plan.server.run
     host.room.note_model(job.shape, size.stages, job.is_pretrained)
+    _keep_audits(host, plan)
     if plan.found.fits:
         host.room.fit_archive(size)
     host.settings.planned = host.given.run
@@ -126,12 +152,19 @@ def _keep_plan(host: Host, options: PlanOptions, plan: Plan) -> None:
     host.folder.save(host.settings)  # Without a run id, it marks the manifest as unfinished.
 
 
-def _sign(host: Host, options: PlanOptions, draft: Draft) -> None:
+def _sign(host: Host, plan: Plan, draft: Draft) -> None:
+    options = plan.options
     file = host.folder.manifest
     permit = _permit(host, options, draft.manifest)
+
+    def amend(manifest: Manifest) -> Manifest:
+        if plan.audits is not None and plan.audits.auditor == "observer":
+            manifest = manifest.replace(audit={"auditor": host.folder.observer_id()})
+        return permit(manifest)
+
     if options.is_tuned or options.given.model.model or _is_verbose(host):
         host.command_line.say("signing the run, which downloads the model and reads the data")
-    notes = sign_draft(file, host.key_file, permit).notes
+    notes = sign_draft(file, host.key_file, amend).notes
     # Signing repeats much of what the draft has said, some of it after the file's name.
     told = {*draft.notes.warnings, *(f"{file}: {warning}" for warning in draft.notes.warnings)}
     new_lines = [line for line in notes.lines if line not in draft.notes.lines]

@@ -36,6 +36,8 @@ def check_run(folder: HostFolder, given: HostOptions, flag_of: Callable[[str], s
     if stored is None:
         raise folder.other_run(held, "which `atoll host` did not start. To serve that one, give its --manifest")
     changed = _changed_options(folder, stored, given.run)
+    if changed == ["audit"]:
+        raise UsageError("--audit and --no-audit apply to a new run; change this one with `atoll run audit`")
     if changed:
         flag = flag_of(changed[0])
         raise folder.other_run(held, f"which was made with another {flag}. To resume it, leave that out")

@@ -211,7 +211,16 @@ class RunSettings:
             raw.get("budget", {}).pop("by", None)  # It needs rounds by tokens. `counting_tokens` sets both.
         manifest = self.counting_tokens(build_manifest(raw, **options))
         manifest = self.with_merge_rule(with_affordable_mixing(manifest, options.get("peers")))
-        return self.limit.apply(manifest, self._spelled)
+        return self.limit.apply(self._with_removal(manifest), self._spelled)
+
+    def _with_removal(self, manifest: Manifest) -> Manifest:
+        """Return ``manifest`` with the permission to remove members that fail audits, if it can ever be audited."""
+        if manifest.audit_obstacle and manifest.audit.remove:
+            raise UsageError(f"a run with {manifest.audit_obstacle} cannot be audited; leave out audit.remove")
+        is_possible = manifest.access.steerable and not manifest.audit_obstacle and self.allows("audit.remove")
+        if not is_possible or "audit.remove" in self.values:
+            return manifest
+        return manifest.replace(audit={"remove": True})
 
     def counting_tokens(self, manifest: Manifest) -> Manifest:
         """Return ``manifest`` with the features that build on counted tokens, unless they are ruled out."""
@@ -232,6 +241,7 @@ class RunSettings:
         """
         tables = manifest.model_dump(mode="json") | {"stages": manifest.stages.model_dump(mode="json")}
         tables["tuning"] = manifest.tuning.model_dump(mode="json")
+        tables["audit"] = manifest.audit.model_dump(mode="json")
         tables["budget"]["by"] = manifest.budget.by  # A dump leaves out the default.
         for key in sorted(self.values.keys() - _RESOLVED):
             found: Any = tables

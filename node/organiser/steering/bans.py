@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 
+from atoll.node.monitor.audit_state import named_peers
 from atoll.node.monitor.console import several
 from atoll.protocol.archive.influence import Influence
 from atoll.protocol.archive.restore_points import segments
 from atoll.protocol.archive.verifier import Report
+from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.base.printable import is_printable, printable, repair_text
 from atoll.protocol.membership.admission import TicketAdmission, ticket_state
@@ -22,7 +25,8 @@ from atoll.protocol.wire.transition import MAX_MESSAGE
 
 from ..verify import verify_chains
 from .live_run import Steering
-from .proposal import Proposal
+from .proposal import NothingLeft, Proposal, Withdrawal
+from .withdrawal import withdrawal_of
 
 SHORTEST = 6
 """The fewest characters of a peer id that name it. ``atoll status`` shows that many."""
@@ -51,14 +55,14 @@ def find_peer(text: str, names: Mapping[str, str], hint: str) -> str:
     if not found:
         raise UsageError(f"no peer has the name or id {text[:64]!r}; {hint}")
     if len(found) > 1:
-        listed = ", ".join(_label(peer, names) for peer in found[:LISTED])
+        listed = ", ".join(label_of(peer, names) for peer in found[:LISTED])
         if len(found) > LISTED:
             listed += ", …"
         raise UsageError(f"{text[:64]!r} fits {len(found)} peers: {listed}; give the id of one")
     return found[0]
 
 
-def _label(peer: str, names: Mapping[str, str]) -> str:
+def label_of(peer: str, names: Mapping[str, str]) -> str:
     return f"{peer} ({name})" if (name := names.get(peer)) else peer
 
 
@@ -81,7 +85,8 @@ async def propose_ban(
     remembered, lies = await asyncio.gather(fetch_names(transport, bootstrap, PATIENCE), ask_lies(transport, bootstrap))
     present = {record.peer: printable(record.name) for record in steering.records}
     banned = phase.manifest.access.banned
-    names = dict.fromkeys([*banned, *phase.manifest.access.peers, *(lie.peer for lie in lies)], "")
+    failing = named_peers(await steering.audit_book() or AuditBook(), phase)
+    names = dict.fromkeys([*banned, *failing, *phase.manifest.access.peers, *(lie.peer for lie in lies)], "")
     names |= remembered | present
     named = [find_peer(text, names, "`atoll status` shows the run's peers") for text in wanted]
     reports = await _reports(steering)
@@ -90,8 +95,8 @@ async def propose_ban(
     for peer in peers:
         if peer in bootstrap or peer == phase.first.owner:
             raise UsageError(
-                f"{_label(peer, names)} is the owner or a bootstrap peer of the run, and cannot be banned; `atoll run "
-                "set --peer` replaces bootstrap peers"
+                f"{label_of(peer, names)} is the owner or a bootstrap peer of the run, and cannot be banned; "
+                "`atoll run set --peer` replaces bootstrap peers"
             )
     if closes and phase.first.protocol < GRANTERS_PROTOCOL:
         raise UsageError("--close needs a run with protocol 5; `atoll ticket revoke` ends the whole invitation")
@@ -105,7 +110,7 @@ async def propose_ban(
     influence = Influence.of_all(report.influence for report in reports)
     proposal = await steering.set_bans([*banned, *peers, *(ticket.key for ticket in closed)], to)
     proposal.reason = reason
-    proposal.notes += [f"ban {_label(peer, names)}" for peer in peers]
+    proposal.notes += [f"ban {label_of(peer, names)}" for peer in peers]
     proposal.notes += [f"close ticket {ticket.id}; its other users stay" for ticket in closed]
     for peer in peers:
         if peer not in names and peer not in first_steps:
@@ -131,17 +136,54 @@ async def propose_ban(
 
 
 async def propose_unban(steering: Steering, wanted: Sequence[str]) -> Proposal:
-    """Propose to lift bans. It raises like :class:`Steering`."""
-    banned = (await steering.look()).manifest.access.banned
+    """Propose to lift bans, and to pardon members that the auditor has named. It raises like :class:`Steering`."""
+    phase = await steering.look()
+    banned = phase.manifest.access.banned
+    book = await steering.audit_book()
+    named = named_peers(book or AuditBook(), phase)
     remembered = await fetch_names(steering.client.transport, steering.bootstrap(), PATIENCE)
-    names, hint = {peer: remembered.get(peer, "") for peer in banned}, "`atoll run bans` lists the banned peers"
+    names = {peer: remembered.get(peer, "") for peer in (*banned, *named)}
+    hint = "`atoll run bans` lists the banned peers"
+    if book is None:
+        hint += ". No server has told whom the auditor has named; check that the bootstrap peer is up"
     peers = list(dict.fromkeys(find_peer(text, names, hint) for text in wanted))
-    if strangers := [peer for peer in peers if peer not in banned]:
+    if strangers := [peer for peer in peers if peer not in names]:
         raise UsageError(f"{strangers[0]} is not banned; {hint}")
-    proposal = await steering.set_bans([peer for peer in banned if peer not in peers])
-    proposal.notes += [f"lift the ban of {_label(peer, names)}; its volunteer can start it again" for peer in peers]
-    proposal.fields = {"action": "unban", "peers": [{"peer": peer, "name": names[peer]} for peer in peers]}
+
+    kept = [peer for peer in banned if peer not in peers]
+    pardoned = _with_pardons(phase, [peer for peer in peers if peer in named])
+    proposal: Proposal
+    try:
+        proposal = await steering.set_bans(kept, pardoned=pardoned)
+    except NothingLeft:
+        if not pardoned:
+            raise
+        # A pardon restores credit, which matters after the end too.
+        tables = {"access": {"banned": kept}, "audit": {"pardoned": pardoned}}
+        proposal = await withdrawal_of(steering, tables, banned, partial(_unban_after_end, steering, wanted))
+    for peer in peers:
+        if peer in banned:
+            proposal.notes.append(f"lift the ban of {label_of(peer, names)}; its volunteer can start it again")
+        if peer in named:
+            proposal.notes.append(f"pardon {label_of(peer, names)}; it regains its credit, and can take part again")
+    rows = [{"peer": peer, "name": names[peer], "pardoned": peer in named} for peer in peers]
+    proposal.fields = {"action": "unban", "peers": rows}
     return proposal
+
+
+async def _unban_after_end(steering: Steering, wanted: Sequence[str]) -> Withdrawal:
+    proposal = await propose_unban(steering, wanted)
+    if not isinstance(proposal, Withdrawal):
+        raise UsageError("the run has been changed meanwhile, so nothing was signed; try again")
+    return proposal
+
+
+def _with_pardons(phase: Phase, peers: Sequence[str]) -> list[str]:
+    """Return the ``audit.pardoned`` with which the next phase pardons ``peers``, or nothing if there are none."""
+    if not peers:
+        return []
+    pardons = phase.manifest.audit.pardons | dict.fromkeys(peers, phase.number + 1)
+    return [f"{peer}@{number}" for peer, number in pardons.items()]
 
 
 def _open_tickets(steering: Steering, peers: Collection[str]) -> dict[Ticket, tuple[list[str], int]]:
@@ -165,7 +207,7 @@ def _ways_back(phase: Phase, tickets: Mapping[Ticket, tuple[list[str], int]], na
         ]
     close = "; --close prevents it too, and keeps the others" if phase.first.protocol >= GRANTERS_PROTOCOL else ""
     return [
-        f"the invitation of {', '.join(_label(peer, names) for peer in holders)} has {several(left, 'use')} left, so "
+        f"the invitation of {', '.join(label_of(peer, names) for peer in holders)} has {several(left, 'use')} left, so "
         f"its holder can return under a new identity. `atoll ticket revoke ADDRESS {ticket.id} {KEY}` prevents that, "
         f"but removes everybody who has used it{close}"
         for ticket, (holders, left) in tickets.items()

@@ -18,8 +18,11 @@ from msgspec.structs import replace
 from atoll.monitoring.phase_rows import settings_of
 from atoll.node.models.config import DataConfig
 from atoll.node.models.module_config import is_module
+from atoll.node.monitor.audit_state import fetch_book
 from atoll.node.monitor.console import several
 from atoll.node.monitor.run_client import OVERDUE, TRAINERS, RunClient
+from atoll.protocol.audit.book import AuditBook
+from atoll.protocol.audit.keeper import dismiss_removed
 from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.base.printable import is_printable, repair_text
 from atoll.protocol.base.shutdown import aside
@@ -128,6 +131,22 @@ class Steering:
         self._disbelieved: Collection[str] = ()
         self.is_server = False
         """Whether the server itself proposes a change. It believes its archive, and the members check the state."""
+        self.hears_removed = False
+        """Whether the members that the auditor has removed have a say in where the run continues."""
+        self._books: dict[bytes, AuditBook | None] = {}
+        """The auditor's records, by the id of the phase in which they were fetched."""
+
+    @property
+    def phase(self) -> Phase:
+        """The newest phase."""
+        return self._log.newest
+
+    async def audit_book(self) -> AuditBook | None:
+        """Return the auditor's records, or None if no server answers."""
+        phase = self._log.newest
+        if phase.id not in self._books:
+            self._books[phase.id] = await fetch_book(self.client, phase, self.bootstrap())
+        return self._books[phase.id]
 
     def disbelieve(self, servers: Collection[str]) -> None:
         """Give these servers no say in where the run continues, because they may be stolen."""
@@ -151,7 +170,7 @@ class Steering:
         return list(dict.fromkeys(found))
 
     def _is_trusted(self, peer: str) -> bool:
-        if peer in self._distrusted:
+        if peer in self._distrusted or peer in self._transport.admission.dismissed:
             return False
         return self._log.first.box_of(peer, self._transport.passes) not in self._distrusted
 
@@ -167,11 +186,17 @@ class Steering:
         reading = (read_records(self._transport, self.client.signer, chain) for chain in phase.chain_ids)
         return [list(filter(is_present, records)) for records, _ in await asyncio.gather(*reading)]
 
+    @property
+    def _ignores_removed(self) -> bool:
+        return self._log.newest.manifest.removes_failed and not self.hears_removed
+
     async def look(self) -> Phase:
         """Find the peers of the newest phase, and return that phase."""
         phase = self._log.newest
         if phase.error is not None:
             raise phase.error
+        book = await self.audit_book() if self._ignores_removed else None
+        dismiss_removed(self._transport, book or AuditBook(), phase)
         now = self._transport.wall()
         self._records = [
             [record for record in records if now - record.issued <= OVERDUE and self._is_trusted(record.peer)]
@@ -204,7 +229,10 @@ class Steering:
 
     def state_warnings(self) -> list[str]:
         """Return whose word the last result of :meth:`bases` rests on, or why it may lack some of the run's work."""
-        return [self._finder.warning] if self._finder.warning else []
+        warnings = [self._finder.warning] if self._finder.warning else []
+        if self._ignores_removed and self._books.get(self._log.newest.id) is None:
+            warnings.append("no server has told whom the auditor has removed, so such peers may vouch for this state")
+        return warnings
 
     # --- proposals
 
@@ -259,18 +287,23 @@ class Steering:
     async def rewind(self, outer_step: int, change: Change) -> Proposal:
         return await self._propose("rewind", (await self.look()).state, change, outer_step)
 
-    async def set_bans(self, banned: Sequence[str], to: int | None = None) -> Proposal:
-        """Propose a new list of banned peers, and with ``to`` also to rewind to that outer step."""
+    async def set_bans(self, banned: Sequence[str], to: int | None = None, pardoned: Sequence[str] = ()) -> Proposal:
+        """Propose a new list of banned peers, and with ``to`` also to rewind to that outer step.
+
+        Any ``pardoned`` replace the entries of ``audit.pardoned``.
+        """
         self._distrusted = frozenset(banned)
         phase = await self.look()
         settings = phase.manifest.replace(access={"banned": list(banned)})
+        if pardoned:
+            settings = settings.replace(audit={"pardoned": list(pardoned)})
         try:
             proposal = await self._propose("set" if to is None else "rewind", phase.state, Change(), to, settings)
         except (NetworkError, UsageError) as error:
             if to is None and len(banned) > len(phase.manifest.access.banned):
                 raise type(error)(f"{error}. To ban and rewind at once, add --rewind STEP") from None
             raise
-        proposal.given = ["access.banned"]
+        proposal.given = ["access.banned", "audit.pardoned"]
         return proposal
 
     async def restorable(self, outer_step: int) -> int:
@@ -340,6 +373,9 @@ class Steering:
         proposal.warnings += [warning for warning in warnings if warning not in known]
         if (weakness := weak_quorum(settings)) and not weak_quorum(phase.manifest):
             proposal.warnings.append(f"{weakness}; raise it again when more nodes are present")
+        auditor = settings.audit.auditor
+        if auditor and phase.manifest.admits(auditor) and not settings.admits(auditor):
+            proposal.warnings.append("this shuts out the auditor; name another with `atoll run audit --auditor`")
         if is_module(settings.model) and any(key.startswith("inner.") and key != "inner.batch" for key in values):
             proposal.warnings.append("the nodes run their own training loop, which ignores [inner] unless it reads it")
         admitted = [peer for peer in self._nodes(self._records) if settings.admits(peer, self._transport.passes)]

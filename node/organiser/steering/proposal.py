@@ -34,6 +34,10 @@ from ..drafts.manifest_defaults import budget_units
 RESTART = "add inner.schedule_done=0.5 to enter the schedule again at its middle, or raise inner.final_lr"
 
 
+class NothingLeft(UsageError):
+    """The run has reached the end of the budget that a change would give it."""
+
+
 @dataclass
 class Proposal:
     """A step from the newest phase to the next, which is not signed yet.
@@ -171,7 +175,7 @@ class Proposal:
     def check(self, now: float) -> None:
         """Raise :class:`AtollError` if the step is invalid or would train nothing, and add the warnings about it."""
         if self.settings is not None and self.outer_step >= self.settings.outer_steps:
-            raise UsageError(
+            raise NothingLeft(
                 f"the run has reached outer step {self.outer_step} of {self.settings.outer_steps}, so nothing is left "
                 "to train; use `atoll run extend --rounds N`, which takes new settings too, or `atoll run stop`"
             )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 
 from atoll.protocol.base.errors import NetworkError, UsageError
@@ -23,10 +23,40 @@ async def propose_withdrawal(steering: Steering) -> Withdrawal:
     server = phase.manifest.tuning.server if pause is None else pause.delegate
     if not server:
         raise UsageError("no server may tune this run or keeps it paused, so there is nothing to withdraw")
+    withdrawal = await withdrawal_of(
+        steering, {"tuning": {"server": ""}}, [server], partial(propose_withdrawal, steering)
+    )
+    if pause is not None:
+        _end_pausing(withdrawal, server, steering.pausing_expires(pause))
+    elif _repeatable_pause(steering, phase) is not None:
+        withdrawal.notes.append("the server may still pause the run; to end that too, repeat this before you resume")
+    if phase.manifest.audit.auditor:
+        withdrawal.notes.append(
+            "the run keeps its auditor; if that may be stolen too, first run `atoll run audit --off`"
+        )
+    withdrawal.transition(steering.client.wall())
+    return withdrawal
+
+
+async def withdrawal_of(
+    steering: Steering,
+    tables: Mapping[str, Mapping[str, object]],
+    suspects: Collection[str],
+    propose_again: Callable[[], Awaitable[Withdrawal]],
+) -> Withdrawal:
+    """Propose a change of settings that can be signed in any state of the run.
+
+    Args:
+        steering: The run, at which it has looked.
+        tables: The new values.
+        suspects: The peers whose word on the run's state counts only if nobody else knows it.
+        propose_again: See :class:`Withdrawal`.
+    """
+    phase = steering.phase
     warnings: list[str] = []
-    confirmed = await _confirmed_bases(steering, server, warnings)
+    confirmed = await _confirmed_bases(steering, suspects, warnings)
     bases = confirmed or await _placeholders(steering, phase)
-    settings = phase.manifest.replace(tuning={"server": ""})
+    settings = phase.manifest.replace(**tables)
     withdrawal = Withdrawal(
         phase,
         "set",
@@ -34,10 +64,10 @@ async def propose_withdrawal(steering: Steering) -> Withdrawal:
         bases,
         bases[0].head.outer_step,
         settings,
-        given=["tuning.server"],
+        given=[f"{table}.{key}" for table, values in tables.items() for key in values],
         warnings=warnings,
         is_confirmed=bool(confirmed),
-        propose_again=partial(propose_withdrawal, steering),
+        propose_again=propose_again,
     )
     if phase.state == "running" and not confirmed:
         withdrawal.status = "paused"
@@ -48,10 +78,6 @@ async def propose_withdrawal(steering: Steering) -> Withdrawal:
         rates = withdrawal.learning_rate()
         if rates and rates["after"] == rates["end"] == 0 and not withdrawal.has_finished:
             warnings.append(f"the learning rate is zero, so the run learns nothing; in `atoll run set`, {RESTART}")
-    if pause is not None:
-        _end_pausing(withdrawal, server, steering.pausing_expires(pause))
-    elif _repeatable_pause(steering, phase) is not None:
-        withdrawal.notes.append("the server may still pause the run; to end that too, repeat this before you resume")
     withdrawal.transition(steering.client.wall())
     return withdrawal
 
@@ -67,9 +93,9 @@ def _repeatable_pause(steering: Steering, phase: Phase) -> Phase | None:
     return pauses[-1] if phase.transition.time <= steering.pausing_expires(pauses[-1]) else None
 
 
-async def _confirmed_bases(steering: Steering, server: str, warnings: list[str]) -> list[Base]:
-    """Return the newest states, if possible without the server's word, or none. Add the warnings about them."""
-    steering.disbelieve([server])
+async def _confirmed_bases(steering: Steering, suspects: Collection[str], warnings: list[str]) -> list[Base]:
+    """Return the newest states, if possible without the suspects' word, or none. Add the warnings about them."""
+    steering.disbelieve(suspects)
     phase = await steering.look()
     with contextlib.suppress(NetworkError):
         bases, reached = await steering.bases(None)

@@ -1,0 +1,93 @@
+"""Sets up a server's audits: what its observer can give to them, and what each start says."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass, replace
+
+from atoll.node.islands.device_survey import may_have_gpu, survey_devices
+from atoll.node.planning.audits import NAME_A_NODE, Observer, cannot_be_audited, cpu_with
+from atoll.node.planning.machines import GPUS, Gpu, find_gpu
+from atoll.protocol.base.errors import ResourceError, UsageError
+from atoll.protocol.base.host_limits import available_memory, cores
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.tables.audit_section import AUDIT_PROTOCOL
+
+from .options import ServerOptions
+
+UNLISTED_GPU = "rtx3050"
+"""A card that the planner does not know is taken to be as slow as this one."""
+
+
+def observer_here(options: ServerOptions, observer_memory: int) -> Observer:
+    """Return what this machine can give to audits, if the server with its observer takes so many bytes of RAM."""
+    if options.observer is False:
+        return Observer(obstacle="--no-observer was given")
+    return Observer(_device(options), available_memory() - observer_memory)
+
+
+def _device(options: ServerOptions) -> Gpu:
+    """Return the device that the observer will choose. Looking at GPUs takes seconds."""
+    name = options.device or "auto"
+    cards = []
+    if name != "cpu" and may_have_gpu():
+        with contextlib.suppress(ResourceError):  # The observer reports a broken driver.
+            cards = survey_devices().usable(name)
+    if not cards:
+        return cpu_with(min(options.threads or 1, cores()))
+    known = GPUS[UNLISTED_GPU]
+    with contextlib.suppress(UsageError):
+        known = find_gpu(cards[0].name, "--device")
+    return replace(known, gigabytes=cards[0].free / 2**30)
+
+
+@dataclass(frozen=True)
+class AuditStatus:
+    """Who audits the run of a server that is starting.
+
+    Args:
+        manifest: The run's newest settings.
+        observer: The peer id of this server's observer.
+        no_observer: Why that does not run, or an empty string.
+        planned: What the plan has said of the audits, if that still holds.
+    """
+
+    manifest: Manifest
+    observer: str
+    no_observer: str
+    planned: str = ""
+
+    @property
+    def is_named_here(self) -> bool:
+        return self.manifest.audit.auditor == self.observer
+
+    def describe(self) -> str:
+        """Return the text that follows the word "audits"."""
+        manifest = self.manifest
+        if self.is_named_here and self.no_observer:
+            return f"none, because the auditor is this server's observer, which does not run; {NAME_A_NODE}"
+        if self.planned:
+            return self.planned
+        if manifest.audit.auditor:
+            return "by the server" if self.is_named_here else f"by {manifest.audit.auditor}"
+        if manifest.audit_obstacle:
+            return f"none, because {cannot_be_audited(manifest.audit_obstacle)}"
+        if not manifest.access.steerable:
+            return "none, because the run names no auditor and cannot be steered"
+        if manifest.protocol < AUDIT_PROTOCOL:
+            return f"none, because {cannot_be_audited(f'protocol {manifest.protocol}')}"
+        return f"none; {NAME_A_NODE}"
+
+    def blocks(self, address: str, key: str, *, is_brief: bool) -> list[list[str]]:
+        """Return paragraphs for the terminal, each a sentence that commands may follow. ``key`` is quoted."""
+        manifest = self.manifest
+        blocks = [[f"Audits: {self.describe()}."]]
+        if is_brief or not manifest.access.steerable:
+            return blocks
+        command = f"atoll run audit {address} --key {key}"
+        is_possible = manifest.protocol >= AUDIT_PROTOCOL and not manifest.audit_obstacle
+        if manifest.removes_failed:
+            blocks.append(["Members that keep failing are removed. To only name them:", f"{command} --no-remove"])
+        elif is_possible and not (manifest.audit.auditor or self.no_observer):
+            blocks.append(["To let this server audit:", f"{command} --auditor {self.observer}"])
+        return blocks

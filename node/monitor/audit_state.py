@@ -1,0 +1,58 @@
+"""Reads a run's audits for ``atoll run``: who audits, what it has found, and whom it has named."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from atoll.protocol.audit.book import AuditBook, auditor_of
+from atoll.protocol.audit.keeper import fetch_audits
+from atoll.protocol.rules.phases import Phase
+from atoll.protocol.wire.transport import PeerId
+
+from .run_client import PATIENCE, RunClient
+
+
+async def fetch_book(client: RunClient, phase: Phase, servers: Sequence[PeerId]) -> AuditBook | None:
+    """Return the auditor's records, or None if no server answers."""
+    book = AuditBook()
+    has_answer = False
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(PATIENCE):
+            has_answer = await fetch_audits(client.transport, book, phase, client.signer, servers)
+    # One server may have answered while another is down.
+    return book if has_answer or book.serial_of(auditor_of(phase)) else None
+
+
+def named_peers(book: AuditBook, phase: Phase) -> list[str]:
+    """Return the members that have kept failing their audits, and are not pardoned."""
+    return [peer for peer, record in book.records(phase).items() if record.is_named]
+
+
+def named_rows(book: AuditBook, phase: Phase, names: Mapping[str, str]) -> list[dict[str, Any]]:
+    """Return those members as the field ``named`` of ``--json``."""
+    records = book.records(phase)
+    removed = book.removed(phase)
+    return [
+        {
+            "peer": peer,
+            "name": names.get(peer, ""),
+            "removed": peer in removed,
+            "passed": records[peer].passed,
+            "checked_step": records[peer].checked_step,
+            "failures": list(map(str, records[peer].failed)),
+        }
+        for peer in named_peers(book, phase)
+    ]
+
+
+def describe_named(rows: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the result of :func:`named_rows` as lines of text."""
+    lines = []
+    for row in rows:
+        outcome = f"{'removed' if row['removed'] else 'named'} for failed audits, after {row['passed']} passed"
+        lines.append("  ".join(filter(None, (row["peer"], row["name"], outcome))))
+        lines += [f"    {failure}" for failure in row["failures"]]
+    return lines

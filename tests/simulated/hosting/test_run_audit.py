@@ -1,0 +1,145 @@
+"""``atoll run audit``, ``unban`` and ``ban`` against a simulated run whose server holds an auditor's records."""
+
+import asyncio
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from atoll.monitoring.phase_rows import phase_row
+from atoll.node.organiser.steering.audits import audits_of, describe_audits, propose_audits
+from atoll.node.organiser.steering.bans import propose_ban, propose_unban
+from atoll.node.organiser.steering.changes import Change
+from atoll.protocol.audit.keeper import AuditKeeper
+from atoll.protocol.audit.records import Activity, FailedAudit, TrackRecord, sign_record
+from atoll.protocol.base.errors import ManifestError, UsageError
+from atoll.protocol.wire.identity import FastSigner
+
+from ..support.paused_run import LIES, PausedRun
+from ..support.served_run import simulated_signatures  # noqa: F401
+from ..support.terminal import NOTHING, nothing_aside  # noqa: F401
+from ..support.threads import no_threads  # noqa: F401
+
+AUDITOR = "sim-p0"
+MANY_NODES = {"round.nodes": 5}
+
+
+class NamingRun(PausedRun):
+    """Only the server has a keeper, so the removed nodes train on, as dishonest ones would."""
+
+    async def _follow(self, name, transport):
+        if name != "archive":
+            return await super()._follow(name, transport)
+        serving = asyncio.create_task(self._serve_book(transport))
+        try:
+            return await super()._follow(name, transport)
+        finally:
+            serving.cancel()
+
+    async def _serve_book(self, transport):
+        gossip = SimpleNamespace(log=self.log, transport=transport, bootstrap=[], events=lambda *_, **__: None)
+        gossip.changed = lambda phase: asyncio.Event().wait()
+        self.keeper = AuditKeeper(gossip, FastSigner(transport.peer_id), is_bootstrap=True)
+        self.keeper._act = partial(asyncio.sleep, 0)
+        async with self.keeper:
+            await asyncio.Event().wait()
+
+    def name(self, *peers):
+        phase = self.log.newest
+        failures = (FailedAudit(phase.number, 3, "replay", 0.01, 0.6),) * 2
+        records = [Activity(audits=2), *(TrackRecord(peer, failed=failures) for peer in peers)]
+        first = self.keeper.book.serial_of(AUDITOR) + 1
+        signer = FastSigner(AUDITOR)
+        signed = [sign_record(phase.first.run_id, one, serial, signer) for serial, one in enumerate(records, first)]
+        self.keeper.book.add(signed, phase, signer)
+
+    def removed(self):
+        return set(self.keeper.book.removed(self.log.newest))
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    for table in "access_section", "audit_section":
+        monkeypatch.setattr(f"atoll.protocol.rules.tables.{table}.check_peer_id", str)
+    return NamingRun(tmp_path, model={"context": 10}, round={"robust": True, "check": True})
+
+
+async def start_audits(terminal):
+    await terminal.do("set", Change.read(["protocol=10"]))
+    await terminal.run.train(2)
+    done = await terminal.do(propose_audits, auditor="p0", remove=True)
+    await terminal.run.train(2)
+    return done
+
+
+@pytest.mark.long
+def test_the_owner_names_an_auditor_pardons_a_member_and_withdraws_the_permission(run):
+    async def scenario(terminal):
+        with pytest.raises(UsageError, match="protocol=10"):
+            await terminal.do(propose_audits, auditor="p0")
+        done = await start_audits(terminal)
+        assert (done["action"], done["auditor"], done["removes"]) == ("audit", AUDITOR, True)
+        assert any("you must trust the machine of sim-p0" in warning for warning in done["warnings"])
+        assert (await run.tune(MANY_NODES)).status == "applied"
+        assert run.log.newest.manifest.removes_failed
+        with pytest.raises(ManifestError, match="`atoll run audit --off`"):
+            await terminal.do("set", Change.read(["round.check=false"]))
+
+        run.name("sim-p2")
+        shown = "\n".join(describe_audits(await audits_of(terminal.client, terminal.address, 5.0)))
+        assert "sim-p2  removed for failed audits" in shown
+        assert "a score of 0.01, where honest work gets 0.60" in shown
+        steering = await terminal.open()
+        await steering.look()
+        assert "sim-p2" not in {record.peer for record in steering.records}
+        ban = await propose_ban(steering, ["…sim-p2", "p0"])
+        assert [row["peer"] for row in ban.fields["peers"]] == ["sim-p2", AUDITOR]
+        assert any("shuts out the auditor" in warning for warning in ban.warnings)
+
+        for _ in range(2):
+            assert run.removed() == {"sim-p2"}
+            await terminal.do(propose_unban, ["sim-p2"])
+            assert run.removed() == set()
+            assert run.log.newest.manifest.audit.pardoned == (f"sim-p2@{run.log.newest.number}",)
+            assert phase_row(run.log.newest).summary.endswith("pardoned …sim-p2")
+            await run.train(2)
+            run.name("sim-p2")
+        await terminal.do(propose_audits, remove=False)
+        assert run.removed() == set()
+        with pytest.raises(UsageError, match="already"):
+            await terminal.do(propose_audits, remove=False)
+
+    run.act(scenario)
+
+
+@pytest.mark.slow
+def test_removed_peers_confirm_no_state_unless_their_removal_is_withdrawn(run):
+    async def scenario(terminal):
+        await start_audits(terminal)
+        true = await run.pause(LIES["weights"])
+        run.name("sim-p1", "sim-p2")
+        steering = await terminal.open()
+        await steering.look()
+        assert terminal.client.transport.admission.dismissed == {"sim-p1", "sim-p2"}
+        done = await terminal.do(propose_audits, remove=False)
+        assert (done["status"], run.log.newest.bases) == ("paused", (true,))
+        await terminal.do("resume", NOTHING)
+
+    run.act(scenario)
+
+
+@pytest.mark.long
+def test_a_pardon_and_a_withdrawal_are_signed_after_the_end(run):
+    async def scenario(terminal):
+        await start_audits(terminal)
+        run.name("sim-p2")
+        await terminal.do("set", Change.read([f"budget.rounds={run.outer_step() + 4}"]))
+        assert await run.until(lambda: run.outer_step() >= run.log.newest.manifest.outer_steps, 300)
+        assert (await terminal.do(propose_unban, ["sim-p2"]))["status"] == "stopped"
+        assert run.removed() == set()
+        assert (await terminal.do(propose_audits, off=True))["status"] == "stopped"
+        assert not run.log.newest.manifest.audit.auditor
+        await terminal.do("extend", NOTHING, rounds=1000)
+        await run.restart_nodes()
+
+    run.act(scenario)

@@ -1,0 +1,148 @@
+"""Who audits a run of ``atoll host``, and what the plan and the server say of it."""
+
+import json
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from atoll.__main__ import run
+from atoll.node.hosting import auditing
+from atoll.node.hosting.folder import HostFolder
+from atoll.node.hosting.options import ServerOptions
+from atoll.node.organiser.drafts.manifest_draft import read_draft
+from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.planning.audits import LONGEST_AUDIT, Observer, plan_audits
+from atoll.node.planning.machines import GPUS
+from atoll.node.planning.planner import PlanOptions, plan_for_host
+from atoll.node.training.options import Devices, Gpu
+from atoll.protocol.base.errors import UsageError
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.identity import Ed25519Signer, load_identity
+from tests.real.harness import text_folder
+from tests.support.hosting import SMALL
+
+PEER = Ed25519Signer.from_seed(bytes(32)).peer_id
+FIXED = {"batch": 8, "inner_steps": 40, "codec": "int8", "fragments": 1, "overlap": 0, "nodes": 8, "tokens": 10**9}
+
+
+@pytest.fixture(autouse=True)
+def roomy_cpu_server(monkeypatch):
+    monkeypatch.setattr(auditing, "may_have_gpu", lambda: False)
+    monkeypatch.setattr(auditing, "available_memory", lambda: 16e9)
+
+
+@pytest.fixture
+def small(tmp_path):
+    return [*SMALL, "--data", text_folder(tmp_path / "text"), "--tokenizer", "bytes", "--skip-check"]
+
+
+def planned(preset="demo", **options):
+    return plan_for_host(PlanOptions.read({"preset": preset, **FIXED, **options}))
+
+
+@pytest.mark.slow
+def test_the_observer_audits_a_small_run_and_keeps_its_identity_without_its_folder(host, small):
+    said = host(*small).out
+    audit = Manifest.load("server/run.toml").audit
+    assert audit.remove
+    assert "Audits: by the server, every " in said
+
+    folder = HostFolder(Path("server").absolute())
+    for _ in range(2):
+        folder.give_observer_identity()
+        assert load_identity("server/observer/identity.key").peer_id == audit.auditor != folder.peer_id()
+        shutil.rmtree("server/observer")
+    assert json.loads(host("--json").out)["auditor"] == audit.auditor
+    assert "change this one with `atoll run audit`" in host("--no-audit").err
+    assert "this server's observer, which does not run" in host("--no-observer").out
+    assert f"Audits: by {audit.auditor}" in host("--manifest", "server/run.toml", "--skip-check", state="second").out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("words", "reason"), [("--no-observer", "--no-observer was given"), ("--set access.admit=list", "does not list")]
+)
+def test_a_run_without_an_auditor_says_why_and_still_has_the_permission(host, small, words, reason):
+    Path("server").mkdir()
+    listed = [f"--set=access.peers={HostFolder(Path('server')).peer_id()},{PEER}"] if "list" in words else []
+    said = host(*small, *words.split(), *listed).out
+    audit = Manifest.load("server/run.toml").audit
+    assert (audit.auditor, audit.remove) == ("", True)
+    assert reason in said
+    assert "`atoll run audit` can name a node" in said
+
+
+def test_an_observer_audits_only_if_it_is_fast_enough_and_has_the_memory():
+    found = planned("150m").found
+
+    def audits(observer, is_wanted=None):
+        return plan_audits(found, RunSettings(), observer, is_wanted)
+
+    assert "one would take the server" in audits(Observer()).reason
+    assert audits(Observer(), is_wanted=True).cost.seconds > LONGEST_AUDIT
+    card = Observer(GPUS["rtx3060"])
+    assert audits(card).auditor == "observer"
+    assert "lacks 1.0 GB of RAM" in audits(replace(card, ram=audits(card).cost.ram - 1e9)).reason
+    assert "does not fit" in audits(Observer(replace(card.device, gigabytes=1))).reason
+    assert audits(card, is_wanted=False).auditor is None
+    with pytest.raises(UsageError, match="--audit needs the server's observer, but it is off"):
+        audits(Observer(obstacle="it is off"), is_wanted=True)
+
+
+def test_the_server_counts_on_the_device_that_its_observer_will_use(monkeypatch):
+    def device(name, **options):
+        cards = Devices(gpus=(Gpu("cuda:0", name, 2**33, 2**32, "bfloat16"),))
+        monkeypatch.setattr(auditing, "survey_devices", lambda: cards)
+        return auditing.observer_here(ServerOptions(**options), 0).device
+
+    monkeypatch.setattr(auditing, "may_have_gpu", lambda: True)
+    assert device("NVIDIA GeForce RTX 4090") == replace(GPUS["rtx4090"], gigabytes=4)
+    assert device("Some Future Card").name == auditing.UNLISTED_GPU
+    assert device("NVIDIA GeForce RTX 4090", device="cpu").name == "cpu"
+
+
+def test_a_plan_counts_what_audits_add():
+    without = planned(audit=False, open_ports=True, helper_rate="1Mbit")
+    audited = planned(open_ports=True, helper_rate="1Mbit")
+    assert audited.audits.auditor == "observer"
+    assert without.traffic.volunteer.total < audited.traffic.volunteer.total < 1.1 * without.traffic.volunteer.total
+    assert audited.traffic.inbound > without.traffic.inbound
+    assert audited.found.needs[0].disk > without.found.needs[0].disk
+    assert audited.server.run.commit_bytes > without.server.run.commit_bytes
+    elsewhere = planned(open_ports=True, helper_rate="1Mbit", settings=[f"audit.auditor={PEER}"])
+    assert elsewhere.traffic.outbound.audits > audited.traffic.outbound.audits
+
+
+@pytest.mark.parametrize(
+    ("words", "obstacle"),
+    [
+        ("--data private", "private data"),
+        ("--stages 2", "stages"),
+        ("--set round.check=false", "round.check = false"),
+        ("--set round.robust=false", "round.robust = false"),
+    ],
+)
+@pytest.mark.slow_after(1)
+def test_a_run_that_cannot_be_audited_says_so_and_refuses_an_auditor(words, obstacle, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    data = "" if "--data" in words else f"--data {text_folder(tmp_path / 'text')} --tokenizer bytes"
+    plan = f"plan --preset demo --batch 2 -H 5 --fragments 1 --overlap 0 --codec int8 --tokens 1M {data} {words}"
+    sentence = f"a run with {obstacle} cannot be audited"
+    assert run(plan.split()) == 0
+    assert sentence in capsys.readouterr().out
+    for refused in f"{plan} --audit", f"manifest new {data} {words} --set audit.auditor={PEER}":
+        assert run(refused.split()) in (2, 3)
+        assert sentence in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("words", "removes"),
+    [("", True), ("--set audit.remove=false", False), ("--protocol 9", False), ("--set access.steerable=false", False)],
+)
+@pytest.mark.slow_after(1)
+def test_a_draft_has_the_permission_to_remove_if_it_can(words, removes, tmp_path):
+    data = f"--data {text_folder(tmp_path / 'text')} --tokenizer bytes"
+    assert run(f"manifest new {data} {words} -o {tmp_path}/run.toml".split()) == 0
+    assert read_draft(tmp_path / "run.toml", digest=False).audit.remove == removes
