@@ -184,10 +184,21 @@ def archive_events(write: Events, warn: Callable[[str], None]) -> Events:
     def events(event: str, /, **fields: Any) -> None:
         if event == "warning":
             warn(str(fields["message"]))
-        else:
-            write(event, **fields)
+            return
+        write(event, **fields)
+        if event == "named":
+            warn(_describe_named(fields["peer"], fields["failures"], is_removed=fields["removed"]))
 
     return events
+
+
+def _describe_named(peer: str, failures: list[str], *, is_removed: bool) -> str:
+    found = f"the node {peer} has failed {len(failures)} audits: {'; '.join(failures)}."
+    if is_removed:
+        return f"{found} It was removed from the run, which `atoll run unban ADDRESS {peer}` undoes"
+    return (
+        f"{found} It stays in the run without further credit, until you remove it with `atoll run ban ADDRESS {peer}`"
+    )
 
 
 def pinned_initial(manifest: Manifest, files: Path) -> NDArray[np.float32] | None:

@@ -14,7 +14,7 @@ from atoll.protocol.base.printable import printable
 
 RESULTS = ("evaluation", "metrics", "published", "phase")
 """The events that describe the run, and are shown as the server's own."""
-MARKED = ("web", "diverged", "recovered", "lie", "warning")
+MARKED = ("web", "diverged", "recovered", "lie", "audit", "warning")
 """The events that are shown as the observer's. The others describe only its own process, and stay in its event log."""
 
 

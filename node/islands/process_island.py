@@ -69,6 +69,8 @@ class TrainerProcess(Island):
     @takes_config(TrainerConfig)
     def __init__(self, config: TrainerConfig) -> None:
         """Allocate the shared memory. Use :meth:`start`, which also starts the child."""
+        self.config = config
+        """What the trainer was started with."""
         self.device = config.device
         """The requested device until the child is ready, and then the one that it uses, such as ``cuda:0``."""
         self.threads = 0
@@ -167,7 +169,11 @@ class TrainerProcess(Island):
             can_grow = await supervisor.can_grow()
             copy_seconds = await self._secure(regroup=can_grow)
             pause = max(COPY_EVERY, copy_seconds / COPY_SHARE)
-        raise await supervisor.given_up()
+        raise await self.given_up()
+
+    async def given_up(self) -> AtollError:
+        """Like :meth:`watch`, but return the reason, and give the child no orders meanwhile."""
+        return await self._supervisor.given_up()
 
     @_in_turn
     async def _secure(self, *, regroup: bool) -> float:

@@ -177,6 +177,10 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         return f"refused {short(event.get('from'))} ({event.get('fault', 'hostile')}): {event.get('reason')}"
     if kind == "lie":
         return f"round {event.get('round')}: {short(event.get('from'))} has sent a false average: {event.get('reason')}"
+    if kind == "audit":
+        return _describe_audit(event, of)
+    if kind == "audited":
+        return _describe_audited(event)
     if kind == "ticket":
         days = (float(event.get("expires") or 0) - float(event.get("t") or 0)) / 86400
         left = f"{days:.0f} days" if days >= 2 else f"{24 * days:.1f} hours"
@@ -206,6 +210,35 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
     if kind == "exit":
         return f"exiting: {event.get('reason') or 'done'}"
     return None
+
+
+def _describe_audit(event: dict[str, Any], of: Any) -> str:
+    """Describe an ``audit`` event for the auditor's own terminal, the only place that shows a single failure."""
+    from atoll.protocol.audit.records import CAUSES
+
+    outcomes = {"passed": "has passed an audit", "failed": "has failed an audit"}
+    line = f"{outer_step(event, of)}: {short(event.get('from'))} "
+    line += outcomes.get(str(event.get("outcome")), "was audited without a clear result")
+    if event.get("test") == "replay":
+        line += f", with a score of {_number(event, 'score', '.2f')} against {_number(event, 'level', '.2f')}"
+    elif event.get("test") in CAUSES:
+        line += f": {CAUSES[event['test']]}"
+    if event.get("outcome") == "failed":
+        line += "; a node is named only if it fails twice"
+    return line
+
+
+def _describe_audited(event: dict[str, Any]) -> str | None:
+    failures = event.get("failures") or []
+    if event.get("removed"):
+        return None  # The node ends with an error that says it all.
+    if not failures:
+        return "this node has passed an audit: the run's auditor has repeated one of its rounds, and the results agree"
+    return (
+        f"the run's auditor has named this node, because its work has failed {len(failures)} audits: "
+        f"{'; '.join(map(str, failures))}. It trains on, but is credited only up to its last passed audit. Test a GPU "
+        "with `atoll doctor`, and then ask the organiser to pardon this node"
+    )
 
 
 def _describe_rest(event: dict[str, Any]) -> str:

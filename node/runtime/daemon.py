@@ -42,6 +42,7 @@ from atoll.protocol.rules.phases import Phase
 from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.address import RunAddress
 
+from .auditing.duty import ObserverDuty
 from .cadence import Cadence
 from .checkpoint_command import CheckpointCommand, CommandOptions
 from .checks.arrangement import arrange, cards_of, is_open, link_finding
@@ -58,6 +59,7 @@ from .names import public_name
 from .obstacles import Obstacle, keep_trying, obstacle_of, outlasting
 from .options import NodeOptions, ObserverOptions
 from .peer_runner import CUT_OFF, IDLE, IN_ORDER, PROGRESS_EVERY, UseOfTime, divergence_detector, run_peer, saving_every
+from .removal import until_removed
 from .rest import Rest
 from .session import (
     Session,
@@ -170,7 +172,7 @@ async def take_part(
         work = watch.during(
             train(session, name), session, options.address, reachable=not options.client_mode, phases=session.phases
         )
-        return await _logged(session, work)
+        return await _logged(session, until_removed(session, work))
 
 
 async def run_observer(
@@ -261,6 +263,7 @@ async def _fetch_and_observe(session: Session, options: ObserverOptions, *jobs: 
     evaluated: object = None  # The [data] table that the evaluator scores on.
     is_first = True
     rest = Rest(session)
+    duty = session.duty = ObserverDuty(session, options)
 
     def waiting_for(fetching: Lack) -> AbstractContextManager[None]:
         return outlasting(session, fetching, has_worked=not is_first and session.steering is not None)
@@ -296,9 +299,10 @@ async def _fetch_and_observe(session: Session, options: ObserverOptions, *jobs: 
 
     async def wait_out(obstacle: Obstacle, seconds: float) -> bool:
         rest.block(obstacle)
-        for _ in range(math.ceil(seconds / ALIVE_EVERY)):
-            show_alive(session, obstacle.lack.value, session.store.seen)
-            await asyncio.sleep(min(seconds, ALIVE_EVERY))
+        async with duty.absent(rest):
+            for _ in range(math.ceil(seconds / ALIVE_EVERY)):
+                show_alive(session, obstacle.lack.value, session.store.seen)
+                await asyncio.sleep(min(seconds, ALIVE_EVERY))
         return session.phases is None or not all(map(session.phases.has_ended, session.manifest.chains))
 
     async def on_idle(phase: Phase) -> None:

@@ -126,6 +126,9 @@ class ProgressReporter:
         tallies = (await aside(partial(read_tallies, session.folder))).values()
         box = session.manifest.box_of(session.signer.peer_id, session.transport.passes)
         own = sum(tally.counts.get(box, (0, 0))[0] for tally in tallies)
+        record = None if session.audits is None else session.audits.records().get(box)
+        if record is not None:
+            own = record.credited(own)
         total = max((tally.tokens for tally in tallies), default=0) * session.manifest.whole.stages.count
         self._credit = {"credited": own, "share": round(own / max(total, own, 1), 6)}
 

@@ -77,6 +77,8 @@ if TYPE_CHECKING:
     from atoll.protocol.wire.cursor import Cursor
     from atoll.protocol.wire.transport import PeerId
 
+    from .auditing.duty import AuditDuty
+
     HostCheck = Callable[[Manifest, Store, EventLog], Awaitable[HostSettings]]
 
 IDENTITY_FILE = "identity.key"
@@ -141,6 +143,8 @@ class Session:
     """Stores the proofs of lies that this session's peers find, and exchanges news of liars with bootstrap peers."""
     audits: AuditKeeper | None = None
     """Keeps the auditor's records, and shuts out the members that were removed."""
+    duty: AuditDuty | None = None
+    """Audits the members in the phases that name this peer."""
     follows_page: bool = False
     """Whether the peer knows the run's page, at which it finds a server that has moved."""
     _peer: weakref.ref[Peer] | None = None
@@ -183,6 +187,8 @@ class Session:
                 await stack.enter_async_context(self.proofs.attending(peer))
             if self.audits is not None:
                 await stack.enter_async_context(self.audits.attending(peer))
+            if self.duty is not None:
+                await stack.enter_async_context(self.duty.attending(peer))
             if self.steering is not None:
                 await stack.enter_async_context(self.steering.follower.attending(peer))
             yield
@@ -271,7 +277,7 @@ async def open_session(
             first, phases, disks = manifest, admitted[0], FolderDisks(folder)
             transport.add_runs(chain.run_id for chain in first.chains)
             model = read_model_table(first.model)
-            local_data = partial(_data_in_phase, data=data, val_data=val_data) if needs_data else None
+            local_data = partial(data_in_phase, data=data, val_data=val_data) if needs_data else None
             if local_data is not None:
                 require_known_model(first.model)
                 if not first.access.steerable or DataConfig.from_table(first.data).source == "private":
@@ -499,7 +505,7 @@ def data_of(
     return source.model_copy(update={"path": paths[0] if paths else None})
 
 
-def _data_in_phase(manifest: Manifest, data: Paths | None, val_data: Paths | None) -> DataConfig:
+def data_in_phase(manifest: Manifest, data: Paths | None, val_data: Paths | None) -> DataConfig:
     """Like :func:`data_of`, but leave out the paths that only the data of an earlier phase could use."""
     if manifest.data == manifest.first.data:
         return data_of(manifest, data, val_data, may_download=True)

@@ -139,12 +139,15 @@ async def export_base(chain: Session, folder: Path, state: GlobalState) -> None:
 
 
 @contextlib.asynccontextmanager
-async def open_data(session: Session, bootstrap: Sequence[PeerId], limit: int | None) -> AsyncIterator[DataFeed | None]:
+async def open_data(
+    session: Session, bootstrap: Sequence[PeerId], limit: int | None, *, is_quiet: bool = False
+) -> AsyncIterator[DataFeed | None]:
     """Like :func:`open_feed`, but download data that the organiser has changed since the user named a copy.
 
-    ``session.data`` then no longer has that copy's paths.
+    ``session.data`` then no longer has that copy's paths. ``is_quiet`` is for a peer that does not wait for the data.
     """
-    session.event("preparing", task="data")
+    if not is_quiet:
+        session.event("preparing", task="data")
     data, first = session.data, session.manifest.first.data
     is_changed = data.path is not None and data.source != "private" and data.files != first.get("files")
     async with contextlib.AsyncExitStack() as stack:

@@ -116,18 +116,21 @@ class DataKeeper:
         self.feed: DataFeed | None = None
         self._stack = contextlib.AsyncExitStack()
         self._asked: DataConfig | None = None
-        self._opened: DataConfig | None = None
+        self.opened: DataConfig | None = None
+        """The open data, with the paths to use."""
         self._feeding: asyncio.Task[None] | None = None
 
-    async def open(self, session: Session, bootstrap: Sequence[PeerId], limit: int | None) -> DataConfig:
+    async def open(
+        self, session: Session, bootstrap: Sequence[PeerId], limit: int | None, *, is_quiet: bool = False
+    ) -> DataConfig:
         """Make ``session.data`` available with :func:`.following.open_data`, and return it with the paths to use."""
-        if self._opened is None or session.data != self._asked:
+        if self.opened is None or session.data != self._asked:
             await self.close()
             self._asked = session.data
-            self.feed = await self._stack.enter_async_context(open_data(session, bootstrap, limit))
+            self.feed = await self._stack.enter_async_context(open_data(session, bootstrap, limit, is_quiet=is_quiet))
             self._feeding = None if self.feed is None else asyncio.create_task(self.feed.run())
-            self._opened = session.data
-        return self._opened
+            self.opened = session.data
+        return self.opened
 
     async def watch(self) -> None:
         """Wait until the feed fails, and raise the reason."""
@@ -135,7 +138,7 @@ class DataKeeper:
             await asyncio.shield(self._feeding)
 
     async def close(self) -> None:
-        feeding, self._feeding, self._opened, self.feed = self._feeding, None, None, None
+        feeding, self._feeding, self.opened, self.feed = self._feeding, None, None, None
         if feeding is not None:
             feeding.cancel()
             await asyncio.gather(feeding, return_exceptions=True)

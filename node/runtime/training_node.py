@@ -28,6 +28,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import RunAddress
 
+from .auditing.duty import NodeDuty
 from .checks.preflight import has_to_compile, prepare
 from .checks.resources import Holdings, check_resources
 from .obstacles import MAX_RETRY_DELAY as MAX_RETRY_DELAY
@@ -84,6 +85,7 @@ class TrainingNode:
         self._trained_in: bytes | None = None
         """The id of the last phase in which a peer of this process ran."""
         self.rest = Rest(session)
+        self._duty = session.duty = NodeDuty(session, self.rest, self._keeper, self._data)
         self._check_options()
 
     def _check_options(self) -> None:
@@ -107,7 +109,8 @@ class TrainingNode:
 
     async def _enter_phase(self) -> None:
         """Train in the current phase, and wait whenever the node lacks something that may come."""
-        if self.rest.obstacle is not None:
+        trainer = self._keeper.trainer
+        if self.rest.obstacle is not None or (isinstance(trainer, TrainerProcess) and trainer.is_paused):
             await self._keeper.release()  # The last phase has parked it.
         await keep_trying(self._session, self._train_between_rests, self._wait_out)
 
@@ -134,7 +137,8 @@ class TrainingNode:
         await self._keeper.release()
         gc.collect()  # The peer that has left holds a copy of the model in reference cycles.
         chain = self._session.manifest.chains[self._chain.stage]
-        return await self.rest.wait(chain, self._name, self._options.finish, retry_in)
+        async with self._duty.absent(self.rest):
+            return await self.rest.wait(chain, self._name, self._options.finish, retry_in)
 
     def _outlasting(self, fetching: Lack = Lack.OTHER) -> contextlib.AbstractContextManager[None]:
         """Do :func:`.obstacles.outlasting` while the node loads a chain."""
@@ -301,6 +305,9 @@ class TrainingNode:
 
     def _coding(self, manifest: Manifest) -> tuple[Coding | None, str]:
         encode = self._options.encode if self._world is None else Encode.host
+        if self._duty.is_named:
+            # Each audit would take the encoder's state off the device, and lose its residual.
+            return None, "an auditor has to free its device" if encode == Encode.device else ""
         try:
             return coding_of(manifest, encode, self._options.device)
         except ConfigError as error:

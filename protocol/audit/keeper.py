@@ -88,9 +88,9 @@ def removal_of(record: TrackRecord, phase: Phase) -> Removed:
     failures = "; ".join(map(str, record.failed))
     return Removed(
         f"this node was removed from the run {phase.first.name}, because its work has failed {len(record.failed)} "
-        f"audits: {failures}. A faulty or overclocked GPU can cause that, so test it with `atoll doctor`. If the "
-        f"machine is sound or has been mended, ask the organiser to undo the removal with `atoll run unban "
-        f"ADDRESS {record.peer} --key owner.key`"
+        f"audits: {failures}. A faulty or overclocked GPU can cause that. `atoll doctor` compares a GPU's results with "
+        f"the CPU's, but can miss a rare fault. If the machine is sound or has been mended, ask the organiser to undo "
+        f"the removal with `atoll run unban ADDRESS {record.peer} --key owner.key`, and start the node again"
     )
 
 

@@ -14,6 +14,7 @@
     │   ├── AddressError            4   a run address that cannot be parsed
     │   ├── TicketRefused           4   the run does not accept this peer's ticket
     │   ├── Banned                  4   the organiser has banned this peer
+    │   │   └── Removed             3   this peer has kept failing its audits
     │   ├── TransportError          4   (see below; normally handled inside the protocol)
     │   │   ├── PeerUnreachable         the peer does not answer                                gone
     │   │   ├── StreamClosed            the stream ended before its end marker                  gone
@@ -165,6 +166,8 @@ class Banned(NetworkError):
 
 class Removed(Banned):
     """This peer has kept failing its audits, and the run removes such members."""
+
+    exit_code = 3  # As for any faulty device, so that a service does not restart the node.
 
 
 class TransportError(NetworkError):

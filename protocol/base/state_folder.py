@@ -33,7 +33,7 @@ REPLACED = (
     "optimizer.state", "notify", "traffic", "data/cursor", "data/index", "data/paths", "data/recipe", "data/shared",
     "data/shards/*", "store/*", "history/*", "proofs/*.proof", "publish/model", "publish/weights",
     "on-checkpoint/model", "on-checkpoint/weights", "attendance.json", "date.json", "traffic-limits.json",
-    "local-address",
+    "local-address", "audits/records",
 )  # fmt: skip
 """What peers replace or delete by name alone. A folder that has any of it cannot become a state folder."""
 SIGNS_OF_USE = {

@@ -313,6 +313,7 @@ class Worker(BaseWorker):
             self.paused_since = None
             self.paused_seconds = 0.0
             self.share = 0.0
+            self.carried_fraction = 0.0
         send(self.control, Placed(message.number))
 
     def load(self, again: bool = False) -> None:

@@ -7,6 +7,8 @@ import shlex
 from pathlib import Path
 
 from atoll.monitoring.results.commands import EXPORT_FOLDER, export_command
+from atoll.protocol.audit.book import AuditBook
+from atoll.protocol.audit.records import TrackRecord
 from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.phases import Phase
@@ -32,7 +34,9 @@ def farewell(folder: Path, phase: Phase, contributor: str, address: RunAddress, 
     is_over = not is_interrupted or phase.state == "stopped" or held_step >= last_step
     credits = _credits(folder)
     fill = fill_of(phase.manifest.data)
-    lines = [_describe_total(credits, contributor, phase.manifest.whole.stages.count, last_step, fill=fill)]
+    record = AuditBook.read(folder).records(phase).get(contributor)
+    stages = phase.manifest.whole.stages.count
+    lines = [_describe_total(credits, contributor, stages, last_step, fill=fill, record=record)]
     if not is_over:
         lines.append("The same command joins the run again, and adds to that total.")
     has_trained = held_step or phase.outer_step or any(tally.outer_step for tally in credits.tallies.values())
@@ -99,11 +103,20 @@ def _credits(folder: Path) -> Credits:
 
 
 def _describe_total(
-    credits: Credits, contributor: str, stages: int, last_step: int, unit: str = "tokens", fill: float = 1.0
+    credits: Credits,
+    contributor: str,
+    stages: int,
+    last_step: int,
+    unit: str = "tokens",
+    fill: float = 1.0,
+    record: TrackRecord | None = None,
 ) -> str:
     own = credits.contributors().get(contributor)
     if own is None:
         return "This node has no record of work of yours in the model."
+    if record is not None and record.is_named:
+        kept = describe_credit(round(record.credited(own.tokens) * fill), None, unit)
+        return f"You are credited with {kept}, because this node's work after its last passed audit does not count."
     tokens = round(own.tokens * fill)
     if credits.missing:
         return f"You have contributed at least {describe_credit(tokens, None, unit)}. Thank you!"

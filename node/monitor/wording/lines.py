@@ -16,7 +16,7 @@ Event = dict[str, Any]
 
 OF_A_STEP = ("evaluation", "metrics", "published")
 """The results by which an organiser picks an outer step to export or to rewind to. Their lines name it."""
-NUMBERED = ("helped", "void", "lie", "phase", "resync", "recovered")
+NUMBERED = ("helped", "void", "lie", "phase", "resync", "recovered", "audit")
 """The events whose detailed line begins with a counter and a colon."""
 TOKEN_FIELDS = ("tokens", "run_tokens", "credited", "tokens_per_s", "lost_tokens", "lost_averaged")
 """The fields of events that count tokens with their padding."""
@@ -38,6 +38,7 @@ class Wording:
         self._seconds_left: float | None = None
         self._lone_in_a_row = 0
         self._fill = 1.0
+        self._passes = 0
 
     def note(self, event: Event) -> None:
         """Remember what later lines need to know of an event."""
@@ -51,6 +52,8 @@ class Wording:
             self._phase = event
         elif kind == "progress":
             self._seconds_left = event.get("eta")
+        elif kind == "audited" and not event.get("failures"):
+            self._passes += 1
         elif kind == "commit" and event.get("averaged", True):
             self._lone_in_a_row = self._lone_in_a_row + 1 if event.get("lone") else 0
 
@@ -73,6 +76,8 @@ class Wording:
         if kind == "resumed":
             return f"resuming from the state folder at {self._position(event)}"
         if kind == "anchor":
+            return None
+        if kind == "audited" and not event.get("failures") and self._passes > 1:
             return None
         if kind == "exit" and event.get("finished"):
             return "this peer has left the run"

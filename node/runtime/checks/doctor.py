@@ -59,7 +59,7 @@ from atoll.protocol.membership.clock_skew import POSSIBLE, TOLERANCE, ClockWatch
 from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.phases import check_not_banned
+from atoll.protocol.rules.phases import check_not_banned, phase_of
 from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.address import RunAddress
@@ -538,9 +538,17 @@ def _check_run(manifest: Manifest, options: NodeOptions, report: Report, process
 
 
 def _check_ban(manifest: Manifest, key: Path) -> Finding | None:
+    from atoll.protocol.audit.book import AuditBook
+    from atoll.protocol.audit.keeper import removal_of
+
     try:
-        if manifest.access.banned and os.path.exists(key):
-            check_not_banned(manifest, load_identity(key).peer_id)
+        if (manifest.access.banned or manifest.removes_failed) and os.path.exists(key):
+            peer = load_identity(key).peer_id
+            check_not_banned(manifest, peer)
+            phase = phase_of(manifest)
+            record = AuditBook.read(key.parent).removed(phase).get(peer)
+            if record is not None:
+                raise removal_of(record, phase)
     except AtollError as error:
         return Finding.of_error("admission", error)
     return None

@@ -32,7 +32,7 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.vectors import Vectors
 from atoll.protocol.rules.manifest import Manifest
 
-from ..options import NodeOptions, Offload
+from ..options import Encode, NodeOptions, Offload
 
 if TYPE_CHECKING:
     from atoll.protocol.storage.store import Store
@@ -107,6 +107,8 @@ async def check_resources(
         ResourceError: The run cannot fit, and the user has not asked to skip the check.
     """
     held = held or Holdings()
+    if manifest.audit.auditor == log.peer:  # An auditor encodes on the host.
+        options = replace(options, encode=Encode.host)
     survey = held.survey or Survey()
     if held.survey is None and options.device != "cpu" and (options.device != "auto" or may_have_gpu()):
         with contextlib.suppress(ResourceError):  # The trainer reports a broken device, with more detail.

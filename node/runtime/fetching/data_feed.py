@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -35,6 +35,7 @@ from .data_sharing import START_ATTEMPTS as START_ATTEMPTS
 from .data_sharing import SharedData
 from .data_worker import DataWorker
 from .download_progress import REPORT_EVERY as REPORT_EVERY
+from .replay_feed import ReplayFeed
 
 LOOKAHEAD = 10.0
 """Seconds by which data should be ready before the trainer needs it."""
@@ -130,6 +131,7 @@ class DataFeed:
         """The parts whose shards are to be fetched."""
         self._open: set[int] = set()
         """The shards that take turns at the trainer's place in the data."""
+        self._replay: ReplayFeed | None = None
         self._validation_tokens: set[Path] = set()
         self._busy: set[Part] = set()
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -245,11 +247,40 @@ class DataFeed:
             await self._prepare_wanted()
         await self._worker.close()
 
+    @contextlib.contextmanager
+    def replaying(self) -> Iterator[ReplayFeed]:
+        """Yield the feed of an audit. Its parts come after the node's own, and their failures are no :attr:`fault`."""
+        parts_ahead = 2 * self._group_size * len(self._schedule.sources)
+        self._replay = ReplayFeed(self._schedule, self._cache, parts_ahead, self._changed.set)
+        try:
+            yield self._replay
+        finally:
+            self._replay = None
+
+    async def end_reader(self) -> None:
+        """End the process that tokenises, to free its memory. It is started again when a part is needed."""
+        await self._worker.close()
+
     async def _tokenise(self) -> None:
         while True:
             await self._changed.wait()
             self._changed.clear()
             await self._prepare_wanted()
+            if self._replay is not None:
+                await self._prepare_for(self._replay)
+
+    async def _prepare_for(self, replay: ReplayFeed) -> None:
+        """Try once to tokenise the next part of an audit."""
+        part = replay.next_part()
+        if part is None:
+            return
+        try:
+            await self._prepare(part, self._worker)
+        except (AtollError, OSError) as error:
+            replay.error = error
+        else:
+            replay.on_ready()
+            self._changed.set()
 
     async def _prepare_wanted(self) -> None:
         """Tokenise the wanted parts. A download for one that is not leased yet is left to :meth:`_prefetch`."""
@@ -368,7 +399,7 @@ class DataFeed:
                 return
             self._busy.add(part)
             try:
-                needed = {*self._wanted, *self._ahead, *self._busy}
+                needed = {*self._wanted, *self._ahead, *self._busy, *(self._replay.wanted if self._replay else ())}
                 keep = {cache.tokens(one) for one in needed} | {cache.unpacked(one.shard) for one in needed}
                 keep |= set(map(cache.unpacked, self._open)) | self._validation_tokens
                 keep |= {path for one in {one.shard: one for one in needed}.values() for path in self._downloads(one)}

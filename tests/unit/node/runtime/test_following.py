@@ -260,7 +260,7 @@ def test_the_data_of_a_later_phase_is_pinned_and_never_read_from_a_path_that_it_
     def data_in(tables, path):
         start = Phase.first_of(first)
         manifest = start.followed_by(transition(start, "set", data=tables), bytes(32)).manifest
-        return sessions._data_in_phase(manifest, path, None)
+        return sessions.data_in_phase(manifest, path, None)
 
     other = first.data | {"path": "/home/volunteer/secrets", "files": "ab" * 32}
     assert data_in(other, None).path is None

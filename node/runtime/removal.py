@@ -1,0 +1,35 @@
+"""Ends a node that was removed from its run, whatever it is doing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+
+from atoll.protocol.base.shutdown import ending
+
+from .peer_runner import IN_ORDER
+from .session import Session
+
+
+async def until_removed(session: Session, work: Awaitable[None]) -> None:
+    """Await a node's ``work``. If the node is removed meanwhile, cancel that and raise ``Removed``.
+
+    A peer that runs leaves by itself, and gets the time for it. This is for a node that starts, rests or stands by.
+    """
+    admission = session.transport.admission
+
+    async def watch() -> None:
+        await admission.ended()
+        if session.signer.peer_id in admission.dismissed and ending().signal is None:  # It may be the ticket instead.
+            scope.reschedule(asyncio.get_running_loop().time() + IN_ORDER)
+
+    try:
+        async with asyncio.timeout(None) as scope:
+            watching = asyncio.create_task(watch())
+            await work
+    except TimeoutError:
+        if scope.expired():
+            admission.check()
+        raise
+    finally:
+        watching.cancel()
