@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any, Literal
 
 from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.sizing import host
 from atoll.protocol.audit.allowance import replays_per_round
 from atoll.protocol.audit.collection import FETCHED, MAX_CHUNKS, MIN_CHUNKS
 from atoll.protocol.audit.replay import CALIBRATION_LASTS
@@ -64,13 +65,13 @@ class AuditCost:
     data: int
     """The training data that it downloads."""
 
-    def describe(self) -> str:
+    def describe(self, *, is_brief: bool) -> str:
         rounds = "round" if round(self.every) == 1 else f"{self.every:.0f} rounds"
-        return (
-            f"every {rounds}, for {duration(self.seconds)} of {'CPU' if self.device == 'cpu' else 'GPU'}, "
-            f"{human_bytes(self.ram)} of RAM, {human_bytes(self.updates)} of updates and "
-            f"{human_bytes(self.data)} of data"
-        )
+        compute = f"{duration(max(self.seconds, 1))} {'CPU' if self.device == 'cpu' else 'GPU'}"
+        downloads = f"{human_bytes(self.updates)} updates, {human_bytes(self.data)} data"
+        if is_brief:
+            downloads = f"{human_bytes(self.updates + self.data)} downloads"
+        return f"every {rounds}: {compute}, {human_bytes(self.ram)} RAM, {downloads}"
 
 
 @dataclass(frozen=True)
@@ -89,10 +90,11 @@ class AuditPlan:
     reason: str = ""
     is_possible: bool = True
 
-    def describe(self) -> str:
+    def describe(self, *, is_brief: bool = False) -> str:
         """Return the text that follows the word "audits"."""
         if self.cost is not None:
-            return f"by the {'server' if self.auditor == 'observer' else 'named peer'}, {self.cost.describe()}"
+            auditor = "the server" if self.auditor == "observer" else "the named peer"
+            return f"by {auditor} {self.cost.describe(is_brief=is_brief)}"
         return f"none, because {self.reason}" + (f"; {NAME_A_NODE}" if self.is_possible else "")
 
     def to_json(self) -> dict[str, Any]:
@@ -166,7 +168,11 @@ def _shortfall(cost: AuditCost, needs: Needs, observer: Observer) -> str:
 def _needs_of_observer(found: Prediction, observer: Observer) -> Needs:
     """Return the needs of a node on the observer's device. A given speed of the nodes does not apply to it."""
     job = replace(found.job, step_time=None, mfu=MFU, is_mfu_fixed=False)
-    return needs_of(job, found.settings, Machine(1, observer.device, 1, math.inf, math.inf))
+    device = observer.device
+    if device.name == "cpu":  # A replay takes smaller passes if RAM is short.
+        for_tensors = max(observer.ram - host.FIXED - host.CPU_TRAINER - host.CPU_PRETRAINED, 0)
+        device = replace(device, gigabytes=min(device.gigabytes, host.HEADROOM * for_tensors / 2**30))
+    return needs_of(job, found.settings, Machine(1, device, 1, math.inf, math.inf))
 
 
 def _cost(found: Prediction, needs: Needs, device: Gpu) -> AuditCost:

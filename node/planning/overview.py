@@ -29,7 +29,8 @@ def plan_lines(plan: Plan) -> list[str]:
         return [*_table(rows), *report.misfit_lines(found)]
     rows["a node uses"] = _needs(found)
     rows["time to finish"] = _time(plan)
-    rows["compute used"] = f"{found.compute_share:.0%} reaches the model"
+    if plan.waits or round(found.compute_share, 2) < 1:
+        rows["compute used"] = f"{found.compute_share:.0%} reaches the model"
     if plan.waits:
         rows["compute used"] += "; the data is the limit, so the nodes wait for each average"
     if plan.run_traffic is not None:

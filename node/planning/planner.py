@@ -382,7 +382,7 @@ def _observer(options: PlanOptions) -> Observer:
         return options.observer
     if options.server is None:
         return Observer(obstacle="this plan has no server")
-    return Observer(obstacle="" if options.output is None else "a draft cannot name the server's observer")
+    return Observer(obstacle="" if options.output is None else "a draft names no auditor")
 
 
 def _rehearsing(options: PlanOptions, given: RunSettings, data: PlannedData, stages: int) -> rehearsing.Rehearsing:

@@ -213,7 +213,7 @@ class TrafficPlan:
         volunteer = f"{human_bytes(self.month.volunteer)} a month"
         if self.seconds < WEEK:
             volunteer = human_bytes(self.volunteer.total)
-        return f"about {volunteer} each; server traffic {human_bytes(self.outbound.total)} out for the whole run"
+        return f"about {volunteer} each; server traffic {human_bytes(self.outbound.total)} out in total"
 
     def advice(self) -> str | None:
         """Say how to lower the traffic, if it is large."""

@@ -18,8 +18,9 @@ PORTS = itertools.count(20000 + os.getpid() % 100 * 100)
 
 
 def small_run():
-    """Return :data:`SMALL` with the failure timeout for real processes on this machine."""
-    return [f"round.silence={silence()}" if word.startswith("round.silence=") else word for word in SMALL]
+    """Return :data:`SMALL` with the failure timeout for real processes on this machine, and without audits."""
+    words = [f"round.silence={silence()}" if word.startswith("round.silence=") else word for word in SMALL]
+    return [*words, "--no-audit"]
 
 
 def free_port():

@@ -121,7 +121,7 @@ def _observer(host: Host, options: PlanOptions) -> Observer:
 def _keep_audits(host: Host, plan: Plan) -> None:
     if plan.audits is None:
         return
-    host.settings.audits = plan.audits.describe()
+    host.settings.audits = plan.audits.describe(is_brief=True)
     cost = plan.audits.cost
     observer = plan.options.observer
     if plan.audits.auditor != "observer" or cost is None or observer is None:

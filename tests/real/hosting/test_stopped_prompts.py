@@ -33,7 +33,7 @@ def test_new_prompts_are_answered_after_a_stop(tmp_path):
     prompts = tmp_path / "prompts.txt"
     prompts.write_text("\n".join(FACTS))
     words = ["host", "--model", str(model), "--data", str(data), "--json", "--gpu", "cpu", "--nodes", "2"]
-    words += ["--observer", "--state", str(tmp_path / "host")]
+    words += ["--observer", "--no-audit", "--state", str(tmp_path / "host")]
     words += ["--public-name", "127.0.0.1", "--listen", f"127.0.0.1:{free_port()}", "--http", "127.0.0.1:0"]
     with place(tmp_path) as here:
         host = Process(here, "host", words)

@@ -50,7 +50,7 @@ def test_the_page_shows_wrong_answers_the_verdict_and_right_answers_after_the_ex
     words = ["host", "--model", str(model), "--data", str(data), "--prompts", str(prompts), "--json"]
     words += ["--gpu", "cpu", "--nodes", "2", "--batch", "2", "--inner-steps", "8", "--overlap", "0", "--epochs", "3"]
     words += ["--set=inner.adamw_lr=7e-3", f"--set=round.silence={scaled(10.0)}"]
-    words += ["--observer", "--state", str(tmp_path / "host")]
+    words += ["--observer", "--no-audit", "--state", str(tmp_path / "host")]
     words += ["--public-name", "127.0.0.1", "--listen", f"127.0.0.1:{free_port()}", "--http", "127.0.0.1:0"]
     with place(tmp_path) as here:
         host = Process(here, "host", words)

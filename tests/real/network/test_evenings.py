@@ -60,7 +60,7 @@ class Evenings:
         words = ["host", "--preset", "demo", "--gpu", "cpu", "--nodes", "3", "--batch", "2", "--tokenizer", "bytes"]
         words += [f"--set=model.{name}={value}" for name, value in MODEL.items()]
         words += ["--optimizer", "adamw", "--step-time", f"{PLANNED_STEP}s", "--inner-steps", "12"]
-        words += ["--set=state.chunk=65536"]
+        words += ["--set=state.chunk=65536", "--no-audit"]
         words += ["--days", f"{date - time.time():.0f}s"]
         words += ["--expected-hours", f"{(first_hour + 3) % 24:02}-{(first_hour + 20) % 24:02}"]
         words += ["--data", corpus(here.folder / "text"), "--no-observer", "--json", "--http", "0"]

@@ -47,7 +47,7 @@ def test_the_observer_audits_a_small_run_and_keeps_its_identity_without_its_fold
     said = host(*small).out
     audit = Manifest.load("server/run.toml").audit
     assert audit.remove
-    assert "Audits: by the server, every " in said
+    assert "Audits: by the server every " in said
 
     folder = HostFolder(Path("server").absolute())
     for _ in range(2):
