@@ -275,7 +275,7 @@ def test_the_server_of_a_lora_run_with_stages_needs_no_room_for_the_model(tmp_pa
 def test_plan_and_host_state_the_same_disk_space(host, observer, monkeypatch, capsys):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=10**12))
     words = ["--preset=demo", "--gpu=cpu", "--tokens=1B", "--up=20Mbit", "--relay-rate=100Mbit", "--admit=ticket"]
-    words += ["--data", str(corpus(Path("corpus")))]
+    words += ["--data", str(corpus(Path("corpus"))), "--audit" if observer == "--observer" else "--no-audit"]
     assert run(["plan", *words, "--helper-rate=100Mbit", "--json"]) == 0
     planned = json.loads(capsys.readouterr().out)["server_disk"]
     wanted = planned["with_observer" if observer == "--observer" else "without_observer"]
