@@ -29,7 +29,8 @@ def plan_lines(plan: Plan) -> list[str]:
         return [*_table(rows), *report.misfit_lines(found)]
     rows["a node uses"] = _needs(found)
     rows["time to finish"] = _time(plan)
-    rows["compute used"] = f"{found.compute_share:.0%} reaches the model"
+    if plan.waits or round(found.compute_share, 2) < 1:
+        rows["compute used"] = f"{found.compute_share:.0%} reaches the model"
     if plan.waits:
         rows["compute used"] += "; the data is the limit, so the nodes wait for each average"
     if plan.run_traffic is not None:
@@ -37,12 +38,14 @@ def plan_lines(plan: Plan) -> list[str]:
     if plan.traffic is not None:
         rows["server traffic"] = plan.traffic.describe()
         rows["server's disk"] = human_bytes(plan.server.disk(has_observer=True).total)
+    if plan.audits is not None:
+        rows["audits"] = plan.audits.describe()
     closing = "These figures are calculated. --verbose adds the settings and the assumptions."
     return [*_table(rows), *_cautions(plan), closing]
 
 
 def host_lines(plan: Plan) -> list[str]:
-    """Return what ``atoll host`` says of its plan. The server names the model and a node's needs at every start."""
+    """Return what ``atoll host`` says of its plan. The server names the model, the needs and the audits itself."""
     if not plan.found.fits:
         return plan_lines(plan)
     is_assumed = plan.options.machines is None and {"gpu", "tflops"}.isdisjoint(plan.options.machine)
