@@ -242,7 +242,8 @@ class Auditor:
             self._allowance.grant_after_failure(manifest, body)
             record = replace(before, failed=self._note_verdict(member.peer, failure))
         changed = [record] if record != before else []
-        await self._keeper.publish([*changed, _counted(self._keeper.book.activity, verdict, tokens, seconds)])
+        activity = _counted(self._keeper.book.activity, verdict, tokens, seconds, self._transport.wall())
+        await self._keeper.publish([*changed, activity])
 
     # --- records
 
@@ -287,12 +288,12 @@ class Auditor:
             await asyncio.sleep(REPORT_EVERY)
 
 
-def _counted(activity: Activity, verdict: Verdict, tokens: int, seconds: float) -> Activity:
-    """Return the auditor's activity with one more audit."""
+def _counted(activity: Activity, verdict: Verdict, tokens: int, seconds: float, now: float) -> Activity:
+    """Return the auditor's activity with one more audit, which has ended at the Unix time ``now``."""
     if verdict.outcome == "skipped":
         activity = replace(activity, skipped=activity.skipped + 1)
     else:
-        activity = replace(activity, audits=activity.audits + 1)
+        activity = replace(activity, audits=activity.audits + 1, audited_at=int(now))
     return replace(activity, tokens=activity.tokens + tokens, seconds=seconds, obstacle="")
 
 

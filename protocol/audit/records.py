@@ -86,6 +86,8 @@ class Activity(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
     """The duration of the last audit."""
     obstacle: Annotated[str, msgspec.Meta(max_length=300)] = ""
     """Why the last attempt has failed, or an empty string. Pass it through ``printable`` before showing it."""
+    audited_at: Natural = 0
+    """The Unix time at which the last audit with a verdict has ended, or 0."""
 
 
 class Signed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
