@@ -237,7 +237,9 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         if options.archive is not None:
             await stack.enter_async_context(CreditKeeper(gossip, signer, run.folder, is_archive=True))
         await stack.enter_async_context(ProofKeeper(gossip, signer, run.folder, is_bootstrap=True))
-        await stack.enter_async_context(AuditKeeper(gossip, signer, FolderDisks(run.folder), is_bootstrap=True))
+        audits = await stack.enter_async_context(
+            AuditKeeper(gossip, signer, FolderDisks(run.folder), is_bootstrap=True)
+        )
         await serve_results(
             transport, partial(stored_results, run.folder), partial(phases.admits, passes=transport.passes)
         )
@@ -294,6 +296,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             disk_forecast=lambda: disk.forecast,
             permission=partial(permission_expiry, run.folder, options.archive, first, signer),
             own_address=own.current,
+            audit_book=audits.book,
         )
         await stack.enter_async_context(watching)
         if _only_here(transport.addresses()) and not _only_here(list(options.listen)):

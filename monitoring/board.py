@@ -20,6 +20,7 @@ from .alerts.conditions import STALLED_AFTER, STALLED_ROUNDS, Facts
 from .alerts.tracker import Alerts, Change
 from .attendance.outlook import Progress, Timetable, outlook_of
 from .attendance.recorder import Recorder
+from .audits import Audits
 from .compute.advice import Advice
 from .compute.server_traffic import MonthUse
 from .compute.use import ComputeUse, compute_use
@@ -31,7 +32,7 @@ from .history import Contributor, History
 from .results.answers import Answers
 from .results.publication import Publication
 from .results.verdict import comparable_after, verdict_of
-from .suspects import Suspect, suspects
+from .suspects import NO_EVIDENCE, Suspect, suspects
 from .updates import AnnouncementRow, CommitRow, Expiry, PeerRow, PhaseRow, RelayRow, RunInfo, Update
 from .view.judgements import is_over, is_training
 from .view.model import LIVE, AbortedRound, CommittedRound, Leader, Loss, MonitorView, Pace
@@ -76,10 +77,14 @@ class _Reports:
 class _Ranking:
     """Everybody who has contributed, and the stored names. A long run has thousands, so it outlasts many views."""
 
-    def __init__(self, contributors: Mapping[str, Contributor], names: dict[str, str]) -> None:
-        self.contributors = dict(sorted(contributors.items(), key=lambda item: (-item[1].tokens, item[0])))
-        """The contributors by peer id, those with the most tokens first."""
-        self.tokens = _total(contributors)
+    def __init__(self, counted: Mapping[str, Contributor], names: dict[str, str], audits: Audits) -> None:
+        self.counted = counted
+        """The contributors by peer id, with the tokens that the commits have counted."""
+        self.counted_tokens = _total(counted)
+        credited = {peer: row._replace(tokens=audits.credited(peer, row.tokens)) for peer, row in counted.items()}
+        self.contributors = dict(sorted(credited.items(), key=lambda item: (-item[1].tokens, item[0])))
+        """The same with the tokens that they keep after their audits, those with the most first."""
+        self.tokens = _total(credited)
         self.names = names
         self.names_by_short_id = _by_short_id(names)
 
@@ -132,6 +137,7 @@ class Board:
         self._peers: list[PeerRow] = []
         self._problems: list[str] = []
         self._lies: list[LieRow] = []
+        self._audits: Audits | None = None
         self._restorable: list[tuple[int, int]] = []
         self._full_disks: list[str] = []
         self._counted: dict[str, tuple[float, str]] = {}
@@ -143,7 +149,7 @@ class Board:
         self._pace: deque[_Step] = deque(maxlen=PACE_STEPS + 1)
         self._restore_pace()
         self._updated = self._curve_version = self._metric_version = clock()
-        self._ranking = _Ranking({}, {})
+        self._ranking = _Ranking({}, {}, Audits())
         self._ranked_from: object = None
         """What :attr:`_ranking` was made from."""
         self._marks: dict[str, list[str]] = {}
@@ -169,6 +175,7 @@ class Board:
         if self.history.is_beyond(update.phases):
             return  # The peer has restarted, and has not heard of the newest phase again.
         self.run = update.run or self.run
+        self._audits = update.audits
         if self.history.follow(update.phases):
             self._restore_pace()
             self._recent.clear()
@@ -370,11 +377,20 @@ class Board:
 
     def _leaders(self, count: int) -> list[Leader]:
         names = self._names()
+        ranking = self._ranking
         leaders = []
-        for peer, credit in islice(self._ranking.contributors.items(), count):
-            share = credit.tokens / self._ranking.tokens
-            marks = self._marks.get(peer, [])
-            leaders.append(Leader(peer, names.get(peer, ""), credit.tokens, credit.rounds, share, marks))
+        for peer, credit in islice(ranking.contributors.items(), count):
+            leader = Leader(
+                peer=peer,
+                name=names.get(peer, ""),
+                tokens=credit.tokens,
+                rounds=credit.rounds,
+                share=credit.tokens / max(ranking.tokens, 1),
+                marks=self._marks.get(peer, []),
+                counted_tokens=ranking.counted[peer].tokens,
+                passed_audits=None if self._audits is None else self._audits.passed(peer),
+            )
+            leaders.append(leader)
         return leaders
 
     def _names(self) -> Mapping[str, str]:
@@ -415,7 +431,9 @@ class Board:
         clipped = offenders(standings, names)[:OFFENDERS]
         banned = frozenset(run.banned)
         riders = history.free_riders()
-        suspected = suspects(self._lies, riders, clipped, names=names, banned=banned, removal=run.removal)
+        suspected = suspects(
+            self._lies, riders, clipped, names=names, banned=banned, removal=run.removal, audits=self._audits
+        )
         boxes = {row.peer: row.box for row in self._peers if row.box}
         self._marks = _marks(suspected, banned, boxes)
         latest = {name: history.curves.last(METRIC + name) for name in history.curves.metrics}
@@ -428,6 +446,8 @@ class Board:
             problems=self._problems,
             compute=None,
             was_diverged=history.is_diverged,
+            audits=self._audits,
+            names=names,
             run=run,
             updated=self._updated,
             phases=history.phases,
@@ -450,7 +470,7 @@ class Board:
             answers=self._answers(),
             publication=self._publication(),
             contributors=self._ranking.contributors,
-            credited_tokens=self._ranking.tokens,
+            counted_tokens=self._ranking.counted_tokens,
             leaders=self._leaders(LEADERS),
             names_by_short_id=ChainMap(_by_short_id(self._present_names()), self._ranking.names_by_short_id),
             counted=self._counted,
@@ -485,7 +505,8 @@ class Board:
         """
         saved = self._credits()
         is_current = all(tally.outer_step >= outer_step - CREDITS_LAG for tally in saved.tallies.values())
-        sources = saved, is_current, self.history.contributors_version
+        audits = self._audits or Audits()
+        sources = saved, is_current, self.history.contributors_version, audits.records
         if sources == self._ranked_from:
             return
         found = {peer: Contributor(*credit) for peer, credit in saved.contributors().items()}
@@ -496,7 +517,7 @@ class Board:
             if not found:
                 found = {peer.peer: Contributor(peer.name, peer.tokens, 0) for peer in self._peers if peer.tokens}
                 self._ranked_from = None  # The peers' own figures change with every update.
-        self._ranking = _Ranking(found, {peer: row.name for peer, row in counted.items()} | saved.names)
+        self._ranking = _Ranking(found, {peer: row.name for peer, row in counted.items()} | saved.names, audits)
 
     def _loss(self, *, is_validation: bool) -> Loss | None:
         last = self.history.last_loss(is_validation)
@@ -535,8 +556,11 @@ def _total(contributors: Mapping[str, Contributor]) -> int:
 
 
 def _marks(found: list[Suspect], banned: Iterable[str], boxes: dict[str, str]) -> dict[str, list[str]]:
-    """Return the kinds of suspicion and the bans by peer id. Those of a box's nodes go to the box."""
+    """Return the kinds of suspicion, the removals and the bans by peer id. Those of a box's nodes go to the box."""
+    pairs = [(row["peer"], row["kind"]) for row in found if row["kind"] != NO_EVIDENCE]
+    pairs += [(row["peer"], "removed") for row in found if row["removed"]]
+    pairs += [(peer, "banned") for peer in banned]
     marks: dict[str, dict[str, None]] = {}
-    for peer, mark in (*((row["peer"], row["kind"]) for row in found), *((peer, "banned") for peer in banned)):
+    for peer, mark in pairs:
         marks.setdefault(boxes.get(peer) or peer, {})[mark] = None
     return {peer: list(kinds) for peer, kinds in marks.items()}

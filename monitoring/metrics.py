@@ -12,6 +12,7 @@ from prometheus_client.registry import Collector
 from atoll.protocol.wire.connection import connection_of
 
 from .alerts.conditions import CONDITIONS
+from .audits import Audits
 from .board import Board
 from .updates import RelayRow
 from .view.judgements import DateStatus, date_status, is_over, pace_setter, state_of
@@ -58,6 +59,8 @@ class RunCollector(Collector):
         view = self._board.current()
         yield from _run_metrics(view)
         yield from _peer_metrics(view)
+        if view.audits is not None and view.audits.is_used:
+            yield from _audit_metrics(view.audits)
         if view.relay is not None:
             yield from _relay_metrics(view.relay)
 
@@ -89,12 +92,20 @@ def _peer_metrics(view: MonitorView) -> Iterator[Metric]:
     kinds = Counter((peer.state, connection_of(peer.reachable, peer.is_relayed)) for peer in view.peers)
     yield _labelled("peers", "Peers that are present.", ["state", "connection"], sorted(kinds.items()))
     leaders = [([leader.peer, leader.name], leader.tokens) for leader in view.leaders]
-    yield _labelled("contributed_tokens", "Averaged tokens of each peer on the leaderboard.", ["peer", "name"], leaders)
+    yield _labelled("contributed_tokens", "Credited tokens of each peer on the leaderboard.", ["peer", "name"], leaders)
     pacer = pace_setter(view)
     pacers = [([peer.peer, peer.name], 1) for peer in view.live if peer.peer == pacer]
     yield _labelled("pace_setter_info", "The node whose link sets the pace of the rounds.", ["peer", "name"], pacers)
     versions = [([version], count) for version, count in count_versions(view).items()]
     yield _labelled("peer_versions", "Present peers with each version of atoll.", ["version"], versions)
+
+
+def _audit_metrics(audits: Audits) -> Iterator[Metric]:
+    activity = audits.activity
+    yield CounterMetricFamily("atoll_audits", "Audits that have ended with a verdict.", value=activity.audits)
+    yield from _gauge("last_audit_timestamp_seconds", "Unix time of the last audit.", activity.audited_at or None)
+    yield from _gauge("named_members", "Members that have kept failing their audits.", len(audits.named_at))
+    yield from _gauge("removed_members", "Members that were removed for failing their audits.", len(audits.removed))
 
 
 def _relay_metrics(relay: RelayRow) -> Iterator[Metric]:

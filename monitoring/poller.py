@@ -217,7 +217,9 @@ class Poller:
         for chain, follower in enumerate(self._followers):
             found |= {PeerId(peer): chain for peer in (follower.commits[-1].members if follower.commits else ())}
         found |= {peer: chain for peer, (chain, _) in self._records.items() if admits(peer)}
-        admitted = [peer for peer in found if peer != own and self._manifest.admits(peer, self._transport.passes)]
+        # Removed members may go on with a fork of their own.
+        others = [peer for peer in found if peer != own and peer not in self._transport.admission.dismissed]
+        admitted = [peer for peer in others if self._manifest.admits(peer, self._transport.passes)]
         peers = {peer: found[peer] for peer in admitted[:MAX_KNOWN]}
         if self._feed is not None:
             peers[own] = self._feed.chain

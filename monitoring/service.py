@@ -14,6 +14,7 @@ from typing import Any, Self
 
 import msgspec
 
+from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.base.child_process import ChildProcess, exit_text, keep_running
 from atoll.protocol.base.printable import harmless, printable
 from atoll.protocol.base.refusal_log import Events
@@ -45,6 +46,7 @@ from atoll.protocol.wire.transport import Admission, PeerId, Transport
 from .alerts.expiries import expiring_tickets
 from .attendance.record import DATE_FILE, read_date
 from .attendance.timetable import timetable_of
+from .audits import audits_of
 from .compute.window import rules_of
 from .options import WatchOptions, listen, url_of
 from .poller import Poller
@@ -127,6 +129,7 @@ class Watch:
         disk_forecast: Callable[[], Forecast | None] = lambda: None,
         permission: Callable[[], Expiry | None] = lambda: None,
         own_address: Callable[[], RunAddress] | None = None,
+        audit_book: AuditBook | None = None,
     ) -> AsyncIterator[None]:
         """Monitor the run for the duration of the block. A failure of the monitoring only causes a warning.
 
@@ -147,6 +150,7 @@ class Watch:
             disk_forecast: Returns when a server's disk will be full, if that is soon.
             permission: Reads when a server's delegation expires, if it has one.
             own_address: Returns what has become of ``address``, for a server whose router can get another one.
+            audit_book: The auditor's records, which the caller keeps up to date.
         """
         options, run = self._options, RunAddress.parse(address)
         options.recruiting.check(manifest)
@@ -238,8 +242,9 @@ class Watch:
             update.full_disks = self._full_disks
             update.expiries = self._expiries
             update.address = str(current_address())
+            newest = Phase.first_of(manifest) if phases is None else phases.newest
+            update.audits = audits_of(audit_book or AuditBook(), newest)
             if is_host:
-                newest = Phase.first_of(manifest) if phases is None else phases.newest
                 update.timetable = timetable_of(read_date(folder), newest, signer.peer_id, transport.wall())
             else:
                 update.outlook = self._outlook

@@ -1,4 +1,4 @@
-"""Lists the peers that have lied, ride for free or are clipped, for ``atoll status``, ``verify`` and the web page."""
+"""Lists the peers that lie, fail audits, ride for free or are clipped, for ``status``, ``verify`` and the page."""
 
 from __future__ import annotations
 
@@ -6,10 +6,17 @@ import shlex
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, TypedDict
 
+from atoll.protocol.audit.records import TrackRecord
+from atoll.protocol.base.units import several
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import Riding
 from atoll.protocol.watch.lies import LieRow
 
+from .audits import Audits
+
+FAILED_AUDITS = "failed audits"
+NO_EVIDENCE = "no evidence"
+"""The kind of a reducer that does not deliver to the auditor. It is no accusation, because a bad link does the same."""
 _IDLE = {"zero": "zeros", "average": "the previous average", "copy": "a copy of another member's contribution"}
 
 
@@ -22,7 +29,9 @@ class Suspect(TypedDict):
     finding: str
     outer_step: int | None
     banned: bool
+    removed: bool
     command: str | None
+    pardon: str | None
 
 
 def removal_of(manifest: Manifest) -> str | None:
@@ -30,6 +39,16 @@ def removal_of(manifest: Manifest) -> str | None:
     if manifest.access.steerable:
         return "atoll run ban ADDRESS --key owner.key"
     return "atoll ticket revoke ADDRESS --key owner.key" if manifest.access.admit == "ticket" else None
+
+
+def pardon_of(peer: str) -> str:
+    """Return the command that voids a member's failed audits."""
+    return f"atoll run unban ADDRESS --key owner.key {shlex.quote(peer)}"
+
+
+def describe_failures(record: TrackRecord) -> str:
+    """Return what a named member has done, with the figures, as the rest of a sentence."""
+    return f"failed {several(len(record.failed), 'audit')}: {'; '.join(map(str, record.failed))}"
 
 
 def suspects(
@@ -40,8 +59,9 @@ def suspects(
     names: Mapping[str, str],
     banned: Collection[str],
     removal: str | None,
+    audits: Audits | None = None,
 ) -> list[Suspect]:
-    """Return a row for each finding, the gravest first.
+    """Return a row for each finding, the gravest first. Those about removed members come last.
 
     Args:
         lies: The proven lies.
@@ -50,9 +70,14 @@ def suspects(
         names: The names that are known, by peer id.
         banned: The peers that are banned already.
         removal: The result of :func:`removal_of`.
+        audits: The auditor's records.
     """
+    records = {} if audits is None else audits.records
+    removed = frozenset() if audits is None else audits.removed
 
     def row(peer: str, kind: str, finding: str, outer_step: int | None = None) -> Suspect:
+        needs_removal = peer not in banned and peer not in removed and kind != NO_EVIDENCE
+        can_pardon = kind == FAILED_AUDITS and removal is not None
         return {
             "peer": peer,
             "name": names.get(peer, ""),
@@ -60,30 +85,51 @@ def suspects(
             "finding": finding,
             "outer_step": outer_step,
             "banned": peer in banned,
-            "command": None if peer in banned or removal is None else f"{removal} {shlex.quote(peer)}",
+            "removed": peer in removed,
+            "command": f"{removal} {shlex.quote(peer)}" if needs_removal and removal is not None else None,
+            "pardon": pardon_of(peer) if can_pardon else None,
         }
 
     found = []
     for lie in lies:
         finding = f"signed a false average after outer step {lie.outer_step}, as a stored proof shows"
         found.append(row(lie.peer, "liar", finding, lie.outer_step))
+    for peer, record in reversed(records.items()):  # The newest comes first.
+        if record.is_named:
+            found.append(row(peer, FAILED_AUDITS, describe_failures(record), record.checked_step))
     for peer, one in sorted(riders.items()):
         finding = f"sent {_IDLE.get(one.kind, 'no work')} in {one.idle_rounds} of its last {one.rounds} rounds"
         found.append(row(peer, "free rider", finding))
     for clipped in offenders:
         finding = "was clipped heavily in {heavy_rounds} of its last {rounds} rounds".format(**clipped)
         found.append(row(clipped["peer"], "clipped", finding))
-    return found
+    for peer, record in records.items():
+        if record.is_withholding:
+            finding = (
+                f"has not sent the auditor what it averaged in {record.withheld} audits in a row, so it averages no "
+                "more for others. A poor link can cause that, and it keeps its credit"
+            )
+            found.append(row(peer, NO_EVIDENCE, finding))
+    return sorted(found, key=lambda suspect: suspect["removed"])
 
 
 def describe_suspects(rows: Iterable[Suspect]) -> list[str]:
-    """Return the lines about liars and free riders, and then the command that removes each suspect."""
-    lines, commands = list[str](), dict[str, None]()
+    """Return the lines about the suspects, and then the commands that remove or pardon them."""
+    lines: list[str] = []
+    commands: dict[str, None] = {}
+    pardons = []
     for row in rows:
         if row["kind"] != "clipped":  # Those have a section of their own, because they may be honest.
             name = f" ({row['name']})" if row["name"] else ""
+            removal = "; it was removed" if row["removed"] else ""
             ban = "; it is banned" if row["banned"] else ""
-            lines.append(f"{row['kind']}: {row['peer']}{name} {row['finding']}{ban}")
+            lines.append(f"{row['kind']}: {row['peer']}{name} {row['finding']}{removal}{ban}")
         if row["command"]:
             commands[row["command"]] = None
-    return [*lines, "the organiser can remove such a peer with:", *commands] if commands else lines
+        if row["pardon"]:
+            pardons.append(row["pardon"])
+    if commands:
+        lines += ["the organiser can remove such a peer with:", *commands]
+    if pardons:
+        lines += ["the organiser can void a member's failed audits with:", *pardons]
+    return lines

@@ -11,6 +11,7 @@ from atoll.protocol.watch.links import Link
 from atoll.protocol.watch.outlook import Outlook
 
 from .attendance.outlook import Timetable
+from .audits import Audits
 from .compute.volunteers import Volunteer
 from .compute.work import Work
 
@@ -306,6 +307,7 @@ class Update(msgspec.Struct):
     """None unless this peer is the server from which the run is hosted."""
     outlook: Outlook | None = None
     """What that server expects, if it is another peer."""
+    audits: Audits | None = None
 
 
 class Notice(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -3,26 +3,30 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 from typing import Literal, NamedTuple
 
+from atoll.protocol.audit.records import TrackRecord
 from atoll.protocol.base.errors import Lack
 from atoll.protocol.base.event_log import quorum_for
 from atoll.protocol.base.printable import printable
-from atoll.protocol.base.units import format_duration, format_rate, human_bytes
+from atoll.protocol.base.units import format_duration, format_rate, human_bytes, several
 
 from ..compute.server_traffic import MonthUse
 from ..results.drift import DRIFT
 from ..results.verdict import OWNER
+from ..suspects import FAILED_AUDITS, NO_EVIDENCE, describe_failures, pardon_of
 from ..updates import Expiry
 from ..view.judgements import (
     date_status,
     expected_end,
     has_diverged,
     has_loss_risen,
+    is_auditor_silent,
     is_over,
     is_paused_by_server,
     is_resting,
@@ -34,8 +38,9 @@ from ..view.judgements import (
     state_of,
 )
 from ..view.model import MonitorView
-from ..view.sentences import describe_date, describe_next_round
+from ..view.sentences import NAME_AUDITOR, describe_date, describe_next_round
 from ..view.vote import Vote
+from .rewinding import last_checked_step, nearest_restorable
 
 MINUTE, HOUR, DAY = 60.0, 3600.0, 86_400.0
 STALLED_AFTER = 10 * MINUTE
@@ -48,6 +53,8 @@ LAST_LOSS_WITHIN = 30 * MINUTE
 """How long the message about the end of the run waits for the last validation loss and the last upload."""
 NAMED = 5
 """The most suspects that one alert names."""
+FAILURES_SHOWN = 3
+"""The most members whose failed audits one alert gives with their figures."""
 _LACKS: dict[str, tuple[str, str]] = {
     Lack.DATA: ("cannot get the run's data", "you restore the data or replace it"),
     Lack.MODEL: ("cannot get the model's files", "the Hub gives them out again"),
@@ -237,14 +244,92 @@ def _stalled(facts: Facts) -> Judgement:
     return Finding(text, "atoll status ADDRESS")
 
 
+def _who(facts: Facts, peer: str) -> str:
+    return f"{inert(facts.view.names.get(peer, ''), 64) or 'A node'} (…{inert(peer[-6:])})"
+
+
+def _failed_audits(facts: Facts) -> Judgement:
+    """Tell of each named member for a day, and for as long as it takes part."""
+    view = facts.view
+    audits = view.audits
+    if audits is None:
+        return UNKNOWN
+    gone = audits.removed.union(view.run.banned)
+    active = set() if is_over(view) else audits.named_at.keys() - gone
+    told = [peer for peer, time in audits.named_at.items() if peer in active or facts.now - time < DAY]
+    if not told:
+        return None
+    told.sort(key=lambda peer: (peer not in active, -audits.named_at[peer]))
+
+    sentences = []
+    for peer in told[:FAILURES_SHOWN]:
+        outcome = "It was removed, and keeps" if peer in audits.removed else "It keeps"
+        sentences.append(f"{_who(facts, peer)} {describe_failures(audits.records[peer])}.")
+        sentences.append(f"{outcome} only the credit up to its last passed audit.")
+    if len(told) > FAILURES_SHOWN:
+        sentences.append(f"The page and atoll status list {len(told) - FAILURES_SHOWN} more.")
+    if not view.run.is_steerable:
+        return Finding(" ".join(sentences), None, frozenset(told))
+
+    first = told[0]
+    if first in active:
+        sentences.append(f"{_who(facts, first)} may still take part, so ban it.")
+        command = f"{view.run.removal} {shlex.quote(first)}"
+    else:
+        sentences.append(f"If {_who(facts, first)} is honest and its machine is sound, unban it.")
+        command = pardon_of(first)
+    advice, rewind = _rewinding(facts, [audits.records[peer] for peer in told])
+    text = " ".join(filter(None, [*sentences, advice]))
+    return Finding(text, "\n".join(filter(None, [command, rewind])), frozenset(told))
+
+
+def _rewinding(facts: Facts, named: list[TrackRecord]) -> tuple[str, str | None]:
+    """Return the advice on taking these members' unchecked work out of the model, and its command."""
+    view = facts.view
+    checked_step = last_checked_step(named, view.phases)
+    if checked_step is None:
+        return "", None
+    text = f"The model holds unchecked work from after outer step {checked_step:,}"
+    target = nearest_restorable(checked_step, view.restorable)
+    if target is None:
+        return f"{text}, and this peer has no archive that goes back so far.", None
+    lost_steps = several(max(view.outer_step - target, 0), "outer step")
+    advice = f"{text}. If you want it out, rewind the run, which also gives up everybody's last {lost_steps}."
+    return advice, _steering(facts, "rewind", f"--to {target}")
+
+
+def _auditor(facts: Facts) -> Judgement:
+    view = facts.view
+    audits = view.audits
+    if audits is not None and not audits.auditor:
+        return None
+    if audits is None or not is_training(view):
+        return UNKNOWN
+    if is_auditor_silent(view, facts.now):
+        problem = "has not reported since it was named."
+        if audits.active_at is not None:
+            problem = f"has been silent for {format_duration(facts.now - audits.active_at)}."
+        remedy = "Start it"
+    elif audits.activity.obstacle:
+        problem = f'cannot audit. It says: "{inert(audits.activity.obstacle, 300)}".'
+        remedy = "Look at its log"
+    else:
+        return None
+    text = f"{_who(facts, audits.auditor)} is the auditor, and {problem} Nobody checks the members' work. {remedy}"
+    if not view.run.is_steerable:
+        return Finding(f"{text}.")
+    return Finding(f"{text}, or name another.", NAME_AUDITOR)
+
+
 def _suspects(facts: Facts) -> Judgement:
-    rows = {row["peer"]: row for row in reversed(facts.view.suspects) if not row["banned"]}
+    present = [row for row in facts.view.suspects if not (row["banned"] or row["removed"])]
+    rows = {row["peer"]: row for row in reversed(present) if row["kind"] not in (FAILED_AUDITS, NO_EVIDENCE)}
     if is_over(facts.view):
         return UNKNOWN
     if not rows:
         return None
     gravest = list(reversed(rows.values()))[:NAMED]
-    sentences = [f"{inert(row['name'], 64) or 'A node'} (…{row['peer'][-6:]}) {row['finding']}." for row in gravest]
+    sentences = [f"{_who(facts, row['peer'])} {row['finding']}." for row in gravest]
     if len(rows) > len(gravest):
         sentences.append(f"The page lists {len(rows) - len(gravest)} more.")
     if any(row["kind"] == "clipped" for row in gravest):
@@ -360,6 +445,8 @@ CONDITIONS = {
     "stalled": Condition(_stalled, MINUTE, "The run has stalled", "The run advances again."),
     "late": Condition(_late, 3 * HOUR, "The run will miss its deadline", "The run is no longer late."),
     "suspects": Condition(_suspects, 2 * MINUTE, "A node is suspect", "No suspect is left in the run."),
+    "failed_audits": Condition(_failed_audits, 0.0, "A member has failed its audits", "No failed audit needs you now."),
+    "auditor": Condition(_auditor, 15 * MINUTE, "The audits have stopped", "The auditor needs no more attention."),
     "relay": Condition(_relay, 10 * MINUTE, "The relay is full", "The relay has room again."),
     "traffic": Condition(_traffic, 10 * MINUTE, "The server's traffic is too high", "The traffic fits its budget."),
     "disk": Condition(_disk, MINUTE, "A disk is filling up", "The disks have room again."),

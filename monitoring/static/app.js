@@ -226,6 +226,14 @@ function drawChanges(run) {
     run.phases.slice(index + 1).every((later) => later.outer_step >= phase.outer_step));
 }
 
+function describeAudits(peer, run) {
+  const lost = peer.counted_tokens - peer.tokens;
+  return [
+    peer.passed_audits && `passed ${plural(peer.passed_audits, "audit")}`,
+    lost && `${realCount(lost, run)} unchecked ${run.unit} are not credited`,
+  ].filter(Boolean).join(" · ");
+}
+
 function drawLeaderboard(run) {
   setText("contributors", plural(run.contributor_count, "contributor"));
   const rows = run.leaderboard.map((peer, index) =>
@@ -234,20 +242,24 @@ function drawLeaderboard(run) {
       nameOf(peer),
       html("span", { class: "muted" }, `${realCount(peer.tokens, run)} · ${percent(peer.share, 1)}`),
       ...(peer.marks.length ? [html("small", { class: "offender" }, peer.marks.join(", "))] : []),
-      html("progress", { max: run.leaderboard[0].tokens, value: peer.tokens, "aria-hidden": true })));
+      ...(describeAudits(peer, run) ? [html("small", { class: "muted" }, describeAudits(peer, run))] : []),
+      html("progress", { max: run.leaderboard[0].tokens || 1, value: peer.tokens, "aria-hidden": true })));
   setRows("leaderboard", rows.length ? rows : [empty(`No ${run.unit} have been averaged yet.`)]);
   $("more").hidden = rows.length >= run.contributor_count;
   $("incomplete").hidden = run.leaderboard_complete;
+  $("audits").hidden = !run.audits;
+  setText("audits", run.audits?.summary ?? "");
 }
 
 function drawSuspects(run) {
   $("suspects").closest("section").hidden = !run.suspects.length;
   setRows("suspects", run.suspects.map((peer) =>
     html("li", {},
-      html("span", { class: "offender" }, `${peer.kind}: `),
+      html("span", { class: peer.kind === "no evidence" ? "muted" : "offender" }, `${peer.kind}: `),
       nameOf(peer),
-      ` ${peer.finding}${peer.banned ? "; it is banned" : ""}.`,
-      ...(peer.command ? [" The organiser can remove it with:", html("code", {}, peer.command)] : []))));
+      ` ${peer.finding}${peer.removed ? "; it was removed" : ""}${peer.banned ? "; it is banned" : ""}.`,
+      ...(peer.command ? [" The organiser can remove it with:", html("code", {}, peer.command)] : []),
+      ...(peer.pardon ? [" The organiser can void its failed audits with:", html("code", {}, peer.pardon)] : []))));
 }
 
 function clipping(peer) {
@@ -279,6 +291,8 @@ function stateOf(peer, run) {
 }
 
 function drawPeers(run) {
+  const isAudited = run.audits?.count != null;
+  $("audits-column").hidden = !isAudited;
   setRows("peers", run.peers.map((peer) =>
     html("tr", {},
       html("td", {}, nameOf(peer)),
@@ -288,6 +302,7 @@ function drawPeers(run) {
       html("td", {}, clipped(peer.device ?? "–")),
       html("td", {}, peer.connection),
       html("td", { class: peer.offender ? "number offender" : "number" }, clipping(peer)),
+      ...(isAudited ? [html("td", { class: "number" }, peer.role === "node" ? whole(peer.passed_audits) : "–")] : []),
       linkCell(peer, "upload"),
       linkCell(peer, "download"),
       countedCell(peer))));

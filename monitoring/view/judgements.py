@@ -15,6 +15,8 @@ from .vote import Vote
 DRIFT = 0.05
 SPARE_ROUNDS = 3
 """A forecast may miss the date by :data:`DRIFT` of the time until then and by so many rounds, and still be on time."""
+SILENT_AFTER = 900.0
+"""Seconds without a report after which an auditor counts as silent. It sends one every five minutes."""
 
 DateStatus = Literal["on_time", "early", "late", "unknown"]
 
@@ -115,6 +117,14 @@ def date_status(view: RunView) -> DateStatus | None:
     if end is None or outlook.aim is None:
         return "unknown"
     return "early" if end < outlook.aim - margin else "on_time"
+
+
+def is_auditor_silent(view: RunView, now: float) -> bool:
+    """Return whether the run trains while its auditor has sent no recent report. ``now`` is a Unix time."""
+    audits = view.audits
+    if audits is None or not (audits.auditor and audits.is_known and is_training(view)):
+        return False
+    return audits.active_at is None or now - audits.active_at > SILENT_AFTER
 
 
 # --- what only a monitor can tell

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 import msgspec
@@ -11,6 +11,7 @@ import msgspec
 from atoll.protocol.rules.offenders import Standing
 from atoll.protocol.watch.outlook import Outlook
 
+from ..audits import Audits
 from ..compute.advice import Advice
 from ..compute.use import ComputeUse
 from ..curves import Point
@@ -46,6 +47,10 @@ class RunView:
     """The result of the last vote in which any node took part, if the collector remembers one."""
     outlook: Outlook | None = None
     """The run's date and forecast. A single look has them only from the run's server."""
+    audits: Audits | None = None
+    """None if the run's newest phase is unknown."""
+    names: Mapping[str, str] = field(default_factory=dict)
+    """The known names by peer id, also of peers that have left."""
 
     @cached_property
     def live(self) -> list[PeerRow]:
@@ -83,6 +88,9 @@ class Leader(msgspec.Struct, frozen=True):
     rounds: int
     share: float
     marks: list[str]
+    counted_tokens: int
+    """What the commits have counted. ``tokens`` is less if the member has failed its audits."""
+    passed_audits: int | None
 
 
 class CommittedRound(msgspec.Struct, frozen=True, tag_field="outcome", tag="committed"):
@@ -145,7 +153,8 @@ class MonitorView(RunView):
 
     # Volunteers
     contributors: Mapping[str, Contributor]
-    credited_tokens: int
+    counted_tokens: int
+    """The tokens whose contributors are known, including those that failed audits have cost their credit."""
     leaders: Sequence[Leader]
     names_by_short_id: Mapping[str, str]
     counted: Mapping[str, tuple[float, str]]

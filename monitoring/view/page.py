@@ -14,6 +14,7 @@ from atoll.protocol.rules.shares import LIMITS
 from atoll.protocol.watch.links import link_fields
 from atoll.protocol.wire.connection import connection_of
 
+from ..audits import Audits
 from ..recruiting import describe_bandwidth, describe_hardware
 from ..results.answers import shown_answers
 from ..results.drift import DRIFT, MEANING
@@ -21,7 +22,7 @@ from ..results.publication import shown_publication
 from ..updates import PeerRow, PhaseRow
 from . import judgements
 from .model import LIVE, AbortedRound, CommittedRound, Leader, Loss, MonitorView, RunView
-from .sentences import describe_date, describe_next_round, describe_protection, describe_run_progress
+from .sentences import describe_audits, describe_date, describe_next_round, describe_protection, describe_run_progress
 
 VERSIONS = 10
 PHASES = 50
@@ -45,6 +46,30 @@ def outlook_json(view: RunView) -> Json:
         "date_summary": describe_date(view),
         "resting": judgements.is_resting(view),
     }
+
+
+def audits_json(audits: Audits, names: Mapping[str, str], now: float, *, is_silent: bool = False) -> Json:
+    """Return the field ``audits``, which ``status`` and ``verify`` have too. See :func:`.describe_audits`."""
+    activity = audits.activity
+    return {
+        "auditor": audits.auditor or None,
+        "name": names.get(audits.auditor) or None,
+        "summary": describe_audits(audits, names, now, is_silent=is_silent),
+        "obstacle": audits.obstacle or None,
+        "removes": audits.removes,
+        "count": activity.audits if audits.is_used else None,
+        "last_audit_time": activity.audited_at or None,
+        "last_report_time": audits.active_at,
+        "silent": is_silent,
+        "error": activity.obstacle or None,
+    }
+
+
+def audit_fields(view: RunView, now: float) -> Json:
+    """Return the field ``audits`` of a view at a Unix time."""
+    if view.audits is None:
+        return {"audits": None}
+    return {"audits": audits_json(view.audits, view.names, now, is_silent=judgements.is_auditor_silent(view, now))}
 
 
 def leaders_json(leaders: Iterable[Leader]) -> list[Json]:
@@ -130,9 +155,10 @@ def _volunteers(view: MonitorView) -> Json:
         "slow_nodes": sum(peer.link is not None and peer.link.is_slow for peer in view.live),
         "contributor_count": len(view.contributors),
         "leaderboard": leaders_json(view.leaders),
-        "leaderboard_complete": view.credited_tokens >= view.tokens,
+        "leaderboard_complete": view.counted_tokens >= view.tokens,
         "offenders": view.offenders,
         "suspects": view.suspects,
+        **audit_fields(view, view.updated),
     }
 
 
@@ -196,6 +222,7 @@ def _peer(peer: PeerRow, view: MonitorView) -> Json:
         "connection": connection_of(peer.reachable, peer.is_relayed),
         "outer_step": peer.outer_step,
         "tokens": contributor.tokens if contributor else 0,
+        "passed_audits": None if view.audits is None else view.audits.passed(peer.peer),
         "tokens_per_second": _rounded(peer.tokens_per_second),
         "helper": peer.is_helper,
         "loss": _rounded(peer.loss),

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import statistics
 from collections import Counter
+from collections.abc import Mapping
 
 from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
 from atoll.protocol.base.units import format_duration, format_progress, several
 from atoll.protocol.wire.ticket import format_time
 
+from ..audits import Audits
 from .judgements import (
     date_status,
     done_share,
@@ -23,6 +25,7 @@ from .model import AbortedRound, MonitorView, RunView
 
 ABORTS = 3
 """The aborted rounds in a row after which the page says so in place of the next round."""
+NAME_AUDITOR = "atoll run audit ADDRESS --key owner.key --auditor NAME"
 
 
 def describe_run_progress(view: MonitorView) -> str:
@@ -111,6 +114,44 @@ def describe_date(view: RunView) -> str | None:
     elif outlook.is_tuned:
         cause = ", because its data allows no more tokens"
     return f"{date}, and it will end about {format_duration(abs(end - outlook.until))} {status}{cause}."
+
+
+def describe_audits(audits: Audits, names: Mapping[str, str], now: float, *, is_silent: bool = False) -> str:
+    """Return the sentences that say who audits the run and when it last did, or why nobody does.
+
+    Args:
+        audits: The run's audits.
+        names: The known names by peer id.
+        now: The Unix time.
+        is_silent: The result of :func:`.judgements.is_auditor_silent`.
+    """
+    if audits.obstacle:
+        return f"Nobody audits this run, because it has {audits.obstacle}."
+    if not audits.auditor:
+        return f"Nobody audits this run. The organiser can name an auditor with `{NAME_AUDITOR}`."
+    short_id = f"…{audits.auditor[-6:]}"
+    name = names.get(audits.auditor)
+    subject = f"The auditor is {name} ({short_id})." if name else f"The auditor is {short_id}."
+    if not audits.is_known:
+        return f"{subject} Its records are not available here, so failed audits are not shown."
+    return " ".join([subject, *_describe_activity(audits, now, is_silent=is_silent)])
+
+
+def _describe_activity(audits: Audits, now: float, *, is_silent: bool) -> list[str]:
+    activity = audits.activity
+    sentences = []
+    if activity.audits:
+        age = format_duration(round(max(now - activity.audited_at, 0.0)))
+        sentences.append(f"The run has had {several(activity.audits, 'audit')}, the last {age} ago.")
+    if audits.active_at is None:
+        sentences.append("The auditor has not reported yet.")
+    elif is_silent:
+        sentences.append(f"The auditor has been silent for {format_duration(now - audits.active_at)}.")
+    elif activity.obstacle:
+        sentences.append(f'Its last attempt has failed: "{activity.obstacle}".')
+    elif not activity.audits:
+        sentences.append("It has not finished an audit yet.")
+    return sentences
 
 
 def _aborted_in_a_row(view: MonitorView) -> list[AbortedRound]:

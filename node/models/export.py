@@ -90,6 +90,8 @@ class Provenance:
     """The outer steps of which the weights are the mean, if they are one. The other facts are those of the last."""
     license: StatedLicense = UNSTATED
     """What the organiser has stated with ``atoll host --license``, if the writer knows of it."""
+    revoked: dict[str, int] = field(default_factory=dict)
+    """For each member that has failed its audits, the counted tokens that were taken from its credits."""
 
     @classmethod
     def of(cls, manifest: Manifest, commit: str, contributors: Mapping[str, str]) -> Provenance:

@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING, cast
 
 import msgspec
 
+from atoll.monitoring.audits import Audits, audits_of
 from atoll.monitoring.recruiting import unit_of
 from atoll.monitoring.view.model import LIVE
+from atoll.protocol.audit.book import AuditBook, auditor_of
 from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TransportError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.membership.admission import open_admission, refusal_of
@@ -39,6 +41,7 @@ if TYPE_CHECKING:
     from atoll.protocol.libp2p.transport import HivemindTransport
     from atoll.protocol.phases.log import PhaseLog
     from atoll.protocol.rules.manifest import Manifest
+    from atoll.protocol.rules.phases import Phase
     from atoll.protocol.watch.messages import Status
     from atoll.protocol.watch.outlook import Outlook
     from atoll.protocol.watch.proxy import Proxy
@@ -97,6 +100,9 @@ class RunClient:
         self._told = False
         """Whether the user has been warned that the manifest is unavailable."""
         self._log: PhaseLog | None = None
+        self._audit_book = AuditBook()
+        self._has_audits = False
+        """Whether a server has sent the auditor's records."""
         self._follower: Follower | None = None
         self._surveyor: Surveyor | None = None
         self._followed = b""
@@ -153,6 +159,8 @@ class RunClient:
     async def phases(self, timeout: float, records: Sequence[Record] = ()) -> PhaseLog:
         """Fetch and verify the run's transitions and announcements. Later calls update the same log.
 
+        The auditor's records are fetched too, and the members that it has removed are ignored from then on.
+
         Args:
             timeout: Seconds to wait for a peer.
             records: The records of peers that may be asked, beside the bootstrap peers.
@@ -171,7 +179,29 @@ class RunClient:
         if log.first.access.steerable and not has_answered and self._log is None:
             raise NetworkError("no peer told whether the run has been changed; check that the bootstrap peer is up")
         self._log = log
+        if auditor_of(log.newest):
+            await self._fetch_audits(log.newest, min(timeout, PATIENCE))
         return log
+
+    async def _fetch_audits(self, phase: Phase, timeout: float) -> None:
+        from atoll.protocol.audit.keeper import dismiss_removed, fetch_audits
+
+        transport = self._transport
+        # A server answers a peer outside the access list too, but without the records.
+        may_read = phase.manifest.admits(transport.peer_id, transport.passes) or transport.peer_id == phase.first.owner
+
+        async def ask(server: PeerId) -> None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout):
+                    has_answered = await fetch_audits(transport, self._audit_book, phase, self._signer, [server])
+                    self._has_audits |= has_answered and may_read
+
+        await asyncio.gather(*map(ask, self.bootstrap))
+        dismiss_removed(transport, self._audit_book, phase)
+
+    def audits(self, phase: Phase) -> Audits:
+        """Return what the records that :meth:`phases` has fetched say in the run's newest phase."""
+        return audits_of(self._audit_book, phase, is_known=self._has_audits or not auditor_of(phase))
 
     @classmethod
     async def open(
@@ -262,6 +292,8 @@ class RunClient:
             with contextlib.suppress(NetworkError):
                 manifest = await self.manifest(patience, records)
                 phase = (await self.phases(patience, records)).newest
+            # These records may have been read before the removals were known.
+            records = [record for record in records if record.peer not in self._transport.admission.dismissed]
             if phase is not None and phase.number:
                 later, refused = await read_records(self._transport, self._signer, phase.id)
                 records = list({record.peer: record for record in (*bootstrap_records(records), *later)}.values())
@@ -289,9 +321,12 @@ class RunClient:
         if outlook is not None and phase is not None and outlook.phase == phase.number:
             snapshot = replace(snapshot, outlook=outlook)
         if self._log is not None:
-            absent_liars = {lie.peer for lie in lies} - {record.peer for record in records}
-            names = await fetch_names(self._transport, self.bootstrap, POLL_TIMEOUT) if absent_liars else {}
-            snapshot = replace(snapshot, phase=phase, announcement=announcement_row(self._log), lies=lies, names=names)
+            audits = self.audits(self._log.newest)
+            snapshot = replace(snapshot, audits=audits, lies=lies)
+            mentioned = {row["peer"] for row in snapshot.suspects} | {audits.auditor}
+            absent = mentioned - {"", *(record.peer for record in records)}
+            names = await fetch_names(self._transport, self.bootstrap, POLL_TIMEOUT) if absent else {}
+            snapshot = replace(snapshot, phase=phase, announcement=announcement_row(self._log), names=names)
             archives = self.bootstrap if snapshot.is_steerable else ()
             snapshot = replace(snapshot, restorable=await ask_ranges(self._transport, archives, POLL_TIMEOUT))
         elif manifest is not None:

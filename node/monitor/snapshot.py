@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from atoll.monitoring.audits import Audits
 from atoll.monitoring.suspects import Suspect, removal_of, suspects
 from atoll.monitoring.updates import PeerRow
 from atoll.monitoring.view import judgements
 from atoll.monitoring.view.model import RunView
-from atoll.monitoring.view.page import outlook_json
+from atoll.monitoring.view.page import audit_fields, outlook_json
 from atoll.protocol.watch.lies import LieRow
 from atoll.protocol.watch.links import Link, link_fields
 from atoll.protocol.watch.messages import known_reachability
@@ -88,7 +89,7 @@ class Snapshot:
     """The lies of which a bootstrap peer has a proof."""
     riders: Mapping[str, Riding] = field(default_factory=dict)
     names: Mapping[str, str] = field(default_factory=dict)
-    """The names that the bootstrap peers remember. They are fetched only if a liar is absent."""
+    """The names that the bootstrap peers remember. They are fetched only if a suspect or the auditor is absent."""
     restorable: Sequence[tuple[int, int]] = ()
     """The ranges of outer steps to which the archives can rewind the run."""
     reachable: Mapping[str, bool | None] = field(default_factory=dict)
@@ -111,6 +112,8 @@ class Snapshot:
     """The share of the counted tokens that is not padding."""
     tokens: int | None = None
     """The tokens of the whole run up to the best head, if a peer has sent that commit."""
+    audits: Audits | None = None
+    """None if the newest phase is unknown."""
 
     def view(self, now: float | None = None) -> RunView:
         """Return the view on which the run is judged at the Unix time ``now``, by default when it was read."""
@@ -129,7 +132,19 @@ class Snapshot:
             compute=None if self.survey is None else self.survey.use,
             was_diverged=self.was_diverged,
             outlook=self.outlook,
+            audits=self.audits,
+            names=self._known_names(),
         )
+
+    def _known_names(self) -> dict[str, str]:
+        names = dict(self.names)
+        for chain in (self, *self.stages):
+            names |= {record.peer: record.name for record in chain.records}
+        return names
+
+    def passed_audits(self, peer: str) -> int | None:
+        """Return the number of audits that a peer has passed, or None if the run has none that are known."""
+        return None if self.audits is None else self.audits.passed(peer)
 
     def _present(self, now: float | None, stage: int | None) -> list[PeerRow]:
         """Return the admitted peers whose records are not overdue."""
@@ -160,14 +175,20 @@ class Snapshot:
 
     @property
     def suspects(self) -> list[Suspect]:
-        """The liars, free riders and repeat offenders of the whole run."""
-        names = dict(self.names)
-        for chain in (self, *self.stages):
-            names |= {record.peer: record.name for record in chain.records}
+        """The suspect peers of the whole run."""
+        names = self._known_names()
         manifest = None if self.phase is None else self.phase.manifest
         banned = () if manifest is None else manifest.access.banned
         removal = None if manifest is None else removal_of(manifest)
-        return suspects(self.lies, self.riders, self.offenders or (), names=names, banned=banned, removal=removal)
+        return suspects(
+            self.lies,
+            self.riders,
+            self.offenders or (),
+            names=names,
+            banned=banned,
+            removal=removal,
+            audits=self.audits,
+        )
 
     @property
     def pace_setter(self) -> str | None:
@@ -228,6 +249,7 @@ class Snapshot:
             "suspects": self.suspects,
             "banned": self.phase and list(self.phase.manifest.access.banned),
             **outlook_json(self.view(now)),
+            **audit_fields(self.view(now), now),
         }
         if self.census is not None:
             stages = [stage._own_json(now) for stage in self.stages]
@@ -265,6 +287,7 @@ class Snapshot:
                     "anchored": self.holds(record),
                     "step_time": record.step_time,
                     "tokens": record.tokens,
+                    "passed_audits": self.passed_audits(record.peer),
                     "reachable": record.reachable,
                     "connection": self.connection_of(record),
                     "addresses": list(record.addresses),

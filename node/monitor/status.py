@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import json
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
@@ -18,9 +18,15 @@ from rich.text import Text
 
 from atoll.monitoring.phase_rows import phase_row
 from atoll.monitoring.suspects import describe_suspects
-from atoll.monitoring.view.judgements import date_status, has_diverged, is_paused_by_server, remaining_seconds
+from atoll.monitoring.view.judgements import (
+    date_status,
+    has_diverged,
+    is_auditor_silent,
+    is_paused_by_server,
+    remaining_seconds,
+)
 from atoll.monitoring.view.model import RunView
-from atoll.monitoring.view.sentences import describe_date, describe_return
+from atoll.monitoring.view.sentences import describe_audits, describe_date, describe_return
 from atoll.monitoring.view.vote import Vote
 from atoll.protocol.archive.restore_points import describe_ranges
 from atoll.protocol.base.errors import Lack, NetworkError, StateError, UsageError
@@ -67,11 +73,11 @@ CROWDED = "it takes too many outer steps, and may diverge; it needs fewer nodes,
 COLUMNS: Mapping[str, Literal["left", "right"]] = {
     "name": "left", "peer": "left", "state": "left", "outer step": "right", "commit": "left",
     "step time": "right", "tokens since start": "right", "up": "right", "down": "right", "connection": "left",
-    "version": "left", "seen": "right",
+    "version": "left", "seen": "right", "audits passed": "right",
 }  # fmt: skip
-NARROW = ("version", "tokens since start", "step time", "down", "up", "seen", "connection")
+NARROW = ("version", "tokens since start", "step time", "down", "up", "seen", "connection", "audits passed")
 """The columns that are dropped on a narrow terminal, in order."""
-BRIEF_COLUMNS = ("name", "peer", "state", "step time", "up", "down", "connection", "seen")
+BRIEF_COLUMNS = ("name", "peer", "state", "step time", "up", "down", "connection", "seen", "audits passed")
 LOCAL_EVENTS = (
     "looking", "unreached", "start", "state", "progress", "commit", "digest", "exit", "unreachable", "phase",
     "announcement", "link", "offline", "rest",
@@ -131,7 +137,7 @@ def render(snapshot: Snapshot, now: float, *, is_verbose: bool = False) -> Rende
     """Render the run's progress, its warnings and a table of its peers, by default on one screen."""
     if not is_verbose:
         return _render_briefly(snapshot, now)
-    notices = _progress(snapshot, now) + _styled(steering_notices(snapshot), "cyan")
+    notices = _progress(snapshot, now) + _styled(steering_notices(snapshot), "cyan") + _auditing(snapshot, now)
     warnings = [*describe_suspects(snapshot.suspects), *snapshot.full_disks]
     return Group(*notices, _render_run(snapshot, now), *_styled(warnings, "yellow"))
 
@@ -156,12 +162,27 @@ def _progress(snapshot: Snapshot, now: float) -> list[Text]:
     return lines
 
 
+def _auditing(snapshot: Snapshot, now: float) -> list[Text]:
+    """Return the line that says who audits the run, or why nobody does."""
+    view = snapshot.view(now)
+    if view.audits is None:
+        return []
+    is_silent = is_auditor_silent(view, now)
+    style = "yellow" if is_silent or view.audits.activity.obstacle else "cyan"
+    return _styled([describe_audits(view.audits, view.names, now, is_silent=is_silent)], style)
+
+
+def _used_columns(snapshot: Snapshot, columns: Iterable[str]) -> tuple[str, ...]:
+    is_audited = snapshot.audits is not None and snapshot.audits.is_used
+    return tuple(name for name in columns if is_audited or name != "audits passed")
+
+
 def _render_briefly(snapshot: Snapshot, now: float) -> RenderableType:
     name = snapshot.address.run_id.hex()[:12] if snapshot.phase is None else snapshot.phase.manifest.name
     chains = snapshot.stages or (snapshot,)
     title = f"run {name}: {_count_nodes(chains, now)}"
     warnings = list(snapshot.full_disks)
-    columns: tuple[str, ...] = BRIEF_COLUMNS
+    columns = _used_columns(snapshot, BRIEF_COLUMNS)
     if snapshot.census is not None:
         title += f", in {several(snapshot.census.lanes, 'lane')} of {len(chains)} stages"
         warnings += snapshot.census.problems()
@@ -177,6 +198,7 @@ def _render_briefly(snapshot: Snapshot, now: float) -> RenderableType:
         links += _describe_links(chain)
     warnings += [*describe_offenders(snapshot.offenders or ()), *describe_suspects(snapshot.suspects)]
     notes = _styled(warnings, "yellow") + _styled(steering_notices(snapshot), "cyan") + _styled(links, "yellow")
+    notes += _auditing(snapshot, now)
 
     rows = []
     for number, stage in enumerate(snapshot.stages):
@@ -254,7 +276,8 @@ def _render_chain(snapshot: Snapshot, now: float, label: str) -> RenderableType:
 
 
 def _table(snapshot: Snapshot, now: float) -> RenderableType:
-    return _fitted_table([_cells(snapshot, record, now) for record in snapshot.records], tuple(COLUMNS), snapshot.unit)
+    rows = [_cells(snapshot, record, now) for record in snapshot.records]
+    return _fitted_table(rows, _used_columns(snapshot, COLUMNS), snapshot.unit)
 
 
 def _fitted_table(rows: Sequence[Mapping[str, RenderableType]], columns: Sequence[str], unit: str) -> RenderableType:
@@ -277,6 +300,7 @@ def _cells(snapshot: Snapshot, record: Record, now: float) -> dict[str, Renderab
     rate_style = "yellow" if link["slow"] else ""
     head = record.head.id.hex()[:8] if record.head.height else "none"
     age = max(0.0, now - record.issued)
+    is_node = record.state in TRAINERS and record.peer not in snapshot.observers
     row: tuple[RenderableType, ...] = (
         Text(record.name or "-"),
         short(record.peer),
@@ -291,6 +315,7 @@ def _cells(snapshot: Snapshot, record: Record, now: float) -> dict[str, Renderab
         snapshot.connection_of(record),
         Text(record.version),
         Text(f"{age:.0f} s ago", "red" if age > OVERDUE else ""),
+        str(snapshot.passed_audits(record.peer) or 0) if is_node else "-",
     )
     return dict(zip(COLUMNS, row, strict=True))
 

@@ -103,6 +103,7 @@ class NodeWatch(Watch):
             async with self.running(
                 session.transport, session.signer, manifest, session.folder, session.log.write, str(run), feed=feed,
                 is_data_shared=self._is_data_shared, phases=phases,
+                audit_book=None if session.audits is None else session.audits.book,
             ):  # fmt: skip
                 await work
                 if ending().signal is None:

@@ -1,4 +1,4 @@
-"""Verifies the proofs of lies that a state folder holds or that the bootstrap peers serve, for ``atoll verify``."""
+"""Verifies what accuses a peer, for ``atoll verify``: the proofs of lies, and the auditor's stored records."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from atoll.node.monitor.run_client import print_warning
+from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.base.errors import PeerMisbehaved, TransportError
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.watch import lies
 from atoll.protocol.watch.lies import GetProof, LieRow
 from atoll.protocol.wire.identity import Ed25519Signer
+from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.transport import PeerId, Transport
 
 
@@ -37,6 +39,23 @@ def check_stored(folder: Path, log: PhaseLog) -> Checked:
         else:
             checked.lies.append(lie)
     return checked
+
+
+def check_audit_book(stored: AuditBook, log: PhaseLog) -> tuple[AuditBook, list[str]]:
+    """Return the stored records that an auditor of the run has signed, and a message for each of the others."""
+    auditors = {phase.manifest.audit.auditor for phase in log.known.values()}
+    verifier = Ed25519Signer.generate()
+    genuine = []
+    faults = []
+    for signed in stored.all():
+        if signed.auditor in auditors and signed.is_genuine(log.first.run_id, verifier):
+            genuine.append(signed)
+        else:
+            subject = signed.subject or "the auditor's activity"
+            faults.append(f"the stored record about {subject} is not signed by an auditor of the run")
+    book = AuditBook()
+    book.load(encode(genuine))
+    return book, faults
 
 
 async def check_served(transport: Transport, bootstrap: Iterable[PeerId], log: PhaseLog) -> Checked:

@@ -8,10 +8,13 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+from atoll.monitoring.audits import Audits, audits_of
 from atoll.monitoring.follower import Follower
 from atoll.monitoring.suspects import Suspect, describe_suspects, removal_of, suspects
+from atoll.monitoring.view.page import audits_json
+from atoll.monitoring.view.sentences import describe_audits
 from atoll.node.models.catalog import local_initial
 from atoll.node.monitor.console import several
 from atoll.node.monitor.run_client import PATIENCE, RunClient, Snapshot
@@ -22,6 +25,7 @@ from atoll.protocol.archive.reader import ReadOnlyDisk
 from atoll.protocol.archive.restore_points import Segment, segments
 from atoll.protocol.archive.transfer import RemoteHistory
 from atoll.protocol.archive.verifier import START, LaterHead, OnProgress, Problem, Report, Verifier
+from atoll.protocol.audit.book import AuditBook, auditor_of
 from atoll.protocol.base.errors import AtollError, NetworkError, PeerMisbehaved, StateError, TransportError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.diloco.global_state import GlobalState
@@ -44,7 +48,7 @@ from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .exports.state_folders import is_state_folder, known_names, read_base, read_phases
-from .proof_checks import Checked, check_served, check_stored
+from .proof_checks import Checked, check_audit_book, check_served, check_stored
 
 FAILED = 9
 """The exit code if something does not verify."""
@@ -72,6 +76,10 @@ class Verified:
     """The contributions to the whole chain. If commits are missing, it may hold more than the report has checked."""
     liars: list[Suspect] = field(default_factory=list)
     """The peers against which a stored proof was verified."""
+    audits: Audits = field(default_factory=Audits)
+    """The auditor's records, whose signatures have been verified."""
+    findings: list[Suspect] = field(default_factory=list)
+    """The members that those records name, or that withhold evidence."""
 
     @property
     def credits(self) -> Credits:
@@ -92,9 +100,11 @@ class Verified:
                 "owner": manifest.owner,
                 "source": self.source,
                 "liars": self.liars,
+                "suspects": [*self.liars, *self.findings],
+                "audits": audits_json(self.audits, self.names, time.time()),
             }
             | fields
-            | _credit_fields(self.credits)
+            | _credit_fields(self.credits, self.audits)
         )
 
 
@@ -133,12 +143,30 @@ class VerifiedStages:
             "ok": all(stage["ok"] for stage in stages), "complete": all(stage["complete"] for stage in stages),
             "outer_step": self.outer_step, "digest": self.digest, "tokens": stages[0]["tokens"], "stages": stages,
             "liars": [row for stage in self.stages for row in stage.liars],
-        } | _credit_fields(self.credits)  # fmt: skip
+            "suspects": [row for stage in stages for row in stage["suspects"]], "audits": stages[0]["audits"],
+        } | _credit_fields(self.credits, self.stages[0].audits)  # fmt: skip
 
 
-def _credit_fields(credits: Credits) -> dict[str, Any]:
-    rows = [{"peer": peer, "name": one.name, "tokens": one.tokens} for peer, one in credits.contributors().items()]
-    return {"credits": rows, "uncredited": credits.missing}
+class _CreditRow(NamedTuple):
+    peer: str
+    name: str
+    tokens: int
+    """What the peer keeps after its audits."""
+    counted_tokens: int
+    passed_audits: int | None
+
+
+def _credit_rows(credits: Credits, audits: Audits) -> list[_CreditRow]:
+    """Return a row for each contributor, those with the most credit first."""
+    rows = [
+        _CreditRow(peer, credit.name, audits.credited(peer, credit.tokens), credit.tokens, audits.passed(peer))
+        for peer, credit in credits.contributors().items()
+    ]
+    return sorted(rows, key=lambda row: (-row.tokens, row.peer))
+
+
+def _credit_fields(credits: Credits, audits: Audits) -> dict[str, Any]:
+    return {"credits": [row._asdict() for row in _credit_rows(credits, audits)], "uncredited": credits.missing}
 
 
 def _checked_tally(parts: Sequence[PhaseReport], report: Report) -> Tally | None:
@@ -180,7 +208,12 @@ async def verify_folder(folder: Path, *, replay: bool, on_progress: OnProgress) 
             tally = min(tally, kept, key=lambda one: one.missing)
         source = str(folder / manifest.chains[chain.index].subfolder)
         reports.append(Verified(chain, source, report, known_names([folder], tally.counts if tally else ()), tally))
-    _add_proofs(reports, log.newest, check_stored(folder, log), read_names([folder]))
+    names = read_names([folder])
+    _add_proofs(reports, log.newest, check_stored(folder, log), names)
+    book, forgeries = check_audit_book(AuditBook.read(folder), log)
+    is_known = bool(book.all()) or not auditor_of(log.newest)
+    _add_audits(reports, log.newest, audits_of(book, log.newest, is_known=is_known), names)
+    reports[0].report.problems += [Problem.at(START, "audit", message) for message in forgeries]
     return _joined(log.newest.manifest, reports)
 
 
@@ -191,6 +224,14 @@ def _add_proofs(reports: Sequence[Verified], phase: Phase, checked: Checked, nam
         own = [lie for lie in earliest(checked.lies) if lie.stage == stage]
         one.liars = suspects(own, {}, (), names={**names, **one.names}, banned=banned, removal=removal)
     reports[0].report.problems += [Problem.at(START, "proof", message) for message in checked.faults]
+
+
+def _add_audits(reports: Sequence[Verified], phase: Phase, audits: Audits, names: dict[str, str]) -> None:
+    banned, removal = phase.manifest.access.banned, removal_of(phase.manifest)
+    for verified in reports:
+        verified.audits = audits
+        verified.names = names | verified.names
+        verified.findings = suspects((), {}, (), names=verified.names, banned=banned, removal=removal, audits=audits)
 
 
 def _stored_anchor(folder: Path, chain: Manifest) -> tuple[Anchor | None, list[Problem]]:
@@ -239,8 +280,10 @@ async def verify_address(
         reports = await verify_chains(client, timeout, replay=replay, on_progress=on_progress)
         log = await client.phases(timeout)
         checked = await check_served(client.transport, client.bootstrap, log)
-        names = await fetch_names(client.transport, client.bootstrap) if checked.lies else {}
+        audits = client.audits(log.newest)
+        names = await fetch_names(client.transport, client.bootstrap) if checked.lies or audits.is_used else {}
         _add_proofs(reports, log.newest, checked, names)
+        _add_audits(reports, log.newest, audits, names)
         return _joined(reports[0].manifest.whole, reports)
     finally:
         await client.close()
@@ -391,7 +434,9 @@ def render(verified: Verified | VerifiedStages, *, replay: bool) -> str:
             whole = f"FAILED: there are problems in stage {', '.join(failed)}"
         elif empty := [str(n) for n, stage in enumerate(verified.stages) if stage.report.head is None]:
             whole = f"OK: the stored commits are valid, but none is stored of stage {', '.join(empty)}"
-        together = "\n".join(["all stages together", *_credit_table(verified.credits, fill)])
+        first = verified.stages[0]
+        table = _credit_table(verified.credits, first.audits, fill)
+        together = "\n".join(["all stages together", *table, _auditing(first)])
         return "\n\n".join([*(render(stage, replay=replay) for stage in verified.stages), together, whole])
     report, manifest = verified.report, verified.manifest
     part = f"stage {manifest.index} of " if isinstance(manifest, StageManifest) else ""
@@ -411,10 +456,12 @@ def render(verified: Verified | VerifiedStages, *, replay: bool) -> str:
         if isinstance(report, RunReport):
             rows = {"newest": rows["newest"], **dict(map(_phase_row, report.phases)), "tokens": rows["tokens"]}
         lines += [f"{name:<12} {text}" for name, text in (rows | _newest_rows(report)).items() if text]
-        lines += ["", *_credit_table(verified.credits, fill)]
+        lines += ["", *_credit_table(verified.credits, verified.audits, fill)]
         if sum(credit.tokens for credit in verified.credits.contributors().values()) != report.contributors.total():
             lines.append("the tokens of the unchecked commits are taken from a peer's own count, which is not signed")
-    lines += ["", *map(printable, describe_suspects(verified.liars))]
+    if not isinstance(manifest, StageManifest):
+        lines.append(_auditing(verified))
+    lines += ["", *map(printable, describe_suspects([*verified.liars, *verified.findings]))]
     for problem in report.problems[:LISTED]:
         lines.append(f"commit {problem.height} ({problem.commit}), {problem.part}: {printable(problem.message)}")
     return "\n".join([*lines, _verdict(report)])
@@ -437,13 +484,23 @@ def _newest_rows(report: Report) -> dict[str, str]:
     return rows
 
 
-def _credit_table(credits: Credits, fill: float) -> list[str]:
-    found = credits.contributors()
-    total = max(sum(credit.tokens for credit in found.values()), 1)
-    lines = [f"{'tokens':>15}  {'share':>6}  contributor"]
-    for peer, credit in found.items():
-        tokens = round(credit.tokens * fill)
-        lines.append(f"{tokens:>15,}  {credit.tokens / total:>6.1%}  {printable(f'{peer} {credit.name}')}")
+def _auditing(verified: Verified) -> str:
+    return printable(describe_audits(verified.audits, verified.names, time.time()))
+
+
+def _credit_table(credits: Credits, audits: Audits, fill: float) -> list[str]:
+    """Return a table of the contributors. With audits, it has both their counted and their credited tokens."""
+    rows = _credit_rows(credits, audits)
+    total = max(sum(row.tokens for row in rows), 1)
+    heading = f"{'tokens':>15}  {'share':>6}"
+    if audits.is_used:
+        heading = f"{'counted tokens':>15}  {'credited':>15}  {'share':>6}  audits passed"
+    lines = [f"{heading}  contributor"]
+    for row in rows:
+        figures = f"{round(row.tokens * fill):>15,}  {row.tokens / total:>6.1%}"
+        if audits.is_used:
+            figures = f"{round(row.counted_tokens * fill):>15,}  {figures}  {row.passed_audits:>13,}"
+        lines.append(f"{figures}  {printable(f'{row.peer} {row.name}')}")
     return lines
 
 

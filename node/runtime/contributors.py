@@ -13,6 +13,8 @@ from atoll.node.models.export import Checkpoint, Metadata, Provenance
 from atoll.node.monitor.events import EVENT_FILE, read_events
 from atoll.protocol.archive.results import ask_results, validated_since
 from atoll.protocol.archive.stated_license import ask_license
+from atoll.protocol.audit.book import auditor_of
+from atoll.protocol.audit.records import TrackRecord
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.pipeline.whole import WholeModel
 from atoll.protocol.rules.commits import Position
@@ -24,6 +26,8 @@ from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId
 
 from .session import Session
+
+UNKNOWN_AUDITS = "no server has sent the auditor's records, so the model card may credit work that failed its audits"
 
 
 def credits_at(folder: Path, phase: Phase, positions: Mapping[int, Position]) -> Credits:
@@ -51,6 +55,22 @@ def credited(provenance: Provenance, credits: Credits) -> Provenance:
         credits={peer: credit.tokens for peer, credit in found.items()},
         uncredited=credits.missing,
     )
+
+
+def audited(provenance: Provenance, records: Mapping[str, TrackRecord]) -> Provenance:
+    """Return ``provenance`` without the credit that named members lose. A pardoned member gets its credit back."""
+    credits = dict(provenance.credits)
+    revoked = dict(provenance.revoked)
+    for peer in sorted(records.keys() & {*credits, *revoked, *provenance.contributors}):
+        record = records[peer]
+        counted = credits.pop(peer, 0) + revoked.pop(peer, 0)
+        kept = record.credited(counted)
+        if kept:
+            credits[peer] = kept
+        has_no_credit = record.is_named and not record.checked_tokens  # That holds even if its tokens are unknown.
+        if kept < counted or has_no_credit:
+            revoked[peer] = counted - kept
+    return replace(provenance, credits=credits, revoked=revoked)
 
 
 def commit_of(phase: Phase, stage: int, position: Position) -> str:
@@ -84,6 +104,10 @@ async def whole_checkpoint(
         credits = await ask_credits(transport, Ledger(session.folder, phase.line), credits, bootstrap, records)
     present = {record.peer: record.name for record in records if record.tokens}
     provenance = credited(Provenance.of(manifest, commits_of(phase, whole), present), credits)
+    if session.audits is not None:
+        provenance = audited(provenance, session.audits.records())
+        if auditor_of(session.phase) and not (session.audits.has_asked or session.audits.book.all()):
+            session.event("warning", message=UNKNOWN_AUDITS)
     outer_step = whole.position.head.outer_step
     results, stated = await asyncio.gather(
         ask_results(transport, bootstrap, validated_since(phase, outer_step), outer_step),

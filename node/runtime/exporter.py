@@ -17,7 +17,7 @@ from atoll.protocol.base.vectors import SMALL, Floats
 from atoll.protocol.rules.commits import Position
 
 from .cadence import Cadence
-from .contributors import commit_of, credited, credits_at
+from .contributors import audited, commit_of, credited, credits_at
 from .session import Session
 
 EXPORTS = 4
@@ -91,6 +91,8 @@ class Exporter:
         try:
             credits = await aside(partial(credits_at, session.folder, session.phase, {session.stage: position}))
             provenance = credited(provenance, credits)
+            if session.audits is not None:
+                provenance = audited(provenance, session.audits.records())
             path = await aside(partial(checkpoint.save, self._folder, params, metadata, provenance=provenance))
             session.event("checkpoint", round=position.head.round, outer_step=position.head.outer_step, path=str(path))
         except AtollError as error:

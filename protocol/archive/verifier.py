@@ -30,7 +30,7 @@ from atoll.protocol.wire.transition import Base
 from .influence import Influence
 from .reader import Key, Stored
 
-Part = Literal["commit", "averages", "checkpoint", "state", "transition", "anchor", "proof"]
+Part = Literal["commit", "averages", "checkpoint", "state", "transition", "anchor", "proof", "audit"]
 OnProgress = Callable[[str, int, int], None]
 """Called with the phase (``files``, ``signatures`` or ``replay``), the work done, and the total."""
 START = Key.of(0, NO_DIGEST)

@@ -213,10 +213,15 @@ async def take_census(transport: Transport, verifier: Verifier, manifest: Manife
 
 
 async def read_records(transport: Transport, verifier: Verifier, run_id: bytes) -> tuple[list[Record], int]:
-    """Return the valid records of a run or chain and the number of invalid ones, and learn the peers' addresses."""
+    """Return the valid records of a run or chain and the number of invalid ones, and learn the peers' addresses.
+
+    Members that were removed for failing their audits are left out, because they may go on with a fork of their own.
+    """
     records, refused = {}, 0
     for bucket in await asyncio.gather(*(transport.dht.read(dht_key(run_id, n)) for n in range(BUCKETS))):
         for peer, data in bucket.items():
+            if peer in transport.admission.dismissed:
+                continue
             try:
                 records[peer] = open_record(data, verifier, run_id, transport.wall(), peer)
             except PeerMisbehaved:

@@ -15,6 +15,7 @@ from atoll.node.models.data_config import parse_weights
 from atoll.node.models.module_config import is_module
 from atoll.protocol.archive.results import VALIDATION
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.units import several
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.sync.file_list import SCHEME, split_paths
 
@@ -215,10 +216,17 @@ def _contributors(record: Mapping[str, Any]) -> list[list[str]]:
         f"{tokens / total:.1%} |"
         for peer, tokens in sorted(credits.items(), key=lambda item: (-item[1], item[0]))
     ]
-    others = [
-        f"- {_code(name) + ' ' if name else ''}{_code(peer)}" for peer, name in names.items() if peer not in credits
-    ]
+    revoked = record.get("revoked", {})
+    uncounted = {peer: name for peer, name in names.items() if peer not in credits and peer not in revoked}
+    others = [f"- {_code(name) + ' ' if name else ''}{_code(peer)}" for peer, name in uncounted.items()]
     notes = []
+    if revoked:
+        lost = sum(revoked.values())
+        amount = f" ({real_count(record, lost)} {unit})" if lost else ""
+        notes.append(
+            f"The unchecked work of {several(len(revoked), 'member')} that failed audits{amount} is not credited, "
+            "although it was averaged into the model."
+        )
     if record["uncredited"]:
         uncredited = real_count(record, record["uncredited"])
         notes.append(f"The source of this export does not know who contributed {uncredited} of the {unit}.")

@@ -22,7 +22,7 @@ from atoll.node.models.export import Checkpoint, Provenance
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, ADAPTER_WEIGHTS, LoraSpec
 from atoll.node.models.spec import ModelSpec
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.node.runtime.contributors import commit_of, credited, logged_contributors
+from atoll.node.runtime.contributors import audited, commit_of, credited, logged_contributors
 from atoll.node.runtime.session import MANIFEST_FILE
 from atoll.protocol.archive.history import HISTORY_FOLDER
 from atoll.protocol.archive.restore_points import describe_ranges
@@ -44,6 +44,7 @@ from atoll.protocol.wire.messages import Head
 
 from .state_folders import (
     is_state_folder,
+    known_audits,
     known_names,
     known_results,
     open_bases,
@@ -124,13 +125,14 @@ def _exported_steps(folder: Path) -> dict[int, Path]:
 
 
 def with_records(found: Checkpoint, folders: Sequence[Path]) -> Checkpoint:
-    """Return a checkpoint with its contributors' names, its results and its licence, as far as state folders know."""
+    """Return a checkpoint with its contributors' names and audits, its results and its licence from state folders."""
     provenance = _with_names(found.provenance, folders)
     if folders:
         phase = read_phases(folders, Manifest.load(folders[0] / MANIFEST_FILE))[0].newest
         outer_step = found.metadata.outer_step
         results = known_results(folders, validated_since(phase, outer_step), outer_step)
         provenance = replace(provenance, results=results, license=stored_license(folders))
+        provenance = audited(provenance, known_audits(folders).records(phase))
     return replace(found, provenance=provenance)
 
 
@@ -224,6 +226,7 @@ def _joined(
         Provenance.of(manifest, ",".join(part.provenance.commit for part in parts), contributors),
         credits=dict(sum((Counter(part.provenance.credits) for part in parts), Counter[str]())),
         uncredited=sum(part.provenance.uncredited for part in parts),
+        revoked=parts[0].provenance.revoked,  # A run with stages has no audits.
     )
     params = np.concatenate([part.params for part in parts]) if len(parts) > 1 else parts[0].params
     return Checkpoint(params, model, metadata, provenance)

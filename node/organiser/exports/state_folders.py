@@ -19,6 +19,7 @@ from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
 from atoll.protocol.archive.history import STORE_FOLDER
 from atoll.protocol.archive.reader import ReadOnlyDisk
 from atoll.protocol.archive.results import VALIDATION, Results
+from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.base.errors import CheckpointError, StateError, why_unreadable
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.membership.names import read_names
@@ -62,6 +63,11 @@ def read_phases(folders: Sequence[Path], first: Manifest) -> tuple[PhaseLog, lis
     if log.newest.error is not None:
         raise log.newest.error
     return log, damage
+
+
+def known_audits(folders: Sequence[Path]) -> AuditBook:
+    """Return the auditor's records from the one of these state folders that has the newest."""
+    return max(map(AuditBook.read, folders), key=lambda book: max((signed.serial for signed in book.all()), default=0))
 
 
 def known_names(folders: Sequence[Path], wanted: Collection[str]) -> dict[str, str]:

@@ -1,0 +1,78 @@
+"""What the auditor's records say about a run, in the form that the page, ``atoll status`` and ``verify`` share."""
+
+from __future__ import annotations
+
+import msgspec
+
+from atoll.protocol.audit.book import AuditBook
+from atoll.protocol.audit.records import Activity, TrackRecord
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import Phase
+from atoll.protocol.rules.tables.audit_section import AUDIT_PROTOCOL
+from atoll.protocol.watch.messages import public_reason
+
+
+class Audits(msgspec.Struct, frozen=True):
+    """The audits of a run, as they count in its newest phase."""
+
+    auditor: str = ""
+    obstacle: str = ""
+    """What the run has that keeps it from being audited, or an empty string."""
+    removes: bool = False
+    """Whether members that keep failing are removed."""
+    is_known: bool = True
+    """False if the run has or had an auditor, whose records could not be fetched."""
+    records: dict[str, TrackRecord] = {}
+    """By peer id. Those of an earlier auditor stay, also if nobody audits now."""
+    removed: frozenset[str] = frozenset()
+    named_at: dict[str, float] = {}
+    """For each named member, the Unix time at which its record was signed."""
+    activity: Activity = Activity()
+    """Its obstacle is fit for a public page."""
+    active_at: float | None = None
+    """The Unix time of the present auditor's last report, if it has made one."""
+
+    @property
+    def is_used(self) -> bool:
+        """Whether members can have passed audits."""
+        return self.is_known and bool(self.auditor or self.records)
+
+    def passed(self, peer: str) -> int | None:
+        """Return the number of audits that a peer has passed, or None if the run has none that are known."""
+        if not self.is_used:
+            return None
+        return self.records[peer].passed if peer in self.records else 0
+
+    def credited(self, peer: str, tokens: int) -> int:
+        """Return how many of the tokens that commits have counted for a peer are credited to it."""
+        return self.records[peer].credited(tokens) if peer in self.records else tokens
+
+
+def audits_of(book: AuditBook, phase: Phase, *, is_known: bool = True) -> Audits:
+    """Return what a book says in the run's newest phase."""
+    manifest = phase.manifest
+    records = book.records(phase)
+    named = {peer for peer, record in records.items() if record.is_named}
+    report = book.signed_about("")
+    has_reported = report is not None and report.auditor == manifest.audit.auditor
+    obstacle = public_reason(book.activity.obstacle) if has_reported else ""
+    return Audits(
+        auditor=manifest.audit.auditor,
+        obstacle=_obstacle_of(manifest),
+        removes=manifest.removes_failed,
+        is_known=is_known,
+        records=records,
+        removed=frozenset(book.removed(phase)),
+        named_at={signed.subject: signed.serial / 1000 for signed in book.all() if signed.subject in named},
+        activity=msgspec.structs.replace(book.activity, obstacle=obstacle),
+        active_at=book.active_at if has_reported else None,
+    )
+
+
+def _obstacle_of(manifest: Manifest) -> str:
+    """Return what keeps ``atoll run audit`` from giving the run an auditor, or an empty string."""
+    if manifest.audit_obstacle or manifest.audit.auditor:
+        return manifest.audit_obstacle
+    if manifest.protocol < AUDIT_PROTOCOL:
+        return f"protocol {manifest.protocol}"
+    return "" if manifest.access.steerable else "access.steerable = false"
