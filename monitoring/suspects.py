@@ -61,7 +61,7 @@ def suspects(
     removal: str | None,
     audits: Audits | None = None,
 ) -> list[Suspect]:
-    """Return a row for each finding, the gravest first. Those about removed members come last.
+    """Return a row for each finding, the gravest first. A removed member is less urgent than one that takes part.
 
     Args:
         lies: The proven lies.
@@ -110,7 +110,7 @@ def suspects(
                 "more for others. A poor link can cause that, and it keeps its credit"
             )
             found.append(row(peer, NO_EVIDENCE, finding))
-    return sorted(found, key=lambda suspect: suspect["removed"])
+    return sorted(found, key=lambda suspect: (suspect["kind"] == NO_EVIDENCE, suspect["removed"]))
 
 
 def describe_suspects(rows: Iterable[Suspect]) -> list[str]:

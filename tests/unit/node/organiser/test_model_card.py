@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -12,15 +13,18 @@ from atoll.__main__ import run
 from atoll.monitoring.history import HISTORY_FILE, History
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
-from atoll.node.models.export import save
+from atoll.node.models.export import Provenance, save
 from atoll.node.organiser.drafts.model_pins import pin_model
 from atoll.node.organiser.exports.licenses import Terms, own_terms, write_terms
-from atoll.node.organiser.exports.model_card import _commits, _license_header
+from atoll.node.organiser.exports.model_card import _commits, _contributors, _license_header
 from atoll.node.organiser.exports.model_export import export_model
 from atoll.node.organiser.exports.state_folders import known_results
+from atoll.node.runtime.contributors import audited
 from atoll.protocol.archive.stated_license import StatedLicense
+from atoll.protocol.audit.records import TrackRecord
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import Manifest
+from tests.unit.monitoring.audit_books import named
 from tests.unit.node.data.inputs import put
 from tests.unit.node.models.hf_models import checkpoint, pinned
 from tests.unit.node.models.model_hub import NAME, hub, move_to  # noqa: F401
@@ -35,6 +39,19 @@ TERMS = {
 def exported(config, folder, license=None, **provenance):
     export_model(checkpoint(config, spec_of(config).initial(), **provenance), folder, license=license)
     return ModelCard.load(folder / "README.md")
+
+
+def test_members_that_failed_audits_keep_only_their_checked_credit_until_they_are_pardoned():
+    names = {"a": "honest", "b": "faulty", "c": "cheat", "d": "uncounted cheat"}
+    counted = Provenance(contributors=names, credits={"a": 300, "b": 500, "c": 8000})
+    records = {"a": TrackRecord("a", 1, 50), "b": named("b", checked_tokens=100), "c": named("c"), "d": named("d")}
+    provenance = audited(counted, records)
+    table, notes, others = _contributors(asdict(provenance) | {"model": {}, "tokens": 8800})
+    assert table[2:] == ["| `honest` | `a` | 300 | 75.0% |", "| `faulty` | `b` | 100 | 25.0% |"]
+    assert "3 members that failed audits (8,400 tokens) is not credited" in notes[0]
+    assert others == []
+    assert audited(provenance, records) == audited(provenance, {}) == provenance
+    assert audited(provenance, {peer: TrackRecord(peer) for peer in names}) == counted
 
 
 def test_results_come_from_a_history_or_else_from_an_observers_log(tmp_path):

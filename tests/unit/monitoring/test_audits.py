@@ -1,0 +1,204 @@
+"""What the page, the metrics and the alerts make of the auditor's records."""
+
+import contextlib
+import time
+
+import pytest
+from msgspec.structs import replace
+
+from atoll.monitoring.alerts.conditions import DAY, HOUR, MINUTE
+from atoll.monitoring.audits import audits_of
+from atoll.monitoring.metrics import RunCollector
+from atoll.monitoring.view.sentences import describe_audits
+from atoll.protocol.audit.book import AuditBook
+from atoll.protocol.audit.records import Activity, TrackRecord
+from atoll.protocol.rules.phases import Phase
+from atoll.protocol.wire.identity import Ed25519Signer
+from tests.simulated.swarm import manifest
+from tests.support.browser import CHROMIUM, MonitorProcess, chromium, open_page
+
+from .alerted import ADDRESS, NODES, STEERED, Run
+from .audit_books import AUDITOR, FIGURES, auditable, audits, book_of, named
+from .runs import peer, peer_id, steps
+
+CHEAT, HONEST = peer_id(0), peer_id(1)
+FAILED = "A member has failed its audits"
+STOPPED = "The audits have stopped"
+MARKUP = "<img src=x onerror=alert(1)> @everyone https://example.org"
+
+
+@pytest.fixture
+def run():
+    run = Run()
+    with contextlib.closing(run.history):
+        run.go(20 * MINUTE)
+        yield run
+
+
+def alive(run, *records, **table):
+    """Return audits with these records, whose auditor never falls silent."""
+    return replace(audits(*records, now=run.now, **table), active_at=run.now + 100 * DAY)
+
+
+def metrics_of(run):
+    return {metric.name: metric.samples for metric in RunCollector(run.board).collect()}
+
+
+def test_a_named_member_keeps_only_its_checked_credit(run):
+    records = named(CHEAT, passed=1, checked_tokens=700, checked_step=7), TrackRecord(HONEST, 3, 900)
+    run.go(MINUTE, audits=alive(run, *records, Activity(audits=6)))
+    page = run.board.view()
+    rows = [(row["tokens"], row["counted_tokens"], row["share"], row["passed_audits"]) for row in page["leaderboard"]]
+    assert rows == [(2100, 2100, 0.75, 3), (700, 2100, 0.25, 1)]
+    assert page["leaderboard"][1]["marks"] == ["failed audits", "removed"]
+    assert page["leaderboard_complete"]
+    assert [(row["tokens"], row["passed_audits"]) for row in page["peers"]] == [(2100, 3), (700, 1), (0, 0), (0, 0)]
+    (suspect,) = page["suspects"]
+    assert FIGURES in suspect["finding"]
+    assert (suspect["name"], suspect["removed"], suspect["command"]) == ("node-0", True, None)
+    metrics = metrics_of(run)
+    assert [sample.value for sample in metrics["atoll_contributed_tokens"]] == [2100, 700]
+    assert (metrics["atoll_audits"][0].value, metrics["atoll_removed_members"][0].value) == (6, 1)
+
+    run.go(MINUTE, advances=False, audits=alive(run, replace(records[0], failed=())))
+    assert [row["tokens"] for row in run.board.view()["leaderboard"]] == [2100, 2100]
+
+
+def test_the_leaderboard_stands_when_nobody_has_credit(run):
+    run.go(MINUTE, audits=alive(run, named(CHEAT), named(HONEST)))
+    assert [(row["tokens"], row["share"]) for row in run.board.view()["leaderboard"]] == [(0, 0), (0, 0)]
+
+
+def test_withheld_evidence_is_shown_without_a_mark_a_command_or_an_alert(run):
+    withheld = alive(run, TrackRecord(CHEAT, withheld=3), TrackRecord(HONEST, withheld=2))
+    assert run.go(10 * MINUTE, audits=withheld) == []
+    page = run.board.view()
+    assert [(row["peer"], row["kind"], row["command"]) for row in page["suspects"]] == [(CHEAT, "no evidence", None)]
+    assert [(row["tokens"], row["marks"]) for row in page["leaderboard"]] == [(3000, [])] * 2
+
+
+@pytest.mark.parametrize(
+    ("restorable", "target"), [([(0, 0), (5, 20)], 7), ([(0, 0), (4, 4), (9, 20)], 4), ([(9, 20)], None), ([], None)]
+)
+def test_a_removal_is_told_with_its_figures_its_undoing_and_a_rewind(run, restorable, target):
+    peers = [replace(NODES[0], name=MARKUP), *NODES[1:]]
+    removal = alive(run, named(CHEAT, checked_step=7))
+    assert run.go(5 * MINUTE, peers=peers, audits=removal, restorable=restorable) == [FAILED]
+    text, commands = run.messages[-1].body.split("\n\n")
+    assert FIGURES in text
+    assert "was removed" in text
+    assert not [part for part in ("<", "@", "://") if part in text]
+    expected = [f"atoll run unban {ADDRESS} --key owner.key {CHEAT}"]
+    if target is not None:
+        expected.append(f"atoll run rewind {ADDRESS} --key owner.key --to {target}")
+    assert commands.splitlines() == expected
+    assert {sample.labels["kind"] for sample in metrics_of(run)["atoll_alert"] if sample.value} == {"failed_audits"}
+
+
+def test_a_rewind_is_no_longer_advised_once_it_was_made(run):
+    fields = {"audits": alive(run, named(CHEAT, checked_step=15)), "restorable": [(0, 20)]}
+    for step, is_advised in ((16, True), (15, False)):
+        run.step = step
+        run.change("running", "rewind")
+        run.go(MINUTE, advances=False, **fields)
+        assert ("rewind" in run.board.view()["alerts"][0]["command"]) == is_advised
+
+
+def test_a_member_that_is_only_named_stays_an_alert_until_it_is_banned(run):
+    naming = alive(run, named(CHEAT), remove=False)
+    assert run.go(2 * DAY, tick=HOUR, audits=naming).count(FAILED) == 1
+    (alert,) = run.board.view()["alerts"]
+    assert alert["command"] == f"atoll run ban ADDRESS --key owner.key {CHEAT}"
+    assert "removed" not in alert["text"]
+    run.info = replace(run.info, banned=(CHEAT,))
+    assert run.go(10 * MINUTE, audits=naming) == ["No failed audit needs you now"]
+
+
+def test_many_removals_give_few_short_messages_and_the_alert_ends(run):
+    removals = alive(run)
+    for number in range(60):
+        new = alive(run, named(peer_id(100 + number)))
+        records, named_at = removals.records | new.records, removals.named_at | new.named_at
+        removals = replace(new, records=records, named_at=named_at, removed=frozenset(records))
+        run.go(5 * MINUTE, tick=5 * MINUTE, audits=removals)
+    run.go(2 * DAY, tick=HOUR, audits=removals)
+    bodies = [message.body for message in run.messages if FAILED in message.title]
+    assert len(bodies) == 5
+    assert "list 57 more" in bodies[-1]
+    assert peer_id(159) in bodies[-1]
+    assert max(map(len, bodies)) < 2000
+    assert run.board.view()["alerts"] == []
+
+
+def test_a_silent_auditor_is_an_alert_only_while_the_run_trains(run):
+    report = audits(Activity(audits=2, audited_at=int(run.now)), now=run.now)
+    assert run.go(29 * MINUTE, audits=report) == []
+    assert run.go(3 * MINUTE, audits=report) == [STOPPED]
+    assert "silent for 31.0 min" in run.messages[-1].body
+    assert f"atoll run audit {ADDRESS} --key owner.key --auditor NAME" in run.messages[-1].body
+    assert run.board.view()["audits"]["silent"]
+    assert run.go(10 * MINUTE, audits=alive(run)) == ["The auditor needs no more attention"]
+    run.change("paused", "pause")
+    assert run.go(HOUR, advances=False, audits=report) == []
+    assert not run.board.view()["audits"]["silent"]
+
+
+def test_an_auditor_that_never_starts_is_an_alert(run):
+    assert run.go(20 * MINUTE, audits=audits()) == [STOPPED]
+    assert "has not reported" in run.messages[-1].body
+
+
+def test_an_obstacle_is_told_without_addresses_or_markup(run):
+    blocked = alive(run, Activity(obstacle=f"no data from 192.0.2.7 {MARKUP}"))
+    assert run.go(20 * MINUTE, audits=blocked) == [STOPPED]
+    text = run.messages[-1].body.split("\n\n")[0]
+    assert "no data from" in text
+    assert not [part for part in ("<", "@", "://", "192") if part in text]
+    assert "192" not in str(run.board.view()["audits"])
+
+
+def test_a_new_auditor_does_not_inherit_the_last_ones_report():
+    earlier = book_of([Activity(audits=2, obstacle="no memory")], auditor=Ed25519Signer.generate())
+    found = audits_of(earlier, Phase.first_of(auditable(audit={"auditor": AUDITOR.peer_id})))
+    assert (found.active_at, found.activity.obstacle, found.activity.audits) == (None, "", 2)
+
+
+@pytest.mark.parametrize(
+    ("signed", "words"),
+    [
+        (auditable(), "can name an auditor with `atoll run audit ADDRESS"),
+        (auditable(round={"check": False}), "because it has round.check = false."),
+        (auditable().replace(protocol=9), "because it has protocol 9."),
+        (auditable().replace(access={"steerable": False}), "because it has access.steerable = false."),
+        (manifest(), "because it has round.robust = false."),
+    ],
+)
+def test_a_run_without_an_auditor_says_why(signed, words):
+    found = audits_of(AuditBook(), Phase.first_of(signed))
+    assert words in describe_audits(found, {}, 0.0)
+    assert found.passed(CHEAT) is None
+
+
+@pytest.mark.long
+@pytest.mark.skipif(CHROMIUM is None, reason="needs chromium")
+def test_the_page_shows_audits_and_keeps_peers_text_as_text(tmp_path):
+    now = time.time()
+    peers = [peer(0, name=MARKUP), peer(1), peer(2), replace(peer(3), peer=AUDITOR.peer_id, name=MARKUP)]
+    update = steps(1, 20, peers[:3], start=now - 200)
+    update.peers, update.restorable = peers, [(0, 20)]
+    activity = Activity(audits=6, obstacle=MARKUP, audited_at=int(now) - 300)
+    cheat = named(CHEAT, passed=1, checked_tokens=700, checked_step=7)
+    update.audits = audits(cheat, TrackRecord(HONEST, 3), TrackRecord(peer_id(2), withheld=3), activity, now=now)
+    with MonitorProcess(STEERED, tmp_path) as monitor, chromium() as browser:
+        monitor.send(update)
+        page, problems = open_page(browser, monitor.url, viewport={"width": 360, "height": 740})
+        page.wait_for_selector("#audits-column")
+        assert page.inner_text("#audits").count(MARKUP) == 2
+        assert "passed 1 audit · 1.3K unchecked tokens are not credited" in page.inner_text("#leaderboard")
+        assert page.locator("#peers td:nth-child(8)").all_text_contents() == ["3", "0", "1", "0"]
+        assert "; it was removed. The organiser can void its failed audits with:" in page.inner_text("#suspects")
+        assert "--to 7" in page.inner_text("#alerts")
+        assert page.evaluate("document.documentElement.scrollWidth") == 360
+        page.set_viewport_size({"width": 1200, "height": 900})
+        page.screenshot(path=tmp_path / "audits.png", full_page=True)
+    assert problems == []
