@@ -187,8 +187,9 @@ class RunClient:
         from atoll.protocol.audit.keeper import dismiss_removed, fetch_audits
 
         transport = self._transport
-        # A server answers a peer outside the access list too, but without the records.
-        may_read = phase.manifest.admits(transport.peer_id, transport.passes) or transport.peer_id == phase.first.owner
+        # A server also answers a peer that it does not admit, but without the records.
+        is_listed = phase.manifest.admits(transport.peer_id, transport.passes) or transport.peer_id == phase.first.owner
+        may_read = is_listed and (self._has_ticket or phase.manifest.access.admit != "ticket")
 
         async def ask(server: PeerId) -> None:
             with contextlib.suppress(TimeoutError):

@@ -133,6 +133,7 @@ def run(tmp_path, monkeypatch):
     first = first.replace(
         state={"theta0": GlobalState.fresh(first.layout, initial).digest().hex()},
         round={"robust": True, "check": True},
+        access={"steerable": True},
         audit={"auditor": AUDITOR.peer_id, "remove": True},
     )
     (tmp_path / "archive").mkdir()
