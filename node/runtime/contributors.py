@@ -27,7 +27,7 @@ from atoll.protocol.wire.transport import PeerId
 
 from .session import Session
 
-UNKNOWN_AUDITS = "no server has sent the auditor's records, so the model card may credit work that failed its audits"
+UNKNOWN_AUDITS = "the auditor's records are not available, so the model card may credit work that failed its audits"
 
 
 def credits_at(folder: Path, phase: Phase, positions: Mapping[int, Position]) -> Credits:

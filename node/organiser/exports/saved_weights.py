@@ -22,12 +22,13 @@ from atoll.node.models.export import Checkpoint, Provenance
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, ADAPTER_WEIGHTS, LoraSpec
 from atoll.node.models.spec import ModelSpec
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.node.runtime.contributors import audited, commit_of, credited, logged_contributors
+from atoll.node.runtime.contributors import UNKNOWN_AUDITS, audited, commit_of, credited, logged_contributors
 from atoll.node.runtime.session import MANIFEST_FILE
 from atoll.protocol.archive.history import HISTORY_FOLDER
 from atoll.protocol.archive.restore_points import describe_ranges
 from atoll.protocol.archive.results import validated_since
 from atoll.protocol.archive.stated_license import stored_license
+from atoll.protocol.audit.book import auditor_of
 from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.base.errors import CheckpointError, StateError, StateLocked
 from atoll.protocol.codecs import get_codec
@@ -132,7 +133,10 @@ def with_records(found: Checkpoint, folders: Sequence[Path]) -> Checkpoint:
         outer_step = found.metadata.outer_step
         results = known_results(folders, validated_since(phase, outer_step), outer_step)
         provenance = replace(provenance, results=results, license=stored_license(folders))
-        provenance = audited(provenance, known_audits(folders).records(phase))
+        book = known_audits(folders)
+        if auditor_of(phase) and not book.all():
+            print_warning(UNKNOWN_AUDITS)
+        provenance = audited(provenance, book.records(phase))
     return replace(found, provenance=provenance)
 
 

@@ -24,6 +24,7 @@ from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.membership.names import serve_names
 from atoll.protocol.phases.disks import FolderDisks
 from atoll.protocol.phases.gossip import PhaseGossip
+from atoll.protocol.pipeline.census import read_records
 from atoll.protocol.watch import credit_keeper
 from atoll.protocol.watch.credit_keeper import CreditKeeper
 from atoll.protocol.wire.address import RunAddress
@@ -87,7 +88,7 @@ class AuditedRun(ServedRun):
         return await self.visit(program)
 
     async def polled(self):
-        """Return the peers of a poller before and after its transport has dismissed those that the server has."""
+        """Return the peers that a poller and the DHT show, before and after the removed ones are dismissed."""
 
         async def program(transport):
             updates = []
@@ -98,7 +99,8 @@ class AuditedRun(ServedRun):
             transport.admission.dismiss(self.keeper.book.removed(self.log.newest))
             await asyncio.sleep(3)
             polling.cancel()
-            return before, {row.peer for row in updates[-1].peers}
+            records, _ = await read_records(transport, SIGNER, self.manifest.run_id)
+            return before, {row.peer for row in (*updates[-1].peers, *records)}
 
         return await self.visit(program)
 
@@ -140,7 +142,7 @@ def run(tmp_path, monkeypatch):
     return AuditedRun(tmp_path / "archive", first, nodes=3)
 
 
-def test_every_report_follows_a_removal_and_its_pardon(run):
+def test_every_report_follows_a_removal_and_its_pardon(run, capsys):
     cheat, honest = peer_id("p0"), peer_id("p1")
 
     async def verified():
@@ -177,6 +179,10 @@ def test_every_report_follows_a_removal_and_its_pardon(run):
         provenance = read_weights(run.folder).provenance
         assert (provenance.revoked, provenance.credits[cheat] > 100) == ({}, True)
 
+        assert UNKNOWN_AUDITS not in capsys.readouterr().err
+        (run.folder / FOLDER / FILE).unlink()
+        read_weights(run.folder)
+        assert UNKNOWN_AUDITS in capsys.readouterr().err
         (run.folder / FOLDER / FILE).write_bytes(run.book(named(honest), auditor=cheat).dump())
         fields = (await verified()).to_json()
         assert ([problem["part"] for problem in fields["problems"]], fields["suspects"]) == (["audit"], [])
