@@ -14,6 +14,7 @@ from atoll.protocol.watch.feed import Feed
 from atoll.protocol.wire.address import RunAddress
 
 if TYPE_CHECKING:
+    from atoll.protocol.audit.keeper import AuditKeeper
     from atoll.protocol.base.event_log import EventLog
     from atoll.protocol.libp2p.transport import HivemindTransport
     from atoll.protocol.phases.log import PhaseLog
@@ -34,6 +35,7 @@ class OpenSession(Protocol):
     transport: HivemindTransport
     store: Store
     log: EventLog
+    audits: AuditKeeper | None
 
 
 class NodeWatch(Watch):
