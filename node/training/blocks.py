@@ -44,6 +44,11 @@ class Blocks:
         return self._code is not None
 
     @property
+    def code(self) -> CompiledCode | None:
+        """The compiled code in use."""
+        return self._code
+
+    @property
     def misses(self) -> int:
         """How often a block or the loss has run eagerly although the model is compiled."""
         return 0 if self._code is None else self._code.misses
@@ -55,6 +60,11 @@ class Blocks:
         self.is_checkpointed = True
         self._install()
         return True
+
+    def keep_activations(self) -> None:
+        """Undo :meth:`checkpoint`."""
+        self.is_checkpointed = False
+        self._install()
 
     def compile(self, warm_up: Callable[[], None]) -> str:
         """Compile the blocks and the loss, and return why that failed or an empty string. A failure changes nothing.

@@ -270,6 +270,20 @@ class DeviceModel(ABC):
             self.optimizer.reset()
         return fits
 
+    @contextlib.contextmanager
+    def economising(self, settings: Settings) -> Iterator[None]:
+        """Chunk the loss and checkpoint the activations for a while, if ``settings`` do."""
+        logits_at_once = self._network.logits_at_once
+        if settings.chunked_loss:
+            self._network.logits_at_once = logits_at_once or LOGITS_AT_ONCE
+        has_switched = settings.checkpointing and self.blocks.checkpoint()
+        try:
+            yield
+        finally:
+            self._network.logits_at_once = logits_at_once
+            if has_switched:
+                self.blocks.keep_activations()
+
     def _frugally(self, work: Callable[[], T]) -> T:
         """Return the result of ``work``, which starts again with more frugal settings whenever memory runs out.
 

@@ -26,7 +26,7 @@ from tests.support import tiny_models
 
 from ..real import harness
 from ..unit.node.training.learners import pinned
-from . import HERE, steps
+from . import steps
 
 FLASH, EFFICIENT = "flash_fwd", "fmha_cutlassF"
 UNMASKED = FLASH if torch.cuda.get_device_capability() >= (8, 0) else EFFICIENT
@@ -164,15 +164,17 @@ def test_a_step_recovers_from_a_full_card(tmp_path):
     assert learner.micro_batch < 8
 
 
+@pytest.fixture
+def untimed():
+    with steps.without_times():
+        yield
+
+
 @pytest.mark.parametrize(
     ("kind", "batch", "is_packed"), [("preset", 14, False), ("full", 3, False), ("lora", 3, True), ("qlora", 3, False)]
 )
-def test_compiled_code_serves_every_pass(kind, batch, is_packed, tmp_path, monkeypatch):
+def test_compiled_code_serves_every_pass(kind, batch, is_packed, tmp_path, untimed):
     """The trainer has more blocks than the compiler's process, and must find all its code in the cache."""
-    monkeypatch.setattr(background, "LEAST_SPEEDUP", 0.0)
-    monkeypatch.setattr(background, "SPACING", 0.0)
-    monkeypatch.setattr(compiler_process, "WORKER", "tests.null_gpu.shallow_copy")
-    monkeypatch.setenv("PYTHONPATH", str(HERE.parents[1]), prepend=os.pathsep)
     said = []
     model = model_of(kind, tmp_path, 2 * LAYERS)
     learner = steps.new_learner(model, batch, compile=None, is_packed=is_packed, on_notice=said.append)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import os
 import time
 from collections import Counter
 from typing import NamedTuple
@@ -19,15 +20,22 @@ from atoll.node.models.huggingface import hf_loading, hf_network
 from atoll.node.training.fitting import fit_device
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
+from atoll.node.training.passes import background, compiler_process
 from atoll.node.training.passes.trial_passes import TrialPass
 from tests.cuda.steps import CUDA, on_card, sized_model
 
-from . import answer_with, launches
+from . import HERE, answer_with, launches
 
 SIZES = "hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads", "num_key_value_heads"
 LLAMAS = {
     "smollm2-135m": dict(zip(SIZES, (576, 1536, 30, 9, 3), strict=True), vocab_size=49_152),
     "llama-1b": dict(zip(SIZES, (2048, 8192, 16, 32, 8), strict=True), vocab_size=128_256),
+    "qwen3-8b": dict(
+        zip(SIZES, (4096, 12_288, 36, 32, 8), strict=True),
+        vocab_size=151_936,
+        model_type="qwen3",
+        tie_word_embeddings=False,
+    ),
 }
 
 
@@ -67,7 +75,7 @@ def model_named(name, folder, layers=None, **table):
     if name not in LLAMAS:
         preset = ModelConfig.from_table({"preset": name})
         return preset.model_copy(update={"vocab": 49_152, "layers": layers or preset.layers} | table)
-    settings = LLAMAS[name] | {"model_type": "llama", "tie_word_embeddings": "cuts" not in table}
+    settings = {"model_type": "llama", "tie_word_embeddings": "cuts" not in table} | LLAMAS[name]
     if layers:
         settings["num_hidden_layers"] = layers
     return sized_model(folder / f"{name}-{layers}", settings, 1024, **table)
@@ -81,9 +89,9 @@ def without_values():
     hidden = hf_network.HFNetwork._hidden
 
     def load(folder, dtype=torch.float32, four_bit_on=None, **options):
-        if four_bit_on is not None:
+        if four_bit_on is not None or options["depth"] is not None:
             return load_pretrained(folder, dtype, four_bit_on, **options)
-        return on_card(hf_loading.read_configuration(folder, options["depth"]), dtype)
+        return on_card(hf_loading.read_configuration(folder), dtype)
 
     def answering(settings, positions):
         answer_with(positions is None)  # transformers asks whether every sequence is one example.
@@ -103,11 +111,42 @@ def without_values():
     answer_with(True)
 
 
-def new_learner(model, batch, *, compile=False, is_packed=False, optimizer="adamw", on_notice=print):
+@contextlib.contextmanager
+def quantizing_nothing():
+    """Let a 4-bit base of any size load from memory that is never written, instead of from files."""
+    load = hf_loading.load_pretrained
+    read_configuration = hf_loading.read_configuration
+
+    def load_whole_stand_in(folder, dtype=torch.float32, four_bit_on=None, **options):
+        if four_bit_on is None:
+            return load(folder, dtype, **options)
+        with (
+            mock.patch.object(hf_loading, "read_configuration", lambda folder, _: read_configuration(folder)),
+            mock.patch.object(torch, "zeros_like", torch.empty_like),
+        ):
+            return load(folder, dtype, four_bit_on, **options | {"depth": 1})
+
+    with mock.patch.object(hf_loading, "load_pretrained", load_whole_stand_in):
+        yield
+
+
+@contextlib.contextmanager
+def without_times():
+    """Let a trial in the background run without pauses, and keep its code although this card cannot time it."""
+    path = os.pathsep.join(filter(None, [str(HERE.parents[1]), os.environ.get("PYTHONPATH")]))
+    with (
+        mock.patch.multiple(background, LEAST_SPEEDUP=0.0, SPACING=0.0),
+        mock.patch.multiple(compiler_process, WORKER="tests.null_gpu.shallow_copy", NICENESS=0),
+        mock.patch.dict(os.environ, PYTHONPATH=path),
+    ):
+        yield
+
+
+def new_learner(model, batch, *, compile=False, optimizer="adamw", on_notice=print, is_packed=False, **fitting):
     gc.collect()
     spec = spec_of(model)
     inner = InnerConfig(optimizer=optimizer, batch=batch)
-    fit = fit_device(spec, inner, CUDA, is_packed=is_packed)
+    fit = fit_device(spec, inner, CUDA, is_packed=is_packed, **fitting)
     samples = Examples(model.context, 4 if is_packed else 0)
     weights = np.zeros(spec.parameters, np.float32)
     options = DeviceOptions(compile=compile)

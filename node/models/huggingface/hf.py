@@ -57,7 +57,7 @@ class HFSpec(ModelSpec):
     Args:
         config: The ``[model]`` table.
         weights: The layers of pipeline stages, which take the place of ``model.weights_hash``.
-        depth: The number of blocks to build. None means all.
+        depth: The number of blocks of a stand-in (see :func:`..catalog.shallow_spec`). None means the real model.
     """
 
     config: HFModelConfig

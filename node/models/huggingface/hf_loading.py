@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import importlib.util
 import os
@@ -20,6 +21,7 @@ from atoll.protocol.base.failed_imports import explain_failed_import
 
 from ..files import read_settings
 from ..layer_files import EMBEDDING, HEAD, Span, layer_of
+from ..spec import SHALLOW_VOCABULARY
 from .multimodal import is_multimodal
 from .token_rows import CHANGES
 
@@ -84,7 +86,7 @@ def load_pretrained(
         multimodal: Whether the class with the towers is loaded. For some architectures, it is the only one.
         span: The pipeline stage whose layers are loaded. The others stay on the ``meta`` device.
         dequantize: The manifest's ``model.dequantize``.
-        depth: The number of blocks to load. None means all.
+        depth: The number of blocks of a stand-in, whose weights are zero. None loads the real model.
 
     Raises:
         ConfigError: transformers cannot load the model, or the files lack some of its tensors.
@@ -94,7 +96,7 @@ def load_pretrained(
 
         config = read_configuration(folder, depth)
         options: dict[str, Any] = {}
-        stored = {} if dequantize is False else stored_quantization(folder)
+        stored = {} if dequantize is False or depth is not None else stored_quantization(folder)
         if stored:
             check_dequantizable(stored, is_four_bit=four_bit_on is not None)
             config.quantization_config = stored | {"dequantize": True}
@@ -113,8 +115,11 @@ def load_pretrained(
         kind, left_out = _auto_class(config, multimodal), dict[str, nn.Module]()
         if span is not None:
             kind = _stage_class(kind._model_mapping[type(config)], span, left_out)
+        if depth is not None:
+            options["state_dict"] = _zero_weights(config, multimodal, dtype)
+            kind = kind._model_mapping[type(config)]
         model, report = kind.from_pretrained(
-            folder,
+            folder if depth is None else None,
             config=config,
             dtype=dtype,
             use_safetensors=True,
@@ -138,6 +143,12 @@ def load_pretrained(
         if hasattr(module, "support_avx512bf16_for_cpu"):
             module.support_avx512bf16_for_cpu = False
     return model
+
+
+def _zero_weights(config: Any, multimodal: bool, dtype: torch.dtype) -> dict[str, torch.Tensor]:
+    with torch.device("meta"):
+        tensors = from_config(copy.deepcopy(config), multimodal).to(dtype).state_dict()
+    return {name: torch.zeros_like(tensor, device="cpu") for name, tensor in tensors.items()}
 
 
 def outside_stage(module: nn.Module, span: Span, prefix: str = "") -> Iterator[str]:
@@ -236,7 +247,7 @@ def _allow_partial_blocks() -> None:
 def read_configuration(folder: Path, depth: int | None = None) -> Any:
     """Return the configuration in ``folder``, unquantized. Raises :class:`ConfigError` if it cannot be used.
 
-    With ``depth``, its language model has only so many blocks.
+    With ``depth``, its language model has only so many blocks, and ``SHALLOW_VOCABULARY`` tokens.
     """
     import transformers
 
@@ -258,6 +269,9 @@ def read_configuration(folder: Path, depth: int | None = None) -> Any:
             if "layer" in name and isinstance(value, list) and len(value) == text.num_hidden_layers:
                 del value[depth:]
         text.num_hidden_layers = depth
+        text.vocab_size = SHALLOW_VOCABULARY
+        if getattr(text, "pad_token_id", None) is not None:  # An embedding must have that row.
+            text.pad_token_id = 0
     return config
 
 

@@ -15,8 +15,8 @@ from dataclasses import replace
 import torch
 
 from atoll import __version__
-from atoll.node.sizing.device import Fit, device_memory
-from atoll.node.sizing.shape import ModelShape
+from atoll.node.sizing.compiler import Division, divide_memory
+from atoll.node.sizing.device import Settings
 from atoll.protocol.base.host_limits import available_memory
 
 from ..blocks import reason_of
@@ -27,7 +27,7 @@ from .code_cache import keep_compiled_code
 from .compiled_code import CodeLoaded, CompiledCode, check_compiler
 from .compiler_process import CompilerProcess, Order
 from .compiling import UNCOMPILED_BLOCKS, CompileTrial, disagreement
-from .trial_passes import TrialPass
+from .trial_passes import TrialPass, shrunk
 from .verdicts import Verdict
 
 SHORT_RUN = 1800.0
@@ -107,8 +107,7 @@ class BackgroundTrial:
             return Verdict(f"{known.objection} (found at an earlier start; --compile overrides that)")
         learner.begin_trial()
         trial = CompileTrial(learner)
-        yield from self._fill_cache(trial.passes)
-        code = yield from self._load(trial)
+        code = yield from self._compile(trial.passes)
         verdict = yield from self._compare(trial, code)
         if not verdict.objection:
             verdict = known or (yield from self._time(trial.passes[0], code))
@@ -118,15 +117,41 @@ class BackgroundTrial:
             learner.blocks.use(code)
         return verdict
 
-    def _fill_cache(self, passes: list[TrialPass]) -> Iterator[None]:
+    def _compile(self, passes: list[TrialPass]) -> Generator[None, None, CompiledCode]:
+        """Return code for ``passes``. If the card has little room, it is compiled with smaller ones."""
         learner = self._learner
         depth = learner.blocks.depth_of_all_kinds()
-        micro_batch, fit = self._divide_memory(depth, passes[0].sequences)
+        meanwhile, fit = self._divide_memory(passes, depth)
+        passes = shrunk(passes, fit.settings.micro_batch, learner.config.context)
         order = Order(learner.config.to_table(), depth, str(learner.device), torch.get_num_threads(), fit, [*passes])
+        yield from self._fill_cache(order, meanwhile)
+        return (yield from self._load(CompileTrial(learner, passes)))
+
+    def _divide_memory(self, passes: list[TrialPass], depth: int) -> Division:
+        learner = self._learner
+        context = learner.config.context
+        most = passes[0].sequences
+        kinds = {shape.kind for shape in passes}
+        # Shorter passes of several sequences need no more memory than one full sequence.
+        fewest = 1 if kinds == {shape.kind for shape in shrunk(passes, 1, context)} else 2
+        settings = replace(learner.settings, chunked_loss=learner.model.logits_at_once is not None)
+        sequences = range(fewest, most + 1)
+        division = divide_memory(learner.shape, settings, learner.fit.capacity, depth=depth, sequences=sequences)
+        if division is None:
+            raise _Abandoned(f"{learner.device} has no room to compile beside training; {AT_THE_START}")
+        memory = division.compiler.memory
+        if available_memory() < COMPILER_RAM + memory.weights + memory.frozen:
+            raise _Abandoned(f"too little RAM is free to compile beside training; {AT_THE_START}")
+        return division
+
+    def _fill_cache(self, order: Order, meanwhile: Settings) -> Iterator[None]:
+        learner = self._learner
         release_cache(learner.device)
         self._on_compile()
-        with contextlib.closing(CompilerProcess(order)) as process:
-            learner.loan = Loan(micro_batch, process.close)
+        with contextlib.ExitStack() as lending:
+            lending.enter_context(learner.economising(meanwhile))
+            process = lending.enter_context(contextlib.closing(CompilerProcess(order)))
+            learner.loan = Loan(meanwhile.micro_batch, lending.close)
             while not process.has_ended():
                 yield
                 if learner.loan is None:
@@ -135,21 +160,6 @@ class BackgroundTrial:
         learner.loan = None
         if objection:
             raise _Abandoned(objection)
-
-    def _divide_memory(self, depth: int, sequences: int) -> tuple[int, Fit]:
-        """Return the largest micro-batch that leaves room for the compiler, and the compiler's settings and room."""
-        learner = self._learner
-        shape = learner.shape
-        settings = replace(learner.settings, micro_batch=sequences, optimizer="adamw", encoding_vectors=0, batch=None)
-        settings = replace(settings, chunked_loss=settings.chunked_loss or learner.fit.settings.chunked_loss)
-        memory = replace(device_memory(_shallow(shape, depth), settings), optimizer=0)
-        if available_memory() < COMPILER_RAM + memory.weights + memory.frozen:
-            raise _Abandoned(f"too little RAM is free to compile beside training; {AT_THE_START}")
-        for size in range(learner.micro_batch, 0, -1):
-            room = learner.fit.capacity - device_memory(shape, replace(learner.settings, micro_batch=size)).total
-            if room >= memory.total:
-                return size, Fit(settings, memory, room)
-        raise _Abandoned(f"{learner.device} has no room to compile beside training; {AT_THE_START}")
 
     def _load(self, trial: CompileTrial) -> Generator[None, None, CompiledCode]:
         keep_compiled_code()
@@ -206,15 +216,3 @@ class BackgroundTrial:
             yield
         finally:
             self._learner.blocks.discard_compiled()
-
-
-def _shallow(shape: ModelShape, depth: int) -> ModelShape:
-    """Return the shape with only the first ``depth`` blocks."""
-
-    def kept(parameters: int, tables: int = 0) -> int:
-        return tables + (parameters - tables) * depth // shape.layers
-
-    shallow = replace(shape, layers=depth, experts=kept(shape.experts))
-    if shape.frozen:
-        return replace(shallow, trained=kept(shape.trained), frozen=kept(shape.frozen, shape.embeddings))
-    return replace(shallow, trained=kept(shape.trained, shape.embeddings))

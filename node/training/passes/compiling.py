@@ -31,9 +31,9 @@ class Subject(Protocol):
 class CompileTrial:
     """Runs the trial passes of a model. The ranks of a sharded model take each decision together."""
 
-    def __init__(self, subject: Subject) -> None:
+    def __init__(self, subject: Subject, passes: list[TrialPass] | None = None) -> None:
         self._subject = subject
-        self.passes = subject.trial_passes()
+        self.passes = passes or subject.trial_passes()
         self.first_of_kinds = list({trial.kind: trial for trial in reversed(self.passes)}.values())
 
     def compile_now(self, *, is_compared: bool) -> str:

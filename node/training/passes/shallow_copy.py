@@ -1,6 +1,7 @@
 """Compiles a model's first blocks and its loss, in the process that :mod:`.compiler_process` starts.
 
-Blocks of one kind share their code, so this leaves all that the whole model needs in torch's cache.
+Blocks of one kind share their code, so this leaves all that the whole model needs in torch's cache. The
+embedding and the head are not compiled, and take 2.5 GB in a model of 8B, so the copy has only a few tokens.
 """
 
 from __future__ import annotations
@@ -10,15 +11,18 @@ import sys
 import msgspec
 import numpy as np
 import torch
+import torch.nn.functional as F
 
 from atoll.node.models.catalog import shallow_spec
 from atoll.node.models.config import InnerConfig, read_model_table
+from atoll.node.models.loss import computing_losses_with
 from atoll.node.models.network import Network
-from atoll.node.models.spec import ModelSpec
+from atoll.node.models.spec import SHALLOW_VOCABULARY, ModelSpec
 from atoll.protocol.base.child_process import answer
 
 from ..fitting import cap_allocator
 from ..learner import Learner
+from .agreement import Outcome
 from .compiler_process import Order
 from .compiling import CompileTrial
 from .trial_passes import TrialPass, random_weights
@@ -36,7 +40,23 @@ class _ShallowLearner(Learner):
         super().__init__(model, InnerConfig(), 1, 1, text, weights, device=torch.device(order.device), fit=order.fit)
 
     def _build(self, spec: ModelSpec, apart: bool) -> Network:
-        return super()._build(self._shallow, apart)
+        self._vocabulary = spec.vocabulary or 1
+        self._spec = self._shallow
+        network = super()._build(self._shallow, apart)
+        if network.logits_at_once is not None:  # A chunk has as many tokens as in the trainer.
+            network.logits_at_once = max(network.logits_at_once // self._vocabulary, 1) * SHALLOW_VOCABULARY
+        return network
+
+    def try_pass(self, trial: TrialPass, *, is_sampled: bool = False) -> Outcome:
+        with computing_losses_with(self._losses_of_all_tokens):
+            return super().try_pass(trial, is_sampled=is_sampled)
+
+    def _losses_of_all_tokens(self, logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        """Give the compiled loss as many logits for each token as it gets in the trainer."""
+        code = self.blocks.code
+        assert code is not None
+        all_logits = F.pad(logits, (0, self._vocabulary - SHALLOW_VOCABULARY))
+        return code.token_losses(all_logits, targets.clamp(max=self._vocabulary - 1))
 
     def _start_optimizer(self) -> None:
         pass

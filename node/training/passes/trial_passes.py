@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from atoll.node.data.samples import Batch
+from atoll.node.sizing.passes import most_sequences
 
 TRIAL_SCALE = 1024.0
 """The factor of a trial's loss, which keeps its gradients within the range of float16."""
@@ -57,6 +58,15 @@ def trial_passes(
         for sequences in sorted(set(sizes_at(length)), reverse=True)
         for count in examples
     ]
+
+
+def shrunk(passes: Iterable[TrialPass], micro_batch: int, context: int) -> list[TrialPass]:
+    """Return passes that fit into the memory of ``micro_batch`` full sequences, each once and in the same order."""
+    smaller = (
+        trial._replace(sequences=min(trial.sequences, most_sequences(trial.length, micro_batch, context)))
+        for trial in passes
+    )
+    return list(dict.fromkeys(smaller))
 
 
 @contextlib.contextmanager
