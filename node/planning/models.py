@@ -103,7 +103,8 @@ def planned_shape(given: RunSettings, **sizes: int | None) -> ModelShape:
     """Like :func:`shape_of`, for :func:`resolved` settings that name a Hugging Face model."""
     fields = {key: given.values.get(f"model.{key}") for key in _COUNTED}
     flags = dict.fromkeys(("preset", "context", "lora", "base_dtype")) | given.flags("context", "lora", "base_dtype")
-    return shape_of(model=given.model.model, fields=fields, **flags, **sizes)  # type: ignore[arg-type]
+    shape = shape_of(model=given.model.model, fields=fields, **flags, **sizes)  # type: ignore[arg-type]
+    return replace(shape, overflows_float16=False) if given.model.from_scratch else shape
 
 
 def resolved(given: RunSettings) -> RunSettings:

@@ -231,7 +231,10 @@ def warnings(found: Prediction, remedy: str = REMEDY) -> list[str]:
         notes.append("a newcomer on the slowest link downloads more slowly than the run advances, so it cannot join")
     notes += _unequal_speeds(found)
     if any(kind.device.settings.precision != kind.machine.gpu.precision for kind in found.needs):
-        notes.append("this run cannot use float16, so cards without bfloat16 train in float32, several times slower")
+        cause = "this run cannot use float16"
+        if found.job.shape.overflows_float16:
+            cause = "models of this family overflow in float16"
+        notes.append(f"{cause}, so cards without bfloat16 train in float32, several times slower")
     return notes + _large_group(found)
 
 

@@ -51,6 +51,8 @@ class Hardware:
     """A precision that may be slower, for a model that does not fit in float32."""
     is_unified: bool = False
     """Whether the device's memory is the machine's RAM."""
+    is_forced: bool = False
+    """Whether the precision is the user's choice."""
 
     def forced_to(self, precision: Precision | None, name: str) -> Hardware:
         """Return the device under ``--precision``. Raises :class:`ResourceError` if it lacks that precision."""
@@ -63,7 +65,7 @@ class Hardware:
             raise ResourceError(
                 f"{name} cannot train in {precision}; leave out --precision, or choose {' or '.join(sorted(known))}"
             )
-        return replace(self, precision=precision, half=None)
+        return replace(self, precision=precision, half=None, is_forced=True)
 
     def has_8bit_state(self, optimizer: str) -> bool:
         """Return whether the optimizer's state can be kept in 8 bits."""
@@ -104,10 +106,11 @@ def _fit_on(run: Workload, shape: ModelShape, card: Hardware, limit: int | None,
     batch = -(-run.batch // shards)
     size = min(run.micro_batch or batch, batch)
     lacks_float16 = shape.frozen_dtype == "bfloat16"  # Autocast cannot mix the two half-precision types.
+    would_overflow = card.precision == "float16" and shape.overflows_float16 and not card.is_forced
     wanted = Settings(
         micro_batch=size,
         optimizer=run.optimizer,
-        precision="float32" if card.precision == "float16" and lacks_float16 else card.precision,
+        precision="float32" if would_overflow or (card.precision == "float16" and lacks_float16) else card.precision,
         shards=shards,
         chunked_loss=False,
         runtime=RUNTIME if card.kind in ("cuda", "mps") else 0,
@@ -119,5 +122,8 @@ def _fit_on(run: Workload, shape: ModelShape, card: Hardware, limit: int | None,
     )
     if run.encoding_vectors and shards == 1 and not run.in_flight:
         wanted = replace(wanted, encoding_vectors=run.encoding_vectors, snapshot_share=run.snapshot_share)
-    found = fit(shape, capacity, wanted, allow_8bit=card.has_8bit_state(run.optimizer))
+    allow_8bit = card.has_8bit_state(run.optimizer)
+    found = fit(shape, capacity, wanted, allow_8bit=allow_8bit)
+    if would_overflow and shape.has_flexible_base and not found.fits:
+        found = fit(shape, capacity, replace(wanted, has_bfloat16_base=True), allow_8bit=allow_8bit)
     return replace(found, is_limited=capacity == limit)

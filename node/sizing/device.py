@@ -69,6 +69,8 @@ class Settings:
     """Whether the passes have attention masks, which are then part of what is compiled."""
     batch: int | None = None
     """The sequences of a step on one device. If one pass takes them all, no gradients exist during its forward pass."""
+    has_bfloat16_base: bool = False
+    """Whether frozen weights that would be float32 are held in bfloat16, by a card that cannot use float16."""
 
     @property
     def state_bits(self) -> int:
@@ -77,6 +79,8 @@ class Settings:
 
     def __str__(self) -> str:
         parts = [self.precision, f"micro-batch {self.micro_batch}"]
+        if self.has_bfloat16_base:
+            parts.append("frozen weights in bfloat16")
         if self.chunked_loss:
             parts.append("chunked loss")
         if self.recompute:
@@ -195,7 +199,7 @@ def device_memory(shape: ModelShape, settings: Settings) -> DeviceMemory:
         temporaries = max(temporaries, each * min(max(MUON_AT_ONCE, largest), matrices) - activations)
     return DeviceMemory(
         weights=4 * shape.trained // settings.shards,
-        frozen=_frozen_bytes(shape, element, settings.shards),
+        frozen=_frozen_bytes(shape, 2 if settings.has_bfloat16_base else element, settings.shards),
         gradients=gradients,
         optimizer=int(optimizer / settings.shards),
         encoding=int(encoding),
@@ -214,7 +218,8 @@ def _pass_temporaries(shape: ModelShape, settings: Settings) -> int:
     head = shape.vocab * shape.width if shape.has_head and not shape.frozen else 0
     logits = tokens * shape.vocab
     widened = 0 if settings.precision == "float16" else 4  # CUDA's softmax reads float16 without a copy in float32.
-    each = 4 + widened + rounded
+    has_16_bit_logits = element == 2 or settings.has_bfloat16_base or shape.frozen_dtype == "bfloat16"
+    each = 4 + widened + (2 if has_16_bit_logits else 0)
     if shape.has_capped_logits:
         each += element
     loss = max(each * logits, element * logits + (4 + rounded) * head)

@@ -168,13 +168,15 @@ def host_memory(
     Args:
         shape: The model.
         settings: The run's and the node's settings.
-        training: The trainer's settings. They matter only on a CPU, and default to one sequence at a time.
+        training: The trainer's settings. They default to one sequence at a time on a CPU, and to 16 bits on a GPU.
         is_pretrained: Whether the trainer loads a Hugging Face model, which passes through RAM.
     """
     vector, shared = 4 * shape.trained, _shared_bytes(shape, settings)
     loading = 4 * shape.trained if is_pretrained and not shape.frozen else 0
     if settings.on_gpu:
-        loading += {"nf4": 0, "float32": 4}.get(shape.frozen_dtype or "", 2) * shape.frozen
+        is_wide = training is not None and training.precision == "float32" and not training.has_bfloat16_base
+        element = {"nf4": 0, "bfloat16": 2, "float32": 4}.get(shape.frozen_dtype or "", 4 if is_wide else 2)
+        loading += element * shape.frozen
         trainer = settings.processes * GPU_TRAINER + loading  # Ranks take turns to load if RAM is short.
     else:
         training = training or Settings(shards=settings.processes)

@@ -35,6 +35,8 @@ _HEAD_NORMS = ("gemma3_text", "olmo2", "olmo3", "olmoe", "qwen3", "qwen3_moe")
 """The families that normalise queries and keys."""
 _STORED_SCORES = ("bloom", "gemma2", "gpt_neo", "gpt_oss", "mpt")
 """The families for which transformers does not use memory-efficient attention."""
+_BEYOND_FLOAT16 = ("gemma3_text", "gemma3n_text", "glm4")
+"""The families whose published weights are reported to give activations above 65,504."""
 
 
 @dataclass(frozen=True)
@@ -75,6 +77,13 @@ class ModelShape:
     """The mean share of a sequence that is not padding. It saves time, but the memory must suffice for a full one."""
     scored: float = 1.0
     """The share of those tokens that are trained, and so get logits."""
+    overflows_float16: bool = False
+    """Whether the activations are known to exceed the range of float16."""
+
+    @property
+    def has_flexible_base(self) -> bool:
+        """Whether there are frozen weights whose type the run leaves to each node. In 4 bits, the tables are such."""
+        return self.frozen > 0 and self.frozen_dtype in (None, "nf4")
 
     @property
     def total(self) -> int:
@@ -162,6 +171,7 @@ class ModelShape:
             stored_heads=heads if family in _STORED_SCORES else 0,
             has_unfused_gelu="gelu_new" in (values.get("activation_function"), values.get("hidden_act")),
             has_capped_logits=bool(values.get("final_logit_softcapping")),
+            overflows_float16=family in _BEYOND_FLOAT16,
         )
 
     @classmethod
@@ -226,4 +236,5 @@ class ModelShape:
 
 def _configured(config: HFModelConfig) -> ModelShape:
     settings = read_settings(folder_of(config.pins()["config"]) / "config.json", "the model's config.json")
-    return ModelShape.from_hf_config(settings, config.context)
+    shape = ModelShape.from_hf_config(settings, config.context)
+    return replace(shape, overflows_float16=False) if config.from_scratch else shape

@@ -21,12 +21,15 @@ from atoll.node.models.network import Network, chunk_rows
 from atoll.node.models.spec import ModelSpec
 from atoll.node.sizing.choice import UNLIMITED
 from atoll.node.sizing.device import LOGITS_AT_ONCE, Fit, Settings, device_memory
+from atoll.node.sizing.device import fit as fit_settings
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError
 
 from .blocks import Blocks, reason_of
 from .device import release_cache
+from .fallbacks import OVERFLOWS_UNSCALED, TOO_LARGE_IN_FLOAT32
 from .fitting import has_8bit_state
+from .frozen_weights import FrozenWeights
 from .loss_scale import LossScale
 from .optim import InnerOptimizer
 from .optimizer_state import fill, parts_of
@@ -77,6 +80,10 @@ class DeviceModel(ABC):
         self._spec, self._on_notice = spec, on_notice
         self.dtype: torch.dtype = getattr(torch, fit.settings.precision)
         self.loss_scale = LossScale() if self.dtype is torch.float16 else None
+        self._base_dtype = torch.bfloat16 if fit.settings.has_bfloat16_base else self.dtype
+        """The type in which frozen weights are loaded, unless the run chooses one."""
+        self._converted: FrozenWeights | None = None
+        """The frozen weights, once training has left float16."""
         self.model = self._build(spec, apart)
         self._bits = fit.settings.optimizer_bits
         self._forced_precision = options.precision
@@ -99,7 +106,7 @@ class DeviceModel(ABC):
         """Set ``flat``, and return the model whose trained parameters are views into it."""
         shared = self.device.type == "cpu" and not apart
         self.flat = self.host if shared else torch.zeros_like(self.host, device=self.device)
-        return self._equip(spec.build(self.flat, self.dtype))
+        return self._equip(spec.build(self.flat, self._base_dtype))
 
     def _equip(self, network: Network) -> Network:
         """Apply the settings of ``fit`` to a model that :meth:`_build` has made, and return it."""
@@ -217,6 +224,7 @@ class DeviceModel(ABC):
     def settings(self) -> Settings:
         """The settings in use now."""
         tokens = self.micro_batch * self._spec.config.context
+        is_narrowed = self._converted is not None and self._converted.is_narrow
         return replace(
             self.fit.settings,
             micro_batch=self.micro_batch,
@@ -224,6 +232,7 @@ class DeviceModel(ABC):
             checkpointing=self.blocks.is_checkpointed,
             optimizer_bits=self._bits,
             precision="float32" if self.dtype is torch.float32 else self.fit.settings.precision,
+            has_bfloat16_base=self.fit.settings.has_bfloat16_base or is_narrowed,
         )
 
     def describe(self) -> dict[str, object]:
@@ -321,6 +330,9 @@ class DeviceModel(ABC):
         if self.blocks.checkpoint():
             self._on_notice(f"the memory of {self.device} ran out, so activation checkpointing is now on")
             return True
+        if self._converted is not None and self._converted.narrow():
+            self._on_notice(f"the memory of {self.device} ran out, so the frozen weights are now in bfloat16")
+            return True
         # After a first step, the shortage is another program's doing, and is no reason to discard the state.
         is_open = not self._has_stepped and self.fit.capacity != UNLIMITED
         if is_open and self.inner.optimizer_spec.bits(self._bits) != 8 and has_8bit_state(self.inner, self.device):
@@ -333,23 +345,43 @@ class DeviceModel(ABC):
 
     def _does_not_fit(self, reason: str) -> ResourceError:
         settings = self.settings
+        memory = device_memory(self.shape, settings)
+        if self._converted is not None and memory.total > self.fit.capacity:
+            need = Fit(settings, memory, self.fit.capacity)
+            return ResourceError(
+                f"{TOO_LARGE_IN_FLOAT32} of {self.device} ({need}); use a card with more memory, or one with "
+                "bfloat16, such as an RTX 30 or later"
+            )
         what, fix = ("this stage", "more stages") if settings.in_flight else ("one sequence", "a smaller model")
+        cause = "" if self._converted is None else f"{OVERFLOWS_UNSCALED}, and "
         return ResourceError(
-            f"{what} does not fit into the memory of {self.device}: with {settings} it was calculated to need "
-            f"{device_memory(self.shape, settings)}, and torch reports: {reason}; use a device "
+            f"{cause}{what} does not fit into the memory of {self.device}: with {settings} it was calculated to need "
+            f"{memory}, and torch reports: {reason}; use a device "
             f"with more memory, or a run with {fix} or a shorter context"
         )
 
     def _leave_float16(self) -> None:
-        """Continue in float32, as a model needs whose activations exceed the range of float16."""
+        """Continue in float32, as a model needs whose activations exceed the range of float16.
+
+        Frozen weights that do not fit in float32 change to bfloat16, which such a card can only emulate.
+        """
         self.dtype, self.loss_scale = torch.float32, None
-        for module in self._module.modules():
-            if getattr(module, "compute_dtype", None) is torch.float16:  # The 4-bit layers of bitsandbytes have this.
-                vars(module)["compute_dtype"] = torch.float32
-            for parameter in module.parameters(recurse=False):
-                if parameter.dtype is torch.float16:
-                    parameter.data = parameter.data.float()
-        self._on_notice("the model overflows in float16 even without loss scaling, so training continues in float32")
+        self._converted = frozen = FrozenWeights(self._module)
+        frozen.prepare_for_float32()
+        self._forget()
+        has_room = fit_settings(self.shape, self.fit.capacity, self.settings, allow_8bit=False).fits
+        if not (has_room and self._widen(frozen)):
+            frozen.narrow()
+        release_cache(self.device)
+        base = ", with the frozen weights in bfloat16" if frozen.is_narrow else ""
+        self._on_notice(f"{OVERFLOWS_UNSCALED}, so training continues in float32{base}")
+
+    def _widen(self, frozen: FrozenWeights) -> bool:
+        try:
+            frozen.widen()
+        except torch.OutOfMemoryError:
+            return False
+        return True
 
     def _forget(self) -> None:
         self.optimizer.zero_grad()

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import msgspec
 
-OVERFLOWS = "the model overflows in float16 even without loss scaling, so training restarts in float32"
+OVERFLOWS_UNSCALED = "the model overflows in float16 even without loss scaling"
+TOO_LARGE_IN_FLOAT32 = f"{OVERFLOWS_UNSCALED}, and in float32 it exceeds the memory"
+"""The message with which a trainer ends for good, because the next one would start in float16 again."""
+OVERFLOWS = f"{OVERFLOWS_UNSCALED}, so training restarts in float32"
 """The message with which ranks ask for :attr:`Fallbacks.float32`."""
 NO_PEER_TO_PEER = "NCCL_P2P_DISABLE"
 """The variable that makes NCCL copy between cards through the host's memory."""

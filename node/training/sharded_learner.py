@@ -27,6 +27,7 @@ from atoll.node.models.network import Network
 from atoll.node.models.spec import ModelSpec
 from atoll.node.sizing.device import Fit
 from atoll.node.sizing.passes import fixed_passes
+from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError
 
 from .collectives import Ranks
@@ -162,10 +163,10 @@ class ShardedLearner(Learner):
         super().__init__(
             model, inner, inner_steps, rounds, cast(Samples, _SharedSamples(text, ranks)),
             np.zeros(0, np.float32) if host is None else host, device=ranks.device,
-            fit=self._common(fit, fallbacks or Fallbacks()), **more,
+            fit=self._common(fit, fallbacks or Fallbacks(), ModelShape.from_spec(spec_of(model))), **more,
         )  # fmt: skip
 
-    def _common(self, own: Fit, fallbacks: Fallbacks) -> Fit:
+    def _common(self, own: Fit, fallbacks: Fallbacks, shape: ModelShape) -> Fit:
         """Return the settings of the weakest device."""
         precisions = self.ranks.collect(PRECISIONS.index(own.settings.precision))
         capacities = self.ranks.collect(own.capacity)
@@ -174,6 +175,9 @@ class ShardedLearner(Learner):
             self.ranks.tell(own)
         fit: Fit = own if source == self.ranks.rank else self.ranks.hear(Fit, source)
         precision: Any = PRECISIONS[0 if fallbacks.float32 else int(min(precisions))]
+        is_unplanned = precision == "float32" and fit.settings.precision != "float32"
+        if is_unplanned and shape.has_flexible_base and (fallbacks.float32 or shape.overflows_float16):
+            fit = replace(fit, settings=replace(fit.settings, has_bfloat16_base=True))  # It takes the planned memory.
         frugal = replace(fit.settings, checkpointing=True, chunked_loss=True)
         return replace(fit, settings=replace(frugal if fallbacks.checkpointing else fit.settings, precision=precision))
 
@@ -182,7 +186,7 @@ class ShardedLearner(Learner):
         # 4 bits is built on the device, which quantizes it and keeps all of it.
         place = self.device if getattr(spec.config, "base_dtype", None) == "nf4" else torch.device("cpu")
         with self._turn(LOADING_BYTES * spec.total_parameters if "weights" in spec.config.pins() else 1):
-            network = self._equip(spec.build(torch.empty(spec.parameters, device=place), self.dtype))
+            network = self._equip(spec.build(torch.empty(spec.parameters, device=place), self._base_dtype))
             self._sharded = ShardedNetwork(network, self.ranks, self.dtype)
         return cast(Network, self._sharded)
 

@@ -29,7 +29,7 @@ from typing import Annotated, Any
 
 import typer
 
-from . import __version__, hub_code
+from . import __version__, hub_code, torch_kernels
 from .bootstrap import cli as bootstrap_cli
 from .completion import completion
 from .env import env_app
@@ -103,6 +103,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if given[:2] != ["env", "run"]:  # That command becomes the user's own program.
             os.environ.update(small_pools())
             hub_code.forbid()
+            torch_kernels.use_built_in()
         suspend_children_too()
         streams.be_lenient(unhurried=service)
         code = run(arguments)

@@ -21,9 +21,12 @@ from atoll.node.models.config import InnerConfig, ModelConfig
 from atoll.node.models.device_batch import DeviceBatch
 from atoll.node.training import learner as learner_module
 from atoll.node.training.collectives import Ranks
+from atoll.node.training.fallbacks import Fallbacks
 from atoll.node.training.fitting import fit_device
 from atoll.node.training.sharded_learner import ShardedLearner
+from tests.support import tiny_models
 
+from ..unit.node.training.learners import pinned
 from .card import card, tensors_in
 from .steps import CUDA, TEXT
 
@@ -111,6 +114,21 @@ def test_a_rank_trains_its_shard_and_sends_the_weights_only_between_devices(prec
         assert moved["nccl", "recv"] == 4 * parameters * (SIZE - 1) // SIZE, moved
         assert moved["gloo", "broadcast"] < 1000, moved
         assert (gains[: 16 // SIZE] != 1).all(), gains
+
+
+@pytest.mark.long
+def test_ranks_that_restart_after_an_overflow_do_not_double_their_frozen_weights(tmp_path):
+    card.replace("float16")
+    model = pinned(tiny_models.write_model(tmp_path), lora_rank=8)
+    inner, spec = InnerConfig(optimizer="adamw", batch=SIZE), spec_of(model)
+    samples, fit = ArraySamples(TEXT, TEXT[:0], model.context, 0), fit_device(spec, inner, CUDA, shards=SIZE)
+    with fake_world():
+        ranks, fallbacks = Ranks(None, 0, SIZE, CUDA, 0, SIZE), Fallbacks(float32=True)
+        learner = ShardedLearner(ranks, model, inner, 9, 1, samples, spec.initial(), fit=fit, fallbacks=fallbacks)
+        learner.load()
+        assert np.isfinite(learner.step(np.arange(SIZE), 0, 1))
+        assert learner.settings.precision == "float32"
+        assert {p.dtype for p in learner.model.parameters() if not p.requires_grad} == {torch.bfloat16}
 
 
 def test_a_sharded_network_can_be_called_as_in_0_2_0():

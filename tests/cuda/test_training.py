@@ -115,14 +115,18 @@ def test_rehearsal_adds_the_same_gradient_as_on_the_cpu(precision, llama):
 
 
 @pytest.mark.long
-def test_adapters_continue_in_float32_beyond_the_range_of_float16(llama):
+@pytest.mark.parametrize("is_full", [False, True])
+def test_adapters_continue_in_float32_beyond_the_range_of_float16(is_full, tmp_path):
     card.replace("float16")
-    learner = new_learner(tiny(llama, lora_rank=2), INNER)
+    learner = new_learner(pinned(tiny_models.write_model(tmp_path, layers=12), lora_rank=2), INNER, checkpointing=True)
+    if is_full:  # Another program leaves too little to double the frozen weights.
+        card.memory = counted(lambda: train(learner, 1)).peak + learner.shape.frozen // 2
     for name, parameter in learner.model.named_parameters():
         if "post_attention_layernorm" in name:
             parameter.data.fill_(3e4)
     assert np.isfinite(train(learner, 2)).all()
     assert (learner.consecutive_skips, learner.settings.precision) == (0, "float32")
+    assert learner.settings.has_bfloat16_base == is_full
 
 
 @pytest.mark.long_after(1)

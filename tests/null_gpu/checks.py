@@ -16,7 +16,9 @@ import torch
 
 from atoll.node.islands.encoding import codecs_torch, selftest
 from atoll.node.runtime.checks import benchmark
+from atoll.node.sizing import shape
 from atoll.node.training import device
+from atoll.node.training.fitting import cap_allocator
 from atoll.node.training.options import DeviceOptions
 from atoll.node.training.passes import background, compiler_process
 from atoll.protocol.base.errors import ResourceError
@@ -141,6 +143,60 @@ def test_an_eager_step_has_fused_attention_and_the_calculated_memory(kind, is_pa
     assert work.reserved <= 1.1 * learner.fit.memory.total
     if kind != "qlora":  # The libraries' workspaces outweigh a tiny model.
         np.testing.assert_allclose(predicted(learner), work.tensors, rtol=0.15)
+
+
+@pytest.mark.parametrize("is_packed", [False, True], ids=["text", "packed"])
+def test_a_bfloat16_base_has_fused_attention(is_packed, tmp_path):
+    learner = steps.new_learner(model_of("lora", tmp_path, base_dtype="bfloat16"), 4, is_packed=is_packed)
+    work = steps.counted(steps.step_of(learner))
+    assert work.launches(EFFICIENT if is_packed else UNMASKED) >= LAYERS, work.kernels
+    assert work.reserved <= 1.1 * learner.fit.memory.total
+    assert work.tensors <= 1.05 * predicted(learner)
+
+
+@pytest.mark.skipif(UNMASKED == FLASH, reason="this card has bfloat16")
+@pytest.mark.parametrize("table", [{}, {"base_dtype": "nf4"}], ids=["lora", "qlora"])
+@pytest.mark.parametrize("is_known", [True, False], ids=["known", "found"])
+def test_a_model_that_overflows_in_float16_keeps_its_base_in_16_bits(is_known, table, tmp_path, monkeypatch):
+    model = steps.model_named("qwen3-8b", tmp_path, LAYERS, lora_rank=16, **table)
+    if is_known:
+        monkeypatch.setattr(shape, "_BEYOND_FLOAT16", ("qwen3",))
+    with steps.quantizing_nothing():
+        learner = steps.new_learner(model, 1, limit=5_500_000_000)
+    cap_allocator(CUDA, learner.fit.capacity)
+    if not is_known:
+        assert learner.settings.precision == "float16"
+        learner._leave_float16()
+    assert steps.counted(steps.step_of(learner)).launches(EFFICIENT) >= LAYERS
+    assert (learner.settings.precision, learner.settings.has_bfloat16_base) == ("float32", True)
+
+
+MAMBA_STEP = """
+import sys, tempfile
+from atoll import torch_kernels
+if sys.argv[1] == "atoll":
+    torch_kernels.use_built_in()
+from pathlib import Path
+from tests.null_gpu import steps
+from tests.cuda.steps import sized_model
+import torch
+torch.backends.cudnn.enabled = False
+for family in ("mamba", "falcon_mamba", "jamba"):
+    settings = {"model_type": family, "hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 1}
+    settings |= {"vocab_size": 300, "num_attention_heads": 2, "num_key_value_heads": 2, "use_mamba_kernels": False}
+    with tempfile.TemporaryDirectory() as folder, steps.without_values():
+        steps.step_of(steps.new_learner(sized_model(Path(folder), settings, 16), 2))()
+"""
+
+
+@pytest.mark.parametrize("kernels", ["atoll", "torch"])
+def test_mamba_needs_a_c_compiler_only_with_the_default_kernels_of_torch(kernels, tmp_path, monkeypatch):
+    monkeypatch.delenv("TORCH_DISABLE_NATIVE_JIT", raising=False)
+    monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path / "triton"))
+    monkeypatch.setenv("CC", str(tmp_path / "no-compiler"))
+    done = subprocess.run([sys.executable, "-c", MAMBA_STEP, kernels], capture_output=True, text=True, check=False)
+    assert (done.returncode == 0) == (kernels == "atoll"), done.stderr
+    assert ("no-compiler" in done.stderr) == (kernels == "torch"), done.stderr
 
 
 @pytest.mark.parametrize("index", [0, 1])

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from atoll.node.models.config import DataConfig, InnerConfig
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW
+from atoll.node.training.fallbacks import TOO_LARGE_IN_FLOAT32
 from atoll.node.training.microbatch import NEVER
 from atoll.node.training.options import COMPILE_TIMEOUT, NOT_COMPILED
 from atoll.protocol.base.child_process import ChildProcess, exit_text
@@ -436,6 +437,9 @@ class BaseSupervisor(ABC):
             self._remedy = NOT_COMPILED.format("the compiled trainer has failed twice in a row")
         if not restarts.was_ready and not (memory or self.needs_host_encoding or self._silence or self._remedy):
             self._give_up(failure)  # A restart would hit the same start-up error.
+            return False
+        if TOO_LARGE_IN_FLOAT32 in str(failure) and not self.needs_host_encoding:
+            self._give_up(failure)
             return False
         self._warn(str(failure))
         if self._remedy:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -245,10 +245,15 @@ def position_inputs(settings: Mapping[str, Any], positions: Tensor | None) -> di
 
 @functools.cache
 def avoid_quadratic_attention() -> None:
-    """Make transformers repeat grouped keys where :func:`..network.groups_cost_memory` says so. It has no setting for
-    that."""
+    """Keep transformers from calling attention in ways for which torch stores all scores. It has no setting for that.
+
+    It repeats grouped keys where :func:`..network.groups_cost_memory` says so, and attends in float32 on a card that
+    only emulates bfloat16.
+    """
+    from transformers import AttentionInterface
     from transformers.integrations import sdpa_attention
 
+    AttentionInterface.register("sdpa", _without_emulated_bfloat16(sdpa_attention.sdpa_attention_forward))
     original = getattr(sdpa_attention, "use_gqa_in_sdpa", None)
     if original is not None:
 
@@ -256,6 +261,21 @@ def avoid_quadratic_attention() -> None:
             return not groups_cost_memory(key.device) and original(mask, key, *args, **kwargs)
 
         vars(sdpa_attention)["use_gqa_in_sdpa"] = keeps_groups
+
+
+def _without_emulated_bfloat16(attend: Callable[..., Any]) -> Callable[..., Any]:
+    def widened(value: Any) -> Any:
+        return value.float() if isinstance(value, Tensor) and value.dtype is torch.bfloat16 else value
+
+    def attention(module: nn.Module, query: Tensor, *args: Any, **kwargs: Any) -> Any:
+        is_plain_bfloat16 = query.dtype is torch.bfloat16 and query.is_cuda and not torch.is_autocast_enabled("cuda")
+        if not is_plain_bfloat16 or torch.cuda.get_device_properties(query.device).major >= 8:
+            return attend(module, query, *args, **kwargs)
+        options = {name: widened(value) for name, value in kwargs.items()}
+        output, weights = attend(module, query.float(), *map(widened, args), **options)
+        return output.to(query.dtype), weights
+
+    return attention
 
 
 def autocast_experts(model: Any) -> None:

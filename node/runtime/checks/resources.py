@@ -214,6 +214,9 @@ def assess(
     fitted = choose_fit(run, shape, card, limit=options.device_memory, shards=shards)
     is_planned, training = bool(cards) or fitted.is_limited, fitted.settings
     findings = [_check_device(fitted, name)] if is_planned else []
+    if shape.overflows_float16 and card.precision == "float16" and training.precision == "float32":
+        why = "models of this family overflow in float16, and float32 is several times slower"
+        findings[0] = replace(findings[0], message=f"{findings[0].message}; {why}")
     if shape.experts and shape.frozen_dtype == "nf4" and is_planned and not fitted.fits:
         why = f"4 bits do not apply to the experts, which are {shape.experts / shape.total:.0%} of the weights"
         findings[0] = replace(findings[0], message=f"{findings[0].message}, since {why}")

@@ -24,7 +24,7 @@ from atoll.node.islands.trainer.channel import Failed
 from atoll.node.models import files
 from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
 from atoll.node.training import device
-from atoll.node.training.fallbacks import OVERFLOWS
+from atoll.node.training.fallbacks import OVERFLOWS, TOO_LARGE_IN_FLOAT32
 from atoll.protocol.base.errors import DataError, NetworkError, ResourceError, UsageError
 
 RUN = "ab" * 32
@@ -373,3 +373,25 @@ def test_a_node_continues_on_the_gpus_that_are_left(monkeypatch):
     with pytest.raises(DataError, match="the end"):
         asyncio.run(body())  # After a pause, a new trainer gets the same world.
     assert seen[3:] == [["cuda:1"]]
+
+
+def test_a_model_that_fits_only_in_float16_ends_the_trainer_at_once(monkeypatch):
+    starts = []
+
+    async def run_child(self):
+        starts.append(self.setup)
+        assert len(starts) == 1
+        self._ready.set_result(None)
+        self._restarts.was_ready = self._restarts.has_trained = True
+        return ResourceError(f"{TOO_LARGE_IN_FLOAT32} of cuda:0"), True
+
+    async def body():
+        island = await TrainerProcess.start(ModelConfig.from_table({}), DataConfig(), InnerConfig(), 10, 10)
+        try:
+            await island.watch()
+        finally:
+            await island.close()
+
+    monkeypatch.setattr(supervisor.Supervisor, "_run_child", run_child)
+    with pytest.raises(ResourceError, match="overflows in float16"):
+        asyncio.run(body())

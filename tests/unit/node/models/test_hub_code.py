@@ -18,6 +18,7 @@ pytestmark = pytest.mark.cold
 
 REPORT = """
 import atexit, importlib.util, os
+atexit.register(lambda: print(os.environ.get("TORCH_DISABLE_NATIVE_JIT")))
 atexit.register(lambda: print(importlib.util.find_spec("kernels") is not None, os.environ["USE_HUB_KERNELS"]))
 """
 
@@ -41,8 +42,11 @@ def test_only_the_processes_of_atoll_lose_the_kernels(words, expected, tmp_path)
     (tmp_path / "theirs/__init__.py").write_text("import atoll")
     (tmp_path / "theirs/__main__.py").touch()
     environment = os.environ | {"PYTHONPATH": str(tmp_path), "USE_HUB_KERNELS": "YES"}
+    environment.pop("TORCH_DISABLE_NATIVE_JIT", None)
     done = subprocess.run(words, env=environment, capture_output=True, text=True, check=True)
-    assert done.stdout.splitlines()[-1] == expected
+    *_, of_the_hub, of_triton = done.stdout.splitlines()
+    assert of_the_hub == expected
+    assert of_triton == ("1" if expected == "False NO" else "None")
 
 
 @pytest.mark.parametrize("theirs", [None, "YES"])

@@ -19,7 +19,9 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.planning import prediction
-from atoll.node.planning.machines import Gpu, Machine
+from atoll.node.planning.job import Job, Settings
+from atoll.node.planning.machines import GPUS, Gpu, Machine
+from atoll.node.planning.report import warnings
 from atoll.node.runtime.checks import doctor, resources
 from atoll.node.runtime.options import NodeOptions
 from atoll.node.sizing.shape import ModelShape
@@ -27,7 +29,7 @@ from atoll.node.training import fitting
 from atoll.node.training.options import DeviceOptions
 from atoll.protocol.base.errors import ResourceError
 
-from .model_sizes import QWEN3_30B
+from .model_sizes import GEMMA3_4B, QWEN3_30B
 
 GB = 10**9
 BATCH = 24
@@ -184,3 +186,16 @@ def test_a_stage_is_sized_by_its_own_layers_and_micro_batches():
     assert sum(shape.layers for shape in shapes) == ModelShape.from_preset("1b").layers
     fits = [trainer_fit(stage, NodeOptions("", device="cpu"), 1) for stage in manifest.stage_manifests]
     assert [fit.settings.in_flight for fit in fits] == [manifest.stages.in_flight] * 3 + [1]
+
+
+@pytest.mark.usefixtures("machine")
+def test_the_doctor_and_the_plan_name_a_family_that_overflows_in_float16(tmp_path):
+    shape = ModelShape.from_hf_config(GEMMA3_4B, 1024).with_lora(16)
+    survey = Survey(gpus=(Card("cuda:0", "T4", 16 * GB, 15 * GB, "float16"),))
+    finding, *_ = resources.assess(manifest_of("demo"), shape, NodeOptions(""), tmp_path, survey).findings
+    assert finding.status == "ok"
+    assert "frozen weights in bfloat16" in finding.message
+    assert "overflow in float16" in finding.message
+
+    job = Job(shape, (Machine(2, GPUS["t4"], 1, 1e8, 1e8),), 10**9, "adamw", is_pretrained=True)
+    assert "overflow in float16" in str(warnings(prediction.predict(job, Settings(4, 10))))

@@ -6,6 +6,7 @@ import json
 import subprocess
 import sys
 from dataclasses import replace
+from itertools import product
 
 import numpy as np
 import pytest
@@ -17,27 +18,20 @@ from atoll.node.models.config import InnerConfig, ModelConfig, read_model_table
 from atoll.node.models.huggingface.hf_loading import load_pretrained
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.drafts.model_pins import pin_model
+from atoll.node.sizing.choice import Hardware, Workload, choose_fit
+from atoll.node.sizing.compiler import divide_memory
 from atoll.node.sizing.device import Fit, Settings, activation_bytes, device_memory, fit
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.learner import Learner
 from tests.support import tiny_models
 
-from .model_sizes import QWEN3_30B
+from .model_sizes import GEMMA3_4B, QWEN3_30B
 
 ONE_B = ModelShape.from_preset("1b")
 LLAMA_8B = {
     "hidden_size": 4096, "num_hidden_layers": 32, "intermediate_size": 14336, "num_attention_heads": 32,
     "num_key_value_heads": 8, "vocab_size": 128256, "tie_word_embeddings": False, "rms_norm_eps": 1e-5,
 }  # fmt: skip
-GEMMA3_4B = {
-    "model_type": "gemma3",
-    "text_config": {
-        "model_type": "gemma3_text",
-        "hidden_size": 2560,
-        "intermediate_size": 10240,
-        "num_hidden_layers": 34,
-    },
-}
 
 
 def test_sizing_does_not_import_torch():
@@ -193,3 +187,39 @@ def test_a_model_that_cannot_fit_gets_one_line_with_the_numbers():
     for words in ("cuda:0, which has 6.0 GB free", "chunked loss, activation checkpointing, 8-bit", "weights 3.8 GB"):
         assert words in str(error)
     assert "\n" not in str(error)
+
+
+def test_a_family_that_overflows_in_float16_is_planned_without_it():
+    gemma = ModelShape.from_hf_config(GEMMA3_4B, 1024).with_lora(16)
+    run = Workload(4, "adamw")
+    t4 = Hardware("cuda", 15 * 2**30, "float16", half="float16")
+
+    def chosen(shape, card):
+        found = choose_fit(run, shape, card)
+        assert found.fits
+        return found.settings.precision, found.settings.has_bfloat16_base
+
+    assert chosen(gemma, t4) == ("float32", True)
+    assert chosen(gemma, replace(t4, precision="float32")) == ("float32", True)
+    assert chosen(gemma, replace(t4, free=32 * 2**30)) == ("float32", False)
+    assert chosen(gemma, t4.forced_to("float16", "T4")) == ("float16", False)
+    assert chosen(gemma, replace(t4, precision="bfloat16", half="bfloat16")) == ("bfloat16", False)
+    assert chosen(ModelShape.from_hf_config(LLAMA_8B, 1024).with_lora(16, "nf4"), t4) == ("float16", False)
+
+
+@pytest.mark.parametrize(
+    ("name", "free_gibibytes"),
+    [*product(("150m", "400m", "nf4"), (11, 11.4, 11.8)), *product(("1b", "lora"), (23, 23.8))],
+)
+def test_the_cards_of_the_guides_have_room_for_the_compiler(name, free_gibibytes):
+    if name in ("nf4", "lora"):
+        shape = ModelShape.from_hf_config(LLAMA_8B, 1024).with_lora(16, "nf4" if name == "nf4" else None)
+    else:
+        shape = ModelShape.from_preset(name, vocab=49_152)
+    run = Workload(16, "adamw" if shape.frozen else "muon", encoding_vectors=2, is_batch_variable=True)
+    found = choose_fit(run, shape, Hardware("cuda", int(free_gibibytes * 2**30), "bfloat16"))
+    size = found.settings.micro_batch
+    sequences = range(min(size, 2), size + 1)
+    trainer, compiler = divide_memory(shape, found.settings, found.capacity, depth=2, sequences=sequences)
+    assert device_memory(shape, trainer).total + compiler.memory.total <= found.capacity
+    assert (trainer.optimizer_bits, trainer.encoding_vectors) == (32, found.settings.encoding_vectors)

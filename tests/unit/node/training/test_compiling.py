@@ -18,6 +18,7 @@ from atoll.node.islands.trainer.worker import Worker
 from atoll.node.models.catalog import shallow_spec, spec_of
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.loss import IGNORED
+from atoll.node.models.spec import SHALLOW_VOCABULARY
 from atoll.node.sizing.device import device_memory
 from atoll.node.training import device, device_model
 from atoll.node.training.blocks import Blocks
@@ -29,6 +30,7 @@ from atoll.node.training.passes import (
     code_cache,
     compiled_code,
     compiler_process,
+    shallow_copy,
     verdicts,
 )
 from tests.support import tiny_models
@@ -170,9 +172,55 @@ def test_a_trial_repeats_no_pass_that_has_run_out_of_memory(card):
     assert {shape.sequences for shape in card.compilations[0].passes} == {1}
 
 
+@pytest.mark.parametrize("end", ["compiled", "shortage"])
+def test_a_trainer_with_one_sequence_checkpoints_only_while_it_lends_memory(card, monkeypatch, end):
+    monkeypatch.setattr("atoll.node.training.learner.RETURN_OF_MEMORY", 0.0)
+    card.process.has_ended = lambda: False
+    model = MODEL.model_copy(update={"layers": 16, "context": 128})
+    learner, trial = on_trial(model, optimizer="adamw", micro_batch=1, batch=None)
+    learner.fit = replace(learner.fit, capacity=device_memory(learner.shape, learner.settings).total)
+    trial.advance(math.inf)
+    assert learner.blocks.is_checkpointed
+    if end == "shortage":
+        assert learner._hold_less()
+        assert not learner.blocks.is_checkpointed
+    card.process.has_ended = lambda: True
+    trial.finish()
+    assert learner.blocks.is_compiled == (end == "compiled")
+    assert (learner.blocks.is_checkpointed, learner.model.logits_at_once) == (False, None)
+
+
+def test_the_compilers_passes_shrink_to_its_room(card):
+    model = MODEL.model_copy(update={"layers": 8, "context": 256})
+    learner, trial = on_trial(model, checkpointing=True, batch=None)
+    learner.fit = replace(learner.fit, capacity=device_memory(learner.shape, learner.settings).total)
+    assert not trial.finish().objection
+    assert [shape.sequences for shape in card.compilations[0].passes] in ([2, 1], [3, 2, 1])
+    assert learner.micro_batch == 4
+
+
+@pytest.mark.parametrize("is_chunked", [False, True])
+def test_the_compilers_loss_gets_the_logits_of_the_trainers(card, monkeypatch, is_chunked):
+    shapes = []
+    token_losses = compiled_code.CompiledCode.token_losses
+    monkeypatch.setattr(device_model, "LOGITS_AT_ONCE", 12 * 1000)
+    monkeypatch.setattr(
+        compiled_code.CompiledCode,
+        "token_losses",
+        lambda code, logits, targets: shapes.append(logits.shape) or token_losses(code, logits, targets),
+    )
+    _, trial = on_trial(MODEL.model_copy(update={"vocab": 1000}), chunked_loss=is_chunked)
+    assert not trial.finish().objection
+    of_the_trainer = set(shapes)
+    shapes.clear()
+    assert shallow_copy.fill_cache(card.compilations[0]) == ""
+    assert set(shapes) == of_the_trainer
+    assert max(shapes) == (12 if is_chunked else 4 * MODEL.context, 1000)
+
+
 def test_a_full_card_stays_eager(card):
-    learner, trial = on_trial()
-    learner.fit = replace(learner.fit, capacity=learner.fit.memory.total)
+    learner, trial = on_trial(micro_batch=1, checkpointing=True)
+    learner.fit = replace(learner.fit, capacity=device_memory(learner.shape, learner.settings).total)
     assert "no room to compile" in trial.finish().objection
     assert (len(learner.said), card.compilations) == (1, [])
 
@@ -220,6 +268,7 @@ def test_the_compilers_model_has_each_kind_of_block(family, depth, tmp_path, mon
     network = spec.build(torch.zeros(spec.parameters))
     assert loss_on(network, torch.ones(1, 9, dtype=torch.int64)).isfinite()
     assert len(Blocks(network)._blocks) == depth
+    assert spec.vocabulary == SHALLOW_VOCABULARY
     assert spec.parameters < spec_of(model).parameters == len(learner.flat)
 
 

@@ -13,7 +13,8 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.huggingface import hf_network
 from atoll.node.models.loss import cross_entropy
-from atoll.node.training import loss_scale
+from atoll.node.training import frozen_weights, loss_scale
+from atoll.node.training.fallbacks import TOO_LARGE_IN_FLOAT32
 from atoll.node.training.fitting import fit_device
 from atoll.node.training.learner import Learner
 from atoll.node.training.optim8bit import Int8State
@@ -180,16 +181,46 @@ def test_the_loss_scale_grows_after_steps_without_overflow():
     assert scale.value == 2 * loss_scale.INITIAL
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("table", [{}, {"base_dtype": "nf4"}])
-def test_a_model_beyond_the_range_of_float16_continues_in_float32(llama, table):
-    learner = make(pinned(llama, lora_rank=2, **table), precision="float16")
+def overflowing(folder, **table):
+    learner = make(pinned(folder, lora_rank=2, **table), precision="float16")
     for name, parameter in learner.model.named_parameters():
         if "post_attention_layernorm" in name:
             parameter.data.fill_(3e4)
+    return learner
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_room", [True, False])
+@pytest.mark.parametrize("table", [{}, {"base_dtype": "nf4"}])
+def test_a_model_beyond_the_range_of_float16_continues_in_float32(llama, table, has_room, monkeypatch):
+    monkeypatch.setattr(frozen_weights, "CONVERTED_AT_ONCE", 1000)
+    learner = overflowing(llama, **table)
+    table = learner.model.model.get_input_embeddings().weight
+    values, address = table.float(), table.data_ptr()
+    if not has_room:
+        learner.fit = replace(learner.fit, capacity=1)
     assert np.isfinite(train(learner, 2)).all()
     assert (learner.consecutive_skips, learner.settings.precision) == (0, "float32")
     assert ["overflows in float16" in words for words in learner.said] == [True]
+    assert torch.equal(table, values if has_room else values.bfloat16())
+    assert learner.settings.has_bfloat16_base == (table.data_ptr() == address) == (not has_room)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_calculated", [True, False])
+def test_a_model_that_fits_only_in_float16_names_the_overflow(llama, is_calculated):
+    learner = overflowing(llama)
+    if is_calculated:
+        learner.fit = replace(learner.fit, capacity=1)
+
+    def run_out_of_memory(*_):
+        if learner.dtype is torch.float32:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+
+    learner.model.model.register_forward_pre_hook(run_out_of_memory)
+    with pytest.raises(ResourceError, match=r"overflows in float16.*frozen weights in bfloat16") as caught:
+        train(learner, 1)
+    assert (TOO_LARGE_IN_FLOAT32 in str(caught.value)) == is_calculated, "only then is no other program to blame"
 
 
 @pytest.mark.long_after(1)
