@@ -85,8 +85,9 @@ def measure(name: str, folder: Path) -> bool:
         trial.advance(math.inf)
     if not learner.awaits_trial:
         return False
-    compilers_peak = int((folder / shallow_copy.PEAK_FILE).read_text()) + CONTEXT
-    print(f"  the compiler took {compilers_peak / 1e9:.1f} GB", flush=True)
+    tensors, reserved = map(int, (folder / shallow_copy.PEAK_FILE).read_text().split())
+    compilers_peak = reserved + CONTEXT
+    print(f"  the compiler took {compilers_peak / 1e9:.2f} GB, of which tensors {tensors / 1e9:.2f}", flush=True)
     trial.finish()
     step()
     del encoding

@@ -11,6 +11,9 @@ from atoll.node.models.spec import SHALLOW_VOCABULARY
 from .device import LOGITS_AT_ONCE, DeviceMemory, Fit, Settings, device_memory, halvings
 from .shape import ModelShape
 
+TUNING = 256 << 20
+"""The bytes with which Triton empties the card's cache while it times the variants of a kernel."""
+
 
 class Division(NamedTuple):
     """How the two processes share the card until the code is compiled."""
@@ -58,7 +61,8 @@ def _compiler_memory(shape: ModelShape, settings: Settings, depth: int) -> Devic
     if settings.chunked_loss:
         logits = min(logits, LOGITS_AT_ONCE)
     element = 4 if settings.precision == "float32" else 2  # The compiled loss needs nothing beyond the logits.
-    return replace(memory, optimizer=0, temporaries=max(memory.temporaries, element * logits))
+    temporaries = max(memory.temporaries, element * logits) + TUNING
+    return replace(memory, optimizer=0, temporaries=temporaries)
 
 
 def _shallow(shape: ModelShape, depth: int) -> ModelShape:

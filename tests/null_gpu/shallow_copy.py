@@ -1,4 +1,4 @@
-"""The compiler's process for a model without weights. It leaves its allocator's peak in ``$XDG_STATE_HOME``."""
+"""The compiler's process for a model without weights. It leaves its peaks, allocated and reserved, in ``$XDG_STATE_HOME``."""
 
 import os
 import runpy
@@ -19,7 +19,7 @@ if __name__ == "__main__":
         objection = compile_now(trial, **options)
         folder = Path(os.environ["XDG_STATE_HOME"])
         folder.mkdir(exist_ok=True)
-        (folder / PEAK_FILE).write_text(str(torch.cuda.max_memory_reserved()))
+        (folder / PEAK_FILE).write_text(f"{torch.cuda.max_memory_allocated()} {torch.cuda.max_memory_reserved()}")
         return objection
 
     compiling.CompileTrial.compile_now = compile_and_measure

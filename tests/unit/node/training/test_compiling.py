@@ -53,6 +53,7 @@ def card(monkeypatch, tmp_path):
     monkeypatch.setattr(compiled_code.CompiledCode, "only_cached", lambda _: contextlib.nullcontext())
     monkeypatch.setattr(background, "SPACING", 0.0)
     monkeypatch.setattr(background, "COMPILER_RAM", 0)
+    monkeypatch.setattr("atoll.node.sizing.compiler.TUNING", 0)
     monkeypatch.setattr(
         background.BackgroundTrial,
         "_seconds",
