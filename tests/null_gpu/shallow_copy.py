@@ -1,4 +1,4 @@
-"""The compiler's process for a model without weights. It leaves its peaks, allocated and reserved, in ``$XDG_STATE_HOME``."""
+"""The compiler's process for a model without weights. It leaves its peaks of memory in ``$XDG_STATE_HOME``."""
 
 import os
 import runpy

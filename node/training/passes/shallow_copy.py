@@ -55,8 +55,10 @@ class _ShallowLearner(Learner):
         """Give the compiled loss as many logits for each token as it gets in the trainer."""
         code = self.blocks.code
         assert code is not None
-        all_logits = F.pad(logits, (0, self._vocabulary - SHALLOW_VOCABULARY))
-        return code.token_losses(all_logits, targets.clamp(max=self._vocabulary - 1))
+        # Targets are copied only if they must be, because the code depends on the offset of a chunk's view.
+        if self._vocabulary < SHALLOW_VOCABULARY:
+            targets = targets.clamp(max=self._vocabulary - 1)
+        return code.token_losses(F.pad(logits, (0, self._vocabulary - SHALLOW_VOCABULARY)), targets)
 
     def _start_optimizer(self) -> None:
         pass

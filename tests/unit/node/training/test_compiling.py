@@ -21,7 +21,7 @@ from atoll.node.models.loss import IGNORED
 from atoll.node.models.spec import SHALLOW_VOCABULARY
 from atoll.node.sizing.device import device_memory
 from atoll.node.training import device, device_model
-from atoll.node.training.blocks import Blocks
+from atoll.node.training.blocks import Blocks, _kind_of, blocks_of
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions, Devices, Gpu
 from atoll.node.training.passes import (
@@ -205,18 +205,19 @@ def test_the_compilers_loss_gets_the_logits_of_the_trainers(card, monkeypatch, i
     shapes = []
     token_losses = compiled_code.CompiledCode.token_losses
     monkeypatch.setattr(device_model, "LOGITS_AT_ONCE", 12 * 1000)
-    monkeypatch.setattr(
-        compiled_code.CompiledCode,
-        "token_losses",
-        lambda code, logits, targets: shapes.append(logits.shape) or token_losses(code, logits, targets),
-    )
+
+    def noted(code, logits, targets):
+        shapes.append((*logits.shape, targets.storage_offset()))
+        return token_losses(code, logits, targets)
+
+    monkeypatch.setattr(compiled_code.CompiledCode, "token_losses", noted)
     _, trial = on_trial(MODEL.model_copy(update={"vocab": 1000}), chunked_loss=is_chunked)
     assert not trial.finish().objection
     of_the_trainer = set(shapes)
     shapes.clear()
     assert shallow_copy.fill_cache(card.compilations[0]) == ""
     assert set(shapes) == of_the_trainer
-    assert max(shapes) == (12 if is_chunked else 4 * MODEL.context, 1000)
+    assert max(shapes)[:2] == (12 if is_chunked else 4 * MODEL.context, 1000)
 
 
 def test_a_full_card_stays_eager(card):
@@ -268,7 +269,7 @@ def test_the_compilers_model_has_each_kind_of_block(family, depth, tmp_path, mon
     spec = shallow_spec(model, depth)
     network = spec.build(torch.zeros(spec.parameters))
     assert loss_on(network, torch.ones(1, 9, dtype=torch.int64)).isfinite()
-    assert len(Blocks(network)._blocks) == depth
+    assert [*map(_kind_of, blocks_of(network))] == [*map(_kind_of, blocks_of(learner.model)[:depth])]
     assert spec.vocabulary == SHALLOW_VOCABULARY
     assert spec.parameters < spec_of(model).parameters == len(learner.flat)
 
