@@ -19,25 +19,19 @@ from typing import NamedTuple
 from unittest import mock
 
 BATCH = 16
-
-
-class Card(NamedTuple):
-    """A card that also drives a desktop."""
-
-    capability: int
-    free_mebibytes: int
+RTX_3060 = 11_200
+RTX_4090 = 23_200
+"""The free MiB of a card that also drives a desktop. torch runs the same kernels, those for sm_86, on both."""
 
 
 class Case(NamedTuple):
     """A preset with Muon, or else LoRA with AdamW."""
 
     model: str
-    card: Card
+    free_mebibytes: int
     table: dict[str, object]
 
 
-RTX_3060 = Card(86, 11_500)
-RTX_4090 = Card(89, 23_500)
 CASES = {
     "150m": Case("150m", RTX_3060, {}),
     "400m": Case("400m", RTX_3060, {}),
@@ -54,6 +48,7 @@ def measure(name: str, folder: Path) -> bool:
 
     from atoll.node.training.fitting import CONTEXT, cap_allocator
     from atoll.node.training.passes import background
+    from atoll.node.training.passes.compiler_process import CompilerProcess
 
     case = CASES[name]
     model = steps.model_named(case.model, folder, **case.table)
@@ -70,7 +65,7 @@ def measure(name: str, folder: Path) -> bool:
     print(f"{name}: {learner.fit}", flush=True)
 
     trial = background.BackgroundTrial(learner)
-    with mock.patch.object(background, "CompilerProcess", wraps=background.CompilerProcess) as process:
+    with mock.patch.object(background, "CompilerProcess", wraps=CompilerProcess) as process:
         trial.advance(math.inf)
     if learner.loan is None:
         return False
@@ -114,13 +109,9 @@ def main() -> int:
         parser.error("this needs the null GPU; run make test-null-gpu ARGS='-- -m bench.step.common_cards'")
     if options.here:
         return 0 if measure_here(options.here) else 1
-    from atoll.node.training.fitting import CONTEXT
-
     codes = []
     for name in options.case or CASES:
-        card = CASES[name].card
-        free = card.free_mebibytes - (CONTEXT >> 20)  # The null GPU's context takes nothing.
-        environment = os.environ | {"NULL_GPU_SM": str(card.capability), "NULL_GPU_MIB": str(free)}
+        environment = os.environ | {"NULL_GPU_MIB": str(CASES[name].free_mebibytes)}
         codes.append(subprocess.call([sys.executable, "-m", __spec__.name, "--here", name], env=environment))
     return 1 if any(codes) else 0
 
