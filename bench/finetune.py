@@ -5,7 +5,7 @@
            and the everyday questions that the base answers and no run rehearses. Keywords score the answers. The
            targets are 75 % of the facts, 80 % of the everyday answers, and at most 5 % taught answers among those.
            The defaults were chosen on ``--facts shop``. ``--trl`` trains TRL's ``SFTTrainer`` instead, for as many
-           epochs, with batches of eight and a rate of 2e-4.
+           epochs, with batches of eight and atoll's peak learning rate.
 ``varied`` ``atoll swarm --epochs 3`` trains on 100 varied conversations, with and without rehearsal. That should raise
            the loss of 50 further ones by at most 1 %.
 ``averages`` Four simulated replicas fine-tune a tiny model with many, few and late averages.

@@ -8,6 +8,7 @@ import random
 import re
 import socket
 import sys
+import tomllib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -152,6 +153,13 @@ def _command(*words: str) -> None:
         raise SystemExit(code)
 
 
+def _default_rate(folder: Path, chats: Sequence[list[Row]]) -> float:
+    """Return the peak learning rate that atoll chooses for two nodes."""
+    file = folder / "manifest.toml"
+    _command("manifest", "new", "-o", str(file), *_options(folder, chats), "--nodes", "2")
+    return float(tomllib.loads(file.read_text())["inner"]["adamw_lr"])
+
+
 def _train_trl(folder: Path, chats: Sequence[list[Row]], judge: Judge) -> tuple[Any, Row]:
     from datasets import Dataset
     from peft import LoraConfig
@@ -160,10 +168,11 @@ def _train_trl(folder: Path, chats: Sequence[list[Row]], judge: Judge) -> tuple[
 
     torch.manual_seed(0)
     epochs = tuning_epochs(len(chats))
+    rate = _default_rate(folder, chats)
     settings = SFTConfig(
         str(folder / "trl"),
         per_device_train_batch_size=8,
-        learning_rate=2e-4,
+        learning_rate=rate,
         num_train_epochs=epochs,
         use_cpu=True,
         bf16=False,
@@ -179,4 +188,4 @@ def _train_trl(folder: Path, chats: Sequence[list[Row]], judge: Judge) -> tuple[
             peft_config=LoraConfig(r=8, lora_alpha=16, target_modules="all-linear", task_type="CAUSAL_LM"),
         )
         steps = trainer.train().global_step
-    return trainer.model, {"steps": steps, "epochs": epochs}
+    return trainer.model, {"steps": steps, "epochs": epochs, "rate": rate}
