@@ -120,7 +120,8 @@ class ModelConfig(_ModelFiles):
     preset: str = DEFAULT_PRESET
     """The preset that provides the sizes which the manifest leaves out."""
     vocab: int = Field(ge=256, le=1 << 20)
-    """The number of tokens in the vocabulary: 256 for bytes, or the size of the tokenizer."""
+    """The number of tokens in the vocabulary: 256 for bytes, or at least the size of the tokenizer. A new run rounds
+    that up to a multiple of 64."""
     width: int = Field(ge=8, le=1 << 15)
     """The hidden size: the number of elements in a token's vector."""
     layers: int = Field(ge=1, le=256)

@@ -17,7 +17,13 @@ from atoll.node.models.huggingface.hf import HFSpec
 from atoll.node.models.huggingface.lora import ALL_LINEAR
 from atoll.node.models.presets import PRESETS
 from atoll.node.models.staged import FAMILIES
-from atoll.node.organiser.drafts.model_pins import DEFAULT_CONTEXT, add_default_targets, new_model_settings, pin_model
+from atoll.node.organiser.drafts.model_pins import (
+    DEFAULT_CONTEXT,
+    add_default_targets,
+    new_model_settings,
+    pin_model,
+    with_padded_vocabulary,
+)
 from atoll.node.organiser.drafts.model_turns import with_markers
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.unused_settings import warn
@@ -122,7 +128,9 @@ def resolved(given: RunSettings) -> RunSettings:
         marked = with_markers(given, given.model_table())
         values |= {f"model.{key}": marked[key] for key in ("tokenizer", "added_rows") if key in marked}
     elif "model.preset" in values and "model.tokenizer" in values and not old_model:
-        values.setdefault("model.vocab", pin_model({"tokenizer": values["model.tokenizer"]})["vocab"])
+        table = {"tokenizer": values["model.tokenizer"]}
+        sized = with_padded_vocabulary(table) if given.limit.pads_vocabulary else pin_model(table)
+        values.setdefault("model.vocab", sized["vocab"])
     return replace(given, values=values, assigned=given.assigned - {f"model.{key}" for key in _COUNTED})
 
 

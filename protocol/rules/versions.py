@@ -36,6 +36,8 @@ TUNING_PROTOCOL = 7
 """The version from which a server may tune a run, and no line of its transitions outranks one of the owner's."""
 COEFFICIENTS_PROTOCOL = 10
 """The version from which a reducer attests its coefficients, and its average must follow exactly from them."""
+PADDING_PROTOCOL = 10
+"""The version from which a new built-in model gets spare rows beyond its tokenizer. Any version can train them."""
 NEWEST_PROTOCOL = 10
 """The highest protocol version that this package speaks. An older node exits with a version error when it meets it."""
 

@@ -6,6 +6,7 @@ come first, so that a mistake is reported before the weights are downloaded.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import tempfile
@@ -36,6 +37,8 @@ MODEL_PINS = tuple(("model", f"{part}_hash") for part in ("config", "tokenizer",
 """The fields that signing computes from the files."""
 DEFAULT_CONTEXT = 1024
 """The context of a Hugging Face model, unless the model allows less."""
+VOCABULARY_MULTIPLE = 64
+"""A GPU's fast matrix products need aligned sizes, so GPT-2's 50,257 tokens get 50,304 rows."""
 LFS_POINTER = b"version https://git-lfs"
 
 
@@ -59,6 +62,15 @@ def new_model_settings(table: Mapping[str, Any]) -> dict[str, Any]:
     if weight and has_balancing_loss(_hf_spec(found | pinned).empty_base()):
         found["router_aux_loss_coef"] = weight
     return found
+
+
+def with_padded_vocabulary(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a ``[model]`` table in which a new built-in model with a tokenizer has aligned rows for its tokens."""
+    is_decided = table.keys() & {"source", "vocab", "init_from", "tokenizer_hash"}
+    if is_decided or "tokenizer" not in table:
+        return dict(table)
+    tokens = pin_model(table)["vocab"]
+    return {**table, "vocab": VOCABULARY_MULTIPLE * math.ceil(tokens / VOCABULARY_MULTIPLE)}
 
 
 def pin_model(table: Mapping[str, Any]) -> dict[str, Any]:

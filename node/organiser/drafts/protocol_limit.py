@@ -12,7 +12,14 @@ from typing import Any
 
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.versions import FEATURES, FILES_PROTOCOL, NEWEST_PROTOCOL, PROTOCOL, version_of
+from atoll.protocol.rules.versions import (
+    FEATURES,
+    FILES_PROTOCOL,
+    NEWEST_PROTOCOL,
+    PADDING_PROTOCOL,
+    PROTOCOL,
+    version_of,
+)
 
 KEY = "protocol"
 
@@ -44,6 +51,11 @@ class ProtocolLimit:
     def allows_files(self) -> bool:
         """Whether a run may pin the files of a model or a tokenizer."""
         return self.version >= FILES_PROTOCOL
+
+    @property
+    def pads_vocabulary(self) -> bool:
+        """Whether a built-in model gets spare rows. Under an older limit, it has the shape that it had then."""
+        return self.version >= PADDING_PROTOCOL
 
     def allows(self, key: str, value: object = True) -> bool:
         """Return whether a run may use a setting. The arguments are those of :func:`.version_of`."""

@@ -29,7 +29,7 @@ from .flags import DATA_FLAGS, EXAMPLE_FLAGS, FLAG_OF, FLAGS, MODEL_FLAGS
 from .manifest_draft import build_manifest, rate_key, reads_bytes, verify
 from .model_choice import ModelChoice
 from .model_continued import continued_settings
-from .model_pins import new_model_settings
+from .model_pins import new_model_settings, with_padded_vocabulary
 from .protocol_limit import ProtocolLimit
 from .scaling import swarm_settings
 from .settings import EVERY, NEW_RUN, REHEARSAL, as_tables, choices_of, read_settings, read_value
@@ -196,6 +196,8 @@ class RunSettings:
         """Return the manifest for a ``[model]`` table. ``options`` are those of :func:`.build_manifest`."""
         raw = as_tables(self.without_merge_rule().without(*_RESOLVED).values)
         raw |= {"model": model, "data": self.data_table(is_bytes=reads_bytes(model))}
+        if self.limit.pads_vocabulary:
+            raw["model"] = with_padded_vocabulary(model)
         raw["stages"] = self.model.stages_table() | raw.get("stages", {})
         if self.lr is not None:
             key = rate_key(model, raw.setdefault("inner", {}))

@@ -26,6 +26,8 @@ from ..models.model_hub import hub, move_to  # noqa: F401 (fixtures)
 
 SHRUNK = "--set model.layers=1 --set model.width=40 --set model.ffn=16 --context 16"
 """The choice follows the preset's name, so the model itself can be small."""
+PADDED_ROWS = 320
+"""The rows for the 290 tokens of the tiny tokenizer."""
 PLAN = "plan --up 1Gbit --tokens 1M"
 
 
@@ -67,7 +69,7 @@ def test_host_names_a_tokenizer_and_serves_it_to_a_node_without_the_hub(atoll, l
     assert f"tokenizer: that of {model_hub.NAME}" in atoll(host("--verbose")).out
     model = read_model_table(Manifest.load("server/run.toml").model)
     original = load_tokenizer(llama)
-    assert model.vocab == original.size > 256
+    assert model.vocab == PADDED_ROWS > original.size > 256
 
     move_to("node")
     shutil.rmtree("organiser")
@@ -91,9 +93,9 @@ def test_a_plan_says_why_a_preset_is_larger_than_its_name(atoll, mock):
 
 
 @pytest.mark.slow
-def test_a_run_without_data_gets_the_tokenizer_that_its_plan_has_assumed(atoll, llama):
+def test_a_run_without_data_gets_the_tokenizer_that_its_plan_has_assumed(atoll):
     atoll(host("--tokens 1M").replace("--data corpus", ""))
-    assert Manifest.load("server/run.toml").model["vocab"] == load_tokenizer(llama).size
+    assert Manifest.load("server/run.toml").model["vocab"] == PADDED_ROWS
 
 
 @pytest.mark.slow
@@ -120,7 +122,7 @@ def test_a_plan_counts_the_embeddings_and_the_subwords_and_downloads_once(atoll,
     chosen = plan("")
     plain = plan("--tokenizer bytes")
     assert chosen == plan(f"--tokenizer {llama}")
-    assert chosen["parameters"] - plain["parameters"] == 2 * 640 * (load_tokenizer(llama).size - 256)
+    assert chosen["parameters"] - plain["parameters"] == 2 * 640 * (PADDED_ROWS - 256)
     assert chosen["epochs"] > 1.5 * plain["epochs"]
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert plan("") == chosen

@@ -135,7 +135,7 @@ def test_missing_markers_become_tokens_and_every_export_computes_the_same(option
 def test_a_built_in_model_gets_rows_for_the_markers(new, tmp_path):
     tables, _ = new(preset="demo", tokenizer=str(tiny_models.write_tokenizer(tmp_path / "own")), chat_template=TEMPLATE)
     tokenizer = transformers.AutoTokenizer.from_pretrained(spec_of(tables.model).tokenizer_folder())
-    assert (tokenizer.encode("<|turn|><|done|>"), tables.model.vocab) == ([TURN, DONE], DONE + 1)
+    assert (tokenizer.encode("<|turn|><|done|>"), tables.model.vocab) == ([TURN, DONE], 320)
 
 
 @pytest.mark.long_after(1)
