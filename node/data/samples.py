@@ -91,6 +91,8 @@ class Rehearsed(NamedTuple):
     rows: Batch
     weight: float
     """The factor of each scored token's KL divergence, beside the mean loss of the batch."""
+    upcoming: Batch | None = None
+    """The rows that the next steps probably rehearse. They do not count in this one."""
 
 
 class Samples(Protocol):

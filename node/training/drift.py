@@ -14,9 +14,12 @@ from atoll.node.data.samples import Batch
 from atoll.node.models.huggingface.hf_network import HFNetwork
 from atoll.node.models.loss import token_divergences
 from atoll.node.models.network import Network
+from atoll.node.sizing.passes import fixed_passes
 
-from .rehearsal import rehearsal_passes
+from .passes.trimming import split, trimmed_lengths
 
+LOGIT_COPIES = 3
+"""The divergence holds about so many times the logits that the cross-entropy holds."""
 KEPT_TOKENS = 1024
 """The base's likeliest tokens that are kept for each prediction. All others count as one token, which can only lower
 the result. A thousand predictions then take 12 MB, where a vocabulary of 260,000 would take a gigabyte."""
@@ -44,7 +47,9 @@ class BaseReference:
     def __init__(self, network: Network, rows: Batch, device: torch.device, tokens_at_once: int) -> None:
         self._network = network
         self._device = device
-        self._batches = [part.batch for part in rehearsal_passes(rows, tokens_at_once)]
+        lengths = trimmed_lengths(rows, range(1, rows.length)).tolist()
+        rows_at_once = max(tokens_at_once // (LOGIT_COPIES * rows.length), 1)
+        self._batches = [part.batch for part in split(rows, fixed_passes(lengths, rows_at_once))]
         self._base = []
         for predicted in self._predictions():
             tokens = predicted.topk(min(KEPT_TOKENS, predicted.shape[-1] - 1), sorted=False).indices

@@ -22,8 +22,7 @@ from atoll.node.data.units import Units
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig
 from atoll.node.models.device_batch import DeviceBatch
-from atoll.node.models.loss import Adapted, divergence, next_token_loss
-from atoll.node.models.network import chunk_rows
+from atoll.node.models.loss import Adapted, mixed_losses, next_token_loss
 from atoll.node.models.spec import ModelSpec
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW, longest
 from atoll.node.sizing.device import Fit, device_memory
@@ -39,6 +38,7 @@ from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.host_limits import available_memory, pool_threads
 
+from .base_states import BaseStates
 from .device import choose_device as choose_device
 from .device import unusable_gpu as unusable_gpu
 from .device_model import MOVED_AT_ONCE as MOVED_AT_ONCE
@@ -50,9 +50,9 @@ from .microbatch import FIRST_TRY, MicroBatch, PassCost, out_of_memory
 from .optim import progress_of_run
 from .options import DeviceOptions
 from .passes.trial_passes import TrialPass, trial_passes
-from .passes.trimming import Pass, split, trim, trimmed_lengths
+from .passes.trimming import has_several_examples, trim
 from .passes.verdicts import Verdict
-from .rehearsal import rehearsal_passes
+from .rehearsal import Conversation, MixedPass, Sequences, conversations_of
 
 LISTENS = 1.0
 """The target number of seconds between two points at which a step can be interrupted. A sequence is never split."""
@@ -151,6 +151,7 @@ class Learner(DeviceModel):
         self._pace = longest(device.type, spec.total_parameters, model.context)
         """Seconds per full sequence in the last step. Before the first step, it is an upper estimate."""
         self._cost = PassCost()
+        self._base = BaseStates()
         self._longest = min(LONGEST_PART, LONGEST_TIMEOUTS * options.silence)
         self.consecutive_skips = 0
         """The number of consecutive steps that were skipped because their gradients were not finite."""
@@ -195,6 +196,12 @@ class Learner(DeviceModel):
 
     def _loss(self, batch: DeviceBatch, reduction: str) -> torch.Tensor:
         return next_token_loss(self.model, batch, reduction)
+
+    def _mixed_losses(self, batch: DeviceBatch, base_states: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        return mixed_losses(cast(Adapted, self._network), batch, base_states)
+
+    def _base_states(self, batch: DeviceBatch) -> torch.Tensor:
+        return cast(Adapted, self._network).base_states(batch)
 
     def _hold_less(self) -> bool:
         if self.loan is None:
@@ -304,59 +311,81 @@ class Learner(DeviceModel):
         keeps none, the loss is NaN and the gradient is zero. What is rehearsed adds to the gradient, but not to the
         returned loss.
         """
-        if batch.rehearsed is not None:
-            self._rehearse(batch.rehearsed, between)
-        batch, lengths = self._ordered(batch)
-        return self._accumulate(batch, lengths, between)
+        weight = 0.0 if batch.rehearsed is None else batch.rehearsed.weight
+        return self._accumulate(self._groups(batch, between), weight, between)
 
-    def _rehearse(self, rehearsed: Rehearsed, between: Callable[[], None] | None) -> None:
-        """Add the gradient of the weighted divergence from the base, times any loss scale."""
+    def _groups(self, batch: Batch, between: Callable[[], None] | None) -> list[Sequences]:
+        """Return a step's sequences in the order of their passes. Only those of one group may share a pass."""
+        trained = Sequences.of_trained(batch, self.lengths)
+        conversations = [] if batch.rehearsed is None else conversations_of(batch.rehearsed.rows)
+        if batch.rehearsed is None or not conversations:
+            return [trained if self._has_balancing_loss else trained.longest_first()]
+        # Not every model can keep examples apart, so conversations are packed only beside packed examples.
+        is_packed = batch.input_positions is not None and has_several_examples(batch.input_positions)
+        self._pass_through_base(conversations, batch.rehearsed, between, is_packed=is_packed)
+        rehearsed = Sequences.of_rehearsed(conversations, self.lengths, batch.length, is_packed=is_packed)
+        if self._has_balancing_loss:
+            return [trained, rehearsed.longest_first()]
+        both = trained.joined(rehearsed)
+        self._at_once.allow(len(both.lengths))
+        return [both.longest_first()]
+
+    def _pass_through_base(
+        self, due: list[Conversation], rehearsed: Rehearsed, between: Callable[[], None] | None, *, is_packed: bool
+    ) -> None:
+        """Compute the base's states of those conversations that lack them."""
+        self._base.begin_step(self.dtype)
+        missing = self._base.missing(due)
+        if not missing:
+            return
         context = self._spec.config.context
-        size = self.micro_batch if self.loan is None else self.loan.micro_batch
-        tokens_at_once = min(size, self._uninterrupted(context)) * context
-        vocabulary = self._spec.vocabulary or 1
-        tokens_at_once = chunk_rows(self._network.logits_at_once, tokens_at_once, vocabulary) or tokens_at_once
-        weight = rehearsed.weight * (1.0 if self.loss_scale is None else self.loss_scale.value)
-        for number, part in enumerate(rehearsal_passes(rehearsed.rows, tokens_at_once)):
+        size = min(self._allowed_size, self._uninterrupted(context))
+        if rehearsed.upcoming is not None and not self._is_pass_cheap:  # Fill the pass, to spare the next steps theirs.
+            room = size if self._has_balancing_loss else most_sequences(rehearsed.upcoming.length, size, context)
+            missing = self._base.missing([*missing, *conversations_of(rehearsed.upcoming)])[: max(room, len(missing))]
+        sequences = Sequences.of_rehearsed(missing, self.lengths, context, is_packed=is_packed).longest_first()
+        for number, (part, conversations) in enumerate(self._passes(sequences, size)):
             if number and between is not None:
                 between()
             with self.blocks.eagerly(), self._autocast():
-                loss = divergence(cast(Adapted, self.model), part.to(self.device))
-            (loss * weight).backward()  # type: ignore[no-untyped-call]
-            float(loss.detach())  # Wait for the device, which may still be copying from ``part``.
+                states = self._base_states(part.to(self.device))
+            self._base.keep(conversations, states)
 
-    def _ordered(self, batch: Batch) -> tuple[Batch, list[int]]:
-        """Return the sequences in the order of their passes, and the length to which each may be trimmed."""
-        lengths = trimmed_lengths(batch, self.lengths)
-        if self._has_balancing_loss:
-            return batch, lengths.tolist()
-        order = np.argsort(-lengths, kind="stable")
-        return batch.rows(order), lengths[order].tolist()
+    @property
+    def _allowed_size(self) -> int:
+        """The most full sequences that a pass has memory for."""
+        return self.micro_batch if self.loan is None else self.loan.micro_batch
 
-    def _passes(self, batch: Batch, lengths: list[int], size: int) -> list[Pass]:
+    @property
+    def _is_pass_cheap(self) -> bool:
+        return self.device.type == "cpu" and self.fit.settings.shards == 1
+
+    def _passes(self, sequences: Sequences, size: int) -> list[MixedPass]:
         """Divide ordered sequences into passes with at most the tokens of ``size`` full sequences."""
         if self._has_balancing_loss:
-            return split(batch, fixed_passes(lengths, size), keeps_positions=True)
-        is_pass_cheap = self.device.type == "cpu" and self.fit.settings.shards == 1
-        pass_tokens = CPU_PASS_TOKENS if is_pass_cheap else GPU_PASS_TOKENS
-        return split(batch, grouped_passes(lengths, size, batch.length, pass_tokens))
+            return sequences.split(fixed_passes(sequences.lengths, size), keeps_positions=True)
+        pass_tokens = CPU_PASS_TOKENS if self._is_pass_cheap else GPU_PASS_TOKENS
+        return sequences.split(grouped_passes(sequences.lengths, size, sequences.batch.length, pass_tokens))
 
-    def _accumulate(self, batch: Batch, lengths: list[int], between: Callable[[], None] | None) -> tuple[float, float]:
-        """Like :meth:`_gradient`, for the result of :meth:`_ordered`."""
+    def _accumulate(
+        self, groups: list[Sequences], weight: float, between: Callable[[], None] | None
+    ) -> tuple[float, float]:
+        """Like :meth:`_gradient`, for the result of :meth:`_groups` and the weight of the rehearsed predictions."""
+        batch = groups[0].batch
         sequences, context = batch.inputs.shape
         # A lane cannot tell a mask that keeps everything from none, and must round in the same way.
-        counted = None if batch.mask is None or batch.mask.all() else int(batch.mask.sum())
+        is_plain = not any(groups[-1].rehearsed) and (batch.mask is None or batch.mask.all())
+        counted = None if is_plain else groups[0].trained_predictions
         reduction = "mean" if counted is None else "sum"
         total = torch.zeros((), device=self.device)
         at_once = self._uninterrupted(context) if between is not None else sequences
         at_once = math.ceil(sequences / math.ceil(sequences / at_once))  # Equal parts are as few, and shorter.
-        size = self.micro_batch if self.loan is None else self.loan.micro_batch
-        parts = self._passes(batch, lengths, min(size, at_once))
+        parts = [part for group in groups for part in self._passes(group, min(self._allowed_size, at_once))]
         # A copy between two passes could wait for the first one.
-        copies = [part.to(self.device) for part in parts]
+        copies = [(part.to(self.device), rehearsed) for part, rehearsed in parts]
         began = time.monotonic()
         done = listened = 0.0  # Both count full sequences.
-        for copy in copies:
+        for copy, rehearsed in copies:
             rows, length = copy.inputs.shape
             if between is not None and math.ceil(done - listened) >= at_once:
                 float(total)  # Wait for the device, which runs asynchronously.
@@ -364,12 +393,16 @@ class Learner(DeviceModel):
                 between()
                 began += time.monotonic() - paused
             with self._autocast():
-                loss = self._loss(copy, reduction)
+                if rehearsed:
+                    loss, rehearsed_loss = self._mixed_losses(copy, self._base.of(rehearsed).to(self.device))
+                else:
+                    loss = self._loss(copy, reduction)
             if counted is not None:
                 loss = loss / max(counted, 1)
             elif rows != sequences:
                 loss = loss * (rows / sequences)
-            scaled = loss if self.loss_scale is None else loss * self.loss_scale.value
+            objective = loss + weight * rehearsed_loss if rehearsed else loss
+            scaled = objective if self.loss_scale is None else objective * self.loss_scale.value
             scaled.backward()  # type: ignore[no-untyped-call]
             total += loss.detach()
             done += rows * length / context

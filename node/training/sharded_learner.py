@@ -22,7 +22,7 @@ from atoll.node.data.samples import PADDING, Batch, Rehearsed, Samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig
 from atoll.node.models.device_batch import DeviceBatch
-from atoll.node.models.loss import next_token_loss
+from atoll.node.models.loss import mixed_losses, next_token_loss
 from atoll.node.models.network import Network
 from atoll.node.models.spec import ModelSpec
 from atoll.node.sizing.device import Fit
@@ -35,6 +35,7 @@ from .evaluate import predictions
 from .fallbacks import OVERFLOWS, Fallbacks
 from .learner import Learner
 from .passes.trial_passes import TrialPass
+from .rehearsal import Sequences
 from .sharded_optim import ShardedOptimizer
 from .sharding import ShardedNetwork
 
@@ -99,15 +100,25 @@ class _SharedSamples:
         if self._samples is not None:
             batch = self._samples.batch(units)
             self._tell(batch)
-            self._ranks.tell(None if batch.rehearsed is None else batch.rehearsed.weight)
-            if batch.rehearsed is not None:
-                self._tell(batch.rehearsed.rows)
+            self._tell_rehearsed(batch.rehearsed)
             return batch
         batch = self._hear()
-        weight = self._ranks.hear(float | None)
-        if weight is not None:
-            batch.rehearsed = Rehearsed(self._hear(), weight)
+        batch.rehearsed = self._hear_rehearsed()
         return batch
+
+    def _tell_rehearsed(self, rehearsed: Rehearsed | None) -> None:
+        self._ranks.tell(None if rehearsed is None else (rehearsed.weight, rehearsed.upcoming is not None))
+        if rehearsed is not None:
+            self._tell(rehearsed.rows)
+            if rehearsed.upcoming is not None:
+                self._tell(rehearsed.upcoming)
+
+    def _hear_rehearsed(self) -> Rehearsed | None:
+        header = self._ranks.hear(tuple[float, bool] | None)
+        if header is None:
+            return None
+        weight, has_upcoming = header
+        return Rehearsed(self._hear(), weight, self._hear() if has_upcoming else None)
 
     def _tell(self, batch: Batch) -> None:
         mask = None if batch.mask is None else batch.mask.tobytes()
@@ -318,17 +329,13 @@ class ShardedLearner(Learner):
         return super().step(units, outer_step, steps, pause if between is not None else None)
 
     def _gradient(self, batch: Batch, between: Callable[[], None] | None) -> tuple[float, float]:
-        rehearsed = batch.rehearsed
-        batch, lengths = self._ordered(batch)
-        # All ranks must make the same passes, so each sequence counts as the longest of those dealt out with it.
-        common = [shape.length for shape in fixed_passes(lengths, self.ranks.size)]
-        mine, total = self._share(batch), predictions(batch)
-        # FSDP2 takes the plain mean of the ranks' gradients.
-        self._sharded.weight = self.ranks.size * predictions(mine) / max(total, 1)
+        total = predictions(batch)
         try:
-            if rehearsed is not None:
-                self._rehearse(Rehearsed(self._share(rehearsed.rows), self.ranks.size * rehearsed.weight), between)
-            loss, norm = self._accumulate(mine, common, between)
+            groups = [self._share(group) for group in self._groups(batch, between)]
+            # FSDP2 takes the plain mean of the ranks' gradients.
+            self._sharded.weight = self.ranks.size * groups[0].trained_predictions / max(total, 1)
+            weight = 0.0 if batch.rehearsed is None else self.ranks.size * batch.rehearsed.weight
+            loss, norm = self._accumulate(groups, weight, between)
         except RuntimeError as error:
             if is_retryable(error):  # Change the type, because the other ranks would not take part in a retry.
                 raise RuntimeError(f"{self.device} ran out of memory with {self.settings}: {error}") from None
@@ -340,18 +347,33 @@ class ShardedLearner(Learner):
         sharded = self._sharded
         return sharded.gathered(next_token_loss, sharded.network, batch, reduction) * sharded.weight
 
-    def _share(self, batch: Batch) -> Batch:
+    def _mixed_losses(self, batch: DeviceBatch, base_states: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        sharded = self._sharded
+        trained, rehearsed = sharded.gathered(mixed_losses, sharded.network, batch, base_states)
+        return trained * sharded.weight, rehearsed
+
+    def _base_states(self, batch: DeviceBatch) -> torch.Tensor:
+        """Every rank computes the states of all conversations, because any of them may become its share."""
+        sharded = self._sharded
+        with torch.no_grad():
+            states = sharded.gathered(sharded.network.base_states, batch)
+        sharded.release()
+        return states
+
+    def _share(self, sequences: Sequences) -> Sequences:
         """Return this rank's sequences. All ranks must make the same passes, so a masked one may be added."""
-        count, size = len(batch.tokens), self.ranks.size
+        count, size = len(sequences.lengths), self.ranks.size
         rows = self.ranks.rank + size * np.arange(-(-count // size))
-        mine = batch.rows(rows % count)
+        mine, _, rehearsed = sequences.rows(rows % count)
+        # Each sequence counts as the longest of those dealt out with it.
+        lengths = [shape.length for shape in fixed_passes(sequences.lengths, size)]
         if rows[-1] < count:
-            return mine
+            return Sequences(mine, lengths, rehearsed)
         mask = np.ones(mine.targets.shape, np.bool_) if mine.mask is None else mine.mask
         mask[-1] = False
         if mine.positions is not None:
             mine.positions[-1] = PADDING
-        return Batch(mine.tokens, mask, mine.positions)
+        return Sequences(Batch(mine.tokens, mask, mine.positions), lengths, [*rehearsed[:-1], []])
 
     def _uninterrupted(self, context: int) -> int:
         # The fixed cost alone may exceed the time for a pass, and then smaller passes would be hardly any shorter.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -17,6 +17,8 @@ from .collectives import Ranks
 
 CHUNK = 1 << 22
 """The most elements that travel between two ranks at a time."""
+
+T = TypeVar("T")
 
 
 class Piece(NamedTuple):
@@ -64,13 +66,13 @@ class ShardedNetwork(nn.Module):
         self.named = {name: nn.Parameter(_local(parameter).zero_()) for name, parameter in self._sharded.items()}
         """This rank's rows of each trained tensor, as plain parameters that share the memory of FSDP2's."""
 
-    def gathered(self, function: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
+    def gathered(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Call a function that uses the network as the forward pass, around which FSDP2 gathers the weights."""
         return function(*args, **kwargs)
 
-    def scored_logits(self, tokens: Tensor, scored: Tensor | None, *, is_base: bool = False) -> Tensor:
-        """See :class:`atoll.node.models.loss.Adapted`."""
-        return self.gathered(self.network.scored_logits, tokens, scored, is_base=is_base)
+    def release(self) -> None:
+        """Drop the gathered weights after a forward pass that has no backward pass. They would miss any change."""
+        cast(FSDPModule, self).reshard()
 
     def abandon_pass(self) -> None:
         """Make the network usable again after a pass that failed on all ranks."""

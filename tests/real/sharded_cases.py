@@ -52,7 +52,7 @@ class Samples:
 
 
 class Rehearsing:
-    """Adds none to three rows, so that some ranks have none and some steps have two passes."""
+    """Adds none to three rows, so that some ranks have none and some steps have several passes."""
 
     def __init__(self, samples):
         self.samples = samples
@@ -60,7 +60,8 @@ class Rehearsing:
     def batch(self, units):
         batch = self.samples.batch(units)
         if count := units[0] // len(units):
-            batch.rehearsed = Rehearsed(Samples(9, True, False).batch(units + 100).rows(slice(count)), 5.0)
+            rows, upcoming = (Samples(9, True, False).batch(units + 100 + ahead) for ahead in (0, len(units)))
+            batch.rehearsed = Rehearsed(rows.rows(slice(count)), 5.0, upcoming.rows(slice(1)) if count % 2 else None)
         return batch
 
 

@@ -31,8 +31,12 @@ from ..tokens.tokenizer import Tokenizer, load_tokenizer
 
 HELD_OUT = 32
 """So many rows at the end of the file are never rehearsed. The drift from the base is measured on them."""
+REHEARSED = 480
+"""The number of the others."""
 STRENGTH = 3.0
 """The weight of a rehearsed row in the loss, relative to an example of the run."""
+UPCOMING = 32
+"""So many rows after those of a step are named with it, because a node mostly trains on consecutive units."""
 
 
 def conversations() -> list[list[str]]:
@@ -80,8 +84,12 @@ class Rehearsal:
             numbers += range(int(unit * count), int((unit + 1) * count))
         if not numbers:
             return None
-        rows = [self._rows[number % len(self._rows)] for number in numbers]
-        return Rehearsed(_batch(rows), STRENGTH / (int(examples.sum()) * self._answer_tokens))
+        weight = STRENGTH / (int(examples.sum()) * self._answer_tokens)
+        upcoming = range(numbers[-1] + 1, numbers[-1] + 1 + UPCOMING)
+        return Rehearsed(self._numbered(numbers), weight, self._numbered(upcoming))
+
+    def _numbered(self, numbers: Sequence[int]) -> Batch:
+        return _batch([self._rows[number % len(self._rows)] for number in numbers])
 
 
 def _encoded(rows: Sequence[list[str]], data: DataConfig, tokenizer: Tokenizer, context: int) -> list[Packed]:

@@ -78,26 +78,42 @@ class HFNetwork(nn.Module):
             outputs = self._outputs(batch, options | {"output_router_logits": True})
         return outputs._replace(balancing=Balancing(found[-1], self._balancing)) if found else outputs
 
-    def scored_logits(self, tokens: Tensor, scored: Tensor | None, *, is_base: bool = False) -> Tensor:
-        """Return the logits of the predictions at the flat indices ``scored``, with LoRA's adapters or without."""
-        with self._as_base() if is_base else contextlib.nullcontext():
-            return scored_output(self.model, tokens.shape, scored, {"input_ids": tokens, "use_cache": False}).logits
+    def scored_logits(self, tokens: Tensor, scored: Tensor | None) -> Tensor:
+        """Return the logits of the predictions at the flat indices ``scored``."""
+        return scored_output(self.model, tokens.shape, scored, {"input_ids": tokens, "use_cache": False}).logits
+
+    @torch.no_grad()
+    def base_states(self, batch: DeviceBatch) -> Tensor:
+        """See :class:`..loss.Adapted`. The states are the input of the head if that is separable, and else logits."""
+        options = position_inputs(self._settings, batch.positions)
+        with self._as_base():
+            hidden = None if self._is_head_separable is False else self._hidden(batch.inputs, options)
+            states = self._outputs(batch, options).values if hidden is None else select(hidden, batch.scored)
+        return states.flatten(0, 1)
+
+    @torch.no_grad()
+    def base_logits(self, states: Tensor) -> Tensor:
+        """See :class:`..loss.Adapted`."""
+        if not self._is_head_separable:
+            return states
+        head = self.model.get_output_embeddings()
+        return self._adjusted(getattr(head, "base_layer", head)(states))
 
     @contextlib.contextmanager
     def _as_base(self) -> Iterator[None]:
-        """Switch off the adapters and dropout. peft's ``disable_adapter`` would freeze parameters that FSDP holds."""
+        """Bypass the adapters and dropout. peft's ``disable_adapter`` would freeze parameters that FSDP holds."""
         from peft.tuners.lora import LoraLayer
 
-        layers = [module for module in self.model.modules() if isinstance(module, LoraLayer)]
+        layers: list[Any] = [module for module in self.model.modules() if isinstance(module, LoraLayer)]
         was_training = self.training
         self.eval()
         for layer in layers:
-            layer.set_scale("default", 0)
+            layer.forward = layer.get_base_layer().__call__
         try:
             yield
         finally:
             for layer in layers:
-                layer.set_scale("default", 1)
+                del layer.forward
             self.train(was_training)
 
     def _outputs(self, batch: DeviceBatch, options: Mapping[str, Any]) -> Outputs:

@@ -39,6 +39,10 @@ CASES = {
         "family": "llama", "model": {"lora_rank": 1}, "inner": {"batch": 3}, "rehearses": True, "micro_batch": 1,
         "checkpointing": True,
     },
+    "packed rehearsal with a trained head": {
+        "family": "llama", "model": {"lora_rank": 1, "lora_targets": "q_proj,lm_head"}, "inner": {"batch": 3},
+        "rehearses": True, "packed": True, "micro_batch": 1,
+    },
     "qlora": {
         "family": "llama", "model": {"lora_rank": 2, "base_dtype": "nf4"}, "inner": {"batch": 2},
         "precision": "bfloat16", "checkpointing": True, "tolerance": 0.2,

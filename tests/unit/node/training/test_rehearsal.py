@@ -47,7 +47,7 @@ def rows_of(batch):
 
 def test_the_rows_are_those_of_protocol_9():
     rows = rehearsal.conversations()
-    assert len({turns[0] for turns in rows}) == len(rows) == 512
+    assert len({turns[0] for turns in rows}) == len(rows) == rehearsal.REHEARSED + rehearsal.HELD_OUT == 512
     assert hashlib.sha256(json.dumps(rows).encode()).hexdigest() == DIGEST
 
 
@@ -92,7 +92,7 @@ def test_the_gradient_is_that_of_peft_with_the_divergence_of_trl(files, tmp_path
     tokens = torch.from_numpy(batch.tokens)
     labels = torch.cat([tokens[:, :1], tokens[:, 1:].masked_fill(~torch.from_numpy(batch.mask), -100)], dim=1)
     expected = model(input_ids=tokens, labels=labels).loss
-    rows, weight = batch.rehearsed
+    rows, weight, _ = batch.rehearsed
     inputs = torch.from_numpy(rows.tokens[:, :-1])
     with torch.no_grad(), model.disable_adapter():
         base = model(input_ids=inputs).logits

@@ -1,0 +1,44 @@
+"""Keeps what a frozen base predicts along rehearsed conversations, so that a node computes each of them only once."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import torch
+from torch import Tensor
+
+from .rehearsal import Conversation
+
+MAX_BYTES = 1 << 28
+"""More is not kept from one step to the next. All conversations take less, unless the states have to be logits."""
+
+
+class BaseStates:
+    """The results of :meth:`atoll.node.models.loss.Adapted.base_states` in the host's memory, by conversation."""
+
+    def __init__(self) -> None:
+        self._states: dict[Conversation, Tensor] = {}
+        self._bytes = 0
+        self._precision: torch.dtype | None = None
+
+    def begin_step(self, precision: torch.dtype) -> None:
+        """Forget all states if they are too large, or from another precision, in which they may have overflowed."""
+        if self._bytes > MAX_BYTES or precision is not self._precision:
+            self._states.clear()
+            self._bytes = 0
+        self._precision = precision
+
+    def missing(self, conversations: Iterable[Conversation]) -> list[Conversation]:
+        """Return those that have no states yet, each of them once."""
+        return [conversation for conversation in dict.fromkeys(conversations) if conversation not in self._states]
+
+    def keep(self, conversations: Sequence[Conversation], states: Tensor) -> None:
+        """Keep ``states`` [predictions, size], which end with those of the conversations, in their order."""
+        counts = [conversation.predictions for conversation in conversations]
+        on_host = states[-sum(counts) :].cpu()
+        self._states.update(zip(conversations, on_host.split(counts), strict=True))  # type: ignore[no-untyped-call]
+        self._bytes += on_host.nbytes
+
+    def of(self, conversations: Iterable[Conversation]) -> Tensor:
+        """Return the states of some conversations, one after another."""
+        return torch.cat([self._states[conversation] for conversation in conversations])
