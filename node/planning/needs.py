@@ -7,6 +7,7 @@ import statistics
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
+from atoll.node.data.rehearsal import REHEARSED
 from atoll.node.organiser.drafts import rehearsing
 from atoll.node.organiser.drafts.stage_drafts import IN_FLIGHT_PER_STAGE
 from atoll.node.sizing import host
@@ -145,8 +146,11 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
         updates = [operations * shape.width * stage.trained / _speed(job, peer, device) for stage in stages]
     in_passes = settings.batch * statistics.fmean(passes)
     launching = _launch_seconds(job, shape, peer, device) if settings.stages == 1 else 0.0
-    rehearsal = _rehearsal_seconds(job, settings, peer, device)
-    compute = max(in_passes, launching) + rehearsal + statistics.fmean(updates)
+    in_passes += _rehearsal_seconds(job, settings, peer, device)
+    shared_passes = _passes_with_rehearsal(job, settings, peer, device)
+    if shared_passes > 1:  # The host's time then grows with the batch.
+        in_passes = max(in_passes, shared_passes * launching)
+    compute = max(in_passes, launching) + statistics.fmean(updates)
     needs = Needs(
         machine,
         device,
@@ -207,14 +211,27 @@ def _sequence_seconds(job: Job, settings: Settings, stage: ModelShape, peer: Mac
 
 
 def _rehearsal_seconds(job: Job, settings: Settings, peer: Machine, device: Fit) -> float:
-    """Return what rehearsing adds to a step. Its rows have passes of their own. A measured step includes them."""
-    rows = settings.batch * job.rehearsal.rows
-    if not rows or job.step_time or settings.stages > 1:
+    """Return the device's time for the rehearsed rows of a step. A measured step includes them."""
+    if not job.rehearsal.rows or job.step_time or settings.stages > 1:
         return 0.0
     row = replace(job.shape, fill=min(job.rehearsal.tokens / job.shape.context, 1.0), scored=REHEARSED_ANSWERS)
     computing = _passes(row, device) * _forward_operations(row, row) / _pass_speed(job, row, peer, device)
-    launching = min(rows, 1.0) * _launch_seconds(job, row, peer, device)  # With fewer rows, some steps have none.
-    return rehearsing.PASSES * max(rows * computing, launching)
+    rows_of_node = job.rehearsal.rows * job.tokens / job.shape.context / job.nodes
+    unseen = min(REHEARSED / rows_of_node, 1.0)
+    return settings.batch * job.rehearsal.rows * computing * (1 + rehearsing.BASE_PASS * unseen)
+
+
+def _passes_with_rehearsal(job: Job, settings: Settings, peer: Machine, device: Fit) -> float:
+    """Return the mean passes of a step whose sequences share them with rehearsed rows, or 1 if it has no such rows."""
+    if not job.rehearsal.rows:
+        return 1.0
+    shape = job.shape
+    added = settings.batch * job.rehearsal.rows
+    if (job.examples_per_sequence or 1) > 1:  # The rows are packed too.
+        added *= job.rehearsal.tokens / shape.context
+    at_once = peer.gpus * most_sequences(computed_tokens(shape), device.settings.micro_batch, shape.context)
+    fewer, share_with_more = divmod(settings.batch + added, 1)
+    return (1 - share_with_more) * math.ceil(fewer / at_once) + share_with_more * math.ceil((fewer + 1) / at_once)
 
 
 def _launch_seconds(job: Job, stage: ModelShape, peer: Machine, device: Fit) -> float:

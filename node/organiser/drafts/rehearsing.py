@@ -23,8 +23,8 @@ from .protocol_limit import ProtocolLimit
 from .summaries import Notes
 
 KEY = "data.rehearsal"
-PASSES = 1.5
-"""The cost of a rehearsed row relative to a trained one, which lacks the forward pass through the base."""
+BASE_PASS = 0.5
+"""The cost of a row's forward pass through the base, relative to training on it. A node makes it only once."""
 NEARLY_ALL = 0.9
 """With this share of conversations that have a system prompt, a model can tell its data from the rehearsed rows."""
 
@@ -172,8 +172,7 @@ def _row_tokens(data: DataConfig, tokenizer: Tokenizer, context: int) -> float:
 
 def _rehearsing(share: float, run: Run, tokenizer: Tokenizer) -> Rehearsing:
     found = Rehearsing(share, _row_tokens(run.data, tokenizer, run.context))
-    cost = PASSES * found.rows_per_example * found.row_tokens / (run.example_tokens or run.context)
-    price = f"{max(cost, 0.01):.0%} more computing" if cost < 1 else f"{1 + cost:.1f} times the computing"
+    price = _price(found.rows_per_example * found.row_tokens / (run.example_tokens or run.context))
     notes = Notes.caution(f"rehearsal: {100 * share:.3g}% against forgetting, at {price}; off with --rehearse 0")
     if run.system_share >= NEARLY_ALL:
         notes.warnings.append(
@@ -181,3 +180,13 @@ def _rehearsing(share: float, run: Run, tokenizer: Tokenizer) -> Rehearsing:
             "remove it from the rows, or add ordinary conversations that have it"
         )
     return Rehearsing(share, found.row_tokens, notes)
+
+
+def _price(added_tokens: float) -> str:
+    """Say what rows cost that add this share to a step's tokens: once a node has seen them, and before that."""
+    least, most = max(added_tokens, 0.01), max((1 + BASE_PASS) * added_tokens, 0.01)
+    if most < 1:
+        ends, unit = (f"{100 * least:.0f}", f"{100 * most:.0f}"), "% more computing"
+    else:
+        ends, unit = (f"{1 + least:.1f}", f"{1 + most:.1f}"), " times the computing"
+    return " to ".join(dict.fromkeys(ends)) + unit

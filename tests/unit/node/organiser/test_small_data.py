@@ -143,8 +143,8 @@ def test_a_system_prompt_in_all_rows_gets_a_warning(make, options, warnings):
 
 @pytest.mark.slow
 def test_a_high_cost_is_stated_as_a_factor(make):
-    assert re.search(r"at \d+\.\d times the computing", make(f"manifest new {LORA} --rehearse 75%")[1])
-    assert re.search(r"at \d\d?% more computing", make(f"manifest new {LORA} --rehearse 1%")[1])
+    assert re.search(r"at \d+\.\d to \d+\.\d times the computing", make(f"manifest new {LORA} --rehearse 75%")[1])
+    assert re.search(r"at (\d\d? to )?\d\d?% more computing", make(f"manifest new {LORA} --rehearse 1%")[1])
 
 
 @pytest.mark.slow
@@ -184,6 +184,17 @@ def test_the_predicted_step_includes_the_rehearsal(make, capsys):
         plans.append(json.loads(capsys.readouterr().out))
     assert [plan["rehearsal"] for plan in plans] == [0, 0.25]
     assert plans[1]["machines"][0]["step_seconds"] > 1.2 * plans[0]["machines"][0]["step_seconds"]
+
+
+@pytest.mark.slow
+def test_a_gpu_that_waits_for_its_host_pays_only_for_further_passes(make, capsys):
+    def seconds(share):
+        line = f"plan {LORA} --batch 4 --set data.packing=single --rehearse {share} --json"
+        assert run(line.split()) == 0
+        return json.loads(capsys.readouterr().out)["machines"][0]["step_seconds"]
+
+    # In this short context, four trained rows and twelve rehearsed ones fill four passes.
+    assert seconds("0.75") == pytest.approx(4 * seconds("0"), rel=0.01)
 
 
 @pytest.mark.slow
