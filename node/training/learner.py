@@ -29,6 +29,7 @@ from atoll.node.sizing.device import Fit, device_memory
 from atoll.node.sizing.passes import (
     CPU_PASS_TOKENS,
     GPU_PASS_TOKENS,
+    SCAN_TOKENS,
     fixed_passes,
     grouped_passes,
     most_sequences,
@@ -339,10 +340,13 @@ class Learner(DeviceModel):
         if not missing:
             return
         context = self._spec.config.context
-        size = min(self._allowed_size, self._uninterrupted(context))
-        if rehearsed.upcoming is not None and not self._is_pass_cheap:  # Fill the pass, to spare the next steps theirs.
-            room = size if self._has_balancing_loss else most_sequences(rehearsed.upcoming.length, size, context)
-            missing = self._base.missing([*missing, *conversations_of(rehearsed.upcoming)])[: max(room, len(missing))]
+        upcoming = None if self._is_pass_cheap else rehearsed.upcoming
+        longest_row = rehearsed.rows.length if upcoming is None else max(rehearsed.rows.length, upcoming.length)
+        at_once = 2 * self._uninterrupted(context)  # Without a backward pass, a row takes half the time.
+        size = self._pass_size(at_once, context if is_packed else longest_row)
+        if upcoming is not None:  # Fill the pass, to spare the next steps theirs.
+            room = size if self._has_balancing_loss else most_sequences(longest_row, size, context)
+            missing = self._base.missing([*missing, *conversations_of(upcoming)])[: max(room, len(missing))]
         sequences = Sequences.of_rehearsed(missing, self.lengths, context, is_packed=is_packed).longest_first()
         for number, (part, conversations) in enumerate(self._passes(sequences, size)):
             if number and between is not None:
@@ -351,10 +355,12 @@ class Learner(DeviceModel):
                 states = self._base_states(part.to(self.device))
             self._base.keep(conversations, states)
 
-    @property
-    def _allowed_size(self) -> int:
-        """The most full sequences that a pass has memory for."""
-        return self.micro_batch if self.loan is None else self.loan.micro_batch
+    def _pass_size(self, at_once: int, length: int) -> int:
+        """Return the size of a pass that fits into memory, and takes no longer than ``at_once`` full sequences."""
+        if not (self._is_pass_cheap or self._has_balancing_loss):
+            # In a size, a short sequence counts as SCAN_TOKENS. It takes less time, and a further pass is costly.
+            at_once *= max(min(SCAN_TOKENS, self._spec.config.context) // length, 1)
+        return min(at_once, self.micro_batch if self.loan is None else self.loan.micro_batch)
 
     @property
     def _is_pass_cheap(self) -> bool:
@@ -380,7 +386,8 @@ class Learner(DeviceModel):
         total = torch.zeros((), device=self.device)
         at_once = self._uninterrupted(context) if between is not None else sequences
         at_once = math.ceil(sequences / math.ceil(sequences / at_once))  # Equal parts are as few, and shorter.
-        parts = [part for group in groups for part in self._passes(group, min(self._allowed_size, at_once))]
+        size = self._pass_size(at_once, max(max(group.lengths) for group in groups))
+        parts = [part for group in groups for part in self._passes(group, size)]
         # A copy between two passes could wait for the first one.
         copies = [(part.to(self.device), rehearsed) for part, rehearsed in parts]
         began = time.monotonic()
