@@ -63,10 +63,10 @@ ChatTemplateOption = Annotated[
     str | None,
     data_option(
         "--chat-template",
-        "The chat template of another model, or a Jinja file.",
+        "The chat template of another model, a Jinja file, or plain for atoll's own.",
         "NAME|FILE",
         env=False,
-        default="the tokenizer's",
+        default="the tokenizer's, or else plain for conversations",
     ),
 ]
 LossOnOption = Annotated[

@@ -22,7 +22,7 @@ from ..formats.documents import Chunk
 from ..formats.examples import Example, shared_length
 from ..formats.report import LeftOut, Report
 from .templates import Chat, Tokenised, template_of
-from .tokenizer import PretrainedTokenizer, Tokenizer
+from .tokenizer import ByteTokenizer, PretrainedTokenizer, Tokenizer
 
 NO_LOSS = 1 << 31
 """The bit that is set in a packed token whose prediction does not count towards the loss."""
@@ -92,6 +92,12 @@ class Encoder:
 
     @functools.cached_property
     def _chat(self) -> Chat:
+        # Nodes below protocol 10 cannot write a conversation in bytes, and this sampling keeps them out.
+        if isinstance(self._tokenizer, ByteTokenizer) and not self._config.spares_files:
+            raise DataError(
+                "a model that reads bytes can train on conversations only from protocol 10 on; add --set protocol=10, "
+                "and leave data.sampling and data.reader at their defaults"
+            )
         return Chat(self._tokenizer, self._config, processes=self._processes)
 
     def _tokenise(self, conversations: list[Example]) -> Iterator[Tokenised]:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import bisect
+import contextlib
 import functools
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from atoll.node.hub.access import REPOSITORY, download_files, list_files
 from atoll.node.models.data_config import MAX_TEMPLATE, DataConfig
@@ -19,6 +20,7 @@ from atoll.protocol.base.printable import printable
 from ..formats.conversations import Turn
 from ..formats.examples import Example
 from ..formats.report import LeftOut, Report
+from . import plain_template
 from .template_pool import Rendered as Rendered
 from .template_pool import Request as Request
 from .template_pool import Span as Span
@@ -32,11 +34,24 @@ MAX_TURNS = 500
 """Turns in the longest conversation. The time to find the answers grows with the square of their number."""
 _TOO_LONG = f"the conversation has more than {MAX_TURNS} turns"
 NO_TEMPLATE = (
-    "the run's tokenizer has no chat template; name a model or a file that has one with --chat-template, or choose an "
-    "instruction-tuned model"
+    "the run has no chat template; a run gets one if it trains on conversations, or with "
+    f"--chat-template {plain_template.NAME}"
 )
 _FILES = ("chat_template.jinja", "tokenizer_config.json", "chat_template.json")
 """The files of a model that may hold its template, in order of preference."""
+_Read = TypeVar("_Read")
+
+
+class MissingTemplate(DataError):
+    """A conversation has to be written, and the run has no chat template."""
+
+
+def with_needed_template(config: DataConfig, read: Callable[[DataConfig], _Read]) -> tuple[DataConfig, _Read]:
+    """Read data that is yet to be pinned, with the plain template if it needs one. Return the table that was used."""
+    with contextlib.suppress(MissingTemplate):
+        return config, read(config)
+    config = config.model_copy(update={"chat_template": plain_template.TEXT})
+    return config, read(config)
 
 
 def pin_template(config: DataConfig) -> DataConfig:
@@ -54,6 +69,8 @@ def pin_template(config: DataConfig) -> DataConfig:
     path = Path(os.path.expanduser(name))
     if os.path.isfile(path):
         paths = [path]
+    elif name == plain_template.NAME:
+        return config.model_copy(update={"chat_template": plain_template.TEXT})
     elif os.path.isdir(path):
         paths = [path / file for file in _FILES if (path / file).is_file()]
     elif "/" in name and re.fullmatch(REPOSITORY, name) and not name.endswith((".jinja", ".json")):
@@ -61,8 +78,8 @@ def pin_template(config: DataConfig) -> DataConfig:
         paths = list(download_files(name, revision, {file: sizes[file] for file in _FILES if file in sizes}).values())
     else:
         raise ConfigError(
-            f"there is no file or folder {printable(name)}; give --chat-template a Jinja file, or the folder or Hub "
-            "name (OWNER/NAME) of a model whose template to use"
+            f"there is no file or folder {printable(name)}; give --chat-template a Jinja file, the folder or Hub "
+            f"name (OWNER/NAME) of a model whose template to use, or {plain_template.NAME} for atoll's own"
         )
     if (text := next(filter(_is_template, map(_read_template, paths)), None)) is None:
         raise ConfigError(f"{name} has no chat template; name an instruction-tuned model, or a Jinja file")
@@ -109,7 +126,7 @@ def template_of(tokenizer: Tokenizer, data: DataConfig | None = None, *, has_too
 
 def stop_tokens(tokenizer: Tokenizer, data: DataConfig | None = None) -> list[int]:
     """Return the tokens that end an answer in a run's chat template, and then the end-of-text token."""
-    has_template = isinstance(tokenizer, PretrainedTokenizer) and template_of(tokenizer, data) is not None
+    has_template = template_of(tokenizer, data) is not None
     found = Chat(tokenizer, data, is_corrected=True).stop_tokens if has_template else []
     return list(dict.fromkeys([*found, tokenizer.end_of_text]))
 
@@ -165,20 +182,18 @@ class Chat:
     def __init__(
         self, tokenizer: Tokenizer, data: DataConfig | None, *, is_corrected: bool = False, processes: int = 1
     ) -> None:
-        if not isinstance(tokenizer, PretrainedTokenizer):
-            raise DataError("conversations need a tokenizer with a chat template; choose --model or --tokenizer")
         if template_of(tokenizer, data) is None:
-            raise DataError(f"conversations need a chat template, but {NO_TEMPLATE}")
+            raise MissingTemplate(f"conversations need a chat template, but {NO_TEMPLATE}")
         self._tokenizer, self._data = tokenizer, data
         self._is_corrected = is_corrected or bool(data and data.reader)
-        self._added = tokenizer.backend.added_tokens_decoder
-        self._special = {token for token, added in self._added.items() if added.special} | {tokenizer.end_of_text}
+        self._added = tokenizer.added
+        self._special = {token for token, is_special in self._added.items() if is_special} | {tokenizer.end_of_text}
         # Unknown text ends no turn. Older runs keep the masks that they have.
         unknown = {tokenizer.unknown} - {tokenizer.end_of_text}
         self._ends = set(self._added) - unknown
         if data is not None and data.treats_unknown_as_text:
             self._special -= unknown
-        self._variables = dict(tokenizer.backend.special_tokens_map)
+        self._variables = tokenizer.template_variables
         self._pool = TemplatePool(processes)
 
     def render(self, messages: list[Turn], variables: dict[str, Any], *, is_prompt: bool = False) -> Rendered:
@@ -295,21 +310,13 @@ class Chat:
     def _markers(self) -> re.Pattern[str]:
         """Matches the tokens that give a conversation its structure."""
         tokens = sorted(self._special.union(self.stop_tokens))
-        return re.compile("|".join(map(re.escape, self._tokenizer.backend.convert_ids_to_tokens(tokens))))
+        return re.compile("|".join(re.escape(self._tokenizer.spelling(token)) for token in tokens))
 
     def _tokenised(self, group: list[Rendered]) -> list[Tokenised]:
-        if not self._tokenizer.backend.is_fast:
-            raise DataError("conversations need a tokenizer that has a tokenizer.json; choose one with --tokenizer")
-        encoded = self._tokenizer.backend(  # The library divides a batch among the cores.
-            [rendered.text for rendered in group],
-            add_special_tokens=False,
-            return_attention_mask=False,
-            return_offsets_mapping=True,
-            verbose=False,
-        )
+        located = self._tokenizer.locate([rendered.text for rendered in group])
         return [
             Tokenised(rendered, _Tokens(rendered.text, ids, offsets, self._added))
-            for rendered, ids, offsets in zip(group, encoded["input_ids"], encoded["offset_mapping"], strict=True)
+            for rendered, (ids, offsets) in zip(group, located, strict=True)
         ]
 
     @staticmethod

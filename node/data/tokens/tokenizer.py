@@ -6,17 +6,24 @@ import functools
 import json
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
-from atoll.protocol.base.errors import ConfigError
+from atoll.protocol.base.errors import ConfigError, DataError
 from atoll.protocol.base.failed_imports import explain_failed_import
 
 RARE_LETTER = "\U00013153"
 """A hieroglyph. A tokenizer that can spell it falls back to bytes, and so can spell anything."""
 
 
+class Located(NamedTuple):
+    """The tokens of a text, with the start and the end of the characters that each stands for."""
+
+    ids: list[int]
+    offsets: list[tuple[int, int]]
+
+
 class Tokenizer(Protocol):
-    """What data sources and text generation need from a tokenizer."""
+    """What data sources, chat templates and text generation need from a tokenizer."""
 
     size: int
     """One more than the largest token id."""
@@ -26,6 +33,24 @@ class Tokenizer(Protocol):
     @property
     def start(self) -> list[int]:
         """The special tokens that the tokenizer puts before a text: BOS, or none."""
+
+    @property
+    def unknown(self) -> int | None:
+        """The token that replaces text which the tokenizer cannot spell, if it ever does that."""
+
+    @property
+    def added(self) -> dict[int, bool]:
+        """The tokens that are never split or merged, such as the end of a turn, and whether each is special."""
+
+    @property
+    def template_variables(self) -> dict[str, Any]:
+        """The special tokens that a chat template can name, such as ``eos_token``."""
+
+    def spelling(self, token: int) -> str:
+        """Return the text that stands for an added or special token."""
+
+    def locate(self, texts: list[str]) -> list[Located]:
+        """Like :meth:`encode` for several texts, with offsets. Raises :class:`DataError` if those are unknown."""
 
     def encode(self, text: str) -> list[int]:
         """Return the tokens of ``text``, without special tokens around them."""
@@ -46,6 +71,24 @@ class ByteTokenizer:
     @property
     def start(self) -> list[int]:
         return []
+
+    @property
+    def unknown(self) -> int | None:
+        return None
+
+    @property
+    def added(self) -> dict[int, bool]:
+        return {self.end_of_text: True}
+
+    @property
+    def template_variables(self) -> dict[str, Any]:
+        return {"eos_token": self.spelling(self.end_of_text)}
+
+    def spelling(self, token: int) -> str:
+        return self.decode([token])
+
+    def locate(self, texts: list[str]) -> list[Located]:
+        return [Located(self.encode(text), _byte_offsets(text)) for text in texts]
 
     def encode(self, text: str) -> list[int]:
         return list(text.encode("utf-8", "surrogateescape"))
@@ -74,6 +117,11 @@ class ByteTokenizer:
         path = folder / "tokenizer_config.json"
         settings = json.loads(path.read_bytes()) | {"add_bos_token": False, "add_prefix_space": False}
         path.write_text(json.dumps(settings, indent=2) + "\n", "utf-8")
+
+
+def _byte_offsets(text: str) -> list[tuple[int, int]]:
+    """Return the span of the character to which each byte of ``text`` belongs."""
+    return [(at, at + 1) for at, letter in enumerate(text) for _ in letter.encode("utf-8", "surrogateescape")]
 
 
 class PretrainedTokenizer:
@@ -112,11 +160,29 @@ class PretrainedTokenizer:
 
     @functools.cached_property
     def unknown(self) -> int | None:
-        """The token that replaces text which the tokenizer cannot spell, if it ever does that."""
         model = getattr(getattr(self.backend, "backend_tokenizer", None), "model", None)
         named = getattr(model, "unk_token", None) or self.backend.unk_token
         token: int | None = self.backend.convert_tokens_to_ids(named) if named else None
         return token if token in self.encode(RARE_LETTER) else None
+
+    @functools.cached_property
+    def added(self) -> dict[int, bool]:
+        return {number: token.special for number, token in self.backend.added_tokens_decoder.items()}
+
+    @property
+    def template_variables(self) -> dict[str, Any]:
+        return dict(self.backend.special_tokens_map)
+
+    def spelling(self, token: int) -> str:
+        return self.backend.convert_ids_to_tokens(token)
+
+    def locate(self, texts: list[str]) -> list[Located]:
+        if not self.backend.is_fast:
+            raise DataError("conversations need a tokenizer that has a tokenizer.json; choose one with --tokenizer")
+        encoded = self.backend(  # The library divides a batch among the cores.
+            texts, add_special_tokens=False, return_attention_mask=False, return_offsets_mapping=True, verbose=False
+        )
+        return list(map(Located, encoded["input_ids"], encoded["offset_mapping"]))
 
     @functools.cached_property
     def is_lossy(self) -> bool:

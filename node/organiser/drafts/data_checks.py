@@ -21,7 +21,7 @@ from atoll.node.data.schedule import MANY_EPOCHS as MANY_EPOCHS
 from atoll.node.data.selection import local_candidates
 from atoll.node.data.shards import schedule_for, schedule_of
 from atoll.node.data.survey import Survey
-from atoll.node.data.tokens.templates import pin_template
+from atoll.node.data.tokens.templates import pin_template, with_needed_template
 from atoll.node.data.tokens.tokenizer import load_tokenizer
 from atoll.node.data.units import Units
 from atoll.node.models.catalog import spec_of
@@ -318,8 +318,13 @@ def survey_for(
     if data.source not in ("files", "hub"):
         return None, data, folder, context
     loaded = load_tokenizer(folder)
-    estimate = estimate_of(data, loaded, context) if may_estimate else None
-    return estimate or survey_of(data, loaded, context), data, folder, context
+
+    def read(config: DataConfig) -> Survey:
+        estimate = estimate_of(config, loaded, context) if may_estimate else None
+        return estimate or survey_of(config, loaded, context)
+
+    data, survey = with_needed_template(data, read)
+    return survey, data, folder, context
 
 
 def _index(data: DataConfig, folder: Path | None) -> Index | None:

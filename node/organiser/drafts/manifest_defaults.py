@@ -11,13 +11,14 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Any
 
 from atoll.node.data import pin
 from atoll.node.data.hub import survey_hub
 from atoll.node.data.pinning import pin_sharded, with_epoch_units
 from atoll.node.data.sources import has_sources
-from atoll.node.data.tokens.templates import pin_template
+from atoll.node.data.tokens.templates import pin_template, with_needed_template
 from atoll.node.data.tokens.tokenizer import load_tokenizer
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import (
@@ -140,7 +141,8 @@ def pinned(given: Given) -> Given:
     if given.data.files is None:
         data = with_packing(data, model)
     if data.files is None:  # The index of sharded data counts tokens, so it needs the model's tokenizer.
-        data = pin_sharded(data, load_tokenizer(spec_of(model).tokenizer_folder()), model.context)
+        tokenizer = load_tokenizer(spec_of(model).tokenizer_folder())
+        _, data = with_needed_template(data, partial(pin_sharded, tokenizer=tokenizer, context=model.context))
 
     table = {**data.to_table(), **given.fields.get("data", {})}
     if data.fill is not None:

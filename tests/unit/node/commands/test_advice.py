@@ -12,6 +12,7 @@ import typer.main
 from atoll.__main__ import app, run
 from atoll.node.commands.options.advice import FLAG, commands_of, fit_advice, flags_of, foreign_flags
 from atoll.node.commands.options.help import explain
+from atoll.node.data.tokens import plain_template
 from atoll.node.monitor.command_warnings import print_warning, with_warnings
 from atoll.node.organiser.steering import live_run
 from atoll.node.organiser.steering.changes import Change, revise
@@ -125,7 +126,7 @@ def test_shared_advice_is_fitted_to_the_command(line, message, expected):
 
 
 @pytest.mark.slow
-def test_the_advice_for_conversations_in_a_live_run_can_be_followed(tmp_path, monkeypatch):
+def test_conversations_in_a_live_run_get_the_plain_template_or_the_named_one(tmp_path, monkeypatch):
     def change(*words):
         return revise(manifest, Change.read(words, data=["chats.jsonl"]).values(manifest))
 
@@ -140,9 +141,7 @@ def test_the_advice_for_conversations_in_a_live_run_can_be_followed(tmp_path, mo
     assert run(["manifest", "sign", "run.toml", "--key", "key"]) == 0
     manifest = Manifest.load("run.toml")
 
-    with pytest.raises(DataError) as refusal:
-        change()
-    assert "with data.chat_template=VALUE" in fit_advice(APP, ["run", "set"], str(refusal.value))
+    assert change().data["chat_template"] == plain_template.TEXT
     assert change("data.chat_template=chat.jinja").data["chat_template"] == template("chatml")
 
 
