@@ -248,6 +248,8 @@ def _write_text_settings(checkpoint: Checkpoint, tokenizer: Tokenizer, folders: 
                 list_added_tokens(folder, tokenizer)
         else:
             tokenizer.save(folder)
+            if data.chat_template is not None:
+                set_template(folder, data.chat_template)
         write_json(folder / GENERATION_CONFIG, generation)
         for file in processor.glob("*.json") if processor is not None else ():
             # A processor would prefer this file to a template that the run has brought.
@@ -260,6 +262,8 @@ def _write_text_settings(checkpoint: Checkpoint, tokenizer: Tokenizer, folders: 
 def _write_for_converters(checkpoint: Checkpoint, tokenizer: Tokenizer, folder: Path) -> None:
     """Write what llama.cpp and Ollama need to chat as transformers does."""
     data = checkpoint.data
+    if data.chat_template is not None and not isinstance(tokenizer, PretrainedTokenizer):
+        tokenizer = PretrainedTokenizer(folder)  # These tools know the byte that ends a turn by its exported name.
     (folder / MODELFILE).write_text(modelfile(tokenizer, data), "utf-8")
     if not isinstance(tokenizer, PretrainedTokenizer):
         return
