@@ -76,6 +76,7 @@ class _SteerOptions:
 
 def _steer(options: _SteerOptions, propose: Callable[[Steering], Awaitable[Outcome]]) -> int:
     """Show a proposal, ask for confirmation, carry it out and report."""
+    from atoll.node.data.row_cache import remembering
     from atoll.node.organiser.drafts.summaries import survey_notes
     from atoll.node.organiser.steering.live_run import open_steering
     from atoll.node.organiser.steering.proposal import Verdict
@@ -89,7 +90,7 @@ def _steer(options: _SteerOptions, propose: Callable[[Steering], Awaitable[Outco
 
     async def work(folder: Path) -> int:
         async with open_steering(address, options.key, folder, options.timeout, quiet=as_json) as steering:
-            with reporting() as surveys:
+            with reporting() as surveys, remembering():
                 proposal = await propose(steering)
             for survey in surveys[-1:]:
                 print_notes(survey_notes(survey), say)

@@ -287,6 +287,7 @@ def _estimate(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context:
         shards.encoder.report = shards.row_report = survey.report
         tally = sum((shards.count(Part(first, number)) for number in numbers), Tally())
     if tally.examples:
+        survey.sample = tally, context
         # The sample has len(numbers) / parts of the first shard's bytes.
         per_byte = MARGIN * max(tally.sequences, 1) * context * parts / (len(numbers) * sizes[first])
         for number, size in sizes.items():

@@ -65,6 +65,8 @@ class Survey:
     """The numbers of the shards that hold examples, or on the Hub are likely to."""
     tally: Tally | None = None
     """The examples and their sequences, if the data was searched for them with a tokenizer and a context."""
+    sample: tuple[Tally, int] | None = None
+    """The tally of the few parts that were read of examples on the Hub that are too many to count, and its context."""
     overlap: Overlap | None = None
     """The rows that were read, if there may be validation files."""
     parts: list[Survey] = field(default_factory=list)

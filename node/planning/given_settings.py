@@ -22,6 +22,7 @@ from atoll.node.organiser.drafts.data_checks import (
 )
 from atoll.node.organiser.drafts.fine_tuning import Examples, rehearsed_run
 from atoll.node.organiser.drafts.flags import FLAG_OF, FLAGS
+from atoll.node.organiser.drafts.model_continued import lowered_rates
 from atoll.node.organiser.drafts.model_pins import pin_model_config
 from atoll.node.organiser.drafts.model_turns import with_markers
 from atoll.node.organiser.drafts.run_settings import RunSettings
@@ -101,6 +102,7 @@ class PlannedData:
     """It is None if no data has been read."""
     run: rehearsing.Run | None = None
     """What decides whether a run of a Hugging Face model rehearses."""
+    is_mostly_examples: bool = False
 
     @property
     def epoch_tokens(self) -> float:
@@ -125,8 +127,9 @@ def with_data(given: RunSettings, model: ModelShape, *, may_estimate: bool = Fal
     if choice.model:
         run = rehearsing.Run(_configured_model(given), data, folder, context)
         run = rehearsed_run(run, examples, epoch.tokens if epoch else None)
+    is_mostly_examples = Examples.dominant(survey, data.weights) is not None
     if survey is None or survey.tally is None or examples is None:
-        return PlannedData(model, epoch, warnings=lost, cost=cost, run=run)
+        return PlannedData(model, epoch, warnings=lost, cost=cost, run=run, is_mostly_examples=is_mostly_examples)
     lines = []
     if survey.sampled:
         lines.append(f"data: about {examples.count:,} examples, estimated from a sample of {survey.sampled:,}")
@@ -135,7 +138,7 @@ def with_data(given: RunSettings, model: ModelShape, *, may_estimate: bool = Fal
     padded = tally.sequences * context
     text = 0 if epoch is None else max(epoch.tokens - padded, 0)
     model = replace(model, fill=examples.fill, scored=(tally.trained + text) / (tally.tokens + text))
-    return PlannedData(model, epoch, examples, lines, lost, cost, run)
+    return PlannedData(model, epoch, examples, lines, lost, cost, run, is_mostly_examples)
 
 
 def model_fields(given: RunSettings) -> dict[str, Any]:
@@ -191,10 +194,12 @@ def check(given: RunSettings, found: Prediction, *, is_written: bool) -> Iterato
             yield f"{key} has no effect without -o"
 
 
-def learning_rates(given: RunSettings, prediction: Prediction) -> dict[str, float]:
+def learning_rates(given: RunSettings, prediction: Prediction, *, is_on_examples: bool = False) -> dict[str, float]:
     """Return the peak rates that a plan's manifest gets, by their keys in ``[inner]``. No model is loaded for that."""
     job = prediction.job
-    own = given.with_continued().values
+    own = dict(given.with_continued().values)
+    if is_on_examples:
+        own |= lowered_rates(given.values, given.lr)
     model = _recipe_model(given)
     peak = inner_optimizer(job.optimizer).rate
     keys = dict.fromkeys((peak, "adamw_lr"))

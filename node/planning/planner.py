@@ -162,6 +162,7 @@ class Plan:
     budget_cost: float = 0.0
     """The share by which the traffic budgets raise the loss."""
     most_epochs: float = MANY_EPOCHS
+    is_on_examples: bool = False
 
     @property
     def is_written(self) -> bool:
@@ -176,7 +177,7 @@ class Plan:
     @property
     def learning_rates(self) -> dict[str, float]:
         """The peak rates of the planned run, by their keys in ``[inner]``."""
-        return given_settings.learning_rates(self.options.given, self.found)
+        return given_settings.learning_rates(self.options.given, self.found, is_on_examples=self.is_on_examples)
 
     @property
     def server(self) -> ServerPlan:
@@ -353,6 +354,7 @@ def make_plan(options: PlanOptions) -> Plan:
     has_output = options.output is not None
     # A draft warns about its data itself.
     plan = Plan(options, prediction, epoch, [] if has_output else data_warnings, budget_lines, remedy)
+    plan = replace(plan, is_on_examples=data.is_mostly_examples)
     plan.warnings.extend(length_warnings)
     plan.warnings.extend(fine_tuning.padding_warnings(options.tokens, prediction.job.fill))
     plan.warnings.extend((options.tokenizer_notes or Notes()).warnings)

@@ -88,7 +88,9 @@ def template(options: SwarmOptions) -> Manifest:
         context = model.context if is_chosen else min(model.context, CPU_CONTEXT * max(-(-longest // CPU_CONTEXT), 1))
         with collecting() as surveys:
             manifest = draft.with_defaults({"inner.batch": CPU_BATCH}).manifest({**manifest.model, "context": context})
-    manifest, data_notes = fine_tuning.with_data_fields(manifest, given, surveys[-1] if surveys else None)
+    counted = surveys[-1] if surveys else None
+    manifest, given = fine_tuning.with_tuning_rates(manifest, given, options.run_settings(), counted)
+    manifest, data_notes = fine_tuning.with_data_fields(manifest, given, counted)
     for line in data_notes.lines:
         print(line, file=sys.stderr)
     warn(data_notes.warnings)

@@ -14,6 +14,8 @@ from atoll.node.models.data_config import parse_weights
 from . import scaling
 from .data_checks import tokens_for
 
+MOSTLY = 0.5
+
 
 @dataclass(frozen=True)
 class Examples:
@@ -29,6 +31,7 @@ class Examples:
         held_out_text: The tokens that are taken from plain text for the same purpose.
         system_share: The share of the conversations that have their own system prompt.
         is_text: Whether this is a source of a mixture that has only plain text.
+        text_share: The share of the sequences that are plain text.
         sources: Each source of a mixture, with its share of the sequences. An epoch ends with the first of them.
     """
 
@@ -42,6 +45,7 @@ class Examples:
     sources: Sequence[tuple[float, Examples]] = ()
     system_share: float = 0.0
     held_out_text: int = 0
+    text_share: float = 0.0
 
     @classmethod
     def of(cls, survey: Survey | None, weights: object = None) -> Examples | None:
@@ -65,6 +69,23 @@ class Examples:
                 sources.append((weight / sum(numbers), replace(counted, is_text=not part.example_shards)))
         return replace(cls._mixed(sources), fill=survey.fill(str(weights)))._with_totals(survey)
 
+    @classmethod
+    def dominant(cls, survey: Survey | None, weights: object = None) -> Examples | None:
+        """Like :meth:`of`, but None if most of the data is plain text, and estimated if only a sample was read."""
+        examples = cls.of(survey, weights)
+        if examples is None and survey is not None and not weights:
+            examples = cls._estimated(survey)
+        return examples if examples is not None and examples.text_share <= MOSTLY else None
+
+    @classmethod
+    def _estimated(cls, survey: Survey) -> Examples | None:
+        if survey.sample is None:
+            return None
+        tally, context = survey.sample
+        sequences = max(sum(shard.tokens for shard in survey.index.shards if not shard.is_validation) // context, 1)
+        count = max(sequences * tally.examples // max(tally.sequences, 1), sequences)
+        return cls(count, sequences, tally.longest, context)
+
     def _with_totals(self, survey: Survey) -> Examples:
         return replace(self, system_share=survey.system_share(), held_out_text=survey.held_out_text)
 
@@ -75,7 +96,8 @@ class Examples:
         count = max(tally.examples - tally.held_out_examples, tally.sequences) + windows
         sequences = tally.sequences + windows
         held_out = 0 if any(shard.is_validation for shard in shards) else tally.held_out_examples
-        return cls(max(count, 1), max(sequences, 1), tally.longest, context, held_out=held_out)
+        sequences = max(sequences, 1)
+        return cls(max(count, 1), sequences, tally.longest, context, held_out=held_out, text_share=windows / sequences)
 
     @classmethod
     def _mixed(cls, sources: Sequence[tuple[float, Examples]]) -> Examples:
@@ -89,6 +111,7 @@ class Examples:
             context=sources[0][1].context,
             held_out=sum(source.held_out for _, source in sources if source.count <= scaling.NARROW_EXAMPLES),
             sources=sources,
+            text_share=sum(share for share, source in sources if source.is_text),
         )
 
     def unpacked(self) -> Examples:

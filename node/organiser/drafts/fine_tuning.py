@@ -11,6 +11,7 @@ from typing import Any
 
 from atoll.node.data.pinning import collecting
 from atoll.node.data.survey import Survey
+from atoll.node.data.tokens import plain_template
 from atoll.node.models.catalog import spec_of
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.units import format_count, several
@@ -20,11 +21,13 @@ from . import rehearsing, scaling
 from .data_checks import epoch_of
 from .examples import Examples as Examples
 from .given import Given, Tables
-from .model_continued import earlier_rehearsal
+from .model_continued import earlier_rehearsal, lowered_rates
 from .model_turns import new_run
 from .run_settings import RunSettings
+from .settings import as_tables
 from .summaries import Notes
 
+PLAIN_NOTE = "chat template: atoll's plain one, because the tokenizer has none; see --chat-template"
 UNPACKED = {"data.packing": "single"}
 _READING = ("model.", "data.", "stages.", "protocol")
 _OWN_STEP = {"inner.batch", "round.every"}
@@ -109,9 +112,24 @@ def with_data_fields(manifest: Manifest, given: RunSettings, survey: Survey | No
     if examples is not None and examples.fill < scaling.FULL and given.allows("data.fill"):
         manifest = manifest.replace(data={"fill": examples.fill})
     manifest, notes = _with_rehearsal(manifest, given, examples)
+    if manifest.data.get("chat_template") == plain_template.TEXT and "data.chat_template" not in given.values:
+        notes.add(Notes.caution(PLAIN_NOTE))
     if examples is not None and not scaling.is_pretraining(manifest.model):
         notes.add(Notes.caution(*held_out_lines(examples, given)))
     return manifest, notes
+
+
+def with_tuning_rates(
+    manifest: Manifest, continued: RunSettings, own: RunSettings, survey: Survey | None
+) -> tuple[Manifest, RunSettings]:
+    """Return a new run and its settings without the rates of pre-training, if its data has turned out to be examples.
+
+    ``continued`` is ``own`` with the defaults that ``--init-from`` has brought.
+    """
+    if Examples.dominant(survey, manifest.data.get("weights")) is None:
+        return manifest, continued
+    rates = lowered_rates(own.values, own.lr)
+    return manifest.replace(**as_tables(rates)), continued.without(*rates).with_defaults(rates)
 
 
 def with_rehearsal_rate(manifest: Manifest, given: RunSettings, peers: int | None) -> Manifest:

@@ -18,6 +18,7 @@ from atoll.protocol.rules.inner_optimizers import inner_optimizer
 from atoll.protocol.rules.manifest import Manifest
 
 from ..exports.model_export import RECORD_FILE, read_record
+from . import scaling
 from .protocol_limit import ProtocolLimit
 from .unused_settings import warn
 
@@ -58,6 +59,23 @@ def continued_settings(values: Mapping[str, Any], lr: float | None) -> dict[str,
         if lr is not None:
             keys.remove(spec.rate)
     return kept | {f"inner.{key}": inner[key] for key in keys if key in inner}
+
+
+def lowered_rates(values: Mapping[str, Any], lr: float | None) -> dict[str, Any]:
+    """Return what replaces the rates of :func:`continued_settings`, by key, if the new run trains on examples.
+
+    Rates that suited pre-training would undo much of it in the small steps of fine-tuning.
+    """
+    if "model.init_from" not in values:
+        return {}
+    path = Path(os.path.expanduser(values["model.init_from"])).absolute()
+    old = _old_tables(path)
+    model, inner, data = (old[name] if isinstance(old.get(name), dict) else {} for name in ("model", "inner", "data"))
+    if not {"optimizer", "batch"} <= inner.keys() or not scaling.trains_on_text(model, data):
+        return {}
+    kept = continued_settings(values, lr).keys() - values.keys()
+    rates = {key: value for key, value in inner.items() if f"inner.{key}" in kept and isinstance(value, float)}
+    return {f"inner.{key}": value for key, value in scaling.tuning_rates(rates).items()}
 
 
 def earlier_rehearsal(values: Mapping[str, Any]) -> float | None:

@@ -105,7 +105,9 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
                 epochs = fine_tuning.usual_epochs(given, examples)
         given = given.with_new_features(lanes)
         manifest = new_run(given, model, tokens=tokens, epochs=epochs, peers=lanes, scaled=True, digest=False)
-    manifest, data_notes = fine_tuning.with_data_fields(manifest, given, surveys[-1] if surveys else None)
+    survey = surveys[-1] if surveys else None
+    manifest, given = fine_tuning.with_tuning_rates(manifest, given, options.given, survey)
+    manifest, data_notes = fine_tuning.with_data_fields(manifest, given, survey)
     manifest = fine_tuning.with_rehearsal_rate(manifest, given, lanes)
     given.check(manifest)
     tables = Tables.of(manifest.model_dump())

@@ -1,7 +1,7 @@
 """The training recipe of a new run, as pure functions of its model, its data and its number of peers.
 
 - The step: :func:`batch_size` by tokens, and :func:`example_batch` for fine-tuning on examples.
-- Fine-tuning: :func:`tuning_epochs` and :func:`rehearsal_share`.
+- Fine-tuning: :func:`tuning_epochs`, :func:`tuning_rates` and :func:`rehearsal_share`.
 - The round: :func:`inner_steps` and :func:`longest_round`.
 - The rates, the schedule and the weight decay: :func:`inner_settings`.
 - The outer step: :func:`outer_settings`.
@@ -18,7 +18,7 @@ from collections.abc import Mapping
 
 from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.models.config import AnyModelConfig, HFModelConfig, ModelConfig, read_model_table
-from atoll.node.models.module_config import ModuleConfig
+from atoll.node.models.module_config import ModuleConfig, is_module
 from atoll.node.models.presets import INNER
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs.sparse import KEPT
@@ -82,6 +82,8 @@ TUNING_STEPS, MAX_TUNING_EPOCHS = 140, 10
 """Few examples get further epochs to make so many steps of the usual size, up to this limit."""
 FULL = 0.9
 """From this share of real tokens on, padding is ignored. Recording it as ``data.fill`` would keep older nodes out."""
+CONTINUED_RATE = 3e-4
+"""AdamW's peak rate for a built-in model that has been trained, and the highest with which it goes on to examples."""
 REHEARSAL = 0.25
 """The share of rehearsed rows for a chat model on narrow data."""
 NARROW_EXAMPLES, VARIED_EXAMPLES = 1000, 10_000
@@ -115,6 +117,20 @@ def tuning_epochs(examples: float) -> float:
 def most_epochs(examples: float) -> float:
     """Return the epochs beyond which fine-tuning on so many examples mostly memorises them."""
     return max(tuning_epochs(examples), MANY_EPOCHS)
+
+
+def trains_on_text(model: Mapping[str, object], data: Mapping[str, object]) -> bool:
+    """Return whether a run with these tables trains all weights on text. A mixture for pre-training counts as text."""
+    if is_module(model) or "lora_rank" in model:
+        return False
+    is_continued = "init_from" in model or ("source" in model and not model.get("from_scratch"))
+    return "packing" not in data or ("weights" in data and not is_continued)
+
+
+def tuning_rates(inner: Mapping[str, Scalar]) -> dict[str, Scalar]:
+    """Return the fields that change when a run with this ``[inner]`` table goes on from text to examples."""
+    limits = {"adamw_lr": CONTINUED_RATE, "lr": muon_rate(CONTINUED_RATE), "weight_decay": 0.0}
+    return {key: limit for key, limit in limits.items() if float(inner.get(key, 0.0)) > limit}
 
 
 def rehearsal_share(examples: float | None) -> float:
@@ -209,7 +225,7 @@ def inner_settings(
         momentum: Muon's momentum, if the author has set it.
         is_rehearsing: Whether the run has ``data.rehearsal``.
     """
-    inner = {"warmup": _warmup(WARMUP_STEPS, steps)}
+    inner: dict[str, float] = {}
     if isinstance(model, HFModelConfig) and model.lora_rank:
         alpha = model.lora_alpha or 2 * model.lora_rank
         inner["adamw_lr"] = lora_rate(shape.frozen, alpha, steps, is_rehearsing=is_rehearsing)
@@ -218,7 +234,12 @@ def inner_settings(
         if optimizer == MUON.name:
             inner |= muon_settings(inner["lr"], steps, peers, MUON_MOMENTUM if momentum is None else momentum)
         inner["weight_decay"] = weight_decay(rate or inner[inner_optimizer(optimizer).rate], steps)
-    return {**inner, "decay": "linear", "final_lr": 0.0}  # arXiv:2502.15938
+    return {**schedule(steps), **inner}
+
+
+def schedule(steps: float) -> dict[str, Scalar]:
+    """Return the usual fields of ``[inner]`` that shape the learning rate over so many steps."""
+    return {"warmup": _warmup(WARMUP_STEPS, steps), "decay": "linear", "final_lr": 0.0}  # arXiv:2502.15938
 
 
 def inner_defaults(model: AnyModelConfig | Mapping[str, object]) -> dict[str, Scalar]:
@@ -232,7 +253,7 @@ def usual_rate(model: AnyModelConfig) -> float | None:
     if isinstance(model, ModuleConfig):
         return None
     if isinstance(model, ModelConfig):
-        return None if model.init_from is None else 3e-4
+        return None if model.init_from is None else CONTINUED_RATE
     if model.lora_rank:
         return USUAL_LORA_RATE
     if model.from_scratch:

@@ -35,8 +35,9 @@ async def propose_extension(
         proposal.warnings += padding_warnings(tokens, proposal.fill)
     else:
         epoch = await steering.epoch_tokens(await steering.revised(change))
-        proposal = await steering.extend(change, rounds=rounds, tokens=math.ceil(epochs * epoch))
-        proposal.notes.insert(0, f"an epoch has {epoch * proposal.fill:,.0f} tokens")
+        proposal = await steering.extend(change, rounds=rounds, tokens=math.ceil(epochs * epoch), epochs=epochs)
+        if proposal.own_rounds is None:
+            proposal.notes.insert(0, f"an epoch has {epoch * proposal.fill:,.0f} tokens")
     end = await predict_end(steering, proposal)
     return await with_end(steering, proposal, end)
 

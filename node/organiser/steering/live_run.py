@@ -8,10 +8,10 @@ import contextvars
 import math
 import re
 import sys
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence, Set
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence, Set
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -42,12 +42,14 @@ from atoll.protocol.wire.transport import PeerId
 
 from ..drafts.data_checks import epoch_limit, step_tokens
 from ..drafts.protection import weak_quorum
-from ..drafts.scaling import crowding
+from ..drafts.scaling import crowding, is_pretraining
+from ..drafts.summaries import Notes
 from ..drafts.unused_settings import unused_settings
 from ..owners_identity import link_identity, reads_as_owner
 from .changes import Change, revise, with_same_budget
 from .data_handover import check_sharing, hand_over
 from .epoch_size import epoch_tokens
+from .fine_tuning_phase import KEPT_WARNING, Length, examples_after_text, fine_tune
 from .proposal import Message, Proposal, Upload, Withdrawal
 
 POLL_EVERY = 1.0
@@ -56,6 +58,7 @@ YOUNG = 600
 QUORUM_KEYS = frozenset({"round.quorum", "access.peers", "access.banned"})
 """The settings whose change can leave a run without a quorum."""
 Say = Callable[[str], None]
+_Result = TypeVar("_Result")
 
 
 @contextlib.asynccontextmanager
@@ -83,6 +86,11 @@ async def open_steering(
             await stack.aclose()
             client, log = await connect(link_identity(folder / "owner", key))
         yield Steering(client, address, owner, log, folder, timeout)
+
+
+async def _read_aside(read: Callable[..., _Result], *arguments: Any) -> _Result:
+    """Call a function that reads new data. That can take hours, and the connection has to stay alive."""
+    return await aside(partial(contextvars.copy_context().run, read, *arguments))
 
 
 def _needs_owners_id(phase: Phase, address: RunAddress) -> bool:
@@ -221,20 +229,28 @@ class Steering:
             raise UsageError("the run has these settings already, so there is nothing to change")
         return proposal
 
-    async def extend(self, change: Change, *, rounds: int | None = None, tokens: int | None = None) -> Proposal:
-        """Propose to add ``rounds``, or the rounds that hold ``tokens``. A stopped run continues."""
+    async def extend(
+        self, change: Change, *, rounds: int | None = None, tokens: int | None = None, epochs: float | None = None
+    ) -> Proposal:
+        """Propose to add ``rounds``, or the rounds that hold ``tokens``. A stopped run continues.
+
+        ``epochs`` says that ``tokens`` stands for so many passes over the data.
+        """
         phase = await self.look()
         if "budget.rounds" in change.values(phase.manifest):
             raise UsageError("extend sets budget.rounds itself; to give the total, use `atoll run set`")
         each, basis = 0.0, ""
+        length = None
         if rounds is None:
             assert tokens is not None
+            length = Length(tokens=tokens) if epochs is None else Length(epochs=epochs)
             settings = {key: value for key, value in change.values(phase.manifest).items() if key[:5] != "data."}
             each, basis = self._tokens_per_round(revise(phase.manifest, settings))
             rounds = math.ceil(tokens / each)
         change = change.with_words(f"budget.rounds={phase.manifest.budget.rounds + rounds}")
-        proposal = await self._propose("extend", "paused" if phase.state == "paused" else "running", change)
-        if tokens is not None and each:
+        status: PhaseState = "paused" if phase.state == "paused" else "running"
+        proposal = await self._propose("extend", status, change, length=length)
+        if tokens is not None and each and proposal.own_rounds is None:
             fill = proposal.fill
             proposal.notes.append(
                 f"{tokens * fill:,.0f} tokens are {several(rounds, 'round')} of {each * fill:,.0f} tokens{basis}"
@@ -305,23 +321,36 @@ class Steering:
     async def revised(self, change: Change) -> Manifest:
         """Return the newest settings with a change."""
         current = self._log.newest.manifest
-        # Reading new data can take hours, and the connection has to stay alive.
-        return await aside(partial(contextvars.copy_context().run, revise, current, change.values(current)))
+        return await _read_aside(revise, current, change.values(current))
 
     async def _propose(
-        self, kind: Kind, status: PhaseState, change: Change, to: int | None = None, settings: Manifest | None = None
+        self,
+        kind: Kind,
+        status: PhaseState,
+        change: Change,
+        to: int | None = None,
+        settings: Manifest | None = None,
+        length: Length | None = None,
     ) -> Proposal:
         phase = self._log.newest
         values, settings = change.values(phase.manifest), settings or await self.revised(change)
         bases, reached = await self.bases(to)
-        if kind == "extend" or "budget.rounds" not in values:
+        tuned, notes = await self._fine_tuned(settings, values, length, bases[0].head.outer_step)
+        if tuned is not None:
+            settings = tuned
+        elif kind == "extend" or "budget.rounds" not in values:
             settings = with_same_budget(phase.manifest, settings, bases[0].head.outer_step)
         is_new_data = DataConfig.from_table(settings.data).files != DataConfig.from_table(phase.manifest.data).files
         if is_new_data and settings.tuning.server and "tuning.max_tokens" not in values:
             settings = await self._with_epochs_of_new_data(settings, bases[0])
         proposal = Proposal(phase, kind, status, bases, reached, settings, values.keys(), change.peers or None)
+        proposal.notes += notes.lines
+        proposal.warnings += notes.warnings
         if change.peers:
             await self._replace_servers(proposal, settings, change.peers)
+        if tuned is not None:
+            proposal.own_rounds = tuned.budget.rounds
+            proposal.move_to(bases, reached)
         proposal.check(self._transport.wall())
         proposal.warnings += self.state_warnings()
         if to is not None and proposal.outer_step != to:
@@ -352,6 +381,22 @@ class Steering:
             if not DataConfig.from_table(settings.data).val_path:
                 proposal.warnings.append("the validation data changes too, so the losses before and after differ")
         return proposal
+
+    async def _fine_tuned(
+        self, settings: Manifest, values: Mapping[str, Any], length: Length | None, outer_step: int
+    ) -> tuple[Manifest | None, Notes]:
+        """Return the settings of fine-tuning if ``settings`` give examples to a pre-trained model, and their notes."""
+        current = self._log.newest.manifest
+        if "data.path" not in values or (not outer_step and is_pretraining(current.model)):
+            return None, Notes()
+        examples = await _read_aside(examples_after_text, current, settings)
+        if examples is None:
+            return None, Notes()
+        if settings.round.by == "time" or ("budget.rounds" in values and length is None):
+            return None, Notes(warnings=[KEPT_WARNING])
+        own = {key: value for key, value in values.items() if key != "budget.rounds"}
+        present = len(self._nodes(self._records)) // settings.stages.count
+        return await _read_aside(fine_tune, current, own, examples, length or Length(), present)
 
     async def epoch_tokens(self, settings: Manifest) -> int:
         """Return the tokens of an epoch with these settings. Raises :class:`UsageError` if nobody knows them."""
@@ -515,7 +560,7 @@ class Steering:
         """Take the newest states again. A server could silence the nodes only after a harmless preview."""
         confirmed, shown = proposal.outer_step, self.state_warnings()
         was_proven = self._finder.is_proven
-        proposal.bases, proposal.reached = await self.bases(confirmed if proposal.kind == "rewind" else None)
+        proposal.move_to(*await self.bases(confirmed if proposal.kind == "rewind" else None))
         if proposal.outer_step < confirmed:
             raise NetworkError(f"outer step {confirmed} is no longer on offer, so nothing was signed; try again")
         if was_proven and not self._finder.is_proven:

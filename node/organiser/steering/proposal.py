@@ -49,6 +49,7 @@ class Proposal:
         bootstrap: The new list of bootstrap peers, or None to keep it.
         reason: A remark for the run's history.
         fields: Further fields of ``--json``.
+        own_rounds: The rounds of a phase that has its own budget and schedule, wherever the run is when it is signed.
     """
 
     phase: Phase
@@ -63,6 +64,15 @@ class Proposal:
     warnings: list[str] = field(default_factory=list)
     reason: str = ""
     fields: dict[str, Any] = field(default_factory=dict)
+    own_rounds: int | None = None
+
+    def move_to(self, bases: Sequence[Base], reached: int | None) -> None:
+        """Continue from other states."""
+        self.bases = bases
+        self.reached = reached
+        if self.settings is not None and self.own_rounds is not None:
+            rounds_done = -(-self.outer_step // self.settings.round.fragments)
+            self.settings = self.settings.replace(budget={"rounds": rounds_done + self.own_rounds})
 
     @property
     def outer_step(self) -> int:
@@ -120,7 +130,7 @@ class Proposal:
         if self.settings is None or mixed is None:
             return None
         fields = continue_schedule(self._source, self.settings, self.outer_step)
-        if "inner.schedule_done" in self.given:
+        if "inner.schedule_done" in self.given or self.own_rounds is not None:
             fields = {"schedule_start": min(self.outer_step / self.settings.regular_steps, 1.0)}
         inner = InnerConfig.from_table(self.settings.inner)
         changed = {key: value for key, value in fields.items() if value != getattr(inner, key)}
