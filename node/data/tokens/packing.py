@@ -95,7 +95,7 @@ class Encoder:
         # Nodes below protocol 10 cannot write a conversation in bytes, and this sampling keeps them out.
         if isinstance(self._tokenizer, ByteTokenizer) and not self._config.spares_files:
             raise DataError(
-                "a model that reads bytes can train on conversations only from protocol 10 on; add --set protocol=10, "
+                "a model that reads bytes can use a chat template only from protocol 10 on; add --set protocol=10, "
                 "and leave data.sampling and data.reader at their defaults"
             )
         return Chat(self._tokenizer, self._config, processes=self._processes)
