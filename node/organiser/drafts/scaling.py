@@ -129,7 +129,9 @@ def trains_on_text(model: Mapping[str, object], data: Mapping[str, object]) -> b
 
 def tuning_rates(inner: Mapping[str, Scalar]) -> dict[str, Scalar]:
     """Return the fields that change when a run with this ``[inner]`` table goes on from text to examples."""
-    limits = {"adamw_lr": CONTINUED_RATE, "lr": muon_rate(CONTINUED_RATE), "weight_decay": 0.0}
+    limits = {"adamw_lr": CONTINUED_RATE, "weight_decay": 0.0}
+    if inner.get("optimizer", MUON.name) == MUON.name:
+        limits["lr"] = muon_rate(CONTINUED_RATE)
     return {key: limit for key, limit in limits.items() if float(inner.get(key, 0.0)) > limit}
 
 

@@ -27,8 +27,9 @@ from ..drafts.summaries import Notes
 from .changes import revise
 
 KEPT_WARNING = (
-    "the new data has examples, but the run keeps the batch and the learning rate of pre-training, because its length "
-    "is given in rounds or in time; `atoll run set` and `atoll run extend --epochs` choose those of fine-tuning"
+    "the new data has examples, but the run keeps the batch and the learning rate of pre-training, because it is "
+    "measured in rounds or in time; for those of fine-tuning, give no length or `atoll run extend --epochs`, and use "
+    "round.by=steps instead of rounds that are due by time"
 )
 _TUNED_SIZES = tuple(key for key in CHOSEN_KEYS if not key.startswith("codec."))
 """The settings that a server would choose as for pre-training."""
@@ -93,7 +94,8 @@ def fine_tune(
         f"{trained / examples.count:.3g} epochs, and warms up to a learning rate of "
         f"{Tables.of(settings.model_dump()).inner.peak_rate:.3g}"
     )
-    notes.add(fine_tuning.standby_notes(peers, expected))
+    if peers < expected:
+        notes.lines.append(f"the data is too small for more than {peers} nodes; round.nodes={expected} plans for all")
     notes.warnings = notes.warnings or fine_tuning.length_warnings(steps)
     notes.warnings += fine_tuning.held_out_lines(examples, sized)
     return settings, notes
@@ -132,7 +134,9 @@ def _rounds(current: Manifest, values: Mapping[str, Any], steps: float, step_tok
 
 def _optimizers(current: Manifest, values: Mapping[str, Any], steps: float) -> dict[str, Any]:
     """Return the rates, the schedule and the outer step, by key."""
-    inner = scaling.tuning_rates(current.inner) | scaling.schedule(steps) | {"schedule_done": 0.0}
+    inner = scaling.tuning_rates(current.inner) | scaling.schedule(steps)
+    if current.inner.get("schedule_done"):
+        inner["schedule_done"] = 0.0
     found = {f"inner.{key}": value for key, value in inner.items()}
     has_own_step = any(key.startswith(("outer.", "codec.")) for key in values)
     has_usual_step = current.outer.optimizer == "nesterov" and not get_codec(current.codec.name).is_sparse

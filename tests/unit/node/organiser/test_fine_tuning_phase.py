@@ -135,10 +135,11 @@ def test_pretraining_goes_on_with_random_weights_or_with_mostly_text(step, data)
 
 
 def test_a_server_that_tunes_the_run_leaves_the_fine_tuning_alone():
-    first = pretraining()
+    first = pretraining("--optimizer", "adamw")
     permission = {"server": first.owner, "expires": 2**32, "changes": 9}
     proposal = asyncio.run(steering_at(first.replace(tuning=permission), 40).set(CHATS))
     assert {"budget.rounds", "round.nodes", "round.overlap"} <= set(proposal.settings.tuning.keep)
+    assert not [warning for warning in proposal.warnings if "no effect" in warning]
 
 
 def test_conversations_in_bytes_keep_out_the_nodes_that_cannot_read_them():
