@@ -6,6 +6,7 @@
            targets are 75 % of the facts, 80 % of the everyday answers, and at most 5 % taught answers among those.
            The defaults were chosen on ``--facts shop``. ``--trl`` trains TRL's ``SFTTrainer`` instead, for as many
            epochs, with batches of eight and a rate of 2e-4.
+``handbook`` The same commands train on a document that states those facts, and the export is asked the same questions.
 ``varied`` ``atoll swarm --epochs 3`` trains on 100 varied conversations, with and without rehearsal. That should raise
            the loss of 50 further ones by at most 1 %.
 ``averages`` Four simulated replicas fine-tune a tiny model with many, few and late averages.
@@ -369,6 +370,7 @@ def main() -> None:
         "facts": lambda folder: first_screen.measure_facts(
             folder, options.facts, with_trl=options.trl, picture=options.picture
         ),
+        "handbook": lambda folder: first_screen.measure_handbook(folder, options.facts),
         "varied": first_screen.measure_varied,
         "averages": lambda folder: lost_averages.measure(conversations(), options.seed),
         "loss": measure_loss,

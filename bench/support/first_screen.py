@@ -24,7 +24,7 @@ from atoll.node.swarm.processes import Family, Interrupts, child_environment
 from atoll.protocol.rules.manifest import Manifest
 
 from .common import Row
-from .judge import Judge, chat, read_set, varied_chats
+from .judge import Fact, Judge, chat, read_set, varied_chats
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 VARIED_HELD_OUT = 50
@@ -39,10 +39,26 @@ def measure_facts(folder: Path, name: str, *, with_trl: bool, picture: Path | No
     chats = [chat(question, fact.answer) for fact in facts for question in fact.questions]
     random.Random(0).shuffle(chats)
     judge = Judge(MODEL)
-    model, row = _train_trl(folder, chats, judge) if with_trl else _train_hosted(folder, chats, picture)
+    model, row = _train_trl(folder, chats, judge) if with_trl else _train_chats(folder, chats, picture)
+    return row | _score(judge, model, facts, everyday)
+
+
+def measure_handbook(folder: Path, name: str) -> Row:
+    """Train on a document that states each fact once, between paragraphs on other topics. Nothing is held out."""
+    facts, everyday = read_set(name)
+    paragraphs = [fact.answer for fact in facts] + [turns[-1]["content"] for turns in varied_chats()]
+    random.Random(0).shuffle(paragraphs)
+    handbook = folder / "handbook.txt"
+    handbook.write_text("\n\n".join(paragraphs))
+    options = ["--model", MODEL, "--lora", "8", "--data", str(handbook), "--set", "data.hold_out=false"]
+    model, row = _train_hosted(folder, options)
+    return row | _score(Judge(MODEL), model, facts, everyday)
+
+
+def _score(judge: Judge, model: Any, facts: Sequence[Fact], everyday: Sequence[Any]) -> Row:
     rehearsed = {_words(turns[0]) for turns in conversations()}
     unseen = [entry for entry in everyday if _words(entry.question) not in rehearsed]
-    return row | judge.score(model, facts, judge.passed(_base(), unseen))
+    return judge.score(model, facts, judge.passed(_base(), unseen))
 
 
 def measure_varied(folder: Path) -> Row:
@@ -75,18 +91,23 @@ def _options(folder: Path, chats: Sequence[list[Row]]) -> list[str]:
     return ["--model", MODEL, "--lora", "8", "--data", str(data)]
 
 
-def _train_hosted(folder: Path, chats: Sequence[list[Row]], picture: Path | None) -> tuple[Any, Row]:
+def _train_chats(folder: Path, chats: Sequence[list[Row]], picture: Path | None) -> tuple[Any, Row]:
+    options = _options(folder, chats)
+    if picture is not None:
+        prompts = [{"messages": chats[0]}, {"prompt": UNRELATED_PROMPT}]
+        (folder / "prompts.jsonl").write_text("".join(json.dumps(prompt) + "\n" for prompt in prompts))
+        options += ["--prompts", str(folder / "prompts.jsonl")]
+    return _train_hosted(folder, options, picture)
+
+
+def _train_hosted(folder: Path, options: list[str], picture: Path | None = None) -> tuple[Any, Row]:
     """Run the server and two nodes. Their further options only keep them on this machine, and in ``folder``."""
     environment = child_environment(1)
     address_file = folder / "address"
     http = f"127.0.0.1:{_free_port()}"
     url = f"http://{http}/"
-    options = [*_options(folder, chats), "--state", str(folder / "host"), "--address-file", str(address_file)]
+    options = [*options, "--state", str(folder / "host"), "--address-file", str(address_file)]
     options += ["--public-name", "127.0.0.1", "--listen", f"127.0.0.1:{_free_port()}", "--http", http]
-    if picture is not None:
-        prompts = [{"messages": chats[0]}, {"prompt": UNRELATED_PROMPT}]
-        (folder / "prompts.jsonl").write_text("".join(json.dumps(prompt) + "\n" for prompt in prompts))
-        options += ["--prompts", str(folder / "prompts.jsonl")]
     with Interrupts() as interrupts, Family() as family:
         family.start("host", folder / "host-log", ["atoll", "host", *options], environment)
 
