@@ -15,7 +15,7 @@ from atoll.protocol.base.units import several
 from atoll.protocol.sync.file_list import OnProgress
 
 from .candidates import Candidate, Selection
-from .conversion.output import FORMER, Unreadable
+from .conversion.output import Unreadable
 from .conversion.store import CHAT_EXPORT, WORKBOOK, Kind, convert, kind_of, version_for
 from .formats.columns import is_examples
 from .formats.documents import find_columns
@@ -49,10 +49,10 @@ def prepare_own_files(selection: Selection, config: DataConfig, on_progress: OnP
     """
     kinds = {file.name: kind for file in selection.files if not file.original and (kind := kind_of(_path(file)))}
     exports = [file for file in selection.files if kinds.get(file.name) is CHAT_EXPORT]
-    _skip_rest_of_exports(selection, exports)
+    _skip_rest_of_exports(selection, exports, config)
     _convert_all(selection, kinds, config, on_progress)
     _skip_secrets(selection, config)
-    if config.source != "private":
+    if config.has_second_converters and config.source != "private":
         _empty_unused_columns(selection, config)
     if exports:
         names = _listing([file.name for file in exports])
@@ -75,12 +75,12 @@ def _exposure(config: DataConfig) -> str:
     return "everybody who can join the run can download the text; in an open run, that is anybody with its address"
 
 
-def _skip_rest_of_exports(selection: Selection, exports: Sequence[Candidate]) -> None:
+def _skip_rest_of_exports(selection: Selection, exports: Sequence[Candidate], config: DataConfig) -> None:
     """Skip the account's details, its uploads and the page with all branches, which lie beside the conversations."""
+    is_former = not config.has_second_converters
     parts = set()
     for export in exports:
         folder = _path(export).parent
-        is_former = version_for(export.root) == FORMER
         if any((folder / name).exists() for name in _ACCOUNT_FILES):
             parts.add((folder, _FORMERLY_OF_AN_EXPORT if is_former else _OF_AN_EXPORT))
         if not is_former:
@@ -112,7 +112,7 @@ def _skip_secrets(selection: Selection, config: DataConfig) -> None:
 def _empty_unused_columns(selection: Selection, config: DataConfig) -> None:
     for file in selection.files:
         is_sheet = file.original is not None and file.name.endswith(WORKBOOK.suffix)
-        if is_sheet and not file.emptied and version_for(file.root) != FORMER:
+        if is_sheet and not file.emptied:
             file.path, file.emptied = reduce_sheet(_path(file), config)
             file.size = file.path.stat().st_size
 
@@ -130,7 +130,7 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
         on_progress(done, total)
         done += file.size
         try:
-            conversion = convert(_path(file), kinds[file.name], version_for(file.root))
+            conversion = convert(_path(file), kinds[file.name], version_for(config))
         except Unreadable as error:
             if file.is_named:
                 raise DataError(printable(f"{file.name} cannot be used: {error}")) from None

@@ -18,7 +18,6 @@ from atoll.protocol.base.units import human_bytes
 from atoll.protocol.sync.file_list import OnProgress, portable_name, walk
 
 from .candidates import Candidate, Selection
-from .conversion.store import as_formerly_converted
 from .formats.card import Configuration, card_splits, configurations, read_card
 from .formats.documents import NoTextColumn, find_columns, format_of
 from .formats.saved import leftovers
@@ -190,8 +189,7 @@ def _prepare(selection: Selection, config: DataConfig, on_progress: OnProgress) 
     selection.files = [file for file in selection.files if _is_own(file)]
     selection.skip(lambda file: None if file.is_named else _by_name(file))
     selection.skip(lambda file: None if file.size else "empty")
-    with as_formerly_converted([] if config.has_second_converters else [file.root for file in selection.files]):
-        prepare_own_files(selection, config, on_progress)
+    prepare_own_files(selection, config, on_progress)
     selection.files += others
 
 

@@ -47,7 +47,11 @@ def convert_pdf(path: Path, version: int = VERSION) -> Output:
             pages, scanned = _read_pages(document, version)
     if 2 * scanned > len(pages) or not any(pages):
         raise Unreadable("its pages are scanned or have no text; recognise the text with an OCR program first")
-    pages, losses = (pdf_former.without_headers(pages), []) if version == FORMER else remove_headers(pages)
+    losses: list[str] = []
+    if version == FORMER:
+        pages = pdf_former.without_headers(pages)
+    else:
+        pages, losses = remove_headers(pages)
     text = "".join(_paragraphs(pages))
     if version != FORMER:
         text = _HYPHEN_AT_NUMBER.sub("-", text)

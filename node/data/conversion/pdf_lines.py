@@ -136,7 +136,9 @@ def _gap(last: _Glyph, glyph: _Glyph) -> float:
 def _level(glyph: _Glyph, base: _Glyph) -> str | None:
     rise = (glyph.baseline - base.baseline) / (base.size or 1)
     if 0.45 * base.size < glyph.size < 0.9 * base.size:  # Beside a large initial, the text is smaller still.
-        return RAISED if rise > 0.15 else LOWERED if rise < -0.07 else None
+        if rise > 0.15:
+            return RAISED
+        return LOWERED if rise < -0.07 else None
     is_moved_digit = glyph.text.isdigit() and glyph.before != " " and glyph.size == base.size
     return RAISED if is_moved_digit and rise > 0.25 else None
 

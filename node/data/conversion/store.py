@@ -7,14 +7,14 @@ import functools
 import hashlib
 import os
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
-from contextvars import ContextVar
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 
 from atoll.node.hub.access import cache_home
+from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import hash_range
@@ -29,8 +29,6 @@ from .word import convert_document
 from .workbooks import convert_workbook
 
 _RECORD = "record.json"
-former_roots: ContextVar[frozenset[str]] = ContextVar("former_roots", default=frozenset())
-"""The paths that are inside :func:`as_formerly_converted`."""
 
 
 class Kind(NamedTuple):
@@ -70,19 +68,9 @@ def kind_of(path: Path) -> Kind | None:
     return _BY_SUFFIX.get(path.suffix.lower())
 
 
-@contextlib.contextmanager
-def as_formerly_converted(paths: Iterable[str | Path]) -> Iterator[None]:
-    """Within the block, convert the files at ``paths`` as 0.8.0 did, which a run below ``data.sampling = 3`` needs."""
-    token = former_roots.set(frozenset(map(str, paths)))
-    try:
-        yield
-    finally:
-        former_roots.reset(token)
-
-
-def version_for(root: str) -> int:
-    """Return the version of the converters for the files at a path that the user has named."""
-    return FORMER if root in former_roots.get() else VERSION
+def version_for(config: DataConfig) -> int:
+    """Return the version of the converters for a run. One below ``data.sampling = 3`` needs those of 0.8.0."""
+    return VERSION if config.has_second_converters else FORMER
 
 
 def convert(path: Path, kind: Kind, version: int = VERSION) -> Conversion:

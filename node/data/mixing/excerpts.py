@@ -53,8 +53,12 @@ def between_words(text: AnyStr, space: AnyStr, excerpt: range) -> tuple[int, int
     """Return the start and the end of an excerpt, moved inwards to a ``space`` if one is near."""
     reach = len(excerpt) // 4
     start = text.find(space, excerpt.start, excerpt.start + reach)
+    if start < 0:
+        start = excerpt.start
     stop = text.rfind(space, excerpt.stop - reach, excerpt.stop)
-    return excerpt.start if start < 0 else start, excerpt.stop if stop < 0 else stop
+    if stop < 0:
+        stop = excerpt.stop
+    return start, stop
 
 
 def _hits(sizes: dict[int, int], count: int) -> Counter[int]:
