@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import operator
 import re
 from datetime import date, datetime, time, timedelta
 from decimal import ROUND_HALF_UP, Context, Decimal
+from fractions import Fraction
 from itertools import pairwise
+
+from .output import FORMER, VERSION
 
 _MONTHS = (
     "January", "February", "March", "April", "May", "June", "July", "August", "September", "October", "November",
@@ -18,12 +22,18 @@ _LITERAL = r'"[^"]*"|\\.|[_*].|\[[^\]]*\]'
 _SECTION = re.compile(rf"(?:{_LITERAL}|[^;])*")
 _DATE_TOKEN = re.compile(rf"(?i){_LITERAL}|am/pm|y+|m+|d+|h+|s+|\.0+|.")
 _NUMBER_TOKEN = re.compile(rf"(?i){_LITERAL}|general|e[+-]0+|.")
+_CONDITION = re.compile(r"\[(<=|>=|<>|<|>|=) *(-?\d+(?:\.\d+)?)\]")
+_COMPARISONS = {
+    "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge, "=": operator.eq, "<>": operator.ne,
+}  # fmt: skip
+_FRACTION = re.compile(r"(?P<whole>[#0?,]+_+)?[#0?]+/(?P<denominator>[1-9]\d*|[#0?]+)")
+"""Matches a format in which each literal has been replaced by an underscore."""
 _DIGITS = ("0", "#", "?")
 _ROUNDING = Context(prec=400, rounding=ROUND_HALF_UP)
 _DAY_ZERO = datetime(1899, 12, 30)
 
 
-def shown(value: object, number_format: str | None) -> str:
+def shown(value: object, number_format: str | None, version: int = VERSION) -> str:
     """Return the text of a cell, given the value and the format that openpyxl has read."""
     if isinstance(value, str):
         return _unescaped(value)
@@ -32,7 +42,10 @@ def shown(value: object, number_format: str | None) -> str:
     number_format = number_format or "General"
     sections = _sections(_OF_THE_READER.get(number_format, number_format))
     if isinstance(value, int | float):
-        return _number(Decimal(f"{value:.15g}"), sections)  # Spreadsheets keep 15 digits.
+        number = Decimal(f"{value:.15g}")  # Spreadsheets keep 15 digits.
+        if version == FORMER and any(re.search(r"\[[<>=]|[?#]/", section) for section in sections):
+            return _general(number)
+        return _number(number, sections, version)
     if isinstance(value, timedelta):
         return _moment(_DAY_ZERO + value, sections[0]) if value >= timedelta() else f"-{shown(-value, number_format)}"
     if isinstance(value, time):
@@ -101,18 +114,60 @@ def _moment(value: datetime, section: str) -> str:
     return "".join(spelled(at, code) for at, code in enumerate(codes)).strip()
 
 
-def _number(value: Decimal, sections: list[str]) -> str:
-    if not value.is_finite() or any(re.search(r"\[[<>=]|[?#]/", section) for section in sections):
-        return _general(value)  # Conditions and fractions are rare, and the plain number is never wrong.
-    section = sections[0]
+def _section_for(value: Decimal, sections: list[str]) -> tuple[str, str]:
+    """Return the section that shows a number, and its sign unless that section is only for negative numbers."""
     sign = "-" if value < 0 else ""
-    if value < 0 and len(sections) > 1 and "@" not in sections[1]:
-        section = sections[1]
-        sign = ""
-    elif value == 0 and len(sections) > 2:
-        section = sections[2]
+    if not any(map(_CONDITION.search, sections)):
+        if value < 0 and len(sections) > 1 and "@" not in sections[1]:
+            return sections[1], ""
+        return sections[2 if value == 0 and len(sections) > 2 else 0], sign
+    for at, section in enumerate(sections[:3]):
+        condition = _CONDITION.search(section)
+        if condition is not None:
+            comparison, bound = condition[1], Decimal(condition[2])
+        elif at == 0:
+            comparison, bound = ">", Decimal(0)
+        elif at == 1 and len(sections) > 2:
+            comparison, bound = "<", Decimal(0)
+        else:
+            return section, sign
+        if _COMPARISONS[comparison](value, bound):
+            is_for_negatives = comparison in ("<", "<=") and bound <= 0
+            return section, "" if is_for_negatives else sign
+    return "General", sign
+
+
+def _fraction(value: Decimal, tokens: list[str]) -> str | None:
+    """Return a number in a format such as ``# ?/?`` or ``?/16``, or None if the format has no fraction."""
+    match = _FRACTION.search("".join(token if token in "0123456789#?,/" else "_" for token in tokens))
+    if match is None or not re.search("[#?]/", match[0]):  # 00/0000 only puts a stroke between digits.
+        return None
+    whole, rest = divmod(Fraction(value), 1) if match["whole"] else (0, Fraction(value))
+    places = match["denominator"]
+    if places[0] in _DIGITS:
+        numerator, denominator = rest.limit_denominator(10 ** len(places) - 1).as_integer_ratio()
+    else:
+        denominator = int(places)
+        numerator = int(rest * denominator + Fraction(1, 2))
+    if not match["whole"]:
+        text = f"{numerator}/{denominator}"
+    elif numerator in (0, denominator):
+        text = str(whole + numerator // denominator)
+    else:
+        text = f"{whole or ''} {numerator}/{denominator}".strip()
+    before = "".join(map(_literal, tokens[: match.start()]))
+    after = "".join(map(_literal, tokens[match.end() :]))
+    return f"{before}{text}{after}".strip()
+
+
+def _number(value: Decimal, sections: list[str], version: int) -> str:
+    if not value.is_finite():
+        return _general(value)
+    section, sign = _section_for(value, sections)
     value = abs(value)
     tokens = _NUMBER_TOKEN.findall(section)
+    if fraction := _fraction(value * 100 ** tokens.count("%"), tokens):
+        return sign + fraction
     places = [at for at, token in enumerate(tokens) if token in _DIGITS]
     if not places:
         parts = [_general(value) if token.lower() in ("general", "@") else _literal(token) for token in tokens]
@@ -120,7 +175,7 @@ def _number(value: Decimal, sections: list[str]) -> str:
 
     start = places[0] - 1 if tokens[places[0] - 1 : places[0]] == ["."] else places[0]
     end = places[-1] + 1
-    pattern = tokens[start:end]
+    pattern = tokens[start:end] if version == FORMER else _with_forced_places(tokens[start:end])
     value *= 100 ** tokens.count("%")
     while tokens[end : end + 1] == [","]:  # Each comma after the digits divides by 1000.
         value /= 1000
@@ -137,6 +192,13 @@ def _number(value: Decimal, sections: list[str]) -> str:
     if not digits.strip("0.,"):
         sign = ""
     return sign + f"{before}{digits}{exponent}{after}".strip()
+
+
+def _with_forced_places(pattern: list[str]) -> list[str]:
+    """Return a pattern in which each place between a 0 and the point is a 0 too, because ``0#`` shows 1 as 01."""
+    point = pattern.index(".") if "." in pattern else len(pattern)
+    first = pattern.index("0") if "0" in pattern else point
+    return ["0" if first < at < point and token in _DIGITS else token for at, token in enumerate(pattern)]
 
 
 def _general(value: Decimal) -> str:

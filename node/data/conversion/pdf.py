@@ -45,6 +45,7 @@ def convert_pdf(path: Path, version: int = VERSION) -> Output:
             raise
         with contextlib.closing(document):
             pages, scanned = _read_pages(document, version)
+            is_form = document.get_formtype() != pypdfium2.raw.FORMTYPE_NONE and _has_fields(document)
     if 2 * scanned > len(pages) or not any(pages):
         raise Unreadable("its pages are scanned or have no text; recognise the text with an OCR program first")
     losses: list[str] = []
@@ -63,6 +64,8 @@ def convert_pdf(path: Path, version: int = VERSION) -> Output:
         losses.append(f"{scanned} of its {len(pages)} pages are pictures, whose text is not read")
     if version == FORMER:
         return Output({"": [_UNKNOWN.sub("", text)]}, losses)
+    if is_form:
+        losses.append("what is entered in its form fields is not read; to include it, print the form to a new PDF")
     return Output({"": [_UNKNOWN.sub(UNKNOWN, text)]}, losses + unknown_signs(unknown))
 
 
@@ -111,6 +114,21 @@ def _read_pages(document: Any, version: int) -> tuple[list[list[Line]], int]:
                 scanned += any(True for _ in page.get_objects([FPDF_PAGEOBJ_IMAGE]))
             pages.append(lines)
     return pages, scanned
+
+
+def _has_fields(document: Any) -> bool:
+    """Return whether a page has a field. Many files declare a form that has none."""
+    from pypdfium2 import raw
+
+    for number in range(len(document)):
+        with contextlib.closing(document[number]) as page:
+            for at in range(raw.FPDFPage_GetAnnotCount(page.raw)):
+                annotation = raw.FPDFPage_GetAnnot(page.raw, at)
+                kind = raw.FPDFAnnot_GetSubtype(annotation)
+                raw.FPDFPage_CloseAnnot(annotation)
+                if kind == raw.FPDF_ANNOT_WIDGET:
+                    return True
+    return False
 
 
 def _paragraphs(pages: list[list[Line]]) -> Iterator[str]:

@@ -17,6 +17,7 @@ from .notation import LOWERED, RAISED, UNKNOWN, Span, in_font, symbol_font, writ
 HYPHEN_AT_WRAP = "\x02\ufffe"
 """PDFium's marks for a hyphen at the end of a line, whose word it has joined."""
 WITHOUT_SPACES = re.compile("[\u3000-\u30ff\u3400-\u9fff\uff00-\uffef]")
+_RIGHT_TO_LEFT = re.compile("[\u0590-\u08ff\ufb1d-\ufdff\ufe70-\ufeff]")
 MARGIN = 0.12
 """The share of a page's height, at its top and at its bottom, in which running headers stand."""
 
@@ -53,6 +54,8 @@ class _Glyph:
     turns: int
     before: str
     """The space or line break that PDFium has before it."""
+    is_slanted: bool = False
+    """Whether it is on a line that climbs or falls, as the label of a curve does."""
     level: str | None = None
     is_struck: bool = False
     bar: Box | None = None
@@ -68,6 +71,7 @@ def read_lines(page: Any, characters: Any) -> list[Line]:
             rows[-1].append(glyph)
         else:
             rows.append([glyph])
+    rows = [_in_reading_order(row) for row in rows]
     for row in rows:
         _mark_levels(row)
         _mark_struck(row, strokes)
@@ -106,14 +110,15 @@ def _glyphs(characters: Any) -> Iterator[_Glyph]:
             continue
         raw.FPDFText_GetMatrix(characters.raw, at, matrix)
         raw.FPDFText_GetCharOrigin(characters.raw, at, x, y)
-        turns = round(math.atan2(matrix.b, matrix.a) / (math.pi / 2)) % 4
+        angle = math.atan2(matrix.b, matrix.a) / (math.pi / 2)
+        turns = round(angle) % 4
         left, bottom, right, top = _turned(characters.get_charbox(at, loose=True), turns)
         baseline = _turned((x.value, y.value, x.value, y.value), turns)[1]
         height = top - bottom
         size = raw.FPDFText_GetFontSize(characters.raw, at) * math.hypot(matrix.c, matrix.d)
         if not height / 4 < size < height * 4:  # Fonts that are drawn in the file have any scale.
             size = height
-        yield _Glyph(text, left, right, top, height, baseline, size, turns, before)
+        yield _Glyph(text, left, right, top, height, baseline, size, turns, before, abs(angle - round(angle)) > 0.05)
         before = ""
 
 
@@ -133,7 +138,30 @@ def _gap(last: _Glyph, glyph: _Glyph) -> float:
     return max(glyph.left - last.right, last.left - glyph.right) / (max(last.size, glyph.size) or 1)
 
 
+def _in_reading_order(row: list[_Glyph]) -> list[_Glyph]:
+    """Return a line from left to right, and without the characters that are drawn a second time.
+
+    A file may draw "1 9" and then the point between them. A line stays as it is if different texts lie on each other.
+    """
+    goes_back = any(glyph.right < last.left + last.size / 10 for last, glyph in itertools.pairwise(row))
+    if not goes_back or any(_RIGHT_TO_LEFT.match(glyph.text) for glyph in row):
+        return row
+    kept: list[tuple[int, _Glyph]] = []
+    for at, glyph in sorted(enumerate(row), key=lambda entry: entry[1].left):
+        if not kept or at == kept[-1][0] + 1:  # Neighbours may share their place, as the letters of a ligature do.
+            kept.append((at, glyph))
+            continue
+        last = kept[-1][1]
+        if glyph.left >= (last.left + last.right) / 2:
+            kept.append((at, replace(glyph, before=" " if _gap(last, glyph) > 0.15 else "")))
+        elif glyph.text != last.text:
+            return row
+    return [glyph for _, glyph in kept]
+
+
 def _level(glyph: _Glyph, base: _Glyph) -> str | None:
+    if glyph.is_slanted:
+        return None
     rise = (glyph.baseline - base.baseline) / (base.size or 1)
     if 0.45 * base.size < glyph.size < 0.9 * base.size:  # Beside a large initial, the text is smaller still.
         if rise > 0.15:

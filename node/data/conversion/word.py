@@ -11,7 +11,7 @@ import posixpath
 import re
 import zipfile
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from atoll.protocol.base.units import several
@@ -20,18 +20,14 @@ from .equations import STRUCTURES, linear, with_gaps
 from .notation import LOWERED, RAISED, UNKNOWN, Span, counted_in_font, is_private, unknown_signs, written
 from .office_xml import Element, attribute, children, is_on, setting, tag_of
 from .output import FORMER, VERSION, Output, Unreadable, check_size, open_office_file
+from .word_lists import MAX_LABEL, FormerLists, Lists
 from .word_styles import Format, Styles, font_of, has, own_format
 
 _UNSEEN = frozenset({"del", "moveFrom", "pPr", "rPr", "sdtPr", "Fallback", "rt"})
 """Elements whose content is deleted, is no text, or repeats other text."""
 _CHARACTERS = {"tab": "\t", "ptab": "\t", "br": "\n", "cr": "\n", "noBreakHyphen": "-"}
-_ROMAN = (
-    (1000, "m"), (900, "cm"), (500, "d"), (400, "cd"), (100, "c"), (90, "xc"), (50, "l"), (40, "xl"), (10, "x"),
-    (9, "ix"), (5, "v"), (4, "iv"), (1, "i"),
-)  # fmt: skip
 _PLAIN_BULLETS = "o*-−–—·•∙‣⁃●○◦❍■▪◆◊♦⬧⧫⬥❖➢➤►▶"
 """Bullets that say nothing of their item, unlike ✓ or ✗."""
-_MAX_LABEL = 100
 _MAX_COLUMNS = 63
 _OBJECTS = frozenset({"OLEObject", "chart", "relIds", "altChunk"})
 """Elements that refer to content in another format: old equations, sheets, charts, diagrams and inserted files."""
@@ -50,8 +46,11 @@ def convert_document(path: Path, version: int = VERSION) -> Output:
             return _parse(archive, name) if name in archive.namelist() else None
 
         styles = beside("styles.xml")
-        lists = _Lists(beside("numbering.xml"), styles)
-        reader = _Reader(lists) if version == FORMER else _FormatReader(lists, Styles(styles))
+        numbering = beside("numbering.xml")
+        if version == FORMER:
+            reader = _Reader(FormerLists(numbering, styles))
+        else:
+            reader = _FormatReader(Lists(numbering, styles), Styles(styles))
         lines = list(reader.lines(_parse(archive, main)))
         for kind in ("footnote", "endnote"):
             for note in children(beside(f"{kind}s.xml"), kind):
@@ -73,69 +72,13 @@ def _parse(archive: zipfile.ZipFile, name: str) -> Element:
     return etree.fromstring(archive.read(name), parser)
 
 
-class _Lists:
-    """Counts the items of lists and numbered headings, whose labels a document does not store."""
-
-    def __init__(self, numbering: Element, styles: Element) -> None:
-        self._styles = {attribute(style, "styleId"): style for style in children(styles, "style")}
-        self._lists = {attribute(entry, "numId"): entry for entry in children(numbering, "num")}
-        self._levels = {
-            attribute(entry, "abstractNumId"): children(entry, "lvl") for entry in children(numbering, "abstractNum")
-        }
-        self._counts: dict[str | None, dict[int, int]] = {}
-        self._begun: set[str | None] = set()
-
-    def label(self, paragraph: Element, bullet_of: Callable[[Element], str]) -> str:
-        """Return what stands before the next paragraph, such as "2.1 ". ``bullet_of`` gives a level's bullet."""
-        style = self._styles.get(setting(paragraph, "pPr", "pStyle"))
-        name = setting(paragraph, "pPr", "numPr", "numId") or setting(style, "pPr", "numPr", "numId")
-        if name not in self._lists:
-            return ""
-        depth = int(setting(paragraph, "pPr", "numPr", "ilvl") or setting(style, "pPr", "numPr", "ilvl") or 0)
-        kind = setting(self._lists[name], "abstractNumId")
-        levels = self._levels.get(kind, [])[: depth + 1]
-        if len(levels) <= depth:
-            return ""
-        if setting(levels[depth], "numFmt") == "bullet":
-            changed = self._lists[name].iterfind("{*}lvlOverride/{*}lvl")
-            own = next((level for level in changed if attribute(level, "ilvl") == str(depth)), levels[depth])
-            return "  " * depth + bullet_of(own) + " "
-
-        # Lists of one kind count on from each other, unless one says where it starts.
-        counts = self._counts.setdefault(kind, {})
-        restart = setting(self._lists[name], "lvlOverride", "startOverride")
-        if restart and name not in self._begun:
-            counts[depth] = int(restart) - 1
-        self._begun.add(name)
-        starts = [int(setting(level, "start") or 1) for level in levels]
-        counts[depth] = counts.get(depth, starts[depth] - 1) + 1
-        self._counts[kind] = {at: count for at, count in counts.items() if at <= depth}
-        label = (setting(levels[depth], "lvlText") or "")[:_MAX_LABEL]
-        for at, level in enumerate(levels):
-            label = label.replace(f"%{at + 1}", _numeral(counts.get(at, starts[at]), setting(level, "numFmt") or ""))
-        return f"{label} " if label else ""
-
-
-def _numeral(number: int, style: str) -> str:
-    if style.endswith("Letter") and 0 < number <= 26:
-        text = chr(ord("a") + number - 1)
-    elif style.endswith("Roman") and 0 < number < 4000:
-        text = ""
-        for value, letters in _ROMAN:
-            times, number = divmod(number, value)
-            text += letters * times
-    else:
-        text = "" if style == "none" else str(number)
-    return text.upper() if style.startswith("upper") else text
-
-
 class _Reader:
     """Turns the elements of a document into lines, and numbers the notes that they refer to.
 
     It ignores formatting, and gives the results of version :data:`.FORMER`.
     """
 
-    def __init__(self, lists: _Lists) -> None:
+    def __init__(self, lists: Lists) -> None:
         self._lists = lists
         self.notes: dict[tuple[str, str | None], int] = {}
 
@@ -194,7 +137,7 @@ class _Reader:
 class _FormatReader(_Reader):
     """Also reads what styles, fonts, equations, form fields and merged cells say."""
 
-    def __init__(self, lists: _Lists, styles: Styles) -> None:
+    def __init__(self, lists: Lists, styles: Styles) -> None:
         super().__init__(lists)
         self._styles = styles
         self._lost: Counter[str] = Counter()
@@ -219,7 +162,7 @@ class _FormatReader(_Reader):
 
     def _bullet(self, level: Element) -> str:
         form = own_format(level)
-        stored = (setting(level, "lvlText") or "")[:_MAX_LABEL].strip()
+        stored = (setting(level, "lvlText") or "")[:MAX_LABEL].strip()
         if len(stored) == 1 and is_private(stored) and not font_of(stored, form):
             form["hAnsi font"] = "Symbol"  # The font of the usual bullet.
         sign = self._shown(stored, form)

@@ -12,12 +12,16 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any
 
+from atoll.protocol.base.units import several
+
 from .cell_formats import shown
 from .notation import Span, counted_in_font, unknown_signs, written
 from .output import FORMER, VERSION, Output, Unreadable, check_size, open_office_file
 
 _UNCALCULATED = re.compile(rb'<c (?![^<>]*t="str")[^<>]*><f[^<>]*>[^<>]*</f>(<v ?/>|<v></v>)?</c>')
 """Matches a formula without a result, as libraries write it. A result that is empty text has the type "str"."""
+_WITHOUT_VALUE = re.compile(rb"<f[^<>]*(?:/>|>[^<>]*</f>)</c>")
+"""Matches the other formulas without a result. Some programs write a result of empty text like this."""
 _HIDDEN = re.compile(rb'<(row|col) [^<>]*hidden="(1|true)"')
 _MERGED = re.compile(rb'<(?:\w+:)?mergeCell ref="([A-Z]+)(\d+):([A-Z]+)(\d+)"')
 _USUAL_NAMESPACES = {
@@ -33,15 +37,22 @@ def convert_workbook(path: Path, version: int = VERSION) -> Output:
 
     is_former = version == FORMER
     has_hidden_cells = False
+    without_value = 0
     with open_office_file(path) as archive:
         for content in _sheet_contents(archive):
             if b"</f>" in content and _UNCALCULATED.search(content):
                 raise Unreadable("it has formulas without results; open it in a spreadsheet program, and save it again")
             has_hidden_cells |= bool(_HIDDEN.search(content))
+            without_value += len(_WITHOUT_VALUE.findall(content))
         usual_form = None if is_former else _from_strict(archive)
     output = Output()
     if has_hidden_cells:
         output.losses.append("hidden rows and columns are read like the others, so delete any that are private")
+    if without_value and not is_former:
+        output.losses.append(
+            f"no result is stored for {several(without_value, 'formula')}; to fill such cells, open it in a "
+            "spreadsheet program, and save it again"
+        )
     size = 0
     lost: Counter[str] = Counter()
     with usual_form or path.open("rb") as file, warnings.catch_warnings():
@@ -96,7 +107,7 @@ def _from_strict(archive: zipfile.ZipFile) -> IO[bytes] | None:
 
 def _plain_cells(sheet: Any) -> Iterator[list[str]]:
     for cells in sheet.iter_rows():
-        yield ["" if cell.value is None else shown(cell.value, cell.number_format) for cell in cells]
+        yield ["" if cell.value is None else shown(cell.value, cell.number_format, FORMER) for cell in cells]
 
 
 def _with_merged_cells(sheet: Any, lost: Counter[str]) -> Iterator[list[str]]:

@@ -1,6 +1,7 @@
 """Makes the workbooks, PDFs and chat exports that the tests of conversion read."""
 
 import io
+import zipfile
 import zlib
 
 import openpyxl
@@ -25,6 +26,30 @@ def workbook(**sheets):
             sheet.append(row)
     book.save(file := io.BytesIO())
     return file.getvalue()
+
+
+def zipped(files):
+    with zipfile.ZipFile(file := io.BytesIO(), "w") as archive:
+        for name, content in files.items():
+            archive.writestr(name, content)
+    return file.getvalue()
+
+
+def document(body, styles="", numbering=""):
+    spaces = 'xmlns="urn:word" xmlns:m="urn:math"'
+    link = '<Relationship Type="a/officeDocument" Target="word/document.xml"/>'
+    return zipped(
+        {
+            "_rels/.rels": f"<Relationships>{link}</Relationships>",
+            "word/document.xml": f"<document {spaces}><body>{body}</body></document>",
+            "word/styles.xml": f"<styles {spaces}>{styles}</styles>",
+            "word/numbering.xml": f"<numbering {spaces}>{numbering}</numbering>",
+        }
+    )
+
+
+def run(text, form=""):
+    return f"<r><rPr>{form}</rPr><t>{text}</t></r>"
 
 
 def pdf(*pages):

@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 import shutil
 import zipfile
 
@@ -21,7 +22,7 @@ from atoll.node.organiser.steering.changes import revise
 
 from .chats import config
 from .inputs import TEXT, put
-from .originals import CHATGPT, FAQ, page, pdf, survey, workbook
+from .originals import CHATGPT, FAQ, document, page, pdf, run, survey, workbook, zipped
 
 
 @pytest.fixture(autouse=True)
@@ -37,30 +38,6 @@ def converted(tmp_path):
         return "".join(part.read_text("utf-8") for part in parts.values()).rstrip("\n"), losses
 
     return text_and_losses
-
-
-def zipped(files):
-    with zipfile.ZipFile(file := io.BytesIO(), "w") as archive:
-        for name, content in files.items():
-            archive.writestr(name, content)
-    return file.getvalue()
-
-
-def document(body, styles="", numbering=""):
-    spaces = 'xmlns="urn:word" xmlns:m="urn:math"'
-    link = '<Relationship Type="a/officeDocument" Target="word/document.xml"/>'
-    return zipped(
-        {
-            "_rels/.rels": f"<Relationships>{link}</Relationships>",
-            "word/document.xml": f"<document {spaces}><body>{body}</body></document>",
-            "word/styles.xml": f"<styles {spaces}>{styles}</styles>",
-            "word/numbering.xml": f"<numbering {spaces}>{numbering}</numbering>",
-        }
-    )
-
-
-def run(text, form=""):
-    return f"<r><rPr>{form}</rPr><t>{text}</t></r>"
 
 
 def symbol(font, code):
@@ -155,6 +132,45 @@ def test_a_bullet_that_says_something_stays(converted, stored, font, sign):
     assert converted("a.docx", content, FORMER) == ("- Dogs", [])
 
 
+def level(depth, form, text, more=""):
+    return f'<lvl ilvl="{depth}"><numFmt val="{form}"/><lvlText val="{text}"/>{more}</lvl>'
+
+
+def in_list(name, depth=0):
+    return f'<numPr><ilvl val="{depth}"/><numId val="{name}"/></numPr>'
+
+
+def override(depth, content):
+    return f'<lvlOverride ilvl="{depth}">{content}</lvlOverride>'
+
+
+FROM_27 = '<startOverride val="27"/>'
+
+
+@pytest.mark.parametrize(
+    ("overrides", "items", "labels", "former"),
+    [
+        (override(0, level(0, "decimalZero", "%1")), [in_list(1)], "01", "I"),
+        (override(1, FROM_27), [in_list(1), in_list(1, 1)], "I I.aa", "XXVII XXVII.a"),
+        (override(1, level(1, "decimal", "%1.%2", "<isLgl/>")), [in_list(1), in_list(1, 1)], "I 1.1", "I I.a"),
+        ("", [in_list(1, 1), in_list(1)], "I.a II", "I.a I"),
+        ("", ['<pStyle val="Clause"/>'], "I", ""),
+        ("", [in_list(2)], "I", ""),
+    ],
+)
+def test_a_list_has_the_labels_that_word_shows(converted, overrides, items, labels, former):
+    levels = level(0, "upperRoman", "%1") + level(1, "lowerLetter", "%1.%2")
+    numbering = (
+        f'<abstractNum abstractNumId="1">{levels}</abstractNum>'
+        '<abstractNum abstractNumId="2"><numStyleLink val="Law"/></abstractNum>'
+        f'<num numId="1"><abstractNumId val="1"/>{overrides}</num><num numId="2"><abstractNumId val="2"/></num>'
+    )
+    styles = f'<style styleId="Law"><pPr>{in_list(1)}</pPr></style><style styleId="Clause"><basedOn val="Law"/></style>'
+    content = document("".join(f"<p><pPr>{item}</pPr>{run('_')}</p>" for item in items), styles, numbering)
+    for version, expected in ((VERSION, labels), (FORMER, former)):
+        assert converted("a.docx", content, version)[0].replace("_", "").split() == expected.split()
+
+
 def at(x, y, text, size=10):
     return f"BT /F {size} Tf {x} {y} Td ({text}) Tj ET\n".encode()
 
@@ -222,6 +238,9 @@ PAGES = {
     "~~120~~150": at(50, 700, 120150) + b"50 702.7 18 0.5 re f",
     "Add 1 1/2 cups": at(50, 700, "Add 1") + at(81, 704, 1, 7) + at(81, 697, 2, 7) + at(90, 700, "cups") + BAR,
     "1/16 inch": at(81, 704, 1, 5) + at(80, 698, 16, 5) + at(90, 700, "inch") + BAR,
+    "Yield 1.9": b"BT /F 10 Tf 50 700 Td [(Yield 1) -600 (9) 1200 (.)] TJ ET",
+    "Yield 2.5": b"BT /F 10 Tf 50 700 Td [(Yield 2) -600 (5) 5400 (Yield 2.5)] TJ ET",
+    "Load=100": b"BT /F 10 Tf 0.8 0.6 -0.6 0.8 50 700 Tm (Load=100) Tj ET",
     "1\n2": at(81, 704, 1, 7) + at(81, 696, 2, 7) + BAR,
     "120150": at(50, 700, 120150) + b"50 698 18 0.5 re f 0 702.7 500 0.5 re f",
 }
@@ -230,6 +249,19 @@ PAGES = {
 @pytest.mark.parametrize("expected", PAGES)
 def test_a_page_keeps_what_its_layout_says(converted, expected):
     assert converted("a.pdf", pdf(PAGES[expected])) == (expected, [])
+
+
+def test_the_fields_of_a_form_are_named_as_not_read(converted):
+    form = pdf(BODY).replace(b"/Catalog", b"/Catalog/AcroForm<</Fields[]>>")
+    assert converted("a.pdf", form)[1] == []
+    form = form.replace(b"/Parent", b"/Annots[<</Subtype/Widget/FT/Tx/V(40)/Rect[0 0 9 9]>>]/Parent")
+    assert "form fields is not read" in converted("b.pdf", form)[1][0]
+
+
+def test_an_optional_digit_after_a_zero_is_shown(converted):
+    book = openpyxl.Workbook()
+    book.active.cell(1, 1, 1).number_format = r"\1\.0#"
+    assert [converted("a.xlsx", saved(book), version)[0] for version in (VERSION, FORMER)] == ["1.01", "1.1"]
 
 
 def saved(book):
@@ -246,6 +278,16 @@ def test_a_strict_workbook_gives_the_rows_of_the_usual_form(converted):
     with zipfile.ZipFile(io.BytesIO(workbook(A=FAQ))) as archive:
         content = zipped({name: strict(archive.read(name)) for name in archive.namelist()})
     assert converted("a.xlsx", content)[0].splitlines() == [",".join(row) for row in FAQ]
+
+
+def test_a_formula_of_text_without_a_result_is_counted(converted):
+    with zipfile.ZipFile(io.BytesIO(workbook(A=[["Sum", "=1+2"]]))) as archive:
+        files = {name: archive.read(name) for name in archive.namelist()}
+    sheet = "xl/worksheets/sheet1.xml"
+    files[sheet] = re.sub(rb"><f>1\+2</f>.*?</c>", b' t="str"><f>1+2</f></c>', files[sheet])
+    text, (loss,) = converted("a.xlsx", zipped(files))
+    assert text == "Sum"
+    assert loss.startswith("no result is stored for 1 formula")
 
 
 def test_a_merged_cell_stands_in_each_of_its_rows(converted):
@@ -273,6 +315,27 @@ def test_a_cell_keeps_what_its_font_says(converted):
     book.active["B1"].font = Font(strike=True)
     book.active["C1"].font = Font(name="Wingdings")
     assert converted("a.xlsx", saved(book)) == ("10⁶,~~120~~,✓✏[?]", ["[?] stands for 1 symbol that cannot be read"])
+
+
+@pytest.mark.parametrize(
+    ("value", "form", "text"),
+    [
+        (1.5, '# ?/?" cups"', "1 1/2 cups"),
+        (-0.333, "# ??/??", "-1/3"),
+        (1.99, "# ?/?", "2"),
+        (1.25, "?/8", "10/8"),
+        (5550123, "[<=9999999]###-####;(###) ###-####", "555-0123"),
+        (2025550123, "[<=9999999]###-####;(###) ###-####", "(202) 555-0123"),
+        (10210, '[>999999]0,,"M";[>999]0.0,"K";0', "10.2K"),
+        (-5, '[>999999]0,,"M";[>999]0.0,"K";0', "-5"),
+        (-0.25, "[<0](0%);0%", "(25%)"),
+    ],
+)
+def test_a_fraction_or_a_condition_is_written_as_the_cell_shows_it(converted, value, form, text):
+    book = openpyxl.Workbook()
+    book.active.cell(1, 1, value).number_format = form
+    assert converted("a.xlsx", saved(book)) == (text, [])
+    assert converted("a.xlsx", saved(book), FORMER) == (str(value), [])
 
 
 def test_an_old_export_of_claude_is_put_in_order_and_loses_its_thoughts(converted):
