@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import re
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
@@ -19,9 +20,9 @@ from .conversion.output import Unreadable
 from .conversion.store import CHAT_EXPORT, WORKBOOK, Kind, convert, kind_of, version_for
 from .formats.columns import is_examples
 from .formats.documents import find_columns
-from .formats.streams import Source
+from .formats.streams import Source, stamp_of
 from .layout import MORE_SPLITS, words_of
-from .secret_files import why_secret
+from .secret_files import secret_within, why_secret
 from .unused_columns import reduce_sheet
 
 NO_COLUMN = "no text column"
@@ -57,6 +58,28 @@ def prepare_own_files(selection: Selection, config: DataConfig, on_progress: OnP
     if exports:
         names = _listing([file.name for file in exports])
         selection.warnings.append(f"the chats in {names} are personal, and {_exposure(config)}")
+
+
+def warn_of_secrets_within(selection: Selection, config: DataConfig) -> None:
+    """Search all of each file, and name those with a secret. They stay, as one key is no reason to lose a corpus.
+
+    Raises:
+        DataError: A file cannot be read.
+    """
+    found = []
+    for file in selection.files:
+        if not file.is_secret and (secret := _secret_within(file.name, _path(file), stamp_of(_path(file)))):
+            found.append(f"{file.name} ({secret})")
+    if found:
+        selection.warnings.append(
+            f"there is a secret in {_listing(found)}; files are shared whole, so delete it there if it is real, "
+            f"because {_exposure(config)}"
+        )
+
+
+@functools.lru_cache(maxsize=1 << 16)
+def _secret_within(name: str, path: Path, stamp: Hashable) -> str | None:
+    return secret_within(Source(name, path))
 
 
 def _path(file: Candidate) -> Path:

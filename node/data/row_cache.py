@@ -11,7 +11,6 @@ import zlib
 from collections.abc import Callable, Hashable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import NamedTuple, TypeVar, cast
 
 import msgspec
@@ -19,13 +18,12 @@ import numpy as np
 from blake3 import blake3
 
 from atoll.node.models.data_config import DataConfig
-from atoll.protocol.base.errors import DataError, why_unreadable
 from atoll.protocol.sync.file_list import local_paths
 
 from .formats.columns import is_examples
 from .formats.documents import Chunk, Reader
 from .formats.report import Report
-from .formats.streams import Source
+from .formats.streams import Source, stamp_of
 from .selection import kept_roots, local_candidates
 from .tokens.packing import Encoded, Encoder
 from .tokens.tokenizer import PretrainedTokenizer, Tokenizer
@@ -36,7 +34,7 @@ MAX_BYTES = 1 << 27
 """The most memory for compressed rows and tokens. Those that do not fit are computed again if they are needed."""
 BLOCK_ROWS = 64
 """Rows that are compressed together."""
-_RESULTS = ("files", "count", "epoch_units", "mix_mb", "fill", "rehearsal")
+_RESULTS = ("files", "count", "epoch_units", "mix_mb", "fill", "rehearsal", "system_prompt", "too_small")
 """The fields of ``[data]`` that follow from a survey."""
 _UNREAD = (*_RESULTS, "path", "val_path", "revision", "packing", "overlong")
 """The fields that change neither the rows of a file nor their tokens."""
@@ -91,7 +89,7 @@ def survey_once(
     if memory is None:
         return read(config, tokenizer, context)
     files = local_candidates(local_paths(config.path, config.val_path))
-    stamps = tuple(_stamp(file.path) for file in files if file.path)
+    stamps = tuple(stamp_of(file.path) for file in files if file.path)
     key = (read, _settings(config, _RESULTS), _name(tokenizer), context, stamps, kept_roots.get())
     if key not in memory.surveys:
         memory.surveys[key] = read(config, tokenizer, context)
@@ -106,7 +104,7 @@ class RememberingReader(Reader):
         if memory is None or self._config is None or not is_examples(column):
             yield from super().read(source, column)
             return
-        key = (_stamp(source.path), source.offset, source.size, column, _settings(self._config, _UNREAD))
+        key = (stamp_of(source.path), source.offset, source.size, column, _settings(self._config, _UNREAD))
         if key in memory.rows:
             rows = memory.rows[key]
             for block in rows.blocks:
@@ -166,12 +164,3 @@ def _name(tokenizer: Tokenizer | None) -> str:
     if isinstance(tokenizer, PretrainedTokenizer):
         return str(tokenizer.backend.name_or_path)
     return type(tokenizer).__name__
-
-
-def _stamp(path: Path) -> Hashable:
-    """Return a value that changes when a file does."""
-    try:
-        status = path.stat()
-    except OSError as error:
-        raise DataError(why_unreadable(path, error)) from None
-    return path, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns

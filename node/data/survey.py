@@ -25,6 +25,7 @@ from .formats.report import Report
 from .formats.rows import MAX_ROW, is_json_lines
 from .formats.streams import Source, compression_of, detect_encoding, head_of
 from .index import Index, IndexedFile, Member, Shard, group, shard_size
+from .own_files import warn_of_secrets_within
 from .row_cache import RememberingReader
 from .selection import Adjust, check_all_used, local_candidates, select
 from .sequences import Tally
@@ -81,6 +82,16 @@ class Survey:
     """Whether all that is taken from the training data for validation is trained too."""
     held_out_text: int = 0
     """The tokens that a run with ``data.sampling = 3`` holds out of anything but examples."""
+
+    @property
+    def is_plain_text(self) -> bool:
+        """Whether the data is known to have no examples. A Hub data set of tables that was only listed may have any."""
+        if self.parts:
+            return all(part.is_plain_text for part in self.parts)
+        if self.tally is not None and self.revision is not None:
+            return not self.tally.has_examples
+        has_only_texts = all(format_of(file.name) == "text" for file in self.index.files)
+        return not self.example_shards and (self.documents is not None or has_only_texts)
 
     def count(self, split: str) -> int | None:
         """Return the number of documents in a split."""
@@ -211,6 +222,7 @@ def survey_local(
         survey.warnings += repeats.warnings()
     if config.source == "files":
         survey.shared_unused = list(survey.report.unused)
+        warn_of_secrets_within(selection, config)
     for name in (name for file in selection.files for name in file.emptied):
         survey.report.ignore(name, is_counted=False)
     return survey

@@ -17,11 +17,13 @@ from atoll.node.hub.access import cache_home
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.units import several
 from atoll.protocol.sync.file_list import hash_range
 
 from ..cache import disk_errors, write_atomically
 from ..formats.documents import format_of
-from ..formats.streams import Source
+from ..formats.streams import HEAD, Source
+from ..secret_files import MASK, without_tokens
 from .chat_exports import convert_chats, is_chat_export
 from .output import FORMER, VERSION, Output, Unreadable
 from .pdf import convert_pdf
@@ -102,6 +104,8 @@ def _stored(folder: Path) -> _Record | None:
 
 def _write(path: Path, kind: Kind, version: int, folder: Path) -> _Record:
     output = _read(path, kind, version)
+    if version != FORMER and kind is not CHAT_EXPORT:  # An export leaves out the conversations that have secrets.
+        _mask_tokens(output, kind)
     sizes = {}
     with disk_errors(folder):
         folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # Only the user may be able to read the original.
@@ -117,6 +121,19 @@ def _write(path: Path, kind: Kind, version: int, folder: Path) -> _Record:
             for name in (*map(str, range(len(sizes))), _RECORD):
                 os.replace(Path(scratch, name), folder / name)
     return record
+
+
+def _mask_tokens(output: Output, kind: Kind) -> None:
+    """Remove the access tokens of sheets and long documents. A short one that has any is left out as a secret."""
+    total = 0
+    for name, texts in output.parts.items():
+        text = "".join(texts)
+        if kind is WORKBOOK or len(text.encode(errors="replace")) >= HEAD:
+            text, count = without_tokens(text)
+            total += count
+        output.parts[name] = [text]
+    if total:
+        output.losses.append(f"{MASK} stands for {several(total, 'access token')}")
 
 
 def _read(path: Path, kind: Kind, version: int) -> Output:

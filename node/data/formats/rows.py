@@ -282,6 +282,27 @@ def arrow_rows(source: Source, columns: Collection[str] | None, *, exact: bool =
         exact: Decode values of the JSON type, omit the null fields of structs, and let an invalid value cost only its
             row.
     """
+    with contextlib.closing(arrow_batches(source, columns)) as batches, _arrow_errors(source):
+        for batch in batches:
+            step = BATCH_ROWS if source.takes_row is None else 1
+            for start in range(0, len(batch), step):
+                if _is_taken(source):
+                    some = batch.slice(start, step)
+                    yield from _decoded_rows(some) if exact else some.to_pylist()
+
+
+@contextlib.contextmanager
+def _arrow_errors(source: Source) -> Iterator[None]:
+    import pyarrow
+
+    try:
+        yield
+    except pyarrow.ArrowException as error:
+        raise damaged(source, error) from None
+
+
+def arrow_batches(source: Source, columns: Collection[str] | None) -> Generator[Any, None, None]:
+    """Yield the record batches of a Parquet or Arrow file, with the columns as in :func:`arrow_rows`."""
     import pyarrow
     import pyarrow.ipc
     import pyarrow.parquet
@@ -297,7 +318,7 @@ def arrow_rows(source: Source, columns: Collection[str] | None, *, exact: bool =
             file.seek(0)
         magic = file.read(6)
         file.seek(0)
-        try:
+        with _arrow_errors(source):
             if plain_name(source.name).endswith((".parquet", ".pq")):
                 table = pyarrow.parquet.ParquetFile(file, buffer_size=1 << 20, pre_buffer=False)
                 batches = table.iter_batches(BATCH_ROWS, columns=chosen(table.schema_arrow.names), use_threads=False)
@@ -307,14 +328,7 @@ def arrow_rows(source: Source, columns: Collection[str] | None, *, exact: bool =
             else:
                 batches = pyarrow.ipc.open_stream(file)
             for batch in batches:
-                selected = batch.select(chosen(batch.schema.names))
-                step = BATCH_ROWS if source.takes_row is None else 1
-                for start in range(0, len(selected), step):
-                    if _is_taken(source):
-                        some = selected.slice(start, step)
-                        yield from _decoded_rows(some) if exact else some.to_pylist()
-        except pyarrow.ArrowException as error:
-            raise damaged(source, error) from None
+                yield batch.select(chosen(batch.schema.names))
 
 
 def _decoded_rows(batch: Any) -> list[Any]:

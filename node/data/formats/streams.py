@@ -10,7 +10,7 @@ import io
 import lzma
 import re
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from pathlib import Path
 from typing import IO, Any, NamedTuple, cast
 
@@ -98,6 +98,15 @@ def damaged(source: Source, error: Exception) -> DataError:
     """Return the error for a file that a decompressor or parser has rejected."""
     reason = printable(str(error).partition("\n")[0])
     return DataError(f"{printable(source.name)} is damaged or incomplete ({reason}); replace or remove it")
+
+
+def stamp_of(path: Path) -> Hashable:
+    """Return a value that changes when a file does."""
+    try:
+        status = path.stat()
+    except OSError as error:
+        raise DataError(why_unreadable(path, error)) from None
+    return path, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 def head_of(source: Source) -> bytes:

@@ -1,5 +1,6 @@
 """A folder of somebody's own files loses none to its names, shares no secret, and gets only advice that works."""
 
+import gzip
 import json
 import re
 import shlex
@@ -19,7 +20,8 @@ from atoll.node.organiser.steering.changes import revise
 from atoll.protocol.base.errors import DataError
 
 from .chats import config
-from .inputs import TEXT, jsonl, put, table
+from .inputs import ROWS, TEXT, jsonl, parquet, put, table
+from .originals import FAQ, document, run, workbook
 
 NOTES = [f"Journal/Day {number}.md" for number in range(6)]
 
@@ -188,3 +190,45 @@ def test_naming_a_file_is_advised_only_if_that_works(tmp_path):
     put(folder, {"README.md": TEXT})
     with pytest.raises(DataError, match=r"name a file itself .* such as .*README\.md"):
         survey(folder)
+
+
+TOKEN = "hf_" + "aB" * 17
+WITH_NOTE = [*(row | {"note": ""} for row in ROWS), {"id": 50, "url": "", "text": "Ask Ann.", "note": f"Use\n{TOKEN}"}]
+NESTED = [row | {"note": [{"keys": [row["note"]]}]} for row in WITH_NOTE]
+WITHIN = {
+    "a.jsonl": jsonl(WITH_NOTE),
+    "a.jsonl.gz": gzip.compress(jsonl(NESTED)),
+    "a.json": json.dumps([*ROWS, {"text": f"密钥是{TOKEN}"}]),
+    "a.csv": f"{table()}50,{TOKEN}\n".encode("utf-16"),
+    "a.parquet": parquet(NESTED),
+    "a.txt": f"{TEXT * 30}密钥是{TOKEN}",
+    "key.jsonl": jsonl([*ROWS, {"text": PEM}]),
+    "across blocks.txt": f"{'tide ' * ((1 << 20) // 5)}{TOKEN}",
+}
+
+
+@pytest.mark.parametrize("name", WITHIN)
+def test_a_secret_in_a_table_or_a_long_text_is_warned_of_by_name(tmp_path, name):
+    harmless = f"{TEXT * 30} a risk-{'aB' * 17}, or hf_{'x' * 34}"
+    found = survey(put(tmp_path / "in", {name: WITHIN[name], "harmless.txt": harmless}))
+    assert len(found.selection.files) == 2
+    (warning,) = (warning for warning in found.warnings if "secret" in warning)
+    assert re.match(rf"there is a secret in {name} \([a-z ]+\); files are shared whole", warning)
+
+
+@pytest.mark.parametrize("sampling", [2, 3])
+def test_a_new_run_shares_no_token_of_a_sheet_or_a_long_document(tmp_path, sampling):
+    files = {
+        "faq.xlsx": workbook(FAQ=[*FAQ, ["Which key?", f"Take {TOKEN}."]]),
+        "book.docx": document(f"<p>{run(TEXT * 30)}</p><p>{run(TOKEN)}</p>"),
+    }
+    found = survey(put(tmp_path / "in", files), sampling=sampling)
+    texts = [file.path.read_text("utf-8") for file in found.selection.files]
+    warnings = " ".join(found.warnings)
+    if sampling == 3:
+        assert texts[0].endswith("\n[secret]\n")
+        assert "Which key?,Take [secret].\n" in texts[1]
+        assert "faq.xlsx: [secret] stands for 1 access token" in warnings
+    else:
+        assert [TOKEN in text for text in texts] == [True, True]
+        assert "there is a secret in book.docx.txt (an access token); faq.xlsx.csv" in warnings
