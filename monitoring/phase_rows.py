@@ -28,9 +28,22 @@ _HIDDEN = (
     "state.selective",
 )
 """The fields that are no settings."""
-_DERIVED = ("round.weight_cap", "round.first_lease", "round.max_lease", "data.count", "data.python", "codec.version")
+_DERIVED = (
+    "round.weight_cap",
+    "round.first_lease",
+    "round.max_lease",
+    "data.count",
+    "data.python",
+    "data.too_small",
+    "codec.version",
+)
 _OF_NEW_DATA = ("data.path", "data.source", "data.revision")
-_PRIVATE = {"data.path": "new data", "data.val_path": "new validation data", "access.peers": "a new access list"}
+_PRIVATE = {
+    "data.path": "new data",
+    "data.val_path": "new validation data",
+    "access.peers": "a new access list",
+    "data.system_prompt": "a new system prompt",
+}
 """What a summary says in place of these values, because a public page shows it."""
 _WORDS = {
     "inner.lr": "learning rate",

@@ -22,6 +22,7 @@ from atoll.protocol.base.printable import printable, readable
 from atoll.protocol.base.units import human_bytes
 
 from .options.arguments import data_option, print_json
+from .options.hub_links import read_model, read_sources
 from .options.model_options import ContextOption, ModelOption, TokenizerOption
 from .options.setting_flags import SettingFlags
 
@@ -36,7 +37,13 @@ LONGEST_SILENCE = 600.0
 
 ValDataOption = Annotated[
     list[str] | None,
-    data_option("--val-data", "Validation data, never trained on. Repeatable.", "PATH", default="found by file name"),
+    data_option(
+        "--val-data",
+        "Validation data, never trained on. Repeatable.",
+        "PATH",
+        default="found by file name",
+        callback=read_sources,
+    ),
 ]
 TextFieldOption = Annotated[
     str | None,
@@ -67,6 +74,7 @@ ChatTemplateOption = Annotated[
         "NAME|FILE",
         env=False,
         default="the tokenizer's",
+        callback=read_model,
     ),
 ]
 LossOnOption = Annotated[
@@ -79,7 +87,9 @@ data_app = typer.Typer(help="Inspect training data.", no_args_is_help=True)
 
 @data_app.command()
 def show(
-    paths: Annotated[list[str], typer.Argument(metavar="PATH", help="Folders, files or hf://NAME[:WEIGHT].")],
+    paths: Annotated[
+        list[str], typer.Argument(metavar="PATH", help="Folders, files or hf://NAME[:WEIGHT].", callback=read_sources)
+    ],
     val_data: ValDataOption = None,
     text_field: TextFieldOption = None,
     json: JsonOption = False,
@@ -114,6 +124,7 @@ def show(
     from atoll.node.models.data_config import DataConfig
     from atoll.node.organiser.drafts import data_checks as checks
     from atoll.node.organiser.drafts.model_turns import with_markers
+    from atoll.node.organiser.drafts.teaching import warnings_for
 
     from .data_view import print_view, view
 
@@ -143,6 +154,8 @@ def show(
         if model or tokenizer or given.wants_bytes:
             survey, config, folder, context = checks.survey_for(table, model, tokenizer, context)
             assert survey is not None
+            if model:
+                survey = replace(survey, warnings=[*survey.warnings, *warnings_for(model, config, folder, survey)])
             seen = view(survey, config, load_tokenizer(folder), context, examples)
         elif context or chat_template or loss_on:
             raise UsageError("--context, --chat-template and --loss-on concern tokens; give --model or --tokenizer too")

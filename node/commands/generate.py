@@ -50,7 +50,9 @@ def generate(
     chat: Annotated[
         bool, option("--chat", "Answer --prompt in the run's chat template, or without it hold a conversation.")
     ] = False,
-    system: Annotated[str | None, option("--system", "The system message of --chat.", "TEXT")] = None,
+    system: Annotated[
+        str | None, option("--system", "The system message of --chat.", "TEXT", default="the one of the run's data")
+    ] = None,
     held_out: Annotated[
         int | None,
         option(
@@ -112,6 +114,8 @@ def generate(
         else:
             _print_answers(rows, found.metadata.outer_step)
         return 0
+    if system is None:
+        system = found.data.system_prompt or None
     messages = [] if system is None else [{"role": "system", "content": repair_text(system)}]
     if is_conversation:
         answerer = _chat_model(found, messages, device)

@@ -13,6 +13,7 @@ from atoll.node.hosting import HTTP_PORT, PORT
 from atoll.options import JsonOption, monitoring_option, network_option, option
 
 from .observe import observe
+from .options.hub_links import read_sources
 from .options.inherited import Command, inherit
 from .plan import LIVE_OPTIONS, plan
 
@@ -43,7 +44,12 @@ def host(
     name: Annotated[str | None, option("--name", "The name of a new run.", default="the model's")] = None,
     data: Annotated[
         list[str] | None,
-        option("--data", "A folder, a file or hf://OWNER/NAME. Local files are shared. Repeatable.", "PATH"),
+        option(
+            "--data",
+            "A folder, a file or hf://OWNER/NAME. Local files are shared. Repeatable.",
+            "PATH",
+            callback=read_sources,
+        ),
     ] = None,
     manifest: Annotated[Path | None, _source("--manifest -m", "Serve a signed manifest.", "FILE")] = None,
     join: Annotated[str | None, _source("--join", "Add this server to a live run.", "ADDRESS")] = None,

@@ -10,6 +10,7 @@ from atoll.protocol.base.printable import repair_text
 
 from .data import ChatTemplateOption, ColumnsOption, LossOnOption, TextFieldOption, ValDataOption, reporting
 from .manifest_output import VerboseOption, loading_model, print_draft
+from .options.hub_links import read_sources
 from .options.model_options import (
     BaseDtypeOption,
     ContextOption,
@@ -62,6 +63,7 @@ def new(
             "own files. `stdlib`: Python's own sources.",
             "PATH",
             default="stdlib",
+            callback=read_sources,
         ),
     ] = None,
     optimizer: Annotated[

@@ -21,6 +21,7 @@ from .data import ChatTemplateOption, ColumnsOption, LossOnOption, TextFieldOpti
 from .manifest_output import VerboseOption, loading_model, print_draft, print_notes
 from .options.arguments import QueryTimeoutOption, print_json, warn_unused
 from .options.counts import parse_count
+from .options.hub_links import read_sources
 from .options.model_options import (
     MODEL,
     BaseDtypeOption,
@@ -203,7 +204,9 @@ def plan(
     max_group: Annotated[int | None, _fixed("--max-group")] = None,
     stages: Annotated[int | None, _fixed("--stages")] = None,
     output: Annotated[Path | None, option("--output -o", "Write a draft manifest with the settings.", "FILE")] = None,
-    data: Annotated[list[str] | None, option("--data", "The data, as in `manifest new`.", "PATH")] = None,
+    data: Annotated[
+        list[str] | None, option("--data", "The data, as in `manifest new`.", "PATH", callback=read_sources)
+    ] = None,
     admit: AdmitOption = None,
     force: ForceOption = False,
     plot: Annotated[Path | None, option("--plot", "Also draw utilisation against bandwidth, as PNG.", "FILE")] = None,

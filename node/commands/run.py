@@ -22,6 +22,7 @@ from .data import TextFieldOption, reporting
 from .manifest_output import print_notes
 from .options.arguments import AddressArgument, KeyOption, QueryTimeoutOption, data_option, print_json
 from .options.counts import parse_count
+from .options.hub_links import read_sources
 from .plan import AttendanceOption, ExpectedHoursOption, KeepOption, ServerTrafficOption, VolunteerTrafficOption
 from .ticket import DEFAULT_KEY
 
@@ -43,7 +44,7 @@ SettingsArgument = Annotated[
     list[str] | None,
     typer.Argument(metavar="TABLE.KEY=VALUE", help="New values of manifest fields.", show_default=False),
 ]
-_data = partial(data_option, env=False)
+_data = partial(data_option, env=False, callback=read_sources)
 NewDataOption = Annotated[
     list[str] | None, _data("--data", "Train on these folders, files or hf://OWNER/NAME[:WEIGHT]. Repeatable.", "PATH")
 ]

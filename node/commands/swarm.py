@@ -22,6 +22,7 @@ from .data import (
     source_names,
 )
 from .options.arguments import DeviceOption
+from .options.hub_links import read_sources
 from .options.model_options import (
     BaseDtypeOption,
     ContextOption,
@@ -60,7 +61,8 @@ def swarm(
     seed: Annotated[int | None, option("--seed", "The seed of the nodes' random choices.", min=0)] = None,
     device: DeviceOption = "cpu",
     data: Annotated[
-        list[str] | None, option("--data", "Folder, file or hf://OWNER/NAME; repeatable.", "PATH", env=True)
+        list[str] | None,
+        option("--data", "Folder, file or hf://OWNER/NAME; repeatable.", "PATH", env=True, callback=read_sources),
     ] = None,
     json: JsonOption = False,
     preset: PresetOption = None,

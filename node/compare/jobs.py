@@ -31,7 +31,7 @@ AA_SEED = 1_000_003
 BASELINE = "data-parallel"
 """The name of the row that ``--baseline`` adds."""
 WITHOUT_EFFECT: Mapping[str, tuple[str, ...]] = {
-    "data": ("path", "python", "count"),
+    "data": ("path", "python", "count", "system_prompt", "too_small"),
     "round": ("silence", "grace", "first_lease", "max_lease"),
     "state": ("checkpoint_every",),
 }

@@ -17,6 +17,7 @@ This package may import ``atoll.node.hub``, ``atoll.node.models`` and ``atoll.pr
 
 from __future__ import annotations
 
+import contextlib
 import os
 import platform
 import unicodedata
@@ -78,6 +79,15 @@ def pin(config: DataConfig) -> DataConfig:
     _split(files, config, 0)
     python = platform.python_version() if config.source == "stdlib" else None
     return config.model_copy(update={"files": list_hash(files), "python": python, "count": len(files)})
+
+
+def with_too_small(config: DataConfig, context: int) -> DataConfig:
+    """Return a ``text`` source with ``too_small`` if it can spare no validation data, and any other as it is."""
+    if config.source == "text" and config.spares_files:
+        with contextlib.suppress(DataError):  # The check of the manifest says that no sequence fits.
+            if _split(_read(config), config, context).trains_all:
+                return config.model_copy(update={"too_small": True})
+    return config
 
 
 def _refuse_secrets(root: Path, files: list[File]) -> None:

@@ -18,6 +18,7 @@ from blake3 import blake3
 
 from atoll.node.hub.access import cache_home
 from atoll.node.models.config import AnyModelConfig, DataConfig
+from atoll.node.models.data_config import MAX_SYSTEM_PROMPT
 from atoll.protocol.base.errors import DataError, UsageError
 from atoll.protocol.sync.file_list import SEPARATOR, OnProgress, local_paths, parse_index
 
@@ -206,6 +207,11 @@ def pin_sharded(config: DataConfig, tokenizer: Tokenizer, context: int | None = 
     pins: dict[str, object] = {"files": digest, "count": len(survey.index.files), "revision": survey.revision}
     if config.fill is not None:
         pins["fill"] = survey.fill(config.weights)
+    if survey.index.too_small and config.hold_out is not False:
+        pins["too_small"] = True
+    shared = survey.report.shared_system_prompt
+    if config.spares_files and config.system_prompt is None and shared and len(shared) <= MAX_SYSTEM_PROMPT:
+        pins["system_prompt"] = shared
     if survey.tally is not None and not survey.tally.has_examples:
         pins["packing"] = None  # The trainer need not prepare for several examples in a sequence.
     return config.model_copy(update=pins)
@@ -307,6 +313,7 @@ def _survey_as_before(config: DataConfig, tokenizer: Tokenizer, context: int | N
 def recipe_of(config: DataConfig, tokenizer: Path | None, context: int) -> bytes:
     """Return what the token files of a run depend on besides its index. ``tokenizer`` is the pinned folder."""
     unrelated = {"path", "val_path", "epoch_units", "weights", "positions", "rehearsal", "fill"}
+    unrelated |= {"system_prompt", "too_small"}
     table = config.model_dump(exclude_none=True, exclude=unrelated)
     return json.dumps([table, tokenizer and tokenizer.name, context], sort_keys=True).encode()
 

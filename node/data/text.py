@@ -12,7 +12,7 @@ from blake3 import blake3
 
 from atoll.protocol.base.errors import DataError, why_unreadable
 from atoll.protocol.base.filesystem import check_visible
-from atoll.protocol.sync.file_list import hash_range
+from atoll.protocol.sync.file_list import hash_range, hub_hint
 from atoll.protocol.wire.identity import Ed25519Signer
 
 from .holdout import File
@@ -113,6 +113,7 @@ def _candidates(path: Path) -> tuple[Path, list[tuple[str, Path]]]:
         raise DataError(f"{why}; give the text's place here with --data") from None
     raise DataError(
         f"there is no folder or file {path}; say where the text is: with --data, or before signing as [data] path"
+        + hub_hint(path)
     )
 
 

@@ -27,6 +27,7 @@ MIX_MB = 1000
 """The default ``data.mix_mb``. Unpacked, so many megabytes of files fit into a node's default cache."""
 MAX_TEMPLATE = 1 << 15
 """Characters in the longest chat template that a manifest can hold."""
+MAX_SYSTEM_PROMPT = 1 << 14
 MAX_SOURCES = 64
 MAX_REHEARSAL = 0.75
 _OF_SHARDS = ("val_path", "val_tokens", "text_field", "columns", "epoch_units", "reader", "rehearsal", "hold_out")
@@ -127,6 +128,12 @@ class DataConfig(Table):
     is trained, and the validation loss shows only how well the model knows it."""
     fill: float | None = Field(default=None, gt=0, le=1)
     """The share of the budget's tokens that is not padding. Signing renews it. It is only used to show real tokens."""
+    system_prompt: str | None = Field(default=None, max_length=MAX_SYSTEM_PROMPT)
+    """The system prompt with which all conversations begin, for exports and ``atoll generate --chat``. Signing finds
+    it, unless it is given or empty. It does not change what is trained."""
+    too_small: bool | None = None
+    """Whether a source can spare no validation data, so that this is trained too. Signing computes it. It is only
+    used in the model card."""
 
     @field_validator("columns")
     @classmethod

@@ -109,7 +109,8 @@ class Checkpoint:
     def data(self) -> DataConfig:
         """The fields of the run's ``[data]`` table that decide how a prompt becomes tokens."""
         table = self.provenance.data
-        return DataConfig.from_table({key: table[key] for key in ("examples", "chat_template") if key in table})
+        keys = ("examples", "chat_template", "system_prompt")
+        return DataConfig.from_table({key: table[key] for key in keys if key in table})
 
 
 def save(

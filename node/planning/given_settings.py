@@ -11,7 +11,7 @@ from atoll.node.data.mixing.traffic import DataCost
 from atoll.node.data.mixture import Epoch
 from atoll.node.models.config import AnyModelConfig, HFModelConfig, read_model_table
 from atoll.node.models.presets import DEFAULT_PRESET, INNER, PRESETS
-from atoll.node.organiser.drafts import rehearsing, scaling
+from atoll.node.organiser.drafts import rehearsing, scaling, teaching
 from atoll.node.organiser.drafts.data_checks import (
     broken_rows,
     measure_cost,
@@ -125,6 +125,7 @@ def with_data(given: RunSettings, model: ModelShape, *, may_estimate: bool = Fal
     if choice.model:
         run = rehearsing.Run(_configured_model(given), data, folder, context)
         run = rehearsed_run(run, examples, epoch.tokens if epoch else None)
+        lost += teaching.document_warnings(run.model, data, folder, survey)
     if survey is None or survey.tally is None or examples is None:
         return PlannedData(model, epoch, warnings=lost, cost=cost, run=run)
     lines = []

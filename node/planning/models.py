@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 from collections.abc import Mapping
@@ -12,12 +13,18 @@ from typing import Any
 from atoll.node.hub.access import hub_errors, retried
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
-from atoll.node.models.files import add_part, read_settings
+from atoll.node.models.files import add_part, folder_of, read_settings
 from atoll.node.models.huggingface.hf import HFSpec
 from atoll.node.models.huggingface.lora import ALL_LINEAR
 from atoll.node.models.presets import PRESETS
 from atoll.node.models.staged import FAMILIES
-from atoll.node.organiser.drafts.model_pins import DEFAULT_CONTEXT, add_default_targets, new_model_settings, pin_model
+from atoll.node.organiser.drafts.model_pins import (
+    DEFAULT_CONTEXT,
+    add_default_targets,
+    new_model_settings,
+    pin_model,
+    pin_model_config,
+)
 from atoll.node.organiser.drafts.model_turns import with_markers
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.unused_settings import warn
@@ -167,12 +174,18 @@ def can_be_cut(model: str | None, lora: int | None) -> bool:
 
 def _config_file(model: str) -> Path:
     folder = Path(os.path.expanduser(model))
-    if os.path.isdir(folder):
+    if os.path.isfile(folder / "config.json"):
         return folder / "config.json"
-    from huggingface_hub import hf_hub_download, try_to_load_from_cache
+    if not os.path.lexists(folder):
+        from huggingface_hub import hf_hub_download, try_to_load_from_cache
+        from huggingface_hub.errors import RemoteEntryNotFoundError
 
-    with hub_errors(model):
-        cached = try_to_load_from_cache(model, "config.json")
-        if isinstance(cached, str):
-            return Path(cached)
-        return Path(retried(lambda: hf_hub_download(model, "config.json")))
+        with hub_errors(model), contextlib.suppress(RemoteEntryNotFoundError):
+            cached = try_to_load_from_cache(model, "config.json")
+            if isinstance(cached, str):
+                return Path(cached)
+            return Path(retried(lambda: hf_hub_download(model, "config.json")))
+    # Pinning looks at all files, so it can say what the model is instead, such as an adapter or a GGUF file.
+    table = {"source": "hf", "name": model}
+    pin_model_config(table)
+    return folder_of(read_model_table(table).pins()["config"]) / "config.json"

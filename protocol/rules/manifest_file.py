@@ -155,7 +155,8 @@ def _replace_with_auto(values: dict[str, Any], auto: Collection[tuple[str, str]]
             value = values[table][key]
             values[table][key] = AUTO
             is_brief = not isinstance(value, tuple) and len(f"{value}") <= BRIEF
-            notes[table, key] = f" (now {value})" if is_brief else ""
+            fits_comment = is_brief and f"{value}".isprintable()  # A line break would end the comment.
+            notes[table, key] = f" (now {value})" if fits_comment else ""
     return notes
 
 

@@ -163,6 +163,8 @@ FEATURES: tuple[Feature, ...] = (
     Feature(9, "data", "fill", is_any_value=True),
     Feature(9, "data", "hold_out", is_any_value=True),
     Feature(10, "data", "sampling", above=2),
+    Feature(10, "data", "system_prompt", is_any_value=True),
+    Feature(10, "data", "too_small", is_any_value=True),
 )
 
 

@@ -6,8 +6,10 @@ of the list are specified in docs/spec/files.md.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
+import re
 import unicodedata
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -115,6 +117,15 @@ def portable_name(name: str) -> str:
         return raw.decode("latin-1")
 
 
+def hub_hint(missing: Path) -> str:
+    """Return the end of the error for a missing path, if the user may have typed OWNER/NAME of a Hub data set."""
+    with contextlib.suppress(OSError, ValueError):
+        typed = missing.absolute().relative_to(Path.cwd())
+        if re.fullmatch(r"[\w.-]+/[\w.-]+", typed.as_posix()) and not typed.parent.exists():
+            return f"; for a data set on the Hugging Face Hub, write {SCHEME}{typed}"
+    return ""
+
+
 def walk(root: Path) -> list[tuple[str, Path]]:
     """Return the portable name and the path of each file at ``root``, sorted by name.
 
@@ -134,7 +145,9 @@ def walk(root: Path) -> list[tuple[str, Path]]:
         if root.is_file():
             return [(portable_name(root.name), root)]
         if not root.is_dir():
-            raise DataError(f"there is no folder or file {root}; check the path of the training data (--data)")
+            raise DataError(
+                f"there is no folder or file {root}; check the path of the training data (--data){hub_hint(root)}"
+            )
         for parent, folders, names in os.walk(root, onerror=on_error, followlinks=True):
             if (real := os.path.realpath(parent)) in seen:
                 folders.clear()

@@ -8,6 +8,7 @@ from typing import Annotated
 from atoll.options import option
 
 from .counts import parse_count
+from .hub_links import read_model
 from .setting_options import choice_enums, setting
 
 MODEL = "Model"
@@ -28,7 +29,9 @@ PlannedPresetOption = Annotated[
         "--preset", "The size of the built-in model.", MODEL, "none; --days or --until chooses one", callback=_lower
     ),
 ]
-ModelOption = Annotated[str | None, option("--model", "A Hugging Face causal language model.", "NAME|DIR", group=MODEL)]
+ModelOption = Annotated[
+    str | None, option("--model", "A Hugging Face causal language model.", "NAME|DIR", group=MODEL, callback=read_model)
+]
 FromScratchOption = Annotated[bool, option("--from-scratch", "Start --model from random weights.", group=MODEL)]
 InitFromOption = Annotated[
     Path | None,
@@ -42,6 +45,7 @@ TokenizerOption = Annotated[
         "NAME|DIR",
         group=MODEL,
         default="the model's own, or bytes; `plan` and `host` give SmolLM2's to presets from 60m on your data",
+        callback=read_model,
     ),
 ]
 ContextOption = Annotated[int | None, setting("--context", group=MODEL, default="depends on the model")]

@@ -391,6 +391,8 @@ class Reader:
                         self.report.drop(str(example))
                         list_unused(cells, roles, self.report)
                     else:
+                        if example.messages:
+                            self.report.see_system_prompt(example.system_prompt)
                         yield Chunk(example=example)
             else:
                 self.broken += 1

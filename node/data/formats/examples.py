@@ -44,6 +44,12 @@ class Example(msgspec.Struct, frozen=True, omit_defaults=True):
             return len(msgspec.json.encode((self.messages, self.variables)))
         return len(self.prompt) + len(self.completion) + sum(len(text) for text, _ in self.segments) + 4 * len(self.ids)
 
+    @property
+    def system_prompt(self) -> str:
+        """The text of the system message with which it begins, or ""."""
+        first = self.messages[0] if self.messages else {}
+        return first["content"] if first.get("role") in ("system", "developer") else ""
+
     def preview(self) -> str:
         """Return the example as text, without a chat template."""
         turns = "\n".join(f"{turn['role']}: {turn['content']}" for turn in self.messages)

@@ -28,7 +28,7 @@ class Unsupported(LeftOut):
 
 
 class Report(msgspec.Struct, omit_defaults=True):
-    """What was left out of the data, and how the rest was understood. All text is safe to print."""
+    """What was left out of the data, and how the rest was understood. Its lines are safe to print."""
 
     dropped: dict[str, int] = {}
     """The number of rows that were left out, by reason."""
@@ -40,6 +40,19 @@ class Report(msgspec.Struct, omit_defaults=True):
     spelled: int = 0
     """The tokens of the samples in which unknown ones were counted. It is 0 if the tokenizer spells any text."""
     unknown: int = 0
+    system_prompts: list[str] = []
+    """The first two different system prompts of the conversations, where "" stands for none."""
+
+    @property
+    def shared_system_prompt(self) -> str | None:
+        """The system prompt with which every conversation begins, if there is one."""
+        if len(self.system_prompts) != 1:
+            return None
+        return self.system_prompts[0] or None
+
+    def see_system_prompt(self, text: str) -> None:
+        if len(self.system_prompts) < 2 and text not in self.system_prompts:
+            self.system_prompts.append(text)
 
     @property
     def unknown_share(self) -> float:
@@ -84,6 +97,8 @@ class Report(msgspec.Struct, omit_defaults=True):
             self.count(text, times)
         for text in other.notes:
             self.note(text)
+        for text in other.system_prompts:
+            self.see_system_prompt(text)
         self.spell(other.spelled, other.unknown)
 
     def lines(self) -> list[str]:

@@ -16,7 +16,7 @@ from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.units import format_count, several
 from atoll.protocol.rules.manifest import Manifest
 
-from . import rehearsing, scaling
+from . import rehearsing, scaling, teaching
 from .data_checks import epoch_of
 from .examples import Examples as Examples
 from .given import Given, Tables
@@ -111,6 +111,10 @@ def with_data_fields(manifest: Manifest, given: RunSettings, survey: Survey | No
     manifest, notes = _with_rehearsal(manifest, given, examples)
     if examples is not None and not scaling.is_pretraining(manifest.model):
         notes.add(Notes.caution(*held_out_lines(examples, given)))
+    tables = Tables.of(manifest.model_dump())
+    notes.add(teaching.system_prompt_notes(tables.data, survey))
+    tokenizer = spec_of(tables.model).tokenizer_folder()
+    notes.warnings += teaching.document_warnings(tables.model, tables.data, tokenizer, survey)
     return manifest, notes
 
 

@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from atoll.node.data import pin
+from atoll.node.data import pin, with_too_small
 from atoll.node.data.hub import survey_hub
 from atoll.node.data.pinning import pin_sharded, with_epoch_units
 from atoll.node.data.sources import has_sources
@@ -70,7 +70,8 @@ DERIVED = (
 """The fields that are computed from other fields, apart from the data's hash and the preset's sizes."""
 ROUNDS = (("round", "weight_cap"), ("round", "first_lease"), ("round", "max_lease"))
 """The derived fields that depend on the length of a round. An author may override them."""
-PINNED = tuple(("data", key) for key in ("files", "python", "count", "revision", "epoch_units", "positions"))
+_OF_THE_DATA = ("files", "python", "count", "revision", "epoch_units", "positions", "system_prompt", "too_small")
+PINNED = tuple(("data", key) for key in _OF_THE_DATA)
 """The fields that are computed from the training data."""
 CHOSEN = (
     ("round", "grace"),
@@ -138,7 +139,7 @@ def pinned(given: Given) -> Given:
     given = given.with_tables(model=cut_model(table, stages, given.fields) if stages > 1 else pin_model(table))
     model = given.model
     if given.data.files is None:
-        data = with_packing(data, model)
+        data = with_too_small(with_packing(data, model), model.context)
     if data.files is None:  # The index of sharded data counts tokens, so it needs the model's tokenizer.
         data = pin_sharded(data, load_tokenizer(spec_of(model).tokenizer_folder()), model.context)
 

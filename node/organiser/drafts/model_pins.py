@@ -37,6 +37,9 @@ MODEL_PINS = tuple(("model", f"{part}_hash") for part in ("config", "tokenizer",
 DEFAULT_CONTEXT = 1024
 """The context of a Hugging Face model, unless the model allows less."""
 LFS_POINTER = b"version https://git-lfs"
+_NEEDS_SAFETENSORS = (
+    "and atoll needs safetensors; give the Hub name or the folder of the original model from which it was converted"
+)
 
 
 def new_model_settings(table: Mapping[str, Any]) -> dict[str, Any]:
@@ -136,6 +139,8 @@ class _Source:
             with files.cache_errors():
                 self.names = [path.name for path in self._folder.iterdir()]
         elif revision is None and os.path.lexists(self._folder):
+            if _is_gguf(self.name):
+                raise ConfigError(f"{self.name} is a GGUF file, {_NEEDS_SAFETENSORS}")
             raise ConfigError(f"{self.name} is a file; give the folder that holds the {kind}")
         elif re.fullmatch(REPOSITORY, self.name):
             self._snapshot = list_files(self.name, revision, kind)
@@ -156,6 +161,10 @@ class _Source:
         return files.add_part(paths)
 
 
+def _is_gguf(name: str) -> bool:
+    return name.lower().endswith(".gguf")
+
+
 def pin_tokenizer(table: dict[str, Any]) -> None:
     """Pin only the tokenizer that ``table`` names."""
     source = _Source(table, "tokenizer", "tokenizer_revision", "tokenizer")
@@ -169,10 +178,14 @@ def pin_tokenizer(table: dict[str, Any]) -> None:
 def pin_model_config(table: dict[str, Any]) -> _Source:
     """Pin only the configuration of a Hugging Face model in ``table``, and return where its files are."""
     source = _Source(table, "name", "revision", "model")
+    has_weights = bool(files.select("weights", source.names))
+    is_usable = "config.json" in source.names and (has_weights or table.get("from_scratch"))
+    if not is_usable and any(map(_is_gguf, source.names)):
+        raise ConfigError(f"{source.name} has its weights only as GGUF, {_NEEDS_SAFETENSORS}")
     if "config.json" not in source.names:
         remedy = "use --init-from for an adapter" if ADAPTER_CONFIG in source.names else "check the name"
         raise ConfigError(f"{source.name} has no config.json, so it is not a transformers model; {remedy}")
-    if not table.get("from_scratch") and not files.select("weights", source.names):
+    if not table.get("from_scratch") and not has_weights:
         raise ConfigError(
             f"{source.name} has no weights in safetensors, the only format that atoll reads; convert them with "
             "save_pretrained(), or use --from-scratch"

@@ -31,7 +31,15 @@ from .spellings import as_choice
 from .stage_drafts import STAGE_FIELDS
 
 _FOLLOWING = {".".join(field) for field in (*DERIVED, *PINNED, *MODEL_PINS, *STAGE_FIELDS)}
-_OVERRIDABLE = ("round.", "state.chunk", "data.revision", "data.epoch_units", "model.cuts", "stages.in_flight")
+_OVERRIDABLE = (
+    "round.",
+    "state.chunk",
+    "data.revision",
+    "data.epoch_units",
+    "data.system_prompt",
+    "model.cuts",
+    "stages.in_flight",
+)
 _OF_OWN_MODULES = {"state.buffers", "state.exact"}
 _OF_SIGNING = {"owner", "signature", "data.fill", *_OF_OWN_MODULES}
 COMPUTED = {key for key in _FOLLOWING if not key.startswith(_OVERRIDABLE)} | _OF_SIGNING

@@ -14,7 +14,7 @@ from atoll.node.models.config import AnyModelConfig
 from atoll.node.models.data_config import parse_weights
 from atoll.node.models.module_config import is_module
 from atoll.protocol.archive.results import VALIDATION
-from atoll.protocol.base.printable import printable
+from atoll.protocol.base.printable import printable, readable
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.sync.file_list import SCHEME, split_paths
 
@@ -79,6 +79,7 @@ def model_card(config: AnyModelConfig, record: Mapping[str, Any], location: str)
         _sources(data),
         ["## Use"],
         ["```python", *usage_of(record, location), "```"],
+        *_system_prompt(data),
         ["## Licence"],
         _licenses(record),
         ["## Contributors"],
@@ -99,6 +100,24 @@ def usage_of(record: Mapping[str, Any], location: str) -> list[str]:
         generation = f"GenerationConfig.from_pretrained({json.dumps(location)})"
         usage.append(f"model.get_base_model().generation_config = {generation}")
     return usage
+
+
+def _system_prompt(data: Mapping[str, Any]) -> list[list[str]]:
+    """Return the paragraphs that quote the system prompt of the data. Markup has no effect in an indented block."""
+    if not data.get("system_prompt"):
+        return []
+    lines = [f"    {line}" for line in readable(data["system_prompt"]).splitlines()]
+    return [["The model was trained with this system prompt, so begin each conversation with it:"], lines]
+
+
+def _validation_data(data: Mapping[str, Any]) -> str:
+    if data.get("hold_out") is False:
+        return "rows that were trained too"
+    if not data.get("too_small"):
+        return "held-out data"
+    if "weights" in data:
+        return "data that was partly trained too, as a source was too small to spare any"
+    return "data that was trained too, as there was too little to spare any"
 
 
 def _commits(record: Mapping[str, Any]) -> str:
@@ -172,7 +191,7 @@ def _results(record: Mapping[str, Any]) -> list[list[str]]:
     notes = []
     if VALIDATION in results and not is_module(record["model"]):
         unit = "token" if "tokenizer" in record["model"] else "byte"
-        rows_used = "rows that were trained too" if record["data"].get("hold_out") is False else "held-out data"
+        rows_used = _validation_data(record["data"])
         notes.append(f"The validation loss is the cross-entropy on {rows_used}, in nats per {unit}.")
     if record.get("averaged"):
         notes.append("The values were measured on single outer steps, and not on their mean.")

@@ -53,7 +53,18 @@ def modelfile(tokenizer: Tokenizer, data: DataConfig) -> str:
         joints["system", "user"] = "\n\n"
     for role in ("system", "user"):  # Ollama adds the tokenizer's BOS itself.
         joints["start", role] = joints["start", role].removeprefix(tokenizer.decode(tokenizer.start))
-    return f'{_SOURCE}TEMPLATE """{_go_template(joints)}"""\n'
+    return f'{_SOURCE}TEMPLATE """{_go_template(joints)}"""\n{_system(data)}'
+
+
+def _system(data: DataConfig) -> str:
+    """Return the instruction that makes Ollama begin each conversation as the training data does, if any."""
+    prompt = data.system_prompt
+    if not prompt:
+        return ""
+    if '"""' in prompt:  # It would end the text, and what follows would be read as instructions.
+        warn([f"the system prompt has three quotes in a row, which a {MODELFILE} cannot hold; give it when you chat"])
+        return ""
+    return f'SYSTEM """{prompt}"""\n'
 
 
 def _joints(chat: Chat, conversations: Sequence[Sequence[str]]) -> Joints | None:
