@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import re
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
@@ -15,13 +16,13 @@ from atoll.protocol.base.units import several
 from atoll.protocol.sync.file_list import OnProgress
 
 from .candidates import Candidate, Selection
-from .conversion.output import FORMER, Unreadable
+from .conversion.output import Unreadable
 from .conversion.store import CHAT_EXPORT, WORKBOOK, Kind, convert, kind_of, version_for
 from .formats.columns import is_examples
 from .formats.documents import find_columns
-from .formats.streams import Source
+from .formats.streams import Source, stamp_of
 from .layout import MORE_SPLITS, words_of
-from .secret_files import why_secret
+from .secret_files import secret_within, why_secret
 from .unused_columns import reduce_sheet
 
 NO_COLUMN = "no text column"
@@ -49,14 +50,36 @@ def prepare_own_files(selection: Selection, config: DataConfig, on_progress: OnP
     """
     kinds = {file.name: kind for file in selection.files if not file.original and (kind := kind_of(_path(file)))}
     exports = [file for file in selection.files if kinds.get(file.name) is CHAT_EXPORT]
-    _skip_rest_of_exports(selection, exports)
+    _skip_rest_of_exports(selection, exports, config)
     _convert_all(selection, kinds, config, on_progress)
     _skip_secrets(selection, config)
-    if config.source != "private":
+    if config.has_second_converters and config.source != "private":
         _empty_unused_columns(selection, config)
     if exports:
         names = _listing([file.name for file in exports])
         selection.warnings.append(f"the chats in {names} are personal, and {_exposure(config)}")
+
+
+def warn_of_secrets_within(selection: Selection, config: DataConfig) -> None:
+    """Search all of each file, and name those with a secret. They stay, as one key is no reason to lose a corpus.
+
+    Raises:
+        DataError: A file cannot be read.
+    """
+    found = []
+    for file in selection.files:
+        if not file.is_secret and (secret := _secret_within(file.name, _path(file), stamp_of(_path(file)))):
+            found.append(f"{file.name} ({secret})")
+    if found:
+        selection.warnings.append(
+            f"there is a secret in {_listing(found)}; files are shared whole, so delete it there if it is real, "
+            f"because {_exposure(config)}"
+        )
+
+
+@functools.lru_cache(maxsize=1 << 16)
+def _secret_within(name: str, path: Path, stamp: Hashable) -> str | None:
+    return secret_within(Source(name, path))
 
 
 def _path(file: Candidate) -> Path:
@@ -75,12 +98,12 @@ def _exposure(config: DataConfig) -> str:
     return "everybody who can join the run can download the text; in an open run, that is anybody with its address"
 
 
-def _skip_rest_of_exports(selection: Selection, exports: Sequence[Candidate]) -> None:
+def _skip_rest_of_exports(selection: Selection, exports: Sequence[Candidate], config: DataConfig) -> None:
     """Skip the account's details, its uploads and the page with all branches, which lie beside the conversations."""
+    is_former = not config.has_second_converters
     parts = set()
     for export in exports:
         folder = _path(export).parent
-        is_former = version_for(export.root) == FORMER
         if any((folder / name).exists() for name in _ACCOUNT_FILES):
             parts.add((folder, _FORMERLY_OF_AN_EXPORT if is_former else _OF_AN_EXPORT))
         if not is_former:
@@ -112,7 +135,7 @@ def _skip_secrets(selection: Selection, config: DataConfig) -> None:
 def _empty_unused_columns(selection: Selection, config: DataConfig) -> None:
     for file in selection.files:
         is_sheet = file.original is not None and file.name.endswith(WORKBOOK.suffix)
-        if is_sheet and not file.emptied and version_for(file.root) != FORMER:
+        if is_sheet and not file.emptied:
             file.path, file.emptied = reduce_sheet(_path(file), config)
             file.size = file.path.stat().st_size
 
@@ -130,7 +153,7 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
         on_progress(done, total)
         done += file.size
         try:
-            conversion = convert(_path(file), kinds[file.name], version_for(file.root))
+            conversion = convert(_path(file), kinds[file.name], version_for(config))
         except Unreadable as error:
             if file.is_named:
                 raise DataError(printable(f"{file.name} cannot be used: {error}")) from None

@@ -7,21 +7,23 @@ import functools
 import hashlib
 import os
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
-from contextvars import ContextVar
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 
 from atoll.node.hub.access import cache_home
+from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.units import several
 from atoll.protocol.sync.file_list import hash_range
 
 from ..cache import disk_errors, write_atomically
 from ..formats.documents import format_of
-from ..formats.streams import Source
+from ..formats.streams import HEAD, Source
+from ..secret_files import MASK, without_tokens
 from .chat_exports import convert_chats, is_chat_export
 from .output import FORMER, VERSION, Output, Unreadable
 from .pdf import convert_pdf
@@ -29,8 +31,6 @@ from .word import convert_document
 from .workbooks import convert_workbook
 
 _RECORD = "record.json"
-former_roots: ContextVar[frozenset[str]] = ContextVar("former_roots", default=frozenset())
-"""The paths that are inside :func:`as_formerly_converted`."""
 
 
 class Kind(NamedTuple):
@@ -70,19 +70,9 @@ def kind_of(path: Path) -> Kind | None:
     return _BY_SUFFIX.get(path.suffix.lower())
 
 
-@contextlib.contextmanager
-def as_formerly_converted(paths: Iterable[str | Path]) -> Iterator[None]:
-    """Within the block, convert the files at ``paths`` as 0.8.0 did, which a run below ``data.sampling = 3`` needs."""
-    token = former_roots.set(frozenset(map(str, paths)))
-    try:
-        yield
-    finally:
-        former_roots.reset(token)
-
-
-def version_for(root: str) -> int:
-    """Return the version of the converters for the files at a path that the user has named."""
-    return FORMER if root in former_roots.get() else VERSION
+def version_for(config: DataConfig) -> int:
+    """Return the version of the converters for a run. One below ``data.sampling = 3`` needs those of 0.8.0."""
+    return VERSION if config.has_second_converters else FORMER
 
 
 def convert(path: Path, kind: Kind, version: int = VERSION) -> Conversion:
@@ -114,6 +104,8 @@ def _stored(folder: Path) -> _Record | None:
 
 def _write(path: Path, kind: Kind, version: int, folder: Path) -> _Record:
     output = _read(path, kind, version)
+    if version != FORMER and kind is not CHAT_EXPORT:  # An export leaves out the conversations that have secrets.
+        _mask_tokens(output, kind)
     sizes = {}
     with disk_errors(folder):
         folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # Only the user may be able to read the original.
@@ -129,6 +121,19 @@ def _write(path: Path, kind: Kind, version: int, folder: Path) -> _Record:
             for name in (*map(str, range(len(sizes))), _RECORD):
                 os.replace(Path(scratch, name), folder / name)
     return record
+
+
+def _mask_tokens(output: Output, kind: Kind) -> None:
+    """Remove the access tokens of sheets and long documents. A short one that has any is left out as a secret."""
+    total = 0
+    for name, texts in output.parts.items():
+        text = "".join(texts)
+        if kind is WORKBOOK or len(text.encode(errors="replace")) >= HEAD:
+            text, count = without_tokens(text)
+            total += count
+        output.parts[name] = [text]
+    if total:
+        output.losses.append(f"{MASK} stands for {several(total, 'access token')}")
 
 
 def _read(path: Path, kind: Kind, version: int) -> Output:
