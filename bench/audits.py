@@ -112,7 +112,7 @@ def run_of_eight(seed: int, cheats: int, conduct: str) -> Row:
 def report_cheats(rows: dict[tuple[Any, ...], Row], seeds: range) -> None:
     for cheats in 2, 4:
         alone = [rows["eight", seed, cheats, "absent"]["loss"] for seed in seeds]
-        for conduct in cheating():
+        for conduct in CONDUCTS:
             runs = [rows["eight", seed, cheats, conduct] for seed in seeds]
             losses = " ".join(f"{run['loss'] / loss - 1:+.1%}" for run, loss in zip(runs, alone, strict=True))
             print(
@@ -130,10 +130,6 @@ def report_cost(rows: dict[tuple[Any, ...], Row], seeds: range) -> None:
             f"seed {seed}: {with_audits['audits']} audits took {with_audits['compute']:.1%} of the members' tokens, "
             f"and added {traffic:.1%} to a member's traffic"
         )
-
-
-def cheating() -> tuple[str, ...]:
-    return (*CONDUCTS, "lazy, 8 times")
 
 
 # --- honest members
@@ -220,7 +216,7 @@ CASES = {
     "dropout": Case(fine_tuning("gpt2")),
     "rehearsal": Case(rehearsal),
     "nf4": Case(fine_tuning("llama", base_dtype="nf4")),
-    "16-bit arithmetic": Case(swarm={"precisions": {"p0": "bfloat16", "p1": "bfloat16", "p2": "float16"}}),
+    "16-bit arithmetic": Case(swarm={"precisions": {"p0": "bfloat16", "p1": "bfloat16"}}),
 }
 
 
@@ -277,7 +273,7 @@ def main() -> None:
         if "honest" in args.parts:
             wanted += [("honest", seed, name, args.rounds) for name in names]
         if "cheats" in args.parts:
-            wanted += [("eight", seed, cheats, conduct) for cheats in (2, 4) for conduct in ("absent", *cheating())]
+            wanted += [("eight", seed, cheats, conduct) for cheats in (2, 4) for conduct in ("absent", *CONDUCTS)]
         if "cost" in args.parts:
             wanted += [("eight", seed, 0, conduct) for conduct in ("honest", "unaudited")]
     stored = json.loads(args.json.read_text()) if args.json and args.json.exists() else []

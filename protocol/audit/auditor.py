@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from statistics import median_low
 from typing import NamedTuple
 
 import numpy as np
@@ -22,13 +23,14 @@ from atoll.protocol.rules.commits import position_of
 from atoll.protocol.rules.counting.work import work_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.position import Position
+from atoll.protocol.rules.statements import units_in
 from atoll.protocol.wire.messages import Body, Head
 
 from .allowance import Allowance
 from .collection import Collector, Delivery, Start, copy_start
 from .keeper import AuditKeeper
 from .records import Activity, Cause, FailedAudit, TrackRecord
-from .replay import Calibration, Replay, Verdict, can_judge
+from .replay import Calibration, Replay, Verdict, can_judge, thinned
 from .samples import SampleBook
 from .trainer import OpenTrainer
 
@@ -36,6 +38,9 @@ FAILURES = 3
 """The failed audits for which a member is named. They are of different rounds."""
 REMEMBERED = 5
 """The number of a member's last verdicts among which those are counted."""
+LARGEST_SCREEN = 0.4
+"""A claim is screened first if the usual member's samples are at most this share of its own."""
+SMALLEST_SCREEN = 0.125
 MAX_DOUBTED = 1024
 """The most members whose unconfirmed failures are remembered."""
 REPORT_EVERY = 300.0
@@ -212,15 +217,7 @@ class Auditor:
         verdict = Verdict("failed")
         tokens = 0
         if cause == "replay":
-            assert member.trained is not None
-            replay = Replay(manifest, self._transport, start, number, member.trained, self._random)
-            failures = sum(earlier is not None for earlier in self._doubted.get(member.peer, ()))
-            try:
-                async with self._open_trainer() as trainer:
-                    verdict = await replay.judge(trainer, self._calibration, is_decisive=failures >= FAILURES - 1)
-            finally:
-                tokens = replay.units * manifest.tokens_per_unit
-                self._allowance.spend(tokens)
+            verdict, tokens = await self._replay(manifest, body, start, number)
         seconds = self._transport.now() - began
         self._events(
             "audit",
@@ -245,6 +242,28 @@ class Auditor:
         changed = [record] if record != before else []
         activity = _counted(self._keeper.book.activity, verdict, tokens, seconds, self._transport.wall())
         await self._keeper.publish([*changed, activity])
+
+    async def _replay(self, manifest: Manifest, body: Body, start: Start, number: int) -> tuple[Verdict, int]:
+        """Repeat a member's round, and return the verdict and the tokens that this took."""
+        member = body.seal.members[number]
+        assert member.trained is not None
+        failures = sum(earlier is not None for earlier in self._doubted.get(member.peer, ()))
+        is_decisive = failures >= FAILURES - 1
+        usual = median_low(other.weight for other in body.seal.members if other.weight)
+        part = thinned(member.trained, min(max(usual / member.weight, SMALLEST_SCREEN), 1.0), self._random)
+        share = units_in(part.spans) / units_in(member.trained.spans)
+        screen = Replay(manifest, self._transport, start, number, part, self._random)
+        whole = Replay(manifest, self._transport, start, number, member.trained, self._random)
+        verdict = None
+        try:
+            async with self._open_trainer() as trainer:
+                if share <= LARGEST_SCREEN:
+                    verdict = await screen.screen(trainer, self._calibration, share, is_decisive=is_decisive)
+                verdict = verdict or await whole.judge(trainer, self._calibration, is_decisive=is_decisive)
+        finally:
+            tokens = (screen.units + whole.units) * manifest.tokens_per_unit
+            self._allowance.spend(tokens)
+        return verdict, tokens
 
     # --- records
 

@@ -12,11 +12,15 @@ fails only if it scores far below the twin, in one of two tests:
 - *Specificity* is how much closer the update is to the replay than to a control. Another member's update is no closer.
   It grows with the square root of the real work. A failure needs a second control, which also shows how much such
   scores scatter in this run.
+
+A large claim is first *screened* on a part of each step's samples. That can only fail it, and keeps a member that sends
+noise from gaining time by the size of its claim.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
@@ -26,7 +30,7 @@ import numpy as np
 from atoll.protocol.base.vectors import Floats
 from atoll.protocol.codecs import MAX_MAGNITUDE, get_codec
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.statements import units_in
+from atoll.protocol.rules.statements import first_units, last_units, units_in
 from atoll.protocol.wire.messages import Span, Trained
 from atoll.protocol.wire.transport import Transport
 
@@ -42,6 +46,8 @@ judged. They are low, because the twin's optimizer is nearly as fresh as the rep
 SPECIFICITY = (0.55, 0.65)
 LOWEST_LEVEL = 0.1
 """A test in which the twin scores less cannot tell honest work from any other."""
+LOWEST_SCREEN_LEVEL = 0.05
+"""The same for a screen, whose level is a lower bound."""
 MIN_VALUES = 2048
 """The fewest values of an update that can be judged. The cosine of noise then deviates by 0.02."""
 CALIBRATION_LASTS = 16
@@ -138,15 +144,30 @@ class Replay:
         except _Diverged:
             return Verdict("skipped")
 
+    async def screen(
+        self, trainer: Trainer, calibration: Calibration, share: float, *, is_decisive: bool
+    ) -> Verdict | None:
+        """Return a failure if the update does not resemble a replay of ``share`` of its samples, and otherwise None.
+
+        The statement must be the result of :func:`thinned`. The other arguments are those of :meth:`judge`.
+        """
+        expected = math.sqrt(share)  # Honest work resembles a part of itself at least so much.
+        fails_below, _ = RESEMBLANCE
+        try:
+            self._replay = await self._fresh_update(trainer, self._trained.spans)
+            resemblance = self._cosine(self._sent, self._replay)
+            needs_twin = is_decisive or calibration.resemblance < LOWEST_LEVEL
+            if needs_twin and resemblance < fails_below * expected:
+                _, twin = await self._control_and_twin(trainer)
+                calibration.resemblance = self._cosine(twin, self._replay)
+        except _Diverged:
+            return None
+        verdict = verdict_of(resemblance, expected * calibration.resemblance, RESEMBLANCE)
+        return verdict if verdict.outcome == "failed" and verdict.level >= LOWEST_SCREEN_LEVEL else None
+
     async def _calibrate(self, trainer: Trainer, calibration: Calibration, resemblance: float) -> Verdict:
         """Judge the update against a twin."""
-        outer_step = self._start.head.outer_step
-        other_spans = _following(self._trained.spans)
-        previous_step = max(outer_step - self._manifest.round.fragments, 0)
-        after_control = await self._train(trainer, self._start.weights, other_spans, previous_step)
-        control = _moves(self._weights, after_control)
-        trained_twin = _moves(after_control, await self._train(trainer, None, self._trained.spans, outer_step))
-        twin = await self._offload(self._as_sent, trained_twin, control)
+        control, twin = await self._control_and_twin(trainer)
 
         # The twin carries this control's momentum, so its own specificity would be too low. Until there is a second
         # control, the level is the part of its resemblance that the control does not share with the replay.
@@ -169,7 +190,7 @@ class Replay:
         if specific.outcome == "passed":
             return specific
 
-        second = await self._fresh_update(trainer, _following(other_spans))
+        second = await self._fresh_update(trainer, _following(_following(self._trained.spans)))
         level = min(level, calibration.resemblance - self._cosine(twin, second))
         if level < LOWEST_LEVEL:
             return general
@@ -181,6 +202,15 @@ class Replay:
         return verdict_of(score, level, SPECIFICITY, calibration.scatter)
 
     # --- training
+
+    async def _control_and_twin(self, trainer: Trainer) -> tuple[Parts, Parts]:
+        """Train two rounds in a row, and return the first one's pseudo-gradient and the second's contribution."""
+        outer_step = self._start.head.outer_step
+        previous_step = max(outer_step - self._manifest.round.fragments, 0)
+        after_control = await self._train(trainer, self._start.weights, _following(self._trained.spans), previous_step)
+        control = _moves(self._weights, after_control)
+        twin = _moves(after_control, await self._train(trainer, None, self._trained.spans, outer_step))
+        return control, await self._offload(self._as_sent, twin, control)
 
     async def _fresh_update(self, trainer: Trainer, spans: Sequence[Span]) -> Parts:
         """Return the pseudo-gradient of a round from the global weights, with a fresh optimizer."""
@@ -220,6 +250,19 @@ class Replay:
 
 class _Diverged(Exception):
     """The auditor's own training has left the range of the codecs, so it shows nothing about the member."""
+
+
+def thinned(trained: Trained, share: float, random: np.random.Generator) -> Trained:
+    """Return a statement with about ``share`` of each step's units, at least one, from a random place in the step."""
+    units = units_in(trained.spans)
+    spans: list[Span] = []
+    for step in range(trained.steps):
+        first = step * units // trained.steps
+        size = (step + 1) * units // trained.steps - first
+        kept = max(round(share * size), 1)
+        stop = first + int(random.integers(kept, size + 1))
+        spans += last_units(first_units(trained.spans, stop), kept)
+    return Trained(trained.steps, tuple(spans))
 
 
 def windows_of(member: int, start: Start) -> list[Window]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 import numpy as np
@@ -24,7 +24,6 @@ from atoll.node.training.options import DeviceOptions
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.statements import first_units, units_in
 from atoll.protocol.sync.files import files_beside
-from atoll.protocol.wire.messages import Span
 
 from .island import SimulatedIsland
 
@@ -58,12 +57,17 @@ class Toy:
     def learner(self, weights, precision=None):
         """Return a learner that trains ``weights`` in place."""
         rules = self.manifest.round
+        inner = self.inner.model_copy(update={"batch": self.manifest.batch})  # Any share of it then takes one pass.
         with looking_in(self._files):
-            return Learner(
-                self.model, self.inner, rules.inner_steps, self.manifest.budget.rounds, self.samples, weights,
+            learner = Learner(
+                self.model, inner, rules.inner_steps, self.manifest.budget.rounds, self.samples, weights,
                 device="cpu", micro_batch=self.manifest.batch, fragments=rules.fragments,
-                options=DeviceOptions(compile=False, precision=precision),
+                options=DeviceOptions(compile=False),
             )  # fmt: skip
+        if precision is not None:  # A node does that only on a GPU.
+            learner._autocast = partial(torch.autocast, "cpu", getattr(torch, precision))
+            learner.optimizer.muon.dtype = getattr(torch, precision)
+        return learner
 
     @cached_property
     def evaluator(self):
@@ -139,10 +143,7 @@ class LazyIsland(LearningIsland):
 
 
 class ForgingIsland(LearningIsland):
-    """Counts steps that it never takes, and sends what ``forge`` returns for the global weights.
-
-    ``forge`` may return None, and the member then trains honestly until it returns something else.
-    """
+    """Counts steps that it never takes, and sends what ``forge`` returns. While ``is_honest`` holds, it trains."""
 
     def __init__(self, toy, step_time, params, forge, is_honest=lambda: False):
         super().__init__(toy, step_time)
@@ -163,9 +164,9 @@ class ForgingIsland(LearningIsland):
 class ReplayTrainer:
     """An auditor's trainer, which takes ``unit_time`` virtual seconds for each sample unit."""
 
-    def __init__(self, toy, unit_time, precision=None):
+    def __init__(self, toy, unit_time):
         self.weights = toy.initial.copy()
-        self.learner = toy.learner(self.weights, precision)
+        self.learner = toy.learner(self.weights)
         self.unit_time = unit_time
         self.units = 0
 
@@ -177,7 +178,7 @@ class ReplayTrainer:
         if weights is not None:
             self.weights[:] = weights
             self.learner.optimizer.reset()
-        units = units_of([Span(span.start, span.count) for span in spans])
+        units = units_of(spans)
         for step in range(steps):
             self.learner.step(units[step * len(units) // steps : (step + 1) * len(units) // steps], outer_step, step)
         self.units += len(units)
