@@ -128,12 +128,11 @@ class Auditor:
     def _read(self, manifest: Manifest, position: Position, bodies: list[tuple[bytes, Body]]) -> None:
         assert self._samples is not None
         for commit_id, body in bodies:
-            following = position_of(body, commit_id)
-            faults = self._samples.add(body, following.cursor)
+            faults = self._samples.add(body)
             if body.chunks:
                 self._rounds.append(_Round(body, position.head, faults))
                 self._allowance.earn(manifest, body)
-            position = following
+            position = position_of(body, commit_id)
 
     # --- auditing
 

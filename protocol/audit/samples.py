@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from atoll.protocol.rules.allotments import cursor_after
 from atoll.protocol.rules.counting.contributions import contributed
 from atoll.protocol.rules.counting.lease_accounts import LEASES_HELD
 from atoll.protocol.rules.manifest import Manifest
@@ -47,7 +48,6 @@ class SampleBook:
         self._manifest = manifest
         self._earlier = _leased_units(position.cursor)
         """The units that were leased before the position."""
-        self._cursor = position.cursor
         self._members: dict[str, _Member] = {}
 
     def joined_at(self, peer: str) -> int:
@@ -55,8 +55,8 @@ class SampleBook:
         member = self._members.get(peer)
         return 0 if member is None else member.joined_at
 
-    def add(self, body: Body, cursor: int | Cursor) -> dict[str, Cause]:
-        """Note a commit and the cursor after it. Return what is false in each contributor's statement, if anything."""
+    def add(self, body: Body) -> dict[str, Cause]:
+        """Note a commit, and return what is false in each contributor's statement, if anything."""
         faults: dict[str, Cause] = {}
         arrived = contributed(body.seal, body.chunks, self._manifest.layout)
         for member, share in zip(body.seal.members, arrived, strict=True):
@@ -70,10 +70,9 @@ class SampleBook:
         for lease in body.leases:
             known = self._members[body.seal.members[lease.member].peer]
             known.leased = joined([*known.leased, lease.span])[-MAX_SPANS:]
-        self._cursor = cursor
         while len(self._members) > MAX_PEERS:
             del self._members[next(iter(self._members))]
-            self._earlier = _leased_units(cursor)
+            self._earlier = _leased_units(cursor_after(body))
         return faults
 
     def _check(self, member: Member, known: _Member, fragment: int, arrived: float) -> Cause | None:

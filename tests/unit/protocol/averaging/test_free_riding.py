@@ -1,4 +1,4 @@
-"""Which contributions a reducer takes for a repeat of the previous average."""
+"""Which contributions a reducer takes for a repeat of the previous average or of another one."""
 
 import numpy as np
 import pytest
@@ -31,3 +31,12 @@ def test_a_multiple_of_the_previous_average_is_marked(codec, factor):
 
 def test_late_work_that_points_almost_the_same_way_is_not():
     assert mark_of("int8", 1.5, noise=0.035) is Mark.WORK
+
+
+@pytest.mark.parametrize(("equal", "copies"), [(2, 1), (4, 3), (5, 0)])
+def test_equal_updates_excuse_each_other_only_if_they_are_the_majority(equal, copies):
+    run = run_of(codec={"name": "int2"})
+    gauge = Gauge(run, commit(run, [100] * 8).seal)
+    shared, *others = np.random.default_rng(1).standard_normal((9 - equal, 256), np.float32)
+    marks = marks_of(gauge, 0, dict(enumerate(map(gauge.codec.encode, [*[shared] * equal, *others]))), None)
+    assert list(marks.values()).count(Mark.COPY) == copies

@@ -1,0 +1,45 @@
+"""A stand-in for a model, whose steps are a few vector sums. Audits can tell its honest updates from others too."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import numpy as np
+
+from .support.elastic_swarms import BATCH, TOKENS, elastic_manifest
+from .swarm import start_params
+
+
+def _direction(seed, parameters):
+    return np.random.default_rng(seed).random(parameters, np.float32) - np.float32(0.5)
+
+
+class ArithmeticLearner:
+    """Each sample unit has a gradient of its own, and all share a part. The steps have momentum and a fixed length."""
+
+    def __init__(self, weights, shared=0.03):
+        self.weights, self.shared = weights, shared
+        self.momentum = np.zeros_like(weights)
+        self.optimizer = SimpleNamespace(reset=lambda: self.momentum.fill(0))
+
+    def step(self, units, outer_step, steps):
+        size = len(self.weights)
+        gradient = self.shared * len(units) * _direction(0, size)
+        for unit in units:
+            gradient = gradient + _direction(1 + unit, size)
+        self.momentum += np.float32(0.3) * (gradient / np.linalg.norm(gradient) - self.momentum)
+        self.weights -= np.float32(0.01) * self.momentum
+
+
+class ArithmeticToy:
+    """Takes the place of :class:`.learning.Toy`, in a run with the rules of a new one."""
+
+    def __init__(self, *, nodes=4, rounds=1000, parameters=8192, rules=None, access=None):
+        rules = {"check": True, "strict": True, "reclaim": True, "quorum": 2} | (rules or {})
+        manifest = elastic_manifest(nodes=nodes, parameters=parameters, rules=rules, rounds=rounds)
+        self.manifest = manifest.replace(access={"steerable": True} | (access or {}))
+        self.initial = start_params(parameters)
+        self.inner, self.model = SimpleNamespace(batch=BATCH), SimpleNamespace(context=TOKENS)
+
+    def learner(self, weights, precision=None):
+        return ArithmeticLearner(weights)

@@ -1,0 +1,188 @@
+"""An auditor finds the members that have not trained, while the run goes on and keeps its invariants."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from atoll.protocol.audit import allowance
+from atoll.protocol.averaging.evidence import Shelf
+from atoll.protocol.engine.training.island_control import IslandControl
+from atoll.protocol.wire.messages import Span, Trained
+
+from ..arithmetic import ArithmeticToy
+from ..audited import CONDUCTS, AuditedSwarm, audited, peer_id
+from ..learning import Toy
+
+pytestmark = pytest.mark.slow
+STEP = 0.1
+MEMBERS = [f"p{number}" for number in range(4)]
+
+
+@pytest.fixture
+def eager(monkeypatch):
+    monkeypatch.setattr(allowance, "SHARE", 1.0)
+
+
+def swarm_of(conducts=None, *, auditor="auditor", remove=True, toy=None, **options):
+    toy = toy or ArithmeticToy()
+    options = {"steps": dict.fromkeys(MEMBERS, STEP), "auditor_speed": 100.0, "checked_means": 5} | options
+    swarm = AuditedSwarm(audited(toy.manifest, auditor, remove=remove), toy=toy, conducts=conducts or {}, **options)
+    for name in dict.fromkeys([*MEMBERS, auditor]):
+        swarm.add(name, trains=name in MEMBERS)
+    return swarm
+
+
+def play(swarm, main):
+    swarm.network.run(main)
+    swarm.check_samples()
+    assert swarm.violations == []
+
+
+async def rounds(swarm, count):
+    goal = swarm.best.outer_step + count
+    await swarm.until(lambda: swarm.best.outer_step >= goal, 600)
+
+
+def members_now(swarm):
+    return {swarm.name_of(member.peer) for member in swarm.commits[swarm.best.id].body.seal.members}
+
+
+@pytest.mark.parametrize("conduct", ["noise", "noise, 8 times the tokens", "last average", "near-copy"])
+def test_a_cheat_is_named_and_removed_after_three_audits_and_the_others_go_on(eager, conduct):
+    swarm = swarm_of({"p0": conduct})
+
+    async def main():
+        await swarm.until(lambda: "p0" in swarm.removals, 600)
+        await rounds(swarm, 3)
+
+    play(swarm, main())
+    assert swarm.verdicts("p0") == ["failed"] * 3
+    assert swarm.failing() == {"p0"}
+    assert members_now(swarm) == {"p1", "p2", "p3"}
+    assert "GPU" in str(swarm.removals["p0"])
+    assert swarm.records()["p0"].credited(swarm.tokens(swarm.best.id)[peer_id("p0")]) == 0
+
+
+def test_a_removed_member_that_does_not_leave_is_shut_out(eager):
+    swarm = swarm_of({"p0": "noise"})
+
+    async def main():
+        await asyncio.sleep(1)
+        swarm.life("p0").peer.transport.admission.refuse = lambda reason: None
+        await swarm.until(swarm.failing, 600)
+        await rounds(swarm, 5)
+        assert swarm.life("p0").running
+
+    play(swarm, main())
+    assert members_now(swarm) == {"p1", "p2", "p3"}
+
+
+def test_without_the_permission_a_cheat_is_only_named_and_a_node_can_audit(eager):
+    swarm = swarm_of({"p0": "noise"}, auditor="p3", remove=False)
+
+    async def main():
+        await swarm.until(swarm.failing, 600)
+        await rounds(swarm, 3)
+
+    play(swarm, main())
+    assert swarm.failing() == {"p0"}
+    assert members_now(swarm) == set(MEMBERS)
+    assert swarm.verdicts("p3") == []
+    assert not any(record.withheld for record in swarm.records().values())
+
+
+def test_a_member_that_states_the_samples_of_another_is_named_without_a_replay(monkeypatch):
+    statement = IslandControl._statement
+
+    def stolen(control, snapshot, fragment):
+        trained = statement(control, snapshot, fragment)
+        if control._context.me != peer_id("p0"):
+            return trained
+        return Trained(trained.steps, tuple(Span(span.start + 10_000, span.count) for span in trained.spans))
+
+    monkeypatch.setattr(IslandControl, "_statement", stolen)
+    swarm = swarm_of()
+    play(swarm, swarm.until(swarm.failing, 600))
+    assert [failure.cause for failure in swarm.records()["p0"].failed] == ["foreign"] * 3
+    assert swarm.failing() == {"p0"}
+
+
+def test_withheld_evidence_costs_its_reducer_the_partition_and_no_member_anything(eager):
+    swarm = swarm_of()
+
+    class Withholding(Shelf):
+        def take(self, peer, digest):
+            return [] if peer == peer_id("auditor") else super().take(peer, digest)
+
+    async def main():
+        await asyncio.sleep(1)
+        evidence = swarm.life("p0").peer._runner.checks.evidence
+        shelf = evidence.shelf
+
+        def withholding(*arguments):
+            made = shelf(*arguments)
+            made.__class__ = Withholding
+            return made
+
+        evidence.shelf = withholding
+        await swarm.until(lambda: any(record.is_withholding for record in swarm.records().values()), 600)
+        await rounds(swarm, 4)
+
+    play(swarm, main())
+    assert [name for name, record in swarm.records().items() if record.withheld] == ["p0"]
+    assert {audit["outcome"] for audit in swarm.audits} == {"passed"}
+    roster = swarm.commits[swarm.best.id].body.seal
+    assert peer_id("p0") in roster.peers
+    assert peer_id("p0") not in {roster.peers[part.reducer] for part in roster.parts}
+
+
+def test_honest_members_pass_through_restarts_and_splits_and_a_run_outlasts_its_auditor(eager):
+    swarm = swarm_of(keep_every=0.5, steps={"p0": STEP / 4, "p1": STEP, "p2": STEP, "p3": 2 * STEP})
+
+    async def main():
+        await rounds(swarm, 3)
+        swarm.restart("p1")
+        cut = swarm.network.cut("p2", [name for name in swarm.network.hosts if name != "p2"])
+        await rounds(swarm, 2)
+        cut.heal()
+        swarm.crash("auditor")
+        await rounds(swarm, 3)
+        swarm.hosts["auditor"].restart()
+        swarm.start("auditor", trains=False)
+        before = len(swarm.audits)
+        await swarm.until(lambda: len(swarm.audits) >= before + 6, 600)
+
+    play(swarm, main())
+    assert "failed" not in {audit["outcome"] for audit in swarm.audits}
+    assert sum(record.passed for record in swarm.records().values()) >= 5
+
+
+@pytest.mark.long
+def test_audits_keep_to_their_share_and_leave_the_rounds_as_they_are():
+    audited_run, plain = (
+        swarm_of(toy=ArithmeticToy(nodes=4, rounds=30)),
+        swarm_of(toy=ArithmeticToy(nodes=4, rounds=30)),
+    )
+    plain.crash("auditor")
+    for swarm in audited_run, plain:
+        play(swarm, swarm.until(lambda: False, 600))
+    earned = allowance.replays_per_round(4) * 30
+    assert earned / 3 <= len(audited_run.audits)
+    assert audited_run.trainer.units / 80 <= earned + 4  # An audit may overdraw, and a member's round has 80 units.
+    assert audited_run.commit_times()[-1] <= 1.02 * plain.commit_times()[-1]
+
+
+@pytest.mark.parametrize(
+    "conduct",
+    [
+        conduct if conduct == "shuffled gradients" else pytest.param(conduct, marks=pytest.mark.long)
+        for conduct in (*CONDUCTS, "lazy, 8 times")
+    ],
+)
+def test_with_the_real_learner_only_the_cheat_is_named(eager, tmp_path, conduct):
+    swarm = swarm_of({"p0": conduct}, toy=Toy(tmp_path, nodes=4, rounds=40), steps={}, log=False)
+    play(swarm, swarm.until(swarm.failing, 6000))
+    assert swarm.failing() == {"p0"}
+    assert not any(audit["outcome"] == "failed" for audit in swarm.audits if audit["name"] != "p0")
