@@ -52,7 +52,7 @@ GPU_VARIABLES = re.compile(
 """The further variables that a node's unit keeps. They choose and number the cards, and configure their libraries."""
 SECRET = re.compile("TOKEN|KEY|SECRET|PASSWORD")
 NODE_FINAL_CODES = (2, 3, 8)
-"""The exit codes after which a node is not restarted, because it needs a person: usage, manifest, protocol version."""
+"""The exit codes after which a node is not restarted, because it needs a person: usage, manifest, removal, version."""
 SERVER_FINAL_CODES = (2, 3, 5, 8)
 """The same for a server, which cannot mend its data either."""
 

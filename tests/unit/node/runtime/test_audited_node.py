@@ -1,0 +1,102 @@
+"""What a node shows of audits, how it ends when it is removed, and when it lends its device to an audit."""
+
+import asyncio
+import io
+import json
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+from rich.console import Console
+
+from atoll.node.hosting.observer_lines import ObserverLines
+from atoll.node.hosting.service import NODE_FINAL_CODES
+from atoll.node.monitor.console import ConsoleEcho, LogStyle
+from atoll.node.monitor.wording.farewell import farewell
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
+from atoll.node.runtime import removal
+from atoll.node.runtime.auditing import duty
+from atoll.node.runtime.rest import Rest
+from atoll.protocol.audit.book import AuditBook
+from atoll.protocol.audit.records import FailedAudit, TrackRecord
+from atoll.protocol.base.errors import Removed, ResourceError
+from atoll.protocol.rules.phases import Phase
+from atoll.protocol.watch.credits import CREDITS_FILE, Place, Tally
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.identity import Ed25519Signer
+from atoll.protocol.wire.messages import GENESIS
+from atoll.protocol.wire.transport import Admission
+
+PEER = Ed25519Signer.from_seed(bytes(32)).peer_id
+MODEL = {"width": 16, "heads": 2, "kv_heads": 2, "ffn": 32, "layers": 1, "context": 8}
+
+
+def test_a_volunteer_hears_of_the_first_pass_and_of_being_named():
+    out = io.StringIO()
+    echo = ConsoleEcho(LogStyle.plain, console=Console(file=out, width=1000))
+    for passed, failures in (1, []), (2, []), (2, ["first", "second"]):
+        echo({"event": "audited", "passed": passed, "failures": failures, "removed": False})
+    first, named = out.getvalue().splitlines()
+    assert "has passed an audit" in first
+    assert "has failed 2 audits: first; second" in named
+
+
+def test_a_host_shows_the_audits_of_its_observer():
+    event = {"event": "audit", "from": PEER, "outer_step": 3, "outcome": "failed", "test": "foreign"}
+    line = ObserverLines().line(json.dumps(event).encode())
+    assert line.startswith(f"observer: …{PEER[-6:]} has failed an audit: it states samples that were not leased")
+
+
+def test_the_farewell_of_a_named_node_has_only_its_checked_tokens(small_corpus, tmp_path, monkeypatch):
+    tally = Tally(Place.of(bytes(32), GENESIS), 3, 900, {PEER: (900, 3)})
+    (tmp_path / CREDITS_FILE).write_bytes(msgspec.json.encode({0: tally}))
+    record = TrackRecord(PEER, passed=1, checked_tokens=300, failed=(FailedAudit(0, 2, "replay"),))
+    monkeypatch.setattr(AuditBook, "records", lambda book, phase: {PEER: record})
+    phase = Phase.first_of(new_manifest(data=small_corpus, model=MODEL))
+    address = RunAddress(bytes(32), [f"/ip4/127.0.0.1/tcp/9/p2p/{PEER}"])
+    assert "credited with 300 tokens" in farewell(tmp_path, phase, PEER, address, is_interrupted=True)[0]
+
+
+def test_a_removed_node_ends_while_it_runs_no_peer_and_is_not_restarted(monkeypatch):
+    monkeypatch.setattr(removal, "IN_ORDER", 0.0)
+
+    async def rest_for_ever():
+        admission = Admission()
+        session = SimpleNamespace(transport=SimpleNamespace(admission=admission), signer=SimpleNamespace(peer_id=PEER))
+        admission.dismiss([PEER])
+        admission.refuse(Removed("it has failed"))
+        await asyncio.wait_for(removal.until_removed(session, asyncio.Event().wait()), 30)
+
+    with pytest.raises(Removed, match="it has failed") as raised:
+        asyncio.run(rest_for_ever())
+    assert raised.value.exit_code in NODE_FINAL_CODES
+
+
+def test_an_observer_begins_no_replay_that_exceeds_the_free_memory(small_corpus, monkeypatch):
+    manifest = new_manifest(data=small_corpus, model=MODEL)
+    monkeypatch.setattr(duty, "available_memory", lambda: 2e9)
+    assert 0 < duty.room_on_cpu(manifest) < 2e9
+    monkeypatch.setattr(duty, "available_memory", lambda: 1e8)
+    with pytest.raises(ResourceError, match="a replay needs"):
+        duty.room_on_cpu(manifest)
+
+
+@pytest.mark.parametrize(("others", "pause", "message"), [(2, "", "quorum of 3"), (3, "by its owner", "is paused")])
+def test_a_node_keeps_its_trainer_for_the_quorum_and_audits_in_no_pause(others, pause, message):
+    session = SimpleNamespace(event=lambda event, **fields: None)
+    config = SimpleNamespace(threads=1, options=None, world=None, offload=False)
+    keeper = SimpleNamespace(trainer=SimpleNamespace(device="cpu", config=config), park=pytest.fail)
+    peer = SimpleNamespace(
+        manifest=SimpleNamespace(round=SimpleNamespace(contributors=3)),
+        finished=False,
+        directory=SimpleNamespace(present=lambda most, away: others),
+    )
+
+    async def audit():
+        rest = Rest(session)
+        rest.set("owner", pause)
+        async with duty.NodeDuty(session, rest, keeper, SimpleNamespace(opened=object()))._replaying(peer):
+            pass
+
+    with pytest.raises(ResourceError, match=message):
+        asyncio.run(audit())
