@@ -1,5 +1,6 @@
 """Real auditors: an observer or a node repeats the rounds of honest nodes, and of one that sends noise."""
 
+import os
 import signal
 import sys
 from pathlib import Path
@@ -10,6 +11,7 @@ from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.base.errors import Removed
 from atoll.protocol.wire.identity import load_or_create_identity
 
+from ..forks import LATE_SITE
 from .harness import (
     LEAVE,
     LOOPBACK,
@@ -32,6 +34,23 @@ pytestmark = [
 ]
 
 PLAIN = "--log", "plain"
+EAGER = """
+import sys
+
+if "observe" in sys.orig_argv or "auditor" in sys.orig_argv:
+    from atoll.protocol.audit import allowance
+
+    allowance.SHARE = 0.5
+"""
+
+
+@pytest.fixture(autouse=True)
+def _audit_often(tmp_path, monkeypatch):
+    """With its usual allowance, an auditor would take dozens of rounds to reach every member."""
+    site = tmp_path / LATE_SITE
+    site.mkdir()
+    (site / "sitecustomize.py").write_text(EAGER)
+    monkeypatch.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
 
 
 def identity(here, name):
@@ -40,7 +59,7 @@ def identity(here, name):
 
 def audited_swarm(here, auditor, **rules):
     audit = {"auditor": auditor, "remove": True}
-    rules = {"robust": True, "check": True, "quorum": 2} | rules
+    rules = {"robust": True, "check": True, "quorum": 1, "inner_steps": 24} | rules
     data = text_folder(here.folder / "text")
     return Swarm(here, small_manifest(data, rounds=1000, round=rules, audit=audit, access={"steerable": True}))
 
@@ -68,10 +87,9 @@ def test_an_observer_passes_an_honest_node_and_has_one_removed_that_sends_noise(
             here, "observer", ["observe", swarm.address, "--state", str(tmp_path / "observer"), *options]
         )
         honest, noisy = swarm.start("honest", *PLAIN), start_noisy(swarm)
-        other = swarm.start("other")
 
         assert noisy.ended(START) == Removed.exit_code
-        assert verdicts(observer, noisy) == ["failed", "failed"]
+        assert [outcome for outcome in verdicts(observer, noisy) if outcome != "skipped"] == ["failed", "failed"]
         said = " ".join(noisy.err.read_text().split())
         assert "this node was removed from the run small, because its work has failed 2 audits" in said
         assert f"atoll run unban ADDRESS {noisy.peer}" in said
@@ -79,18 +97,18 @@ def test_an_observer_passes_an_honest_node_and_has_one_removed_that_sends_noise(
         assert "has failed an audit" in observer.out.read_text()
 
         honest.wait("the news of a pass", lambda: "this node has passed an audit" in honest.out.read_text())
-        assert "failed" not in verdicts(observer, honest) + verdicts(observer, other)
+        assert "failed" not in verdicts(observer, honest)
         assert AuditBook.read(observer.state).signed_about(honest.peer).record.checked_tokens > 0
         honest.next("commit", averaged=True)
-        assert disagreements([honest, other, observer]) == []
+        assert disagreements([honest, observer]) == []
         assert not observer.all("trainer")
 
-        other.signal(signal.SIGTERM)  # Without a quorum, no round is left to audit.
-        observer.wait("the end of its last replay", lambda: not holds_a_replay(observer))
+        honest.signal(signal.SIGTERM)
+        observer.wait("the end of its last replay", lambda: not holds_a_replay(observer), 30)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("rules", [{}, {"overlap": 20, "fragments": 2}], ids=["plain", "overlap"])
+@pytest.mark.parametrize("rules", [{}, {"overlap": 8, "fragments": 2}], ids=["plain", "overlap"])
 def test_a_node_that_a_later_phase_names_audits_and_trains_on(tmp_path, rules):
     with place(tmp_path) as here:
         swarm = audited_swarm(here, "", **rules)

@@ -103,8 +103,11 @@ class AuditDuty(ABC):
         try:
             async with self._replaying(self._peer) as trainer:
                 yield trainer
-        except (AtollError, OSError) as error:  # The auditor publishes the message.
-            raise AtollError(without_places(str(error))) from None
+        except (AtollError, OSError) as error:
+            reason = without_places(str(error))  # The auditor publishes it.
+        else:
+            return
+        raise AtollError(reason)  # The first error's frames hold the trainer's weights, and the auditor keeps this one.
 
     async def _credited(self, manifest: Manifest, body: Body) -> Mapping[str, int]:
         session = self._session

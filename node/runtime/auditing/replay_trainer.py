@@ -7,6 +7,7 @@ import contextlib
 import gc
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -53,7 +54,7 @@ class _Steps(NamedTuple):
 
     weights: Floats | None
     spans: Sequence[Span]
-    count: int
+    number: int
     outer_step: int
 
 
@@ -153,13 +154,13 @@ class ReplayTrainer:
         except ResourceError:
             raise _ChildLost from None
         if steps.weights is not None:
-            await aside(lambda: np.copyto(process.local, steps.weights))
+            await aside(partial(np.copyto, process.local, steps.weights))
         units = units_in(steps.spans)
-        process.set_batch(units / steps.count + (ROUNDING if units % steps.count else 0))
+        process.set_batch(units / steps.number + (ROUNDING if units % steps.number else 0))
         # A step begins only with units for the larger of its two sizes. The step limit keeps the spare one unused.
         process.lease([*steps.spans, *last_units(steps.spans, 1)])
-        await process.resume(reload=True, spent=0.0, outer_step=steps.outer_step, ahead=steps.count)
-        await self._await_steps(process, steps.count)
+        await process.resume(reload=True, spent=0.0, outer_step=steps.outer_step, ahead=steps.number)
+        await self._await_steps(process, steps.number)
         try:
             await process.freeze()
         except ResourceError:
@@ -227,4 +228,5 @@ async def open_replay_trainer(
             await trainer.close()
             if replay_feed is not None:
                 replay_feed.on_ready = lambda: None
-            gc.collect()  # The process holds its weights in reference cycles.
+            # The process holds its weights in reference cycles, to which the event loop's present callback still leads.
+            asyncio.get_running_loop().call_soon(gc.collect)
