@@ -89,11 +89,11 @@ def test_an_observer_passes_an_honest_node_and_has_one_removed_that_sends_noise(
         honest, noisy = swarm.start("honest", *PLAIN), start_noisy(swarm)
 
         assert noisy.ended(START) == Removed.exit_code
-        assert [outcome for outcome in verdicts(observer, noisy) if outcome != "skipped"] == ["failed", "failed"]
+        assert [outcome for outcome in verdicts(observer, noisy) if outcome != "skipped"] == ["failed"] * 3
         said = " ".join(noisy.err.read_text().split())
-        assert "this node was removed from the run small, because its work has failed 2 audits" in said
+        assert "this node was removed from the run small, because its work has failed 3 audits" in said
         assert f"atoll run unban ADDRESS {noisy.peer}" in said
-        assert f"the node {noisy.peer} has failed 2 audits" in swarm.bootstrap.err.read_text()
+        assert f"the node {noisy.peer} has failed 3 audits" in swarm.bootstrap.err.read_text()
         assert "has failed an audit" in observer.out.read_text()
 
         honest.wait("the news of a pass", lambda: "this node has passed an audit" in honest.out.read_text())
