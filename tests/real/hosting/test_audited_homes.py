@@ -1,0 +1,58 @@
+"""The README's run defends itself: its server removes a node behind NAT that sends noise, without any command."""
+
+import json
+import sys
+
+import pytest
+from bench.support.judge import chat, read_set
+from bench.support.network import Unavailable
+
+from atoll.protocol.base.errors import Removed
+
+from ..harness import Process, place
+from ..namespaces import Internet
+
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.hub,
+    pytest.mark.long,
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs network namespaces"),
+]
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+WHOLE_RUN = 2400.0
+
+
+def test_the_readmes_server_removes_a_node_that_sends_noise(tmp_path, monkeypatch):
+    from huggingface_hub import snapshot_download
+
+    snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")  # The namespaces have no route out.
+    monkeypatch.setenv("no_proxy", "*")
+    facts, _ = read_set("ferry")
+    rows = [{"messages": chat(question, fact.answer)} for fact in facts for question in fact.questions]
+    data = tmp_path / "chats.jsonl"
+    data.write_text("\n".join(map(json.dumps, rows)))
+    try:
+        with Internet(["public", "cone", "symmetric"]) as internet, place(tmp_path) as here:
+            scenario(internet, here, data)
+    except Unavailable as error:
+        pytest.skip(str(error))
+
+
+def scenario(internet, here, data):
+    def start(host, name, *words, module="atoll"):
+        words = [*words, "--state", str(here.folder / name)]
+        return Process(here, name, words, network=internet.names[host], module=(module,))
+
+    url = f"http://{internet.addresses[0]}:8080"
+    readme = "--model", MODEL, "--lora", "8", "--data", str(data)
+    server = start(0, "server", "host", *readme, "--public-name", internet.addresses[0], "--skip-check")
+    server.wait("the join command", lambda: f"atoll node {url}" in server.out.read_text(), WHOLE_RUN)
+    honest = start(1, "honest", "node", url, "--threads", "1")
+    noisy = start(2, "noisy", "node", url, "--threads", "1", module="tests.support.noisy_node")
+
+    assert noisy.ended(WHOLE_RUN) == Removed.exit_code
+    assert "failed 3 audits" in " ".join(noisy.err.read_text().split())
+    assert [event["from"] for event in server.all("named", removed=True)] == [noisy.peer]
+    assert honest.code is None
