@@ -19,11 +19,15 @@ class BaseStates:
     def __init__(self) -> None:
         self._states: dict[Conversation, Tensor] = {}
         self._bytes = 0
-        self._precision: torch.dtype | None = None
+        self._precision: tuple[torch.dtype, bool] | None = None
 
-    def begin_step(self, precision: torch.dtype) -> None:
-        """Forget all states if they are too large, or from another precision, in which they may have overflowed."""
-        if self._bytes > MAX_BYTES or precision is not self._precision:
+    def begin_step(self, dtype: torch.dtype, *, has_bfloat16_base: bool) -> None:
+        """Forget all states if they are too large, or from another precision of the passes or of the base.
+
+        Such states may have overflowed, or have a type that the head no longer takes.
+        """
+        precision = dtype, has_bfloat16_base
+        if self._bytes > MAX_BYTES or precision != self._precision:
             self._states.clear()
             self._bytes = 0
         self._precision = precision

@@ -335,7 +335,7 @@ class Learner(DeviceModel):
         self, due: list[Conversation], rehearsed: Rehearsed, between: Callable[[], None] | None, *, is_packed: bool
     ) -> None:
         """Compute the base's states of those conversations that lack them."""
-        self._base.begin_step(self.dtype)
+        self._base.begin_step(self.dtype, has_bfloat16_base=self.settings.has_bfloat16_base)
         missing = self._base.missing(due)
         if not missing:
             return

@@ -166,6 +166,18 @@ def test_states_that_have_overflowed_are_not_used_in_another_precision(folders, 
     assert_adds_the_divergence(learner, batch)
 
 
+def test_rehearsal_continues_when_a_shortage_narrows_the_base_that_an_overflow_has_widened(folders):
+    learner = learner_of(folders["llama"], precision="float16")
+    batch = rehearsing(SINGLE, slice(None))
+    learner._leave_float16()
+    learner._gradient(batch, None)
+    wide = take_gradient(learner)
+    while not learner.settings.has_bfloat16_base:
+        assert learner._economise()
+    learner._gradient(batch, None)
+    assert (take_gradient(learner) - wide).norm() < 0.1 * wide.norm()
+
+
 @pytest.mark.long
 def test_rehearsed_rows_run_through_the_compiled_code(folders, monkeypatch):
     compile_with(monkeypatch, "eager")
