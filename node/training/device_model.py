@@ -343,15 +343,21 @@ class DeviceModel(ABC):
             return True
         return False
 
+    def _too_large_in_float32(self) -> ResourceError | None:
+        """Return the final error of a model that has left float16, unless by calculation its settings fit."""
+        need = Fit(self.settings, device_memory(self.shape, self.settings), self.fit.capacity)
+        if need.fits:
+            return None
+        return ResourceError(
+            f"{TOO_LARGE_IN_FLOAT32} of {self.device} ({need}); use a card with more memory, or one with "
+            "bfloat16, such as an RTX 30 or later"
+        )
+
     def _does_not_fit(self, reason: str) -> ResourceError:
+        if self._converted is not None and (final := self._too_large_in_float32()):
+            return final
         settings = self.settings
         memory = device_memory(self.shape, settings)
-        if self._converted is not None and memory.total > self.fit.capacity:
-            need = Fit(settings, memory, self.fit.capacity)
-            return ResourceError(
-                f"{TOO_LARGE_IN_FLOAT32} of {self.device} ({need}); use a card with more memory, or one with "
-                "bfloat16, such as an RTX 30 or later"
-            )
         what, fix = ("this stage", "more stages") if settings.in_flight else ("one sequence", "a smaller model")
         cause = "" if self._converted is None else f"{OVERFLOWS_UNSCALED}, and "
         return ResourceError(

@@ -171,10 +171,11 @@ class ShardedLearner(Learner):
     ) -> None:
         self.ranks, self._host_memory = ranks, host_memory
         self._parameters = spec_of(model).parameters
+        self._fallbacks = fallbacks or Fallbacks()
         super().__init__(
             model, inner, inner_steps, rounds, cast(Samples, _SharedSamples(text, ranks)),
             np.zeros(0, np.float32) if host is None else host, device=ranks.device,
-            fit=self._common(fit, fallbacks or Fallbacks(), ModelShape.from_spec(spec_of(model))), **more,
+            fit=self._common(fit, self._fallbacks, ModelShape.from_spec(spec_of(model))), **more,
         )  # fmt: skip
 
     def _common(self, own: Fit, fallbacks: Fallbacks, shape: ModelShape) -> Fit:
@@ -341,9 +342,13 @@ class ShardedLearner(Learner):
             weight = 0.0 if batch.rehearsed is None else self.ranks.size * batch.rehearsed.weight
             loss, norm = self._accumulate(groups, weight, between)
         except RuntimeError as error:
-            if is_retryable(error):  # Change the type, because the other ranks would not take part in a retry.
-                raise RuntimeError(f"{self.device} ran out of memory with {self.settings}: {error}") from None
-            raise
+            if not is_retryable(error):
+                raise
+            # Checkpointing is the supervisor's last measure, after which it would wait for memory.
+            if self._fallbacks.float32 and self._fallbacks.checkpointing and (final := self._too_large_in_float32()):
+                raise final from None
+            # Change the type, because the other ranks would not take part in a retry.
+            raise RuntimeError(f"{self.device} ran out of memory with {self.settings}: {error}") from None
         loss = self.ranks.add_up(loss if self._sharded.weight else 0.0) / self.ranks.size
         return loss if total else math.nan, norm
 

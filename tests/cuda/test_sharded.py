@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
 
@@ -21,9 +22,10 @@ from atoll.node.models.config import InnerConfig, ModelConfig
 from atoll.node.models.device_batch import DeviceBatch
 from atoll.node.training import learner as learner_module
 from atoll.node.training.collectives import Ranks
-from atoll.node.training.fallbacks import Fallbacks
+from atoll.node.training.fallbacks import TOO_LARGE_IN_FLOAT32, Fallbacks
 from atoll.node.training.fitting import fit_device
 from atoll.node.training.sharded_learner import ShardedLearner
+from atoll.protocol.base.errors import ResourceError
 from tests.support import tiny_models
 
 from ..unit.node.training.learners import pinned
@@ -129,6 +131,29 @@ def test_ranks_that_restart_after_an_overflow_do_not_double_their_frozen_weights
         assert np.isfinite(learner.step(np.arange(SIZE), 0, 1))
         assert learner.settings.precision == "float32"
         assert {p.dtype for p in learner.model.parameters() if not p.requires_grad} == {torch.bfloat16}
+
+
+@pytest.mark.parametrize(
+    ("fallbacks", "has_room", "is_final"),
+    [
+        (Fallbacks(checkpointing=True, float32=True), False, True),
+        (Fallbacks(checkpointing=True, float32=True), True, False),
+        (Fallbacks(float32=True), False, False),
+        (Fallbacks(checkpointing=True), False, False),
+    ],
+    ids=["too large", "another program", "a measure is left", "no overflow"],
+)
+def test_ranks_that_fit_only_in_float16_name_the_overflow(fallbacks, has_room, is_final):
+    card.replace("float16")
+    inner, spec = InnerConfig(optimizer="adamw", batch=SIZE), spec_of(MODEL)
+    samples, fit = ArraySamples(TEXT, TEXT[:0], MODEL.context, 0), fit_device(spec, inner, CUDA, shards=SIZE)
+    fit = fit if has_room else replace(fit, capacity=1)
+    with fake_world(), mock.patch.object(ShardedLearner, "_loss", side_effect=torch.OutOfMemoryError("out of memory")):
+        ranks = Ranks(None, 0, SIZE, CUDA, 0, SIZE)
+        learner = ShardedLearner(ranks, MODEL, inner, 9, 1, samples, spec.initial(), fit=fit, fallbacks=fallbacks)
+        with pytest.raises(ResourceError if is_final else RuntimeError, match="memory") as caught:
+            learner.step(np.arange(SIZE), 0, 1)
+    assert (TOO_LARGE_IN_FLOAT32 in str(caught.value)) == is_final
 
 
 def test_a_sharded_network_can_be_called_as_in_0_2_0():
