@@ -93,6 +93,7 @@ def _host_settings(job: Job, settings: Settings, peer: Machine) -> host.HostSett
         overlap=settings.overlap > 0,
         on_gpu=peer.gpu.name != "cpu",
         processes=min(peer.gpus, MACHINE_GPUS),
+        is_rehearsing=job.rehearsal.share > 0,
         is_audited=job.is_audited,
     )
 

@@ -24,6 +24,8 @@ CPU_PRETRAINED = 600_000_000
 """The further bytes of such a process with a Hugging Face model, measured by ``bench.finetune speed``."""
 GPU_TRAINER = 2_000_000_000
 """The bytes of RAM assumed for a trainer process that has loaded the libraries of a GPU."""
+REHEARSED_PREDICTIONS = 12_000
+"""About so many tokens are in the answers of the rehearsed conversations. A trainer keeps a vector for each."""
 LIMIT = 18
 """The most bytes per parameter that a node keeps in RAM, unless its user forbids offloading."""
 HEADROOM = 0.9
@@ -56,6 +58,7 @@ class HostSettings:
     is_robust: bool = True
     is_checked: bool = True
     """Whether reducers keep the contributions as evidence (``round.check``)."""
+    is_rehearsing: bool = False
     is_audited: bool = False
     """Whether they keep that evidence for one more round."""
 
@@ -78,6 +81,7 @@ class HostSettings:
             processes,
             is_robust=rules.robust,
             is_checked=rules.is_checked,
+            is_rehearsing=bool(manifest.data.get("rehearsal")),
             is_audited=bool(manifest.audit.auditor),
         )
 
@@ -194,6 +198,8 @@ def host_memory(
             own -= tensors.weights  # A single process trains directly in the shared weights.
         fixed = CPU_TRAINER + CPU_PRETRAINED if is_pretrained else CPU_TRAINER
         trainer = shared + settings.processes * (fixed + max(own, loading))
+    if settings.is_rehearsing:  # The states have at most four bytes for each element.
+        trainer += settings.processes * 4 * REHEARSED_PREDICTIONS * shape.width
     return HostMemory(
         state=vector * len(set(settings.roles) - settings.on_disk),
         shared=shared if settings.on_gpu and not settings.shares_on_disk else 0,

@@ -67,6 +67,14 @@ def test_a_reducers_contributions_count_in_ram_and_its_evidence_on_disk():
     assert disk_space(shape, checked).state_folder - disk_space(shape, mean).state_folder == 16 * 66 * 10**6
 
 
+@pytest.mark.parametrize("on_gpu", [True, False])
+def test_each_process_of_a_rehearsing_trainer_has_room_for_the_states_of_the_base(on_gpu):
+    shape = ModelShape.from_hf_config(LLAMA_8B, 2048).with_lora(16, "nf4")
+    runs = (Manifest.make("a", parameters=10, theta0="00" * 32, data=data) for data in ({}, {"rehearsal": 0.25}))
+    plain, rehearsing = (host_memory(shape, HostSettings.from_manifest(r, on_gpu=on_gpu, processes=2)) for r in runs)
+    assert rehearsing.trainer - plain.trainer == pytest.approx(2 * 0.2e9, rel=0.05)
+
+
 def test_the_disk_is_used_only_when_it_is_needed():
     plain = HostSettings()
     needed = host_memory(BILLION, plain).total
