@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from atoll.protocol.base.units import several
+
 from . import pdf_former
 from .notation import UNKNOWN, unknown_signs
 from .output import FORMER, VERSION, Output, Unreadable, check_size
@@ -44,7 +46,7 @@ def convert_pdf(path: Path, version: int = VERSION) -> Output:
                 raise Unreadable("it is encrypted; save a copy without a password") from None
             raise
         with contextlib.closing(document):
-            pages, scanned = _read_pages(document, version)
+            pages, scanned, outside = _read_pages(document, version)
             is_form = document.get_formtype() != pypdfium2.raw.FORMTYPE_NONE and _has_fields(document)
     if 2 * scanned > len(pages) or not any(pages):
         raise Unreadable("its pages are scanned or have no text; recognise the text with an OCR program first")
@@ -64,6 +66,8 @@ def convert_pdf(path: Path, version: int = VERSION) -> Output:
         losses.append(f"{scanned} of its {len(pages)} pages are pictures, whose text is not read")
     if version == FORMER:
         return Output({"": [_UNKNOWN.sub("", text)]}, losses)
+    if outside:
+        losses.append(f"text outside the visible page is left out ({several(outside, 'character')})")
     if is_form:
         losses.append("what is entered in its form fields is not read; to include it, print the form to a new PDF")
     return Output({"": [_UNKNOWN.sub(UNKNOWN, text)]}, losses + unknown_signs(unknown))
@@ -98,22 +102,27 @@ def _inflated(blocks: Iterator[bytes]) -> Iterator[bytes]:
                 return
 
 
-def _read_pages(document: Any, version: int) -> tuple[list[list[Line]], int]:
-    """Return the lines of each page, and the number of scanned pages."""
+def _read_pages(document: Any, version: int) -> tuple[list[list[Line]], int, int]:
+    """Return the lines of each page, the number of scanned pages, and that of the characters outside the pages."""
     from pypdfium2.raw import FPDF_PAGEOBJ_IMAGE
 
     pages = []
     scanned = 0
+    outside = 0
     size = 0
     for number in range(len(document)):
         with contextlib.closing(document[number]) as page, contextlib.closing(page.get_textpage()) as characters:
             size += characters.count_chars()
             check_size(size)
-            lines = pdf_former.read_lines(characters) if version == FORMER else read_lines(page, characters)
+            if version == FORMER:
+                lines = pdf_former.read_lines(characters)
+            else:
+                lines, hidden = read_lines(page, characters)
+                outside += hidden
             if sum(len(line.text) for line in lines) < MIN_PAGE_TEXT:
                 scanned += any(True for _ in page.get_objects([FPDF_PAGEOBJ_IMAGE]))
             pages.append(lines)
-    return pages, scanned
+    return pages, scanned, outside
 
 
 def _has_fields(document: Any) -> bool:

@@ -62,11 +62,15 @@ class _Glyph:
     """The stroke that belongs to it, if it is a whole fraction."""
 
 
-def read_lines(page: Any, characters: Any) -> list[Line]:
-    """Return the lines of a page. Tabs separate the cells of a table."""
+def read_lines(page: Any, characters: Any) -> tuple[list[Line], int]:
+    """Return the lines of a page, and the number of characters that lie outside it. Tabs separate a table's cells."""
+    edges = page.get_bbox()
+    drawn = list(_glyphs(characters))
+    visible = list(_within(drawn, edges))
+    outside = len(drawn) - len(visible)
     rows: list[list[_Glyph]] = []
     strokes = _strokes(page)
-    for glyph in _with_fractions(list(_glyphs(characters)), strokes):
+    for glyph in _with_fractions(visible, strokes):
         if rows and _continues(rows[-1][-1], glyph):
             rows[-1].append(glyph)
         else:
@@ -75,7 +79,19 @@ def read_lines(page: Any, characters: Any) -> list[Line]:
     for row in rows:
         _mark_levels(row)
         _mark_struck(row, strokes)
-    return [_line(row, page.get_bbox()) for row in rows]
+    return [_line(row, edges) for row in rows], outside
+
+
+def _within(glyphs: list[_Glyph], page: Box) -> Iterator[_Glyph]:
+    """Yield the characters that a viewer shows. Cropping a page only hides the others."""
+    before = ""
+    for glyph in glyphs:
+        left, bottom, right, top = _turned(page, glyph.turns)
+        if glyph.right < left or glyph.left > right or not bottom - glyph.size / 2 < glyph.baseline < top:
+            before = "\n" if "\n" in (before, glyph.before) else " "
+        else:
+            yield replace(glyph, before=before) if before and glyph.before != "\n" else glyph
+            before = ""
 
 
 def _turned(box: Box, turns: int) -> Box:
@@ -129,7 +145,8 @@ def _continues(last: _Glyph, glyph: _Glyph) -> bool:
     size = max(last.size, glyph.size)
     is_level = abs(glyph.baseline - last.baseline) <= 0.7 * size
     if glyph.before == "\n":
-        return is_level and glyph.left > last.right - size / 4
+        is_late_mark = glyph.text.isdigit() and _level(glyph, last) == RAISED  # Some are drawn after their line.
+        return is_level and (is_late_mark or glyph.left > last.right - size / 4)
     return is_level or bool(WITHOUT_SPACES.match(glyph.text))  # These may be written downwards.
 
 

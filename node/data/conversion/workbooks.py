@@ -10,13 +10,14 @@ import zipfile
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 from atoll.protocol.base.units import several
 
 from .cell_formats import shown
 from .notation import Span, counted_in_font, unknown_signs, written
 from .output import FORMER, VERSION, Output, Unreadable, check_size, open_office_file
+from .workbook_forms import in_usual_form
 
 _UNCALCULATED = re.compile(rb'<c (?![^<>]*t="str")[^<>]*><f[^<>]*>[^<>]*</f>(<v ?/>|<v></v>)?</c>')
 """Matches a formula without a result, as libraries write it. A result that is empty text has the type "str"."""
@@ -24,11 +25,6 @@ _WITHOUT_VALUE = re.compile(rb"<f[^<>]*(?:/>|>[^<>]*</f>)</c>")
 """Matches the other formulas without a result. Some programs write a result of empty text like this."""
 _HIDDEN = re.compile(rb'<(row|col) [^<>]*hidden="(1|true)"')
 _MERGED = re.compile(rb'<(?:\w+:)?mergeCell ref="([A-Z]+)(\d+):([A-Z]+)(\d+)"')
-_USUAL_NAMESPACES = {
-    b"http://purl.oclc.org/ooxml/spreadsheetml/main": b"http://schemas.openxmlformats.org/spreadsheetml/2006/main",
-    b"http://purl.oclc.org/ooxml/officeDocument/": b"http://schemas.openxmlformats.org/officeDocument/2006/",
-}
-"""What openpyxl expects in place of the namespaces of Strict Open XML."""
 
 
 def convert_workbook(path: Path, version: int = VERSION) -> Output:
@@ -44,7 +40,7 @@ def convert_workbook(path: Path, version: int = VERSION) -> Output:
                 raise Unreadable("it has formulas without results; open it in a spreadsheet program, and save it again")
             has_hidden_cells |= bool(_HIDDEN.search(content))
             without_value += len(_WITHOUT_VALUE.findall(content))
-        usual_form = None if is_former else _from_strict(archive)
+        usual_form = None if is_former else in_usual_form(archive)
     output = Output()
     if has_hidden_cells:
         output.losses.append("hidden rows and columns are read like the others, so delete any that are private")
@@ -88,21 +84,6 @@ def convert_workbook(path: Path, version: int = VERSION) -> Output:
 def _sheet_contents(archive: zipfile.ZipFile) -> Iterator[bytes]:
     sheets = (name for name in archive.namelist() if re.fullmatch(r"xl/worksheets/[^/]*\.xml", name))
     return map(archive.read, sheets)
-
-
-def _from_strict(archive: zipfile.ZipFile) -> IO[bytes] | None:
-    """Return a workbook of Strict Open XML in the usual form, or None for any other."""
-    if "_rels/.rels" not in archive.namelist() or b"//purl.oclc.org/ooxml/" not in archive.read("_rels/.rels"):
-        return None
-    file = io.BytesIO()
-    with zipfile.ZipFile(file, "w") as copy:
-        for name in dict.fromkeys(archive.namelist()):
-            if name.endswith((".xml", ".rels")):
-                content = archive.read(name)
-                for strict, usual in _USUAL_NAMESPACES.items():
-                    content = content.replace(b'="' + strict, b'="' + usual)
-                copy.writestr(name, content.replace(b' dateCompatibility="0"', b""))
-    return file
 
 
 def _plain_cells(sheet: Any) -> Iterator[list[str]]:

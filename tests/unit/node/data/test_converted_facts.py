@@ -12,7 +12,7 @@ from openpyxl.cell.rich_text import CellRichText, TextBlock
 from openpyxl.cell.text import InlineFont
 from openpyxl.styles import Font
 
-from atoll.node.data.conversion.output import FORMER, VERSION
+from atoll.node.data.conversion.output import FORMER, VERSION, Unreadable
 from atoll.node.data.conversion.store import convert, kind_of
 from atoll.node.data.pinning import open_index, pin_sharded
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
@@ -234,6 +234,7 @@ PAGES = {
     "Harbour Rovers\t3\t0\nLighthouse Town\t1\t2": TABLE,
     "Score\t3\t0": at(50, 700, "Score") + b"BT /F 10 Tf 30 Tc 200 700 Td (30) Tj ET",
     "It costs 40¹ a day": at(50, 700, "It costs 40") + at(116, 704, 1, 6) + at(126, 700, "a day"),
+    "Pay 40¹ a day": b"BT /F 10 Tf 50 700 Td [(Pay 40) -1000 (a day)] TJ ET " + at(86, 705.5, 1, 6),
     "¹ 20 in winter": at(50, 704, 1, 6) + at(58, 700, "20 in winter"),
     "~~120~~150": at(50, 700, 120150) + b"50 702.7 18 0.5 re f",
     "Add 1 1/2 cups": at(50, 700, "Add 1") + at(81, 704, 1, 7) + at(81, 697, 2, 7) + at(90, 700, "cups") + BAR,
@@ -249,6 +250,17 @@ PAGES = {
 @pytest.mark.parametrize("expected", PAGES)
 def test_a_page_keeps_what_its_layout_says(converted, expected):
     assert converted("a.pdf", pdf(PAGES[expected])) == (expected, [])
+
+
+@pytest.mark.parametrize("turn", [0, 90])
+def test_text_outside_the_visible_page_is_left_out_and_counted(converted, turn):
+    hidden = at(400, 700, "note") + at(50, 760, "top") + at(-90, 650, "left") + at(50, -20, "low")
+    cropped = pdf(at(50, 700, "Pay 40") + hidden + at(50, 600, "a day"))
+    cropped = cropped.replace(b"/Parent", b"/CropBox[0 0 300 750]/Rotate %d/Parent" % turn)
+    text, losses = converted("a.pdf", cropped)
+    assert text.split() == ["Pay", "40", "a", "day"]
+    assert losses == ["text outside the visible page is left out (14 characters)"]
+    assert "note" in converted("a.pdf", cropped, FORMER)[0]
 
 
 def test_the_fields_of_a_form_are_named_as_not_read(converted):
@@ -278,6 +290,36 @@ def test_a_strict_workbook_gives_the_rows_of_the_usual_form(converted):
     with zipfile.ZipFile(io.BytesIO(workbook(A=FAQ))) as archive:
         content = zipped({name: strict(archive.read(name)) for name in archive.namelist()})
     assert converted("a.xlsx", content)[0].splitlines() == [",".join(row) for row in FAQ]
+
+
+OWN_FONT = rb'<m:AlternateContent xmlns:m="urn:m"><m:Choice/><m:Fallback>\1</m:Fallback></m:AlternateContent>'
+
+
+@pytest.mark.parametrize(
+    ("usual", "unusual"),
+    [(rb"<fill>.*?</fill>", b"<fill/>"), (rb' name="Normal"', b""), (rb"(<font>.*?</font>)", OWN_FONT)],
+)
+def test_the_styles_of_other_programs_are_read(converted, usual, unusual):
+    book = openpyxl.Workbook()
+    book.active.cell(1, 1, 120).font = Font(strike=True)
+    with zipfile.ZipFile(io.BytesIO(saved(book))) as archive:
+        files = {name: archive.read(name) for name in archive.namelist()}
+    files["xl/styles.xml"] = re.sub(usual, unusual, files["xl/styles.xml"], count=1)
+    assert converted("a.xlsx", zipped(files))[0] == "~~120~~"
+
+
+def test_a_workbook_may_lack_a_list_of_texts_that_it_does_not_use(converted):
+    with zipfile.ZipFile(io.BytesIO(workbook(A=[[1, 2]]))) as archive:
+        files = {name: archive.read(name) for name in archive.namelist() if "sharedStrings" not in name}
+    kind = b"application/vnd.openxmlformats-officedocument.spreadsheetml.sharedStrings+xml"
+    entry = b'<Override PartName="/xl/sharedStrings.xml" ContentType="%s"/></Types>' % kind
+    files["[Content_Types].xml"] = files["[Content_Types].xml"].replace(b"</Types>", entry)
+    assert converted("a.xlsx", zipped(files))[0] == "1,2"
+
+
+def test_an_open_document_with_the_name_of_a_workbook_is_called_so(converted):
+    with pytest.raises(Unreadable, match="OpenDocument"):
+        converted("a.xlsx", zipped({"content.xml": ""}))
 
 
 def test_a_formula_of_text_without_a_result_is_counted(converted):
