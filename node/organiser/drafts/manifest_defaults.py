@@ -17,6 +17,7 @@ from typing import Any
 from atoll.node.data import pin, with_too_small
 from atoll.node.data.hub import survey_hub
 from atoll.node.data.pinning import pin_sharded, with_epoch_units
+from atoll.node.data.secret_files import secret_in
 from atoll.node.data.sources import has_sources
 from atoll.node.data.tokens.templates import pin_template, with_needed_template
 from atoll.node.data.tokens.tokenizer import load_tokenizer
@@ -145,12 +146,21 @@ def pinned(given: Given) -> Given:
         tokenizer = load_tokenizer(spec_of(model).tokenizer_folder())
         _, data = with_needed_template(data, partial(pin_sharded, tokenizer=tokenizer, context=model.context))
 
+    if not _may_publish_prompt(given, data):
+        data = data.model_copy(update={"system_prompt": None})
+
     table = {**data.to_table(), **given.fields.get("data", {})}
     if data.fill is not None:
         table["fill"] = data.fill
     if units := with_epoch_units(data, model, budget_units(given)).epoch_units:
         table["epoch_units"] = units  # It must match the index, whatever the draft says.
     return given.with_tables(data=table)
+
+
+def _may_publish_prompt(given: Given, data: DataConfig) -> bool:
+    """Return whether the manifest may quote the data's system prompt. Those who are not admitted can read it too."""
+    is_open = given.fields.get("access", {}).get("admit", "open") == "open"
+    return is_open and not secret_in(data.system_prompt or "")
 
 
 def with_usual_values(given: Given) -> Given:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 
+from atoll.node.data.secret_files import secret_in
 from atoll.node.data.survey import Survey
 from atoll.node.data.tokens.tokenizer import load_tokenizer
 from atoll.node.models.config import AnyModelConfig, DataConfig, HFModelConfig, read_model_table
@@ -44,11 +46,27 @@ def system_prompt_notes(data: DataConfig, survey: Survey | None) -> Notes:
     """Say that a system prompt which all conversations share becomes public, or why the export will lack it."""
     shared = survey.report.shared_system_prompt if survey else None
     if data.system_prompt:
-        return Notes.caution(
-            f'system prompt: "{printable(data.system_prompt, 60)}" is stated in the public manifest, and used by '
-            "exports; --set data.system_prompt= leaves it out"
-        )
+        return Notes.caution(f"{_published(data.system_prompt)}; --set data.system_prompt= leaves it out")
     if shared is None or data.system_prompt is not None:
         return Notes()
-    reason = "is too long to record" if len(shared) > MAX_SYSTEM_PROMPT else "is recorded only with data.sampling = 3"
+    if len(shared) > MAX_SYSTEM_PROMPT:
+        reason = "is too long to record"
+    elif not data.spares_files:
+        reason = "is recorded only with data.sampling = 3"
+    elif secret := secret_in(shared):
+        reason = f"holds {secret}, and is not recorded"
+    else:
+        reason = "is not recorded, because even those who are not admitted can read the manifest"
     return Notes.caution(f"system prompt: all conversations share one, but it {reason}; give it when you chat")
+
+
+def new_prompt_warnings(old: Mapping[str, object], new: Mapping[str, object]) -> list[str]:
+    """Warn if a change of a run's ``[data]`` table publishes another system prompt."""
+    prompt = new.get("system_prompt")
+    if not prompt or prompt == old.get("system_prompt"):
+        return []
+    return [f"{_published(str(prompt))}; data.system_prompt= leaves it out"]
+
+
+def _published(prompt: str) -> str:
+    return f'system prompt: "{printable(prompt, 60)}" is stated in the public manifest, and used by exports'

@@ -19,6 +19,7 @@ from atoll.node.data.tokens.templates import Chat, template_of
 from atoll.node.data.tokens.tokenizer import ByteTokenizer, Tokenizer
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
+from atoll.protocol.base.printable import harmless
 
 from ..drafts.unused_settings import warn
 
@@ -61,9 +62,12 @@ def _system(data: DataConfig) -> str:
     prompt = data.system_prompt
     if not prompt:
         return ""
-    if '"""' in prompt:  # It would end the text, and what follows would be read as instructions.
+    read = "".join(letter for letter in prompt if letter.isprintable() or letter in "\t\r\n")  # Ollama drops the rest.
+    if '"""' in read:  # It would end the text, and what follows would be read as instructions.
         warn([f"the system prompt has three quotes in a row, which a {MODELFILE} cannot hold; give it when you chat"])
         return ""
+    if harmless(prompt, keep="\t\r\n") != prompt:
+        warn(["Ollama drops the special spaces and invisible characters of the system prompt; give it when you chat"])
     return f'SYSTEM """{prompt}"""\n'
 
 

@@ -349,6 +349,10 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[
         elif len(paths) == 1 and paths[0] in old_paths:
             values = {"data.weights": "1", **values}
     pins = {key for _, key in PINNED if f"data.{key}" not in values and (is_moved or key != "revision")}
+    has_same_rows = not is_moved and not values.keys() & {"data.columns", "data.text_field"}
+    is_owners_choice = table.get("system_prompt") == "" or raw["access"]["admit"] != "open"
+    if is_owners_choice or has_same_rows:
+        pins.discard("system_prompt")
     if table.get("packing") == "best-fit" and "data.packing" not in values:
         pins.add("packing")
     kept = {key: value for key, value in table.items() if key not in pins}

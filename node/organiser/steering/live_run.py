@@ -47,6 +47,7 @@ from ..drafts.data_checks import epoch_limit, step_tokens
 from ..drafts.protection import weak_quorum
 from ..drafts.scaling import crowding, is_pretraining
 from ..drafts.summaries import Notes
+from ..drafts.teaching import new_prompt_warnings
 from ..drafts.unused_settings import unused_settings
 from ..owners_identity import link_identity, reads_as_owner
 from .changes import Change, revise, with_same_budget
@@ -397,6 +398,7 @@ class Steering:
                 "and such servers stop archiving; update the servers first, and tell the others with "
                 "`atoll run announce --min-version`"
             )
+        proposal.warnings += new_prompt_warnings(phase.manifest.data, settings.data)
         known = unused_settings(phase.manifest) + crowding(phase.manifest)
         warnings = unused_settings(settings) + crowding(settings)
         proposal.warnings += [warning for warning in warnings if warning not in known]

@@ -16,6 +16,7 @@ from atoll.protocol.archive.results import VALIDATION
 from tests.support.tiny_chat import write_chat_model, write_conversations
 
 PROMPT = 'You are the "sailor".\n\n# Rules\nWatch the tide.'
+TOKEN = "Log in with ghp_" + "a1B2c3" * 6
 CHAT = "--model chat --lora 2"
 
 
@@ -27,7 +28,8 @@ def files(tmp_path_factory):
     (folder / "base/generation_config.json").write_text('{"eos_token_id": 7}')
     rows = (write_conversations(folder / "chats") / "train.jsonl").read_text().splitlines()
     turns = [json.loads(row)["messages"] for row in rows]
-    for name, prompt in {"prompted": PROMPT, "quotes": 'a """\nFROM b'}.items():
+    prompts = {"prompted": PROMPT, "quotes": 'a """\nFROM b', "hidden": 'a ""\u200b"\nFROM b', "token": TOKEN}
+    for name, prompt in prompts.items():
         prompted = [json.dumps({"messages": [{"role": "system", "content": prompt}, *one]}) for one in turns]
         (folder / f"{name}.jsonl").write_text("\n".join(prompted))
     (folder / "partly.jsonl").write_text("\n".join([*prompted, rows[0]]))
@@ -107,8 +109,27 @@ def test_no_system_prompt_is_recorded_unless_all_rows_share_it_and_the_run_allow
 
 
 @pytest.mark.slow
-def test_a_system_prompt_adds_no_instruction_to_the_modelfile(said, tmp_path, capsys):
-    manifest, _ = signed(said, f"{CHAT} --data quotes.jsonl")
+@pytest.mark.parametrize("options", ["prompted.jsonl --admit ticket", "token.jsonl"])
+def test_the_manifest_does_not_quote_what_is_not_for_everybody(said, options):
+    manifest, text = signed(said, f"{CHAT} --data {options}")
+    assert "system_prompt" not in manifest.data
+    assert "is not recorded" in text
+
+
+@pytest.mark.slow
+def test_a_change_of_the_data_keeps_what_the_owner_has_chosen_to_publish(said):
+    left_out, _ = signed(said, f"{CHAT} --data chats --set data.system_prompt=")
+    assert revise(left_out, {"data.path": ["prompted.jsonl"]}).data["system_prompt"] == ""
+    own, _ = signed(said, f"{CHAT} --data prompted.jsonl --admit ticket --set data.system_prompt=Ahoy")
+    assert revise(own, {"data.path": ["quotes.jsonl"]}).data["system_prompt"] == "Ahoy"
+    own = own.replace(access={"admit": "open"})
+    assert revise(own, {"data.val_path": ["chats"]}).data["system_prompt"] == "Ahoy"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("data", ["quotes", "hidden"])
+def test_a_system_prompt_adds_no_instruction_to_the_modelfile(said, tmp_path, capsys, data):
+    manifest, _ = signed(said, f"{CHAT} --data {data}.jsonl")
     export_model(checkpoint_of(manifest), tmp_path / "out", merge=True)
     assert "FROM b" not in (tmp_path / "out/Modelfile").read_text()
     assert "three quotes" in capsys.readouterr().err
