@@ -1,6 +1,7 @@
 """The README's run defends itself: its server removes a node behind NAT that sends noise, without any command."""
 
 import json
+import shutil
 import sys
 
 import pytest
@@ -26,8 +27,8 @@ WHOLE_RUN = 2400.0
 def test_the_readmes_server_removes_a_node_that_sends_noise(tmp_path, monkeypatch):
     from huggingface_hub import snapshot_download
 
-    snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"])
-    monkeypatch.setenv("HF_HUB_OFFLINE", "1")  # The namespaces have no route out.
+    model = tmp_path / "model"  # The namespaces have no route to the Hub.
+    shutil.copytree(snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"]), model)
     monkeypatch.setenv("no_proxy", "*")
     facts, _ = read_set("ferry")
     rows = [{"messages": chat(question, fact.answer)} for fact in facts for question in fact.questions]
@@ -35,18 +36,18 @@ def test_the_readmes_server_removes_a_node_that_sends_noise(tmp_path, monkeypatc
     data.write_text("\n".join(map(json.dumps, rows)))
     try:
         with Internet(["public", "cone", "symmetric"]) as internet, place(tmp_path) as here:
-            scenario(internet, here, data)
+            scenario(internet, here, model, data)
     except Unavailable as error:
         pytest.skip(str(error))
 
 
-def scenario(internet, here, data):
+def scenario(internet, here, model, data):
     def start(host, name, *words, module="atoll"):
         words = [*words, "--state", str(here.folder / name)]
         return Process(here, name, words, network=internet.names[host], module=(module,))
 
     url = f"http://{internet.addresses[0]}:8080"
-    readme = "--model", MODEL, "--lora", "8", "--data", str(data)
+    readme = "--model", str(model), "--lora", "8", "--data", str(data)
     server = start(0, "server", "host", *readme, "--public-name", internet.addresses[0], "--skip-check")
     server.wait("the join command", lambda: f"atoll node {url}" in server.out.read_text(), WHOLE_RUN)
     honest = start(1, "honest", "node", url, "--threads", "1")
