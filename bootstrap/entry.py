@@ -26,7 +26,7 @@ from atoll.monitoring.options import LOOPBACK, WatchOptions, url_of
 from atoll.monitoring.options import listen as listen_for_page
 from atoll.monitoring.service import Watch
 from atoll.protocol.base.disk import replace_file
-from atoll.protocol.base.errors import DataChanged, DataError, ResourceError, WrongRun
+from atoll.protocol.base.errors import DataChanged, DataError, ResourceError, UsageError, WrongRun
 from atoll.protocol.base.event_log import EVENT_FILE, EventLog
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.rates import UNCAPPED, Caps
@@ -148,6 +148,8 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
     for text in options.listen:
         Multiaddr.parse(text, listen=True)
     paths, first = options.share_data, run.manifest
+    if first.access.admit == "earned" and options.archive is None:
+        raise UsageError('with access.admit = "earned", a server must see who trains; add --archive')
     check_folder(run.folder, first)
     phases = PhaseLog(first, Ed25519Signer.generate())
     with contextlib.suppress(OSError):  # An unusable folder is reported when it is locked.
@@ -204,6 +206,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         from atoll.monitoring.stored import stored_results
         from atoll.protocol.archive.results import serve_results
         from atoll.protocol.archive.stated_license import serve_license
+        from atoll.protocol.audit.gate import Gate
         from atoll.protocol.audit.keeper import AuditKeeper
         from atoll.protocol.membership.admission import TicketAdmission, open_admission
         from atoll.protocol.phases.disks import FolderDisks
@@ -282,6 +285,9 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         for line in () if options.as_json else roles.notes:
             _say(line)
         disk = DiskWatch(gossip, run.folder, None if options.archive is None else options.archive.budget, warn)
+        gate = None
+        if first.access.admit == "earned" and isinstance(transport.admission, TicketAdmission):
+            gate = Gate(transport.admission, audits, roles.attendance)
         watching = watch.running(
             transport,
             signer,
@@ -297,6 +303,7 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             permission=partial(permission_expiry, run.folder, options.archive, first, signer),
             own_address=own.current,
             audit_book=audits.book,
+            seats=lambda: None if gate is None else gate.seats,
         )
         await stack.enter_async_context(watching)
         if _only_here(transport.addresses()) and not _only_here(list(options.listen)):
@@ -323,12 +330,14 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             )
         duties: list[Awaitable[object]] = [serving, _progress(transport, log), later.watch.run(), stop.wait()]
         duties.append(disk.run())
+        if gate is not None:
+            duties.append(gate.run())
         duties += [_follow_address(gossip, own, address, options, log), _report_lost(transport, phases, own, log)]
         relay = None
         if options.relay_rate is not None:
             from .relay import Relay
 
-            admission, has_tickets = transport.admission, run.manifest.access.admit == "ticket"
+            admission, has_tickets = transport.admission, run.manifest.access.has_tickets
             relay = Relay(
                 transport, admission.admits, options.relay_rate, log.write,
                 is_guest=lambda peer: has_tickets and admission.allows(peer, "sync/1"),
@@ -586,7 +595,7 @@ def _invitation(manifest: Manifest, address: str, file: Path | None, *, is_shari
         f"training begins when {begins} {'nodes are' if begins > 1 else 'node is'} there",
         f"to join: atoll node {address}{text}",
     ]
-    if manifest.access.admit == "ticket":
+    if manifest.access.has_tickets:
         return [lines[0], f"to invite a volunteer: atoll ticket issue {address} --key KEYFILE"]
     if manifest.model.get("source") == "module":
         lines[-1] = f'to join, in the training script: atoll.join("{address}", model)'

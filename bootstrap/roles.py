@@ -11,12 +11,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import atoll
+from atoll.protocol.audit.gate import Attendance
 from atoll.protocol.base.errors import AtollError, NetworkError, VersionError
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.libp2p.peers.peer_cache import PeerBook
 from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.membership.clock_skew import ClockWatch
+from atoll.protocol.membership.directory import CANDIDATE_STATES
 from atoll.protocol.membership.names import NameBook
 from atoll.protocol.phases.disks import FolderDisks
 from atoll.protocol.phases.gossip import PhaseGossip
@@ -83,6 +85,17 @@ class Roles:
             raise NetworkError(message)
         self.warn(message)
         await asyncio.Event().wait()
+
+    async def attendance(self) -> Attendance:
+        """Return who trains, going by the archive. Between two phases, that is nobody."""
+        if self.archive is None or not self.archive.archives:
+            return Attendance((), None)
+        archive = self.archive.archives[0]  # A run with stages cannot be audited.
+        nodes = [peer for peer, record in archive.records.items() if record.state in CANDIDATE_STATES]
+        with contextlib.suppress(AtollError, OSError):  # The archive itself reports a damaged store.
+            commit = await self.gossip.transport.offload(archive.store.commit, archive.head.id)
+            return Attendance(nodes, None if commit is None else commit.body)
+        return Attendance(nodes, None)
 
     async def restorable(self) -> list[tuple[int, int]]:
         """Return the ranges of outer steps to which the archive can rewind the run."""

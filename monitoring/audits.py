@@ -6,6 +6,7 @@ import msgspec
 
 from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.audit.records import Activity, TrackRecord
+from atoll.protocol.membership.newcomers import Seats
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.tables.audit_section import AUDIT_PROTOCOL
@@ -31,6 +32,8 @@ class Audits(msgspec.Struct, frozen=True):
     """Its obstacle is fit for a public page."""
     active_at: float | None = None
     """The Unix time of the present auditor's last report, if it has made one."""
+    seats: Seats | None = None
+    """Only a server knows them, in a run whose seats are earned."""
 
     @property
     def is_used(self) -> bool:
@@ -48,7 +51,7 @@ class Audits(msgspec.Struct, frozen=True):
         return self.records[peer].credited(tokens) if peer in self.records else tokens
 
 
-def audits_of(book: AuditBook, phase: Phase, *, is_known: bool = True) -> Audits:
+def audits_of(book: AuditBook, phase: Phase, *, is_known: bool = True, seats: Seats | None = None) -> Audits:
     """Return what a book says in the run's newest phase."""
     manifest = phase.manifest
     records = book.records(phase)
@@ -66,6 +69,7 @@ def audits_of(book: AuditBook, phase: Phase, *, is_known: bool = True) -> Audits
         named_at={signed.subject: signed.serial / 1000 for signed in book.all() if signed.subject in named},
         activity=msgspec.structs.replace(book.activity, obstacle=obstacle),
         active_at=book.active_at if has_reported else None,
+        seats=seats,
     )
 
 

@@ -21,6 +21,7 @@ from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.base.shutdown import ending
 from atoll.protocol.membership.admission import TicketAdmission, ticket_state
 from atoll.protocol.membership.names import serve_names
+from atoll.protocol.membership.newcomers import Seats
 from atoll.protocol.membership.server_disks import Forecast, full_disks, own_disk_warning, serve_disk
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.counting.padding import fill_of
@@ -130,6 +131,7 @@ class Watch:
         permission: Callable[[], Expiry | None] = lambda: None,
         own_address: Callable[[], RunAddress] | None = None,
         audit_book: AuditBook | None = None,
+        seats: Callable[[], Seats | None] = lambda: None,
     ) -> AsyncIterator[None]:
         """Monitor the run for the duration of the block. A failure of the monitoring only causes a warning.
 
@@ -151,6 +153,7 @@ class Watch:
             permission: Reads when a server's delegation expires, if it has one.
             own_address: Returns what has become of ``address``, for a server whose router can get another one.
             audit_book: The auditor's records, which the caller keeps up to date.
+            seats: Returns the state of a server's gate, in a run whose seats are earned.
         """
         options, run = self._options, RunAddress.parse(address)
         options.recruiting.check(manifest)
@@ -243,7 +246,7 @@ class Watch:
             update.expiries = self._expiries
             update.address = str(current_address())
             newest = Phase.first_of(manifest) if phases is None else phases.newest
-            update.audits = audits_of(audit_book or AuditBook(), newest)
+            update.audits = audits_of(audit_book or AuditBook(), newest, seats=seats())
             if is_host:
                 update.timetable = timetable_of(read_date(folder), newest, signer.peer_id, transport.wall())
             else:
@@ -450,7 +453,7 @@ def published_address(info: RunInfo, run: RunAddress, *, is_server: bool) -> str
     With tickets, the plain address serves the owner and the members, and opens nothing to a stranger. With an access
     list, it would let a stranger look up the members in the DHT.
     """
-    if info.address is None and is_server and info.admit == "ticket":
+    if info.address is None and is_server and info.admit in ("ticket", "earned"):
         return str(run)
     return info.address
 

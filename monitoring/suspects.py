@@ -38,7 +38,7 @@ def removal_of(manifest: Manifest) -> str | None:
     """Return the command that removes the peer whose id is appended to it, or None if the run allows none."""
     if manifest.access.steerable:
         return "atoll run ban ADDRESS --key owner.key"
-    return "atoll ticket revoke ADDRESS --key owner.key" if manifest.access.admit == "ticket" else None
+    return "atoll ticket revoke ADDRESS --key owner.key" if manifest.access.has_tickets else None
 
 
 def pardon_of(peer: str) -> str:

@@ -321,6 +321,14 @@ def _auditor(facts: Facts) -> Judgement:
     return Finding(f"{text}, or name another.", NAME_AUDITOR)
 
 
+def _locked_out(facts: Facts) -> Judgement:
+    seats = None if facts.view.audits is None else facts.view.audits.seats
+    if seats is None or seats.has_auditor or not seats.waiting:
+        return None
+    text = f"No auditor is working, so no stranger gets a seat, and the line holds {seats.waiting}."
+    return Finding(f"{text} The members train on. Start the auditor, or name another.", NAME_AUDITOR)
+
+
 def _suspects(facts: Facts) -> Judgement:
     present = [row for row in facts.view.suspects if not (row["banned"] or row["removed"])]
     rows = {row["peer"]: row for row in reversed(present) if row["kind"] not in (FAILED_AUDITS, NO_EVIDENCE)}
@@ -447,6 +455,7 @@ CONDITIONS = {
     "suspects": Condition(_suspects, 2 * MINUTE, "A node is suspect", "No suspect is left in the run."),
     "failed_audits": Condition(_failed_audits, 0.0, "A member has failed its audits", "No failed audit needs you now."),
     "auditor": Condition(_auditor, 15 * MINUTE, "The audits have stopped", "The auditor needs no more attention."),
+    "locked_out": Condition(_locked_out, 10 * MINUTE, "Volunteers cannot enter", "Nobody waits for an auditor now."),
     "relay": Condition(_relay, 10 * MINUTE, "The relay is full", "The relay has room again."),
     "traffic": Condition(_traffic, 10 * MINUTE, "The server's traffic is too high", "The traffic fits its budget."),
     "disk": Condition(_disk, MINUTE, "A disk is filling up", "The disks have room again."),

@@ -22,7 +22,7 @@ def export_command(manifest: Manifest, public_address: str | None) -> str:
     """
     if public_address is not None:
         command = f"atoll export {public_address}"
-    elif manifest.access.admit == "ticket":  # A ticket without uses only reads.
+    elif manifest.access.has_tickets:  # A ticket without uses only reads.
         command = f"atoll ticket issue {OWNER} --uses 0 --expires 1d > reader && atoll export @reader"
     else:  # An access list refuses the new identity of an export.
         command = f"atoll export {STATE_FOLDER}"

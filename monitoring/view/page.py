@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from atoll.protocol.membership.newcomers import Seats
 from atoll.protocol.rules.shares import LIMITS
 from atoll.protocol.watch.links import link_fields
 from atoll.protocol.wire.connection import connection_of
@@ -22,7 +23,14 @@ from ..results.publication import shown_publication
 from ..updates import PeerRow, PhaseRow
 from . import judgements
 from .model import LIVE, AbortedRound, CommittedRound, Leader, Loss, MonitorView, RunView
-from .sentences import describe_audits, describe_date, describe_next_round, describe_protection, describe_run_progress
+from .sentences import (
+    describe_audits,
+    describe_date,
+    describe_next_round,
+    describe_protection,
+    describe_run_progress,
+    describe_seats,
+)
 
 VERSIONS = 10
 PHASES = 50
@@ -62,7 +70,14 @@ def audits_json(audits: Audits, names: Mapping[str, str], now: float, *, is_sile
         "last_report_time": audits.active_at,
         "silent": is_silent,
         "error": activity.obstacle or None,
-    }
+    } | _seat_fields(audits.seats)
+
+
+def _seat_fields(seats: Seats | None) -> Json:
+    if seats is None:
+        return {}
+    counts = {"trusted": seats.trusted, "newcomers": seats.newcomers, "waiting": seats.waiting}
+    return {"seats": counts | {"protected": seats.is_protected, "summary": describe_seats(seats)}}
 
 
 def audit_fields(view: RunView, now: float) -> Json:

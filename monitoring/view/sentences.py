@@ -8,6 +8,7 @@ from collections.abc import Mapping
 
 from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
 from atoll.protocol.base.units import format_duration, format_progress, several
+from atoll.protocol.membership.newcomers import Seats
 from atoll.protocol.wire.ticket import format_time
 
 from ..audits import Audits
@@ -135,6 +136,19 @@ def describe_audits(audits: Audits, names: Mapping[str, str], now: float, *, is_
     if not audits.is_known:
         return f"{subject} Its records are not available here, so failed audits are not shown."
     return " ".join([subject, *_describe_activity(audits, now, is_silent=is_silent)])
+
+
+def describe_seats(seats: Seats) -> str:
+    """Return the sentences that tell a visitor how a stranger gets a seat, and whether the run is protected."""
+    sentences = [
+        "Anybody can join. Newcomers enter a few at a time, and are trusted once an audit has confirmed their work.",
+        f"Trusted nodes: {seats.trusted}. Newcomers: {seats.newcomers}. Waiting: {seats.waiting}.",
+    ]
+    if not seats.is_protected:
+        sentences.append("The run is unprotected until its newcomers have passed, because too few trusted nodes train.")
+    if not seats.has_auditor:
+        sentences.append("No auditor is working, so nobody new enters unless the run lacks a quorum.")
+    return " ".join(sentences)
 
 
 def _describe_activity(audits: Audits, now: float, *, is_silent: bool) -> list[str]:

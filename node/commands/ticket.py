@@ -86,6 +86,9 @@ def issue(
         int,
         option("--speed", "Give up to N times the median node's weight. Only for nodes that you trust.", min=1),
     ] = 1,
+    public: Annotated[
+        bool, option("--public", "Make the invitation that the page publishes in a run with --admit earned.")
+    ] = False,
 ) -> int:
     """Issue a ticket, and print the invitation with which a volunteer joins.
 
@@ -103,6 +106,10 @@ def issue(
     label = repair_text(label).strip()
     if uses > MAX_USES:
         raise UsageError(f"a ticket admits at most {MAX_USES} identities, found --uses {uses}; issue several tickets")
+    if public and (speed > 1 or uses != 1):
+        raise UsageError(f"a public ticket has {MAX_USES} uses and no speed; leave out --uses and --speed")
+    if public:
+        uses = MAX_USES
     if speed > 1 and not uses:
         raise UsageError("--speed has no effect with --uses 0, which only allows reading; leave out one of them")
     if len(label) > MAX_LABEL or not is_printable(label):
@@ -111,7 +118,7 @@ def issue(
         address,
         key,
         timeout,
-        lambda office: office.issue(uses=uses, seconds=seconds, label=label, speed=speed),
+        lambda office: office.issue(uses=uses, seconds=seconds, label=label, speed=speed, is_public=public),
         quiet=json,
         with_names=False,
     )

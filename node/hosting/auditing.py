@@ -82,11 +82,13 @@ class AuditStatus:
         """Return paragraphs for the terminal, each a sentence that commands may follow. ``key`` is quoted."""
         manifest = self.manifest
         blocks = [[f"Audits: {self.describe()}."]]
+        if manifest.access.admit == "earned" and not manifest.audit.auditor:
+            blocks.append(["Until the run has an auditor, strangers get only the seats that its quorum needs."])
         if is_brief or not manifest.access.steerable:
             return blocks
         command = f"atoll run audit {address} --key {key}"
         is_possible = manifest.protocol >= AUDIT_PROTOCOL and not manifest.audit_obstacle
-        if manifest.removes_failed:
+        if manifest.removes_failed and manifest.access.admit != "earned":
             blocks.append(["Members that keep failing are removed. To only name them:", f"{command} --no-remove"])
         elif is_possible and not (manifest.audit.auditor or self.no_observer):
             blocks.append(["To let this server audit:", f"{command} --auditor {self.observer}"])

@@ -266,6 +266,18 @@ class HostFolder:
         address = RunAddress(manifest.run_id, [f"/ip4/127.0.0.1/tcp/{PORT}/p2p/{own}"], invitation)
         self.write(self.guest_invitation.name, f"{address.with_secret()}\n", is_secret=True)
 
+    @property
+    def public_invitation(self) -> Path:
+        """The invitation that the page publishes in a run whose seats are earned."""
+        return self.path / "public.invitation"
+
+    def invite_strangers(self, manifest: Manifest, key: Path) -> None:
+        """Sign :attr:`public_invitation` with the owner's key. Its address is a placeholder."""
+        own = self.peer_id()
+        invitation = Invitation.public(manifest.run_id, load_identity(key), [own])
+        address = RunAddress(manifest.run_id, [f"/ip4/127.0.0.1/tcp/{PORT}/p2p/{own}"], invitation)
+        self.write(self.public_invitation.name, f"{address.with_secret()}\n")
+
     def newest_phase(self) -> Phase:
         """Return the newest phase that the bootstrap peer has stored."""
         return PhaseLog.read(self.path, load_signed(self.manifest), Ed25519Signer.generate()).newest

@@ -18,6 +18,7 @@ from atoll.protocol.sync.files import fetch_file
 from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.address import Multiaddr, RunAddress
+from atoll.protocol.wire.ticket import is_public
 from atoll.protocol.wire.transport import PeerId
 
 from .folder import HostFolder
@@ -73,12 +74,13 @@ async def copy_run(
 
 
 def _check_admission(manifest: Manifest, address: RunAddress, own: str) -> None:
-    if manifest.access.admit == "ticket" and not manifest.access.steerable:
+    if manifest.access.has_tickets and not manifest.access.steerable:
         raise UsageError(
             f"the run {manifest.name} has tickets and cannot be steered, so its nodes cannot admit a new server; copy "
             "its manifest here, and name each server in the other's --peer"
         )
-    if manifest.access.admit == "ticket" and address.invitation is None:
+    is_invited = address.invitation is not None and not is_public(address.invitation.ticket, address.run_id)
+    if manifest.access.has_tickets and not is_invited:
         raise UsageError(
             f"the run {manifest.name} admits only peers with a ticket; give --join an invitation from "
             "`atoll ticket issue`, which this server's observer will use"

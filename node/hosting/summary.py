@@ -149,7 +149,7 @@ class Summary:
         # A router that gives the peers' port another number may do so with the page's too.
         ports = [Multiaddr.parse(text, listen=True).port for text in self.options.listen_addresses]
         has_known_port = self.options.has_tunnel or self.options.upnp or self.public.port in ports
-        is_enough = self.manifest.access.admit == "open" or bool(self.options.invitation)
+        is_enough = self.manifest.access.admit in ("open", "earned") or bool(self.options.invitation)
         if not (is_public and has_known_port and is_enough):
             return str(fields["join"])
         return join_command(self.manifest, fields["url"].rstrip("/"), is_data_shared=True)
@@ -193,13 +193,16 @@ class Summary:
         """Return the blocks on what the owner has to sign, and on what the server will and will not do."""
         address = fields["address"]
         blocks = []
-        if self.manifest.access.admit == "ticket":
+        if self.manifest.access.has_tickets:
             is_run_here = is_brief and self.key is not None
             run = shlex.quote(f"@{self.folder.path / 'address'}") if is_run_here else address
-            blocks.append(["To make an invitation:", f"atoll ticket issue {run} --key {self._key}"])
+            what = "To make an invitation:"
+            if self.manifest.access.admit == "earned":
+                what = "Strangers wait for a seat. To invite your own nodes and your friends, who are trusted at once:"
+            blocks.append([what, f"atoll ticket issue {run} --key {self._key}"])
         if fields["sign"]:
             blocks.append(["For the run to use this server, the owner signs:", fields["sign"]])
-            if self.manifest.access.admit == "ticket" and self.manifest.protocol < GRANTERS_PROTOCOL:
+            if self.manifest.access.has_tickets and self.manifest.protocol < GRANTERS_PROTOCOL:
                 blocks.append(["Below protocol 5, it accepts only the invitations that are issued for its address."])
         elif self.options.peer and not self.manifest.access.steerable:
             blocks.append(["This run cannot be steered. A node uses this server once it starts with the new address."])
@@ -220,7 +223,7 @@ class Summary:
             if self.options.on_checkpoint:
                 lost += " and no --on-checkpoint"
             blocks.append([f"There is no observer, and so {lost}: {self.no_observer}."])
-        elif self.manifest.access.admit == "ticket" and not self.folder.invitation.exists():
+        elif self.manifest.access.has_tickets and not self.folder.invitation.exists():
             issue = f"atoll ticket issue {address} --key owner.key --label observer --expires 10y"
             blocks.append(["The observer waits for a ticket:", self._piped(issue, self.folder.invitation)])
         return blocks
@@ -277,7 +280,7 @@ class Summary:
         return f"atoll run set {RunAddress(address.run_id, others or given)} --key {self._key} --peer {everyone}"
 
     def _entry(self, address: str) -> str:
-        return "INVITATION" if self.manifest.access.admit == "ticket" else address
+        return "INVITATION" if self.manifest.access.has_tickets else address
 
     def _piped(self, command: str, file: Path) -> str:
         return f"{command} | ssh {self._login} {shlex.quote(f'umask 077; cat > {shlex.quote(str(file))}')}"

@@ -78,7 +78,7 @@ def ask(page: str) -> ShownRun:
         )
     address = _parsed(page, answer.address)
     shortcut = _shortcut(httpx2.URL(page), answer.listener, address) if connection.is_local else None
-    return ShownRun(address, has_tickets=answer.admit == "ticket", shortcut=shortcut)
+    return ShownRun(address, has_tickets=answer.admit in ("ticket", "earned"), shortcut=shortcut)
 
 
 def _shortcut(page: httpx2.URL, listener: str | None, run: RunAddress) -> str | None:

@@ -14,6 +14,7 @@ from atoll.protocol.base.errors import Lack
 from atoll.protocol.base.event_log import is_missing
 from atoll.protocol.base.units import format_count, format_duration, human_bytes
 from atoll.protocol.base.units import several as several
+from atoll.protocol.wire.ticket import LATEST
 
 from .divergence import describe_divergence
 from .join_diagnostics import in_words
@@ -181,7 +182,15 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         return _describe_audit(event, of)
     if kind == "audited":
         return _describe_audited(event)
+    if kind == "queued":
+        return _describe_place(event)
+    if kind == "seat":
+        return (
+            f"{short(event.get('from'))} {'gets a' if event.get('held') else 'loses its'} seat: {event.get('reason')}"
+        )
     if kind == "ticket":
+        if float(event.get("expires") or 0) >= LATEST:
+            return f"admitted with ticket {event.get('ticket')}"
         days = (float(event.get("expires") or 0) - float(event.get("t") or 0)) / 86400
         left = f"{days:.0f} days" if days >= 2 else f"{24 * days:.1f} hours"
         return f"admitted with ticket {event.get('ticket')}, which expires in {left}"
@@ -210,6 +219,13 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
     if kind == "exit":
         return f"exiting: {event.get('reason') or 'done'}"
     return None
+
+
+def _describe_place(event: dict[str, Any]) -> str:
+    place = f"place {event.get('place')} of {event.get('length')}" if event.get("place") else "no place in line yet"
+    seconds = event.get("seconds")
+    wait = f"perhaps {format_duration(max(round(seconds), 60))}" if seconds else "no estimate yet"
+    return f"waiting for a seat ({place}, {wait}): {event.get('reason')}. This node starts by itself when it gets one"
 
 
 def _describe_audit(event: dict[str, Any], of: Any) -> str:

@@ -189,7 +189,7 @@ class RunClient:
         transport = self._transport
         # A server also answers a peer that it does not admit, but without the records.
         is_listed = phase.manifest.admits(transport.peer_id, transport.passes) or transport.peer_id == phase.first.owner
-        may_read = is_listed and (self._has_ticket or phase.manifest.access.admit != "ticket")
+        may_read = is_listed and (self._has_ticket or not phase.manifest.access.has_tickets)
 
         async def ask(server: PeerId) -> None:
             with contextlib.suppress(TimeoutError):
@@ -268,7 +268,7 @@ class RunClient:
             if owner.peer_id != manifest.owner:
                 return  # The caller reports the wrong key.
             invitation = Invitation.issue(address.run_id, owner, address.peer_ids, uses=0, expires=LATEST)
-        if manifest.access.admit == "ticket":
+        if manifest.access.has_tickets:
             with contextlib.suppress(NetworkError):  # The phases say which bootstrap peers check tickets.
                 await self.phases(timeout)
         await open_admission(
@@ -304,7 +304,7 @@ class RunClient:
             if records or is_stopped or (census is not None and any(census.records)):
                 break
             self._transport.admission.check()
-            if manifest is not None and manifest.access.admit == "ticket" and not self._has_ticket:
+            if manifest is not None and manifest.access.has_tickets and not self._has_ticket:
                 raise refusal_of("missing", manifest, None)
             if time.monotonic() > deadline:
                 raise NetworkError(

@@ -23,7 +23,7 @@ from atoll.protocol.pipeline.census import read_records
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Signer, load_identity
-from atoll.protocol.wire.ticket import LATEST, Entry, Invitation, make_issue, make_revocation
+from atoll.protocol.wire.ticket import LATEST, Entry, Invitation, Ticket, make_issue, make_revocation, public_secret
 
 from .drafts.protection import unchecked_speed
 from .drafts.unused_settings import unused_speed
@@ -47,13 +47,19 @@ class TicketOffice:
     lifetime: Callable[[], Awaitable[float]] | None = None
     """Returns the seconds for which a ticket lasts by default."""
 
-    async def issue(self, *, uses: int, seconds: float | None, label: str, speed: int = 1) -> Row:
+    async def issue(
+        self, *, uses: int, seconds: float | None, label: str, speed: int = 1, is_public: bool = False
+    ) -> Row:
         """Issue a ticket that lasts ``seconds`` or else outlasts the run, and return its row with the invitation.
 
         Raises:
             UsageError: The run has too many tickets, or cannot have allowances and ``speed`` is above 1.
             NetworkError: No bootstrap peer stored the ticket.
         """
+        if is_public and self.manifest.access.admit != "earned":
+            raise UsageError(
+                "only a run with --admit earned has public tickets; give --uses in place of --public"
+            )
         # A steerable run may get allowances in a later phase, and all its nodes can read such a ticket.
         if speed > 1 and not (self.manifest.round.is_guarded or self.manifest.access.steerable):
             raise UsageError(
@@ -63,8 +69,8 @@ class TicketOffice:
         max_speed = self.manifest.most_speed
         if speed > max_speed:
             raise UsageError(f"--speed: a run with protocol {self.manifest.protocol} allows at most {max_speed}")
-        taken = sum(2 + (page.ticket.uses if page.ticket else 0) for page in self.admission.book.pages.values())
-        if taken + uses + 2 > MAX_ENTRIES:
+        taken = sum(2 + self._entries_of(page.ticket) for page in self.admission.book.pages.values())
+        if taken + (2 * uses if is_public else uses) + 2 > MAX_ENTRIES:
             raise UsageError(
                 f"a run's tickets and their uses are limited to {MAX_ENTRIES:,} entries, and {taken:,} are taken; "
                 "lower --uses, or start a new run"
@@ -73,12 +79,19 @@ class TicketOffice:
             seconds = UNKNOWN_END if self.lifetime is None else await self.lifetime()
         run_id, now = self.manifest.run_id, self.admission.now()
         expires = min(round(now + seconds), LATEST)
+        secret = public_secret(run_id, expires) if is_public else None
         invitation = Invitation.issue(
-            run_id, self.owner, self.address.peer_ids, uses=uses, expires=expires, speed=speed
+            run_id, self.owner, self.address.peer_ids, uses=uses, expires=expires, speed=speed, secret=secret
         )
         await self._publish(make_issue(run_id, self.owner, invitation.ticket, int(now), label))
         text = RunAddress(run_id, self.address.peers, invitation).with_secret()
         return self._row(invitation.ticket.id) | {"invitation": text, "warnings": self._speed_warnings(speed)}
+
+    def _entries_of(self, ticket: Ticket | None) -> int:
+        """Return the most entries that a ticket's uses can take. A public one's have a tenure beside each badge."""
+        if ticket is None:
+            return 0
+        return 2 * ticket.uses if self.admission.book.is_public(ticket) else ticket.uses
 
     def _speed_warnings(self, speed: int) -> list[str]:
         if unused := unused_speed(self.manifest, speed):

@@ -121,6 +121,8 @@ def plan_audits(found: Prediction, given: RunSettings, observer: Observer, is_wa
     if "audit.auditor" in given.values and is_wanted is not None:
         raise UsageError("--audit, --no-audit and audit.auditor all choose the auditor; give only one of them")
     obstacle = _obstacle(found, given)
+    if obstacle and given.values.get("access.admit") == "earned":
+        raise UsageError(f"--admit earned needs audits, and {cannot_be_audited(obstacle)}; use --admit ticket")
     if obstacle and (is_wanted or is_named):
         raise UsageError(f"{cannot_be_audited(obstacle)}; leave out {'--audit' if is_wanted else 'audit.auditor'}")
     if obstacle:

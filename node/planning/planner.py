@@ -486,7 +486,8 @@ def budgets_for(options: PlanOptions, given: RunSettings, shape: ModelShape, epo
     fixed = given_settings.fixed(given)
     model = given.model.model
     job = _job(options, given, shape, _machines(options))
-    if given.values.get("access.admit") == "ticket" and "max_group" not in fixed and job.nodes > MAX_TICKET_GROUP * 0.8:
+    has_tickets = given.values.get("access.admit") in ("ticket", "earned")
+    if has_tickets and "max_group" not in fixed and job.nodes > MAX_TICKET_GROUP * 0.8:
         fixed["max_group"] = MAX_TICKET_GROUP
     may_cut = can_be_cut(model, given.model.lora)
     if not may_cut and fixed.get("stages", 1) > 1:

@@ -71,7 +71,7 @@ def planned_size(found: Prediction, given: RunSettings) -> RunSize:
         checkpoint_every=values.get("state.checkpoint_every", Manifest.SUGGESTED["state"]["checkpoint_every"]),
         fragments=settings.fragments,
         stages=settings.stages,
-        has_tickets=values.get("access.admit") == "ticket",
+        has_tickets=values.get("access.admit") in ("ticket", "earned"),
         is_steerable=values.get("access.steerable", given.allows("access.steerable")),
         is_audited=found.job.is_audited,
     )

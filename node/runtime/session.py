@@ -290,10 +290,11 @@ async def open_session(
                     # The saved changes may end with a lifted ban, and a server can be asked only once it is dialled.
                     await fetch_phases(transport, phases, ())  # This dials the servers that the owner has added.
                     await transport.first_answers(servers, NEWS_WITHIN)
-                if first.access.admit == "ticket":
+                if first.access.has_tickets:
                     await fetch_phases(transport, phases, servers, NEWS_WITHIN)
+            admitted_as: Role = "observer" if is_observer and role == "member" else role
             await open_admission(
-                transport, signer, first, role, run.peer_ids, invitation=run.invitation, folder=folder,
+                transport, signer, first, admitted_as, run.peer_ids, invitation=run.invitation, folder=folder,
                 events=log.write, timeout=timeout,
             )  # fmt: skip
             gossip = PhaseGossip(transport, phases, disks, bootstrap=run.peer_ids, events=log.write)

@@ -71,7 +71,7 @@ class RunSize:
             checkpoint_every=manifest.state.checkpoint_every,
             fragments=manifest.round.fragments,
             stages=manifest.stages.count,
-            has_tickets=manifest.access.admit == "ticket",
+            has_tickets=manifest.access.has_tickets,
             is_steerable=manifest.access.steerable,
             exact=manifest.state.exact,
             is_audited=bool(manifest.audit.auditor),

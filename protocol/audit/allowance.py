@@ -10,6 +10,8 @@ from atoll.protocol.wire.messages import Body
 
 SHARE = 0.02
 """The share of each round's tokens that the auditor earns."""
+WAITING_SHARE = 0.125
+"""That share while strangers wait for a seat, each of whom needs an audit of an earlier one."""
 ADVANCE = 0.005
 """The share of the remaining run that it may spend at once when it starts, because nobody has been audited then."""
 FEWEST_NODES = 8
@@ -39,10 +41,11 @@ class Allowance:
             rounds_left = (manifest.regular_steps - outer_step) / manifest.round.fragments
             self._tokens = min(ADVANCE * max(rounds_left, 0), MOST_ROUNDS) * manifest.round_tokens
 
-    def earn(self, manifest: Manifest, body: Body) -> None:
+    def earn(self, manifest: Manifest, body: Body, *, has_waiting: bool = False) -> None:
         """Add a commit's share."""
+        share = WAITING_SHARE if has_waiting else SHARE
         tokens = _round_tokens(manifest, body)
-        earned = (self._tokens or 0) + SHARE * tokens / manifest.round.fragments
+        earned = (self._tokens or 0) + share * tokens / manifest.round.fragments
         self._tokens = min(earned, max(MOST_ROUNDS * tokens, self._tokens or 0))
 
     def grant_after_failure(self, manifest: Manifest, body: Body) -> None:

@@ -127,7 +127,8 @@ class Auditor:
             faults = self._samples.add(body, following.cursor)
             if body.chunks:
                 self._rounds.append(_Round(body, position.head, faults))
-                self._allowance.earn(manifest, body)
+                has_waiting = manifest.access.admit == "earned" and self._keeper.waiting > 0
+                self._allowance.earn(manifest, body, has_waiting=has_waiting)
             position = following
 
     # --- auditing

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 from typing import Annotated, Self
 
@@ -51,10 +51,17 @@ class Update(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     """The highest serial of that auditor's records that the sender holds."""
     records: Annotated[list[Signed], msgspec.Meta(max_length=PAGE)]
     """The next records that the receiver lacks, in their order."""
+    waiting: Natural = 0
+    """In a reply, the number of strangers that wait for a seat at this server."""
 
 
 async def fetch_audits(
-    transport: Transport, book: AuditBook, phase: Phase, verifier: Signer, servers: Sequence[PeerId]
+    transport: Transport,
+    book: AuditBook,
+    phase: Phase,
+    verifier: Signer,
+    servers: Sequence[PeerId],
+    on_waiting: Callable[[int], None] = lambda count: None,
 ) -> bool:
     """Exchange records with the bootstrap peers, and return whether any of them has answered."""
 
@@ -65,6 +72,7 @@ async def fetch_audits(
             for _ in range(MAX_PAGES):
                 request = encode(Update(auditor, book.serial_of(auditor), lacking[:PAGE]))
                 reply = await ask(transport, server, PROTOCOL, request, Update, limit=LIMIT, timeout=PATIENCE)
+                on_waiting(reply.waiting)
                 has_news = book.add(reply.records, phase, verifier)
                 lacking = book.after(auditor, reply.serial) if reply.auditor == auditor else []
                 if not lacking and not (has_news and len(reply.records) == PAGE):
@@ -117,6 +125,8 @@ class AuditKeeper:
         self.book = AuditBook()
         self.has_asked = False
         """Whether a bootstrap peer has answered in this phase, so that the book holds what the run knows."""
+        self.waiting = 0
+        """The strangers that wait for a seat. A server's gate sets it, and other peers hear it from the servers."""
         self._signer = signer
         self._disks = disks
         self._is_bootstrap = is_bootstrap
@@ -202,7 +212,11 @@ class AuditKeeper:
 
     async def _exchange(self) -> None:
         phase = self._log.newest
-        has_answer = await fetch_audits(self._transport, self.book, phase, self._signer, self.gossip.bootstrap)
+        counts = [0]
+        servers = self.gossip.bootstrap
+        has_answer = await fetch_audits(self._transport, self.book, phase, self._signer, servers, counts.append)
+        if not self._is_bootstrap:
+            self.waiting = max(counts)
         if has_answer and phase is self._log.newest:
             self.has_asked = True
 
@@ -219,7 +233,7 @@ class AuditKeeper:
         may_read = is_admitted and admission.allows(peer, "credits/1")
         if not may_read and peer not in admission.dismissed:  # A removed node has to learn why.
             records = []
-        return encode(Update(auditor, self.book.serial_of(auditor), records))
+        return encode(Update(auditor, self.book.serial_of(auditor), records, self.waiting))
 
     async def _act(self) -> None:
         """Enforce the book, log what is new in it, and store it."""

@@ -157,7 +157,7 @@ class TicketRefused(NetworkError):
     """The run admits peers by ticket, and this peer has none that it accepts."""
 
     reason = ""
-    """``missing``, ``foreign``, ``revoked``, ``expired`` or ``overused``, in the process that was refused."""
+    """``missing``, ``foreign``, ``revoked``, ``expired``, ``overused`` or ``lapsed``, in the refused process."""
 
 
 class Banned(NetworkError):

@@ -450,7 +450,7 @@ class Peer:
             spawn(self._reporter.run())
             spawn(self.guide.keep())
             spawn(self.clock.run())
-            if self.manifest.access.admit == "ticket" or self.manifest.audit.auditor:
+            if self.manifest.access.has_tickets or self.manifest.audit.auditor:
                 spawn(self._stop_when_refused())
             self._hold_ups.start()
             await asyncio.wait([spawn(self._loop.run(), name="peer")])

@@ -24,6 +24,7 @@ from atoll.protocol.base.errors import (
     StreamClosed,
     TransportError,
 )
+from atoll.protocol.base.printable import printable
 from atoll.protocol.base.refusal_log import Events, Refusals
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.stages import without_stage
@@ -31,33 +32,38 @@ from atoll.protocol.wire.box import open_pass
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.ticket import (
+    MAX_SERIAL,
     Badge,
     Claim,
     Entry,
     Invitation,
+    Tenure,
     Ticket,
     is_genuine,
     make_claim,
+    make_tenure,
 )
 from atoll.protocol.wire.transport import DHT_READ, PUBLIC, Admission, PeerId, Standing, Stream, Transport
 
 from .lobby import Lobby
-from .ticket_acceptor import TicketAcceptor
+from .ticket_acceptor import SeatGate, TicketAcceptor
 from .ticket_book import Reason, TicketBook
 from .ticket_exchange import (
     PATIENCE,
     PROTOCOL,
     Answer,
     Hello,
+    Waiting,
     receive,
     receive_lacking,
+    receive_reply,
     send,
     send_keys,
     send_lacking,
 )
 from .ticket_file import TicketFile, TicketSaver
 from .ticket_guests import Guests
-from .ticket_refusals import REFUSAL_TEXTS
+from .ticket_refusals import REFUSAL_TEXTS, lapse_of, no_observers
 from .ticket_refusals import refusal_of as refusal_of
 
 READ_ONLY = frozenset(
@@ -74,9 +80,14 @@ PAUSE = 0.2
 """The minimum seconds between two comparisons."""
 INTRODUCED_FOR = 60.0
 """Seconds after which we introduce ourselves to a peer again, in case it has lost its entries."""
+ASK_EVERY = 10.0
+"""Seconds between two requests of a stranger that waits for a seat."""
+REMIND_EVERY = 600.0
+"""The most seconds between two events about its place in line."""
 
-Role = Literal["member", "guest", "bootstrap"]
-"""A member takes one of its ticket's badges. A guest only reads, and takes none. A bootstrap peer needs no ticket."""
+Role = Literal["member", "observer", "guest", "bootstrap"]
+"""A member takes one of its ticket's badges. So does an observer, but not of a public ticket: it can pass no audit.
+A guest only reads, and takes none. A bootstrap peer needs no ticket."""
 
 
 class TicketAdmission(Admission):
@@ -89,7 +100,7 @@ class TicketAdmission(Admission):
         bootstrap_peers: For a bootstrap peer, the others that its operator named. Otherwise those of the run address,
             which count only if this peer's ticket or the owner's transitions name them.
         file: Stores the entries and this peer's badge.
-        events: Receives warnings, and the events ``ticket`` and ``refused``.
+        events: Receives warnings, and the events ``ticket``, ``queued`` and ``refused``.
     """
 
     def __init__(
@@ -104,6 +115,7 @@ class TicketAdmission(Admission):
         admits = partial(manifest.admits, passes=transport.passes)
         super().__init__(admits, (peer for peer in bootstrap_peers if peer != transport.peer_id))
         self._transport = transport
+        self._signer = signer
         self._manifest = manifest
         self._file = file
         self._events = Refusals(events, transport.now)
@@ -120,6 +132,14 @@ class TicketAdmission(Admission):
         self._claim: Claim | None = None
         """This peer's claim, unless it is a bootstrap peer."""
         self._wants_badge = False
+        self._places: list[Waiting] = []
+        """What the bootstrap peers have answered to this stranger's latest requests for a seat."""
+        self._told_place: tuple[tuple[int, str, bool], float] | None = None
+        """The essence of the last event about that, and its time."""
+        self.gate: SeatGate | None = None
+        """On a bootstrap peer, decides which strangers get a seat. Without it, none does."""
+        self.origins: dict[Stream, str] = {}
+        """The IP address of each incoming introduction."""
         self._introduced_at: dict[PeerId, float] = {}
         """When each peer last accepted our ticket."""
         self._lobby = Lobby()
@@ -178,6 +198,24 @@ class TicketAdmission(Admission):
         taken = len(page.badges) if page is not None else 0
         return taken >= ticket.uses or not self._admits(ticket.key)
 
+    def is_expelled(self, peer: str) -> bool:
+        """Return whether a peer is banned or was removed, so that no badge would admit it."""
+        return not super().admits(peer)
+
+    def is_first_granter(self, ticket: Ticket) -> bool:
+        """Return whether this peer has the lowest id of the bootstrap peers that answer and grant a ticket's badges."""
+        since = self._transport.now() - INTRODUCED_FOR
+        answering = [peer for peer in self._trusted_servers if self._introduced_at.get(peer, since) > since]
+        granters = [peer for peer in answering if ticket.names(peer) or peer in self.servers.granters]
+        return all(self._transport.peer_id < peer for peer in granters)
+
+    def set_seat(self, badge: Badge, *, is_held: bool) -> None:
+        """As a bootstrap peer, take the seat of a public ticket's badge, or give it back."""
+        known = self.book.pages[badge.claim.ticket.id].tenures.get(badge.claim.peer)
+        serial = 1 if known is None else known.serial + 1
+        if is_held != (known is None or known.is_held) and serial <= MAX_SERIAL:
+            self.add(make_tenure(self._manifest.first.run_id, self._signer, badge.claim, serial))
+
     def is_genuine(self, item: Claim | Badge) -> bool:
         """Return whether the item's signatures lead back to the run's owner or to a server that the owner signed."""
         return is_genuine(item, self._manifest.first.run_id, self._manifest.owner, self.servers.granters)
@@ -227,6 +265,16 @@ class TicketAdmission(Admission):
     async def handle(
         self, stream: Stream, protocol: str, handler: Callable[[Stream], Awaitable[None]], origin: str = ""
     ) -> None:
+        if protocol == PROTOCOL:
+            self.origins[stream] = origin
+        try:
+            await self._handle(stream, protocol, handler, origin)
+        finally:
+            self.origins.pop(stream, None)
+
+    async def _handle(
+        self, stream: Stream, protocol: str, handler: Callable[[Stream], Awaitable[None]], origin: str
+    ) -> None:
         if not self.allows(stream.peer, protocol):
             stream.abort()
         elif self.standing(stream.peer) is not Standing.APPLICANT:
@@ -259,7 +307,11 @@ class TicketAdmission(Admission):
             self._bootstrap_peers = [peer for peer in self._bootstrap_peers if ticket.names(peer)]
             if self.own_badge is None or self._own_reason() is not None:
                 await self._apply(timeout)
-            self._events("ticket", ticket=ticket.id, expires=ticket.expires, role=role)
+            elif role == "member" and self.book.is_public(ticket):
+                self._wants_badge = True  # Its seat may have lapsed while it was away.
+                await self._apply(timeout)
+            logged_role = "member" if role == "observer" else role
+            self._events("ticket", ticket=ticket.id, expires=ticket.expires, role=logged_role)
         if self.own_badge is not None:
             self.badge = encode(self.own_badge)
         if role != "guest":
@@ -279,6 +331,10 @@ class TicketAdmission(Admission):
         holder = own if self._pass is None else self._pass.box
         if stored is not None and stored.claim.peer == holder:
             has_other_ticket = invitation is not None and invitation.ticket != stored.claim.ticket
+            if invitation is not None and self.book.is_public(invitation.ticket):
+                # A member that starts again with the page's URL must not go to the end of the line.
+                has_ended = self.book.why_ended(stored.claim.ticket, self.now()) is not None
+                has_other_ticket = has_other_ticket and has_ended
             if not has_other_ticket:
                 self.own_badge = stored
                 self._claim = stored.claim
@@ -286,17 +342,23 @@ class TicketAdmission(Admission):
         if invitation is None:
             raise refusal_of("missing", self._manifest, None)
         claim = self._claim = make_claim(self._manifest.first.run_id, invitation, own)
-        self._wants_badge = role == "member"
+        if role == "observer" and self.book.is_public(invitation.ticket):
+            raise no_observers(self._manifest)
+        self._wants_badge = role != "guest"
         has_granter = self.servers.granters or any(map(invitation.ticket.names, self._bootstrap_peers))
         if not (has_granter and self.is_genuine(claim)):
             raise refusal_of("foreign", self._manifest, invitation.ticket)
         return claim
 
     async def _apply(self, timeout: float) -> None:
-        """Ask the bootstrap peers in turn until one accepts or refuses this peer's claim."""
+        """Ask the bootstrap peers in turn until one accepts or refuses this peer's claim.
+
+        A stranger that one of them has put in line waits without a limit, also while none answers.
+        """
         ends = self._transport.now() + timeout
         reasons: dict[PeerId, str] = {}
         while True:
+            self._places.clear()
             for peer in self._trusted_servers:
                 try:
                     await self.introduce(peer, min(timeout, PATIENCE), compare=True)
@@ -309,6 +371,14 @@ class TicketAdmission(Admission):
                     return
             self._note_own_reason()
             self.check()
+            if self._places:
+                self._tell_place(min(self._places, key=lambda waiting: (not waiting.place, waiting.place)))
+            if self._told_place is not None:
+                await asyncio.sleep(ASK_EVERY)
+                continue
+            if self.own_badge is not None and not self._has_lapsed:
+                self._wants_badge = False  # No server answers, and a member needs none to go on.
+                return
             if self._transport.now() >= ends:
                 why = "; ".join(reasons.values()) or "the organiser has removed those that it names"
                 raise NetworkError(
@@ -316,6 +386,18 @@ class TicketAdmission(Admission):
                     "One of them must be running when a ticket is first used"
                 )
             await asyncio.sleep(1.0)
+
+    def _tell_place(self, waiting: Waiting) -> None:
+        now = self._transport.now()
+        essence = waiting.place, waiting.reason, waiting.seconds is None
+        if self._told_place is None or self._told_place[0] != essence or now - self._told_place[1] >= REMIND_EVERY:
+            self._told_place = essence, now
+            reason = printable(waiting.reason)
+            self._events("queued", place=waiting.place, length=waiting.length, seconds=waiting.seconds, reason=reason)
+
+    @property
+    def _has_lapsed(self) -> bool:
+        return self._claim is not None and self.book.lapse_of(self._claim.peer, self._claim.ticket) is not None
 
     def _own_reason(self) -> Reason | None:
         """Return why this peer's own ticket no longer admits it, going by its own entries."""
@@ -334,6 +416,8 @@ class TicketAdmission(Admission):
         reason = reason or self._own_reason()
         if reason is not None:
             self.refuse(refusal_of(reason, self._manifest, self._claim.ticket))
+        elif self.own_badge is not None and self._has_lapsed and not self._wants_badge:
+            self.refuse(lapse_of(self._manifest))
 
     # --- the opener's side
 
@@ -358,7 +442,10 @@ class TicketAdmission(Admission):
             await send(stream, Hello(shown, claim, self._wants_badge, digest))
             # The answer gets some time even if opening the stream has used up the timeout.
             seconds_left = max(began + timeout - self._transport.now(), timeout / 5)
-            answer = await receive(stream, Answer, within=seconds_left)
+            answer = await receive_reply(stream, within=seconds_left)
+            if not isinstance(answer, Answer):
+                self._take_denial(peer, answer)
+                raise PeerUnreachable(f"{peer} says that this peer has no seat")
             self._take_answer(peer, answer)
             if compare and answer.digest:
                 await send_keys(stream, self.book)
@@ -373,6 +460,15 @@ class TicketAdmission(Admission):
             await stream.close()
             if compare:
                 await self._saver.save()
+
+    def _take_denial(self, peer: PeerId, reply: Waiting | Tenure) -> None:
+        """Note a place in line, or the evidence that our seat has lapsed, which a later entry may have overtaken."""
+        if isinstance(reply, Tenure):
+            self.add(reply)
+        elif self._wants_badge and peer in self._trusted_servers:
+            assert self._claim is not None
+            if self.book.is_public(self._claim.ticket):
+                self._places.append(reply)
 
     def _take_answer(self, peer: PeerId, answer: Answer) -> None:
         """Act on the answer to our introduction. Raises :class:`PeerUnreachable` unless both peers are admitted."""
@@ -498,7 +594,7 @@ async def open_admission(
         TicketRefused: The ticket is missing or not accepted.
         NetworkError: No bootstrap peer answered.
     """
-    if manifest.access.admit != "ticket":
+    if not manifest.access.has_tickets:
         transport.admission = Admission(partial(manifest.admits, passes=transport.passes), bootstrap_peers)
     else:
         file = TicketFile(folder, manifest.first.run_id)

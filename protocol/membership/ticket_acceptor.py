@@ -10,16 +10,18 @@ from atoll.protocol.base.refusal_log import Refusals
 from atoll.protocol.wire.box import Pass, remember_box
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import encode
-from atoll.protocol.wire.ticket import Badge, Claim, Entry, Revocation, Ticket, make_badge
+from atoll.protocol.wire.ticket import Badge, Claim, Entry, Revocation, Tenure, Ticket, make_badge
 from atoll.protocol.wire.transport import PeerId, Servers, Stream, Transport
 
 from .lobby import Lobby
+from .newcomers import Wait
 from .ticket_book import Reason, TicketBook
 from .ticket_exchange import (
     FRAME_LIMIT,
     PATIENCE,
     Answer,
     Hello,
+    Waiting,
     receive,
     receive_lacking,
     send,
@@ -31,18 +33,32 @@ from .ticket_guests import Guests
 from .ticket_refusals import REFUSAL_TEXTS
 
 
+class SeatGate(Protocol):
+    """What the acceptor needs of :class:`atoll.protocol.audit.gate.Gate`."""
+
+    def hear(self, peer: str, origin: str) -> None: ...
+    def ask(self, claim: Claim, origin: str) -> Waiting | None: ...
+
+
 class _Admission(Protocol):
     """What the acceptor needs of :class:`.admission.TicketAdmission`."""
 
     book: TicketBook
     servers: Servers
     own_badge: Badge | None
+    gate: SeatGate | None
+    origins: dict[Stream, str]
 
     def now(self) -> float: ...
     def admits(self, peer: str) -> bool: ...
     def is_full(self, ticket: Ticket) -> bool: ...
     def is_genuine(self, item: Claim | Badge) -> bool: ...
     def add(self, entry: Entry) -> None: ...
+    def is_expelled(self, peer: str) -> bool: ...
+    def set_seat(self, badge: Badge, *, is_held: bool) -> None: ...
+
+
+_Judgement = tuple[Reason | Waiting | Tenure | None, Badge | None]
 
 
 class TicketAcceptor:
@@ -74,8 +90,10 @@ class TicketAcceptor:
         """Answer one introduction."""
         try:
             hello = await receive(stream, Hello)
-            reason, badge = self._judge(stream.peer, hello)
-            if reason is not None:
+            reason, badge = self._judge(stream.peer, hello, self._admission.origins.get(stream, ""))
+            if isinstance(reason, Waiting | Tenure):
+                await send(stream, reason)
+            elif reason is not None:
                 await self._send_refusal(stream, hello, reason)
             else:
                 await self._send_acceptance(stream, hello, badge)
@@ -116,7 +134,7 @@ class TicketAcceptor:
     def _wall(self) -> float:
         return max(self._admission.now(), 0.0)
 
-    def _judge(self, peer: PeerId, hello: Hello) -> tuple[Reason | None, Badge | None]:
+    def _judge(self, peer: PeerId, hello: Hello, origin: str) -> _Judgement:
         """Return why a peer is refused, or None and the badge to answer with (docs/spec/tickets.md)."""
         shown = hello.badge if hello.badge is not None else hello.claim
         if isinstance(shown, Pass):
@@ -133,24 +151,41 @@ class TicketAcceptor:
             return reason, None
         if isinstance(shown, Badge):
             self._admission.add(shown)
-            if self._book.has_badge(peer, claim.ticket):
+            if not self._book.has_badge(peer, claim.ticket):
+                return "overused", self._admission.own_badge  # Earlier badges have taken all uses of the ticket.
+            if not self._book.is_public(claim.ticket):
                 return None, self._admission.own_badge
-            return "overused", self._admission.own_badge  # Earlier badges have taken all uses of the ticket.
+            if self._admission.gate is not None:
+                self._admission.gate.hear(peer, origin)
+            if not hello.wants_badge:
+                return self._book.lapse_of(peer, claim.ticket), self._admission.own_badge
         if hello.wants_badge:
-            return self._grant(claim)
+            return self._grant(claim, origin)
         self._guests.add(peer, claim.ticket)
         return None, self._admission.own_badge
 
-    def _grant(self, claim: Claim) -> tuple[Reason | None, Badge | None]:
+    def _grant(self, claim: Claim, origin: str) -> _Judgement:
         """Give a newcomer a badge, or the one that it already has. The result is as in :meth:`_judge`."""
         ticket = claim.ticket
         if not (ticket.names(self._transport.peer_id) or self._transport.peer_id in self._admission.servers.granters):
             return "foreign", None
         page = self._book.pages.get(ticket.id)
-        if page is not None and (held := page.badge_of(claim.peer)) is not None:
+        held = None if page is None else page.badge_of(claim.peer)
+        lapse = self._book.lapse_of(claim.peer, ticket)
+        if held is not None and lapse is None:
             return None, held
-        if self._admission.is_full(ticket):
+        if held is None and self._admission.is_full(ticket):
             return "overused", None
+        if self._book.is_public(ticket):
+            if self._admission.is_expelled(claim.peer):
+                return "overused", None
+            gate = self._admission.gate
+            waiting = Waiting(0, 0, None, Wait.STARTING.value) if gate is None else gate.ask(claim, origin)
+            if waiting is not None:
+                return waiting, None
+        if held is not None:
+            self._admission.set_seat(held, is_held=True)
+            return None, held
         granted = int(1000 * self._wall())
         if page is not None and page.badges:
             # A badge never ranks before a known one, even if this clock is behind that of the other's granter.

@@ -6,7 +6,7 @@ The contents depend only on which entries were added, not on their order, so pee
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -14,7 +14,7 @@ from blake3 import blake3
 
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.messages import encode
-from atoll.protocol.wire.ticket import Badge, Entry, Issue, Revocation, Ticket, is_genuine, tag_of
+from atoll.protocol.wire.ticket import Badge, Entry, Issue, Revocation, Tenure, Ticket, is_genuine, is_public, tag_of
 
 MAX_ENTRIES = 1 << 17
 """The most entries that peers can compare. The owner's command issues no ticket that could exceed it."""
@@ -35,6 +35,8 @@ class Page:
     revocation: Revocation | None = None
     seats: list[Badge] = field(default_factory=list)
     """Holds :attr:`badges` under its released name."""
+    tenures: dict[str, Tenure] = field(default_factory=dict)
+    """For a public ticket, the latest change of each peer's seat. A peer without one holds its seat."""
 
     @property
     def badges(self) -> list[Badge]:
@@ -93,7 +95,7 @@ class TicketBook:
         if _key(entry) in self.entries:
             return False
         # Only the signatures are verified here. `_add_badge` decides whether the granter may grant badges.
-        granters = frozenset([entry.granter] if isinstance(entry, Badge) else ())
+        granters = frozenset([entry.granter] if isinstance(entry, Badge | Tenure) else ())
         if not is_genuine(entry, self._run_id, self._owner, granters):
             raise PeerMisbehaved("a ticket entry that this run's owner did not authorise")
         match entry:
@@ -109,6 +111,9 @@ class TicketBook:
                 page.issue = entry
             case Badge():
                 if not self._add_badge(entry):
+                    return False
+            case Tenure():
+                if not self._add_tenure(entry):
                     return False
         self._toggle(entry)
         return True
@@ -138,9 +143,52 @@ class TicketBook:
             page.badges.remove(rival)
             del self._tickets_of[rival.claim.peer][ticket.id]
             self._toggle(rival)
+            if rival.claim.peer != peer and rival.claim.peer in page.tenures:
+                self._toggle(page.tenures.pop(rival.claim.peer))
         insort(page.badges, badge, key=_rank)
         self._tickets_of.setdefault(peer, {})[ticket.id] = ticket
         return True
+
+    def _add_tenure(self, tenure: Tenure) -> bool:
+        """Add a change of a seat if it is the latest, and return whether it is. One without its badge comes again."""
+        ticket = self._tickets_of.get(tenure.peer, {}).get(tenure.ticket)
+        if ticket is None or not self.is_public(ticket):
+            return False
+        if not (ticket.names(tenure.granter) or tenure.granter in self._granters()):
+            return False
+        tenures = self.pages[ticket.id].tenures
+        known = tenures.get(tenure.peer)
+        if known is not None:
+            if (known.serial, known.granter, known.signature) >= (tenure.serial, tenure.granter, tenure.signature):
+                return False
+            self._toggle(known)
+        tenures[tenure.peer] = tenure
+        return True
+
+    def is_public(self, ticket: Ticket) -> bool:
+        return is_public(ticket, self._run_id)
+
+    def lapse_of(self, peer: str, ticket: Ticket) -> Tenure | None:
+        """Return the entry by which a peer has lost the seat of its badge, or None if it has not."""
+        page = self.pages.get(ticket.id)
+        tenure = None if page is None else page.tenures.get(peer)
+        return None if tenure is None or tenure.is_held else tenure
+
+    def strangers(self, now: float) -> dict[str, Badge]:
+        """Return the badge of each peer that holds a seat by a public ticket, and that no other ticket admits."""
+        strangers = {}
+        for page in self.pages.values():
+            if page.ticket is not None and self.is_public(page.ticket):
+                for badge in page.badges:
+                    tickets = self._admitting(badge.claim.peer, now)
+                    if page.ticket in tickets and all(map(self.is_public, tickets)):
+                        strangers[badge.claim.peer] = badge
+        return strangers
+
+    def _admitting(self, peer: str, now: float) -> list[Ticket]:
+        """Return the tickets whose badges admit a peer at the Unix time ``now``."""
+        lasting = (ticket for ticket in self._tickets_of.get(peer, {}).values() if self.why_ended(ticket, now) is None)
+        return [ticket for ticket in lasting if self.lapse_of(peer, ticket) is None]
 
     def _toggle(self, entry: Entry) -> None:
         """Add an entry to :attr:`entries` and the digest, or remove it if it is there."""
@@ -164,13 +212,9 @@ class TicketBook:
 
     def admits(self, peer: str, now: float) -> bool:
         """Return whether a ticket that has not ended gives ``peer`` a badge, or names it as a bootstrap peer."""
-
-        def any_lasts(tickets: Iterable[Ticket]) -> bool:
-            return any(self.why_ended(ticket, now) is None for ticket in tickets)
-
-        if any_lasts(self._tickets_of.get(peer, {}).values()):
+        if self._admitting(peer, now):
             return True
-        return any_lasts(self._naming.get(tag_of(peer), {}).values())
+        return any(self.why_ended(ticket, now) is None for ticket in self._naming.get(tag_of(peer), {}).values())
 
     def next_expiry(self, now: float) -> float:
         """Return the first Unix time after ``now`` at which a ticket expires, or infinity."""

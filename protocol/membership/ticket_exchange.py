@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Annotated, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.box import Pass
-from atoll.protocol.wire.messages import Ratio, decode, encode
-from atoll.protocol.wire.ticket import Badge, Claim, Entry, Revocation
+from atoll.protocol.wire.messages import Natural, Ratio, decode, encode
+from atoll.protocol.wire.ticket import Badge, Claim, Entry, Revocation, Tenure
 from atoll.protocol.wire.transport import Stream
 
 from .ticket_book import KEY_BYTES, MAX_ENTRIES, Reason, TicketBook
@@ -70,6 +70,21 @@ class Answer(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
         return self.seat
 
 
+class Waiting(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="waiting"):
+    """The reply to a stranger that wants a seat and does not get one yet."""
+
+    place: Natural
+    """Its place in line from 1 on, or 0 if it has none."""
+    length: Natural
+    seconds: Ratio | None
+    """How long the wait may take, if the server can tell."""
+    reason: Annotated[str, msgspec.Meta(max_length=200)]
+
+
+Reply = Answer | Waiting | Tenure
+"""What follows a :class:`Hello`. Only the holder of a public ticket gets anything but an :class:`Answer`."""
+
+
 class _Batch(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="entries"):
     entries: Annotated[list[Entry], msgspec.Meta(max_length=BATCH)]
 
@@ -85,6 +100,12 @@ async def receive(stream: Stream, kind: type[T], limit: int = FRAME_LIMIT, *, wi
     """Receive one message. Raises :class:`TimeoutError` if it takes longer than ``within`` seconds."""
     async with asyncio.timeout(within):
         return decode(await stream.receive(limit), kind, stream.peer)
+
+
+async def receive_reply(stream: Stream, *, within: float) -> Reply:
+    kind: Any = Reply
+    reply: Reply = await receive(stream, kind, within=within)
+    return reply
 
 
 async def send_keys(stream: Stream, book: TicketBook) -> None:

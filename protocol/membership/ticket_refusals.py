@@ -18,6 +18,26 @@ REFUSAL_TEXTS: dict[Reason, str] = {
 """Each reason as the end of a sentence about the peer that is refused."""
 
 
+def lapse_of(manifest: Manifest) -> TicketRefused:
+    """Return the error with which a newcomer ends that has lost its seat."""
+    error = TicketRefused(
+        f"this node has lost its seat in the run {manifest.name} to somebody who waited, because it was away, "
+        "contributed nothing or could not be audited; start it again, and it waits for another seat"
+    )
+    error.reason = "lapsed"
+    return error
+
+
+def no_observers(manifest: Manifest) -> TicketRefused:
+    """Return the error for an observer or a helper that has only a public ticket."""
+    error = TicketRefused(
+        f"in the run {manifest.name}, a stranger earns its seat by training, so an observer or a helper needs an "
+        "invitation from the organiser; `atoll status` and `atoll export` work without one"
+    )
+    error.reason = "missing"
+    return error
+
+
 def refusal_of(reason: Reason, manifest: Manifest, ticket: Ticket | None) -> TicketRefused:
     """Return the error that tells a user why this peer's ``ticket`` is refused, and what to do."""
     run = f"the run {manifest.name}"

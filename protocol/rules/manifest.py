@@ -404,7 +404,7 @@ class Manifest(Settings):
             if opened is None:
                 return False
             box = opened.box
-        if self.access.admit == "ticket":
+        if self.access.has_tickets:
             is_badge_valid = is_badge_of(badge, box, self.first.run_id, self.owner, self.granters)
         else:
             is_badge_valid = not badge

@@ -27,9 +27,9 @@ def check_combinations(manifest: Settings) -> None:
         raise ValueError(
             f"round.quorum = {rules.quorum} exceeds the {len(access.peers)} peers of access.peers: no round could start"
         )
-    if access.admit == "ticket" and rules.max_group > MAX_MEMBERS // 2:
+    if access.has_tickets and rules.max_group > MAX_MEMBERS // 2:
         raise ValueError(
-            f'access.admit = "ticket" makes rosters larger, and allows round.max_group = {MAX_MEMBERS // 2} at '
+            f'access.admit = "{access.admit}" makes rosters larger, and allows round.max_group = {MAX_MEMBERS // 2} at '
             f"most; found {rules.max_group}"
         )
     if rules.merge == "eager" and manifest.outer.optimizer == "delayed-nesterov":
@@ -48,6 +48,8 @@ def check_combinations(manifest: Settings) -> None:
 
 def check_audits(manifest: Settings) -> None:
     """Check that an auditor can repeat the run's rounds, and that the owner can undo a removal."""
+    if manifest.access.admit == "earned":
+        _check_earned_seats(manifest)
     if manifest.audit.auditor and manifest.audit_obstacle:
         raise ValueError(
             f"a run with {manifest.audit_obstacle} cannot be audited; leave out audit.auditor, which "
@@ -55,6 +57,24 @@ def check_audits(manifest: Settings) -> None:
         )
     if manifest.audit.remove and not manifest.access.steerable:
         raise ValueError("audit.remove needs access.steerable, so that the owner can undo a removal; leave it out")
+
+
+def _check_earned_seats(manifest: Settings) -> None:
+    other = "use --admit ticket, and invite people whom you know"
+    if manifest.audit_obstacle:
+        raise ValueError(
+            f'access.admit = "earned" needs audits, and a run with {manifest.audit_obstacle} cannot be audited; {other}'
+        )
+    if not (manifest.audit.remove and manifest.access.steerable):
+        raise ValueError(
+            'access.admit = "earned" needs audit.remove and access.steerable, or a stranger that fails its audits '
+            f"would keep its seat; set both, or {other}"
+        )
+    if manifest.round.allowance != 1:
+        raise ValueError(
+            'access.admit = "earned" needs round.allowance = 1, or one newcomer could outweigh several members; grant '
+            "speed to invited nodes with `atoll ticket issue --speed`"
+        )
 
 
 def check_rank(manifest: Settings) -> None:

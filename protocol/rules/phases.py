@@ -423,8 +423,10 @@ def check_change(first: Manifest, settings: Manifest) -> None:
         raise refuse('whether data.source is "private"')
     if first.data.get("source") == "private" and first.data != settings.data:
         raise refuse("[data], which selects what is read from the volunteers' private files,")
-    if (first.access.admit == "ticket") != (settings.access.admit == "ticket"):
+    if (first.access.has_tickets) != (settings.access.has_tickets):
         raise refuse('whether access.admit is "ticket"')
+    if (first.access.admit == "earned") != (settings.access.admit == "earned"):
+        raise refuse('whether access.admit is "earned"')
     if settings.tuning.server and first.protocol < TUNING_PROTOCOL:
         raise ManifestError(f"a server can tune only a run that began with protocol {TUNING_PROTOCOL} or later")
     if not _has_same_chunks(first, settings):

@@ -224,7 +224,8 @@ class SimTransport(Transport):
             answer = "the peer takes no more streams"
         else:
             wire = network.connect(caller, self, dial.protocol)
-            handler = partial(self.admission.handle, protocol=dial.protocol, handler=handler)
+            origin = network.origins.get(caller.host.name, "")
+            handler = partial(self.admission.handle, protocol=dial.protocol, handler=handler, origin=origin)
             answer = wire.near
             task = self.process.create_task(self._handle(handler, wire.far), name=f"{dial.protocol}<{caller.host.name}")
             self._tasks[task] = None

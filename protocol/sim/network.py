@@ -118,6 +118,8 @@ class SimNetwork(WireObserver):
         self.random = random.Random(f"{seed}/network")
         self.trace = Trace(self.loop, keep=keep_trace)
         self.hosts: dict[str, SimHost] = {}
+        self.origins: dict[str, str] = {}
+        """The IP address from which a host's streams seem to come, by its name. Only admission looks at it."""
         self.validator = validator
         self.offload_seconds = offload_seconds
         self.dht_delay = dht_delay

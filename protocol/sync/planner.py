@@ -231,7 +231,7 @@ class Planner:
     def _is_genuine(self, peer: PeerId, steps: Sequence[Step]) -> bool:
         """Return whether a verified log from ``peer`` has an outer step that a stranger cannot have made up."""
         # With tickets or an access list, only the commits of admitted members pass verification.
-        if self._manifest.access.admit != "open" or self._transport.admission.is_bootstrap(peer):
+        if self._manifest.access.admit not in ("open", "earned") or self._transport.admission.is_bootstrap(peer):
             return True
         # A peer that has lost its disk but not its key recognises its own signature.
         for step in steps:

@@ -36,6 +36,8 @@ class Recruiting:
 
     def check(self, manifest: Manifest | None = None) -> None:
         """Raise :class:`UsageError` if a text is too long, or the URL or the invitation is unusable."""
+        from atoll.protocol.wire.ticket import is_public
+
         for name, most in LIMITS.items():
             if (length := len(getattr(self, name) or "")) > most:
                 raise UsageError(f"--{name} takes at most {most:,} characters, found {length:,}; shorten it")
@@ -45,10 +47,16 @@ class Recruiting:
                 "such as https://example.org/atoll.git"
             )
         if (invited := self.invited()) is not None and manifest is not None:
-            if manifest.access.admit != "ticket":
+            if not manifest.access.has_tickets:
                 raise UsageError(f"the run {manifest.name} takes no tickets; leave out --invitation")
             if invited.run_id != manifest.first.run_id:
                 raise UsageError("--invitation belongs to another run; make one with `atoll ticket issue`")
+            assert invited.invitation is not None
+            if manifest.access.admit == "earned" and not is_public(invited.invitation.ticket, invited.run_id):
+                raise UsageError(
+                    "with this --invitation, every visitor would be trusted without an audit; make one with "
+                    "`atoll ticket issue ADDRESS --public`"
+                )
 
     def invited(self) -> RunAddress | None:
         """Return the published invitation. Raises :class:`UsageError` if the text is not one that admits nodes."""

@@ -36,6 +36,8 @@ MAX_SPEED = 4
 """The largest speed allowance before protocol version 5."""
 MAX_GRANT = 1000
 """The largest speed allowance since protocol version 5."""
+MAX_SERIAL = 1 << 32
+"""The most changes of one seat. It is even, so that a seat can always be given back."""
 LATEST = 253_402_300_799
 """The last second of the year 9999, in Unix time."""
 
@@ -135,7 +137,23 @@ class Revocation(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fi
     signature: Signature
 
 
-Entry = Badge | Issue | Revocation
+class Tenure(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="tenure"):
+    """A bootstrap peer's note that the holder of a public ticket's badge has lost its seat, or has got it back."""
+
+    ticket: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{16}$", max_length=16)]
+    """The ticket's id."""
+    peer: Peer
+    serial: Annotated[int, msgspec.Meta(ge=1, le=MAX_SERIAL)]
+    """Counts the changes from 1 on. The highest counts, and the seat is held if that is even."""
+    granter: Peer
+    signature: Signature
+
+    @property
+    def is_held(self) -> bool:
+        return self.serial % 2 == 0
+
+
+Entry = Badge | Issue | Revocation | Tenure
 """Anything that peers store and exchange about a run's tickets."""
 _Signed = Ticket | Claim | Entry
 
@@ -179,6 +197,23 @@ def make_revocation(run_id: bytes, owner: Signer, ticket_id: str) -> Revocation:
     return Revocation(ticket_id, owner.sign(_signed_bytes(Revocation, run_id, (ticket_id,))))
 
 
+def make_tenure(run_id: bytes, granter: Signer, claim: Claim, serial: int) -> Tenure:
+    """Sign the change with this number of the seat that belongs to a claim."""
+    fields = claim.ticket.id, claim.peer, serial, granter.peer_id
+    return Tenure(*fields, granter.sign(_signed_bytes(Tenure, run_id, fields)))
+
+
+def public_secret(run_id: bytes, expires: int) -> bytes:
+    """Return the seed of a public ticket's key, which anybody can compute."""
+    return blake3(b"atoll public ticket 1\0" + run_id + encode(expires)).digest()
+
+
+@lru_cache(maxsize=4096)
+def is_public(ticket: Ticket, run_id: bytes) -> bool:
+    """Return whether a ticket is for strangers, who have to earn their seats (docs/spec/seats.md)."""
+    return ticket.key == Ed25519Signer.from_seed(public_secret(run_id, ticket.expires)).peer_id
+
+
 @lru_cache(maxsize=8192)
 def is_genuine(item: _Signed, run_id: bytes, owner: str, granters: frozenset[str] = frozenset()) -> bool:
     """Return whether every signature in ``item`` leads back to the run's owner, or a badge's to one of ``granters``."""
@@ -196,6 +231,10 @@ def is_genuine(item: _Signed, run_id: bytes, owner: str, granters: frozenset[str
         case Issue():
             if not is_genuine(item.ticket, run_id, owner):
                 return False
+        case Tenure():
+            if item.granter not in granters:
+                return False
+            signer = item.granter
     fields = tuple(getattr(item, name) for name in item.__struct_fields__ if name != "signature")
     kind = Ticket if isinstance(item, Ticket) else type(item)
     return verify(PeerId(signer), _signed_bytes(kind, run_id, fields), item.signature)
@@ -252,6 +291,12 @@ class Invitation:
             signature = owner.sign(_signed_bytes(Ticket, run_id, (*fields, speed)))
             return cls(ExtendedTicket(*fields, signature, speed), secret)
         return cls(Ticket(*fields, owner.sign(_signed_bytes(Ticket, run_id, fields))), secret)
+
+    @classmethod
+    def public(cls, run_id: bytes, owner: Signer, bootstrap_peers: Iterable[str], expires: int = LATEST) -> Invitation:
+        """Sign a public ticket. Two of a run with the same ``expires`` have the same id."""
+        secret = public_secret(run_id, expires)
+        return cls.issue(run_id, owner, bootstrap_peers, uses=MAX_USES, expires=expires, secret=secret)
 
     def token(self) -> str:
         """Return the text that follows the run id and a plus sign in an invitation. It contains the secret."""

@@ -130,7 +130,8 @@ class AuditedSwarm(Swarm):
     def forge(self, name):
         """Return a cheat's update. It is as long as an honest one, so that clipping does not catch it."""
         conduct = self.conducts[name]
-        honest = [other for other in self.lives if other not in self.conducts and self.life(other).island is not None]
+        started = [other for other, lives in self.lives.items() if lives and lives[-1].island is not None]
+        honest = [other for other in started if other not in self.conducts]
         victim = honest[list(self.conducts).index(name) % len(honest)] if conduct == "near-copy" else honest[0]
         island = self.life(victim).island
         island.progress()
@@ -181,5 +182,5 @@ class AuditedSwarm(Swarm):
         return bool(condition())
 
     def final_loss(self):
-        peers = [lives[-1].peer for name, lives in self.lives.items() if name not in self.ignored]
+        peers = [lives[-1].peer for name, lives in self.lives.items() if lives and name not in self.ignored]
         return self.toy.evaluator.loss(max(peers, key=lambda peer: peer.head.outer_step).replica.params)

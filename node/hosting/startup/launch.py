@@ -64,7 +64,7 @@ def server_for(ready: ReadyHost) -> Server:
         observer=None if summary.no_observer else command_line.words("observe", observing.by_name()),
         environment={name: value for name, value in os.environ.items() if name not in variables},
         local=ready.local,
-        has_tickets=manifest.access.admit == "ticket",
+        has_tickets=manifest.access.has_tickets,
         key=summary.key,
         on_advice=command_line.say if can_be_tuned else None,
         dates=dates,
@@ -87,6 +87,8 @@ def _bootstrap_words(host: Host, manifest: Manifest, public: Multiaddr) -> list[
     if not host.options.is_named_by_router:
         announced = [str(public), *announce_addresses(options.announce or ())]
         options = replace(options, announce=list(dict.fromkeys(announced)))
+    if not options.invitation and host.folder.public_invitation.exists():
+        options = replace(options, invitation=f"@{host.folder.public_invitation}")
     source = DataConfig.from_table(manifest.data).source
     roles = _Roles(
         manifest=host.folder.manifest,

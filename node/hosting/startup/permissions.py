@@ -52,6 +52,13 @@ def delegate(host: Host, manifest: Manifest, key: Path | None, public: Multiaddr
         )
 
 
+def invite_strangers(host: Host, manifest: Manifest, key: Path | None) -> None:
+    """Sign the public ticket of a run whose seats are earned. A second server shows that of the first."""
+    is_wanted = manifest.access.admit == "earned" and not host.options.peer
+    if is_wanted and key is not None and not host.folder.public_invitation.exists():
+        host.folder.invite_strangers(manifest, key)
+
+
 def set_up_tuning(host: Host, newest: Phase, key: Path | None) -> auto_tuning.TuningStatus:
     """Apply the options of automatic tuning to a run that exists."""
     settings = host.settings
@@ -66,7 +73,7 @@ def set_up_tuning(host: Host, newest: Phase, key: Path | None) -> auto_tuning.Tu
     status = auto_tuning.TuningStatus(newest, folder.peer_id(), settings.until, host.options.auto_tune)
     if host.given.server.auto_tune and status.obstacle:
         raise auto_tuning.refusal(status.obstacle)
-    if newest.first.access.admit != "ticket":
+    if not newest.first.access.has_tickets:
         return status
 
     if key is not None and not host.options.peer:

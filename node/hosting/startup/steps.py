@@ -85,6 +85,7 @@ def _set_up(host: Host, public: Multiaddr) -> Summary:
     host.options.recruiting.check(manifest)
     key = permissions.owners_key(host, manifest)
     permissions.delegate(host, manifest, key, public)
+    permissions.invite_strangers(host, manifest, key)
 
     no_observer = observer_setup.why_no_observer(host, manifest)
     observer_setup.claim_repository(host, manifest, no_observer)

@@ -48,7 +48,7 @@ def farewell(folder: Path, phase: Phase, contributor: str, address: RunAddress, 
     admit = phase.manifest.access.admit
     if has_weights and not phase.first.stage_manifests:
         source = [str(folder)]
-    elif admit == "ticket":  # An invitation is a secret, and this output may go to a log.
+    elif phase.manifest.access.has_tickets:  # An invitation is a secret, and this output may go to a log.
         heading += ", with your invitation"
         source = ["INVITATION"]
     else:

@@ -48,5 +48,10 @@ def describe_protection(manifest: Manifest, most_nodes: int | None = None) -> li
     if weakness := unchecked_speed(manifest, manifest.round.allowance):
         lines.append(f"not protected: {weakness}. Grant speed only to people whom you trust")
     if manifest.round.is_guarded and manifest.access.admit == "open":
-        lines.append("not protected: anybody with the address can join, also as a majority; use --admit ticket")
+        admit = "earned" if _can_earn_seats(manifest) else "ticket"
+        lines.append(f"not protected: anybody with the address can join, also as a majority; use --admit {admit}")
     return lines
+
+
+def _can_earn_seats(manifest: Manifest) -> bool:
+    return manifest.audit.remove and manifest.round.allowance == 1

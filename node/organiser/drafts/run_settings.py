@@ -205,6 +205,8 @@ class RunSettings:
                 raise UsageError(f"--lr and --set give inner.{key} different values; leave out one of them")
         if self.allows("access.steerable"):
             raw.setdefault("access", {}).setdefault("steerable", True)
+        if self.values.get("access.admit") == "earned":
+            raw.setdefault("audit", {}).setdefault("remove", True)
         if has_density(self.values.get("codec.name")) and self.allows("codec.density"):
             raw["codec"].setdefault("density", NEW_DENSITY)
         if raw["stages"].get("count", 1) != 1 and not self.allows("model.layer_hashes"):

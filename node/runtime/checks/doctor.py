@@ -354,7 +354,7 @@ async def _check_network(options: NodeOptions, scratch: Path, report: Report, *,
         for finding in check_phases(log):
             report.add(finding)
         is_admitted = manifest.admits(client.signer.peer_id)
-        if manifest.access.admit == "ticket":
+        if manifest.access.has_tickets:
             report.add(finding := await _check_ticket(client, address, log.first, options, scratch))
             is_admitted = finding.status == "ok"
         report.add(await _check_clock(client.transport))

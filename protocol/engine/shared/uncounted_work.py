@@ -53,7 +53,7 @@ class UncountedWorkAdvice:
             remedy = "All nodes of this run should take equally many steps"
         elif allowance == self._manifest.most_speed:
             remedy = "No run allows more; with several GPUs, run one node on each"
-        elif self._manifest.access.admit == "ticket":
+        elif self._manifest.access.has_tickets:
             remedy = f"Ask the organiser for an invitation from `atoll ticket issue --speed {wanted}`"
         else:
             remedy = f"An organiser who trusts all peers can raise it with `atoll run set round.allowance={wanted}`"

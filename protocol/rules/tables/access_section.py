@@ -17,8 +17,11 @@ MAX_PEERS = 4096
 class AccessSection(Section):
     """The ``[access]`` table: who may take part."""
 
-    admit: Annotated[Literal["open", "list", "ticket"], Since(1, ("open", "list")), Since(3, "ticket")] = Field(
-        description='"open" admits any peer, "list" only those listed, "ticket" those invited with `atoll ticket`'
+    admit: Annotated[
+        Literal["open", "list", "ticket", "earned"], Since(1, ("open", "list")), Since(3, "ticket"), Since(10, "earned")
+    ] = Field(
+        description='"open" admits any peer, "list" only those listed, "ticket" those invited with `atoll ticket`, '
+        '"earned" also strangers, a few at a time, as they pass audits'
     )
     peers: Annotated[Strings, BelongsTo("access.admit")] = Field(
         max_length=MAX_PEERS, description='peer ids to admit with admit = "list"'
@@ -29,6 +32,11 @@ class AccessSection(Section):
     banned: Annotated[Strings, Since(4)] = Field(
         default=(), max_length=MAX_PEERS, description="peer ids that may not take part; `atoll run ban` adds them"
     )
+
+    @property
+    def has_tickets(self) -> bool:
+        """Whether each member needs a badge."""
+        return self.admit in ("ticket", "earned")
 
     @model_serializer(mode="wrap")
     def _without_unused_steering(self, handler: SerializerFunctionWrapHandler) -> Any:

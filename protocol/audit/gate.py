@@ -1,0 +1,247 @@
+"""A server's gate in a run with ``access.admit = "earned"``: it gives strangers their seats (docs/spec/seats.md).
+
+The rules are in :mod:`atoll.protocol.membership.newcomers`. This module keeps what they need to know.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from atoll.protocol.membership.admission import TicketAdmission
+from atoll.protocol.membership.newcomers import (
+    Admit,
+    Newcomer,
+    Seats,
+    Situation,
+    Wait,
+    expected_wait,
+    is_protected,
+    may_enter,
+    why_lapsed,
+)
+from atoll.protocol.membership.ticket_exchange import Waiting
+from atoll.protocol.membership.waiting_line import WaitingLine, network_of
+from atoll.protocol.rules.counting.work import work_of
+from atoll.protocol.rules.phases import Phase
+from atoll.protocol.wire.messages import Body
+from atoll.protocol.wire.ticket import Badge, Claim
+
+from .auditor import REPORT_EVERY
+from .keeper import AuditKeeper
+
+LOOK_EVERY = 2.0
+SETTLES_IN = 20.0
+"""The seconds after its start, or that of a phase, in which a server admits nobody. It takes the run for empty then."""
+RECENT_ROUNDS = 2
+"""A member trains if it has contributed to one of so many rounds."""
+AUDITOR_SILENT_AFTER = 3 * REPORT_EVERY
+
+
+class Attendance(NamedTuple):
+    """What a server sees of the run."""
+
+    nodes: Collection[str]
+    """The peers whose records say that they train or are about to."""
+    newest: Body | None
+    """The commit at its head."""
+
+
+class _Contribution(NamedTuple):
+    tokens: int
+    at: float
+    round: float
+
+
+@dataclass
+class _Seat:
+    """A newcomer's seat, from the moment at which this server has learned of it."""
+
+    badge: Badge
+    since: float
+    round: float
+    heard_at: float
+
+
+class Gate:
+    """Decides for ``admission`` which holders of a public ticket get a seat. It admits nobody until it runs.
+
+    It logs the event ``seat`` when it gives or takes one.
+
+    Args:
+        admission: The server's admission.
+        keeper: The server's audit records.
+        look: Returns what the server sees now.
+    """
+
+    def __init__(
+        self, admission: TicketAdmission, keeper: AuditKeeper, look: Callable[[], Awaitable[Attendance]]
+    ) -> None:
+        self._admission = admission
+        self._keeper = keeper
+        self._look = look
+        self._transport = keeper.gossip.transport
+        self._events = keeper.gossip.events
+        self._line = WaitingLine()
+        self._phase: Phase | None = None
+        self._phase_since = math.inf
+        self._attendance = Attendance((), None)
+        self._round = 0.0
+        """The rounds that this server has seen. Unlike the outer step, a rewind does not lower it."""
+        self._committed_at: float | None = None
+        self._round_seconds = 0.0
+        self._contributions: dict[str, _Contribution] = {}
+        """The latest of each newcomer, and of each member that trains."""
+        self._seats: dict[str, _Seat] = {}
+        self._networks: dict[str, str] = {}
+        """Where each stranger with a badge was first seen."""
+
+    async def run(self) -> None:
+        """Keep the gate until cancelled."""
+        self._admission.gate = self
+        while True:
+            self._note(await self._look())
+            self._line.forget(self._transport.now())
+            self._find_newcomers()
+            self._penalise_removed()
+            self._keeper.waiting = len(self._line)
+            await asyncio.sleep(LOOK_EVERY)
+
+    @property
+    def seats(self) -> Seats:
+        situation = self._situation()
+        return Seats(
+            trusted=len(situation.trusted),
+            newcomers=len(situation.newcomers),
+            waiting=len(self._line),
+            is_protected=not situation.is_settled or is_protected(situation),
+            has_auditor=situation.has_auditor,
+        )
+
+    # --- what the acceptor calls
+
+    def hear(self, peer: str, origin: str) -> None:
+        """Note that a stranger with a badge is there, at the IP address ``origin``."""
+        if self._admission.admits(peer):
+            self._networks.setdefault(peer, network_of(origin))
+        if peer in self._seats:
+            self._seats[peer].heard_at = self._transport.now()
+
+    def ask(self, claim: Claim, origin: str) -> Waiting | None:
+        """Return a stranger's place in line, or None if the caller must give it a seat before it awaits anything."""
+        peer, now = claim.peer, self._transport.now()
+        if self._has_passed(peer):
+            return None  # Its seat lapsed while the verdict was on its way.
+        self._line.ask(peer, network_of(origin), now)
+        self._find_newcomers()
+        is_in_charge = self._admission.is_first_granter(claim.ticket)
+        if is_in_charge and may_enter(self._situation()) in (Wait.QUARTER, Wait.NO_AUDITOR):
+            self._take_unused_seats()
+        verdict = may_enter(self._situation())
+        has_penalties = verdict is not Admit.QUORUM
+        order = self._line.order(now, with_penalties=has_penalties)
+        if peer not in order:
+            return Waiting(0, len(order), None, Wait.CROWD.value)
+        place = order.index(peer) + 1
+        barred_for = self._line.barred_for(peer, now) if has_penalties else 0.0
+        if isinstance(verdict, Admit) and place == 1 and is_in_charge and not barred_for:
+            self._line.serve(peer, now)
+            self._networks[peer] = network_of(origin)
+            self._events("seat", peer=peer, held=True, reason=verdict.value)
+            return None
+        reason = verdict if isinstance(verdict, Wait) else Wait.TURN
+        seconds = None
+        if reason in (Wait.QUARTER, Wait.TURN):
+            reason = Wait.NETWORK if barred_for else reason
+            usual = expected_wait(place, self._round_seconds, self._keeper.book.activity.seconds)
+            seconds = max(usual, barred_for) or None
+        return Waiting(place, len(order), seconds, reason.value)
+
+    def _take_unused_seats(self) -> None:
+        for peer, seat in list(self._seats.items()):
+            lapse = why_lapsed(self._newcomer(peer), has_auditor=self._has_auditor)
+            if lapse is not None:
+                self._admission.set_seat(seat.badge, is_held=False)
+                self._events("seat", peer=peer, held=False, reason=lapse.value)
+        self._find_newcomers()
+
+    # --- what the rules need
+
+    def _note(self, attendance: Attendance) -> None:
+        now = self._transport.now()
+        phase = self._keeper.gossip.log.newest
+        if phase is not self._phase:
+            self._phase, self._phase_since = phase, now
+            self._committed_at = None
+            self._seats.clear()  # Nobody could contribute during a pause, so the newcomers' times start again.
+        body = attendance.newest
+        if body is not None and body.chunks and body != self._attendance.newest:
+            fragments = phase.manifest.round.fragments
+            self._round += 1 / fragments
+            if self._committed_at is not None:
+                self._round_seconds = fragments * (now - self._committed_at)
+            self._committed_at = now
+            for member, work in zip(body.seal.members, work_of(body, phase.manifest), strict=False):
+                if work.counted:
+                    self._contributions[member.peer] = _Contribution(work.allowed, now, self._round)
+            kept = [peer for peer in self._contributions if peer in self._seats or self._tokens_of(peer)]
+            self._contributions = {peer: self._contributions[peer] for peer in kept}
+        self._attendance = attendance
+
+    def _find_newcomers(self) -> None:
+        """Read who holds a seat from the ticket book, which also has what other servers and earlier starts did."""
+        now = self._transport.now()
+        self._seats = {
+            peer: self._seats.get(peer) or _Seat(badge, since=now, round=self._round, heard_at=now)
+            for peer, badge in self._admission.book.strangers(self._admission.now()).items()
+            if not self._has_passed(peer) and self._admission.admits(peer)
+        }
+        for peer in self._seats:
+            self._line.serve(peer, now)
+
+    def _penalise_removed(self) -> None:
+        for peer in self._admission.dismissed & self._networks.keys():
+            self._line.penalise(self._networks.pop(peer), self._transport.now())
+
+    def _has_passed(self, peer: str) -> bool:
+        record = self._keeper.records().get(peer)
+        is_auditor = peer == self._keeper.gossip.log.newest.manifest.audit.auditor  # The owner has chosen it.
+        return is_auditor or (record is not None and record.passed > 0)
+
+    @property
+    def _has_auditor(self) -> bool:
+        book = self._keeper.book
+        report = book.signed_about("")
+        if report is None or report.auditor != self._keeper.gossip.log.newest.manifest.audit.auditor:
+            return False
+        return not book.activity.obstacle and self._transport.wall() - (book.active_at or 0) < AUDITOR_SILENT_AFTER
+
+    def _tokens_of(self, peer: str) -> int:
+        latest = self._contributions.get(peer)
+        return latest.tokens if latest is not None and self._round - latest.round < RECENT_ROUNDS else 0
+
+    def _newcomer(self, peer: str) -> Newcomer:
+        now, seat = self._transport.now(), self._seats[peer]
+        latest = self._contributions.get(peer, _Contribution(0, seat.since, seat.round))
+        return Newcomer(
+            tokens=self._tokens_of(peer),
+            seated_for=now - seat.since,
+            silent_for=now - max(seat.heard_at, latest.at),
+            idle_for=now - max(seat.since, latest.at),
+            idle_rounds=self._round - max(seat.round, latest.round),
+        )
+
+    def _situation(self) -> Situation:
+        phase = self._keeper.gossip.log.newest
+        trusted = [peer for peer in self._attendance.nodes if peer not in self._seats and self._admission.admits(peer)]
+        return Situation(
+            quorum=phase.manifest.round.quorum,
+            trusted=[self._tokens_of(peer) for peer in trusted],
+            newcomers=[self._newcomer(peer) for peer in self._seats],
+            has_auditor=self._has_auditor,
+            is_running=phase.state == "running",
+            is_settled=phase is self._phase and self._transport.now() - self._phase_since >= SETTLES_IN,
+        )
