@@ -1,0 +1,90 @@
+"""A hosted run that is open to strangers, who join by its URL from homes in network namespaces."""
+
+import json
+import subprocess
+import sys
+from functools import partial
+
+import pytest
+from bench.support.network import Unavailable, enter
+
+from tests.support.hosting import corpus, small_run
+
+from ..harness import START, Process, place
+from ..namespaces import Internet
+
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.slow,
+    pytest.mark.long,
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs network namespaces"),
+]
+
+GET = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1], timeout=20).read().decode())"
+
+
+def test_a_stranger_waits_enters_and_passes_while_a_second_identity_stays_in_line(tmp_path, monkeypatch):
+    monkeypatch.setenv("no_proxy", "*")  # The page exists only in these namespaces.
+    try:
+        with Internet(["public", "public", "public"]) as internet, place(tmp_path) as here:
+            scenario(tmp_path, internet, here)
+    except Unavailable as error:
+        pytest.skip(str(error))
+
+
+def scenario(tmp_path, internet, here):
+    home, abroad, elsewhere = internet.names
+    url = f"http://{internet.addresses[0]}:8080"
+
+    def start(network, name, *words):
+        return Process(here, name, [*words, "--state", str(tmp_path / name)], network=network)
+
+    def node(network, name, address):
+        return start(network, name, "node", address, "--device", "cpu", "--threads", "1", "--log", "plain")
+
+    def python(*words):
+        options = {"env": here.environment(), "preexec_fn": partial(enter, home), "timeout": START}
+        done = subprocess.run([sys.executable, *words], capture_output=True, text=True, **options)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def page():
+        return json.loads(python("-c", GET, f"{url}/api/run"))
+
+    key = "--key", str(tmp_path / "owner.key")
+    settings = [word for word in small_run() if word != "--no-audit"]
+    settings += ["--data", corpus(tmp_path / "corpus"), "--quorum", "2", "--admit", "earned", "--audit"]
+    server = start(home, "server", "host", *settings, *key, "--public-name", internet.addresses[0], "--skip-check")
+    server.wait("the join command", lambda: f"atoll node {url}" in server.out.read_text())
+    invitation = python("-m", "atoll", "ticket", "issue", f"@{server.state}/address", *key).strip()
+    own = node(home, "own", invitation)
+    own.wait_for("start")
+
+    # The first stranger fills the quorum.
+    stranger = node(abroad, "stranger", url)
+    stranger.wait_for("ticket")
+    assert "unprotected" in server.wait("the page's warning", lambda: unprotected(page()))
+
+    first = node(elsewhere, "first", url)
+    first.wait_for("queued", place=1)
+    second = node(elsewhere, "second", url)
+    second.wait_for("queued")
+    assert "waiting for a seat (place 1 of 1" in first.out.read_text()
+    assert not any("trainer" in command for command in first.below().values())
+
+    stranger.wait_for("audited", 2 * START, passed=1)
+    first.wait_for("ticket")
+    second.wait_for("queued", place=1)
+    assert not second.all("ticket")
+    first.wait_for("audited", 2 * START, passed=1)
+
+    def credit():
+        rows = [row for row in page()["peers"] if row["peer"] == first.peer and row["passed_audits"]]
+        return rows and rows[0]["tokens"]
+
+    server.wait("the credit", credit)
+
+
+def unprotected(page):
+    seats = (page.get("audits") or {}).get("seats")
+    return seats and not seats["protected"] and seats["summary"]

@@ -1,0 +1,259 @@
+"""Servers, an auditor with given verdicts, and strangers that ask for seats. Nothing is trained."""
+
+import asyncio
+from functools import partial
+
+import pytest
+from blake3 import blake3
+
+from atoll.protocol.audit.gate import Attendance, Gate
+from atoll.protocol.audit.keeper import AuditKeeper
+from atoll.protocol.audit.records import Activity, FailedAudit, TrackRecord
+from atoll.protocol.base.errors import ManifestError, TicketRefused, UsageError
+from atoll.protocol.membership import newcomers
+from atoll.protocol.membership.admission import TicketAdmission
+from atoll.protocol.membership.newcomers import Wait
+from atoll.protocol.phases.gossip import PhaseGossip
+from atoll.protocol.phases.log import PhaseLog
+from atoll.protocol.sim.network import SimNetwork
+from atoll.protocol.watch.about import Recruiting
+from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.identity import Ed25519Signer
+from atoll.protocol.wire.ticket import make_tenure
+
+from ..earned import invitations
+from ..swarm import manifest as simulated_manifest
+from ..tickets import BOOTSTRAP, OWNER, SECOND, MemoryFile
+
+
+def signer_of(name):
+    return Ed25519Signer.from_seed(blake3(name.encode()).digest())
+
+
+def earned_manifest(**rules):
+    rules = {"quorum": 2, "robust": True, "check": True, "allowance": 1} | rules
+    access = {"admit": "earned", "steerable": True}
+    audit = {"auditor": signer_of("auditor").peer_id, "remove": True}
+    return simulated_manifest(round=rules).replace(protocol=10, access=access, audit=audit).sign(OWNER)
+
+
+class Run:
+    """``founders`` are the invited nodes. Every admitted node counts as being there until it crashes."""
+
+    def __init__(self, founders=2, servers=(BOOTSTRAP,), has_auditor=True):
+        self.manifest = earned_manifest()
+        self.network = SimNetwork()
+        self.servers = [server.peer_id for server in servers]
+        self.private, self.public = invitations(self.manifest, servers)
+        self.files, self.admissions, self.keepers, self.gates, self.places, self.errors = {}, {}, {}, {}, {}, {}
+        self.inside = set()
+        for number, server in enumerate(servers):
+            self.network.host(f"server{number}", peer_id=server.peer_id).run(partial(self._serve, number, server))
+        for number in range(founders):
+            self.start(f"founder{number}", self.private)
+        if has_auditor:
+            self.start("auditor", self.private, role="observer")
+
+    def _note(self, name, event, /, **fields):
+        if event == "queued":
+            self.places[name] = fields
+
+    async def _join(self, name, transport, signer, role, invitation):
+        file, events = self.files.setdefault(name, MemoryFile()), partial(self._note, name)
+        self.admissions[name] = TicketAdmission(transport, signer, self.manifest, self.servers, file, events)
+        await self.admissions[name].join(role, invitation, 60.0)
+        if role in ("bootstrap", "observer"):
+            log = PhaseLog(self.manifest, signer)
+            gossip = await PhaseGossip(transport, log, bootstrap=self.servers, events=events).__aenter__()
+            self.keepers[name] = await AuditKeeper(gossip, signer, is_bootstrap=role == "bootstrap").__aenter__()
+
+    async def _serve(self, number, signer, transport):
+        async def look():
+            return Attendance([signer_of(name).peer_id for name in self.inside], None)
+
+        name = f"server{number}"
+        await self._join(name, transport, signer, "bootstrap", None)
+        self.gates[name] = Gate(self.admissions[name], self.keepers[name], look)
+        await self.gates[name].run()
+
+    def start(self, name, invitation=None, origin="", role="member"):
+        async def program(transport):
+            try:
+                await self._join(name, transport, signer_of(name), role, invitation or self.public)
+                if role == "member":
+                    self.inside.add(name)
+                while True:
+                    if name == "auditor":
+                        await self.keepers[name].publish([Activity()])
+                    await asyncio.sleep(30.0)
+                    transport.admission.check()
+            except TicketRefused as error:
+                self.inside.discard(name)
+                self.errors[name] = error
+
+        self.network.origins[name] = origin
+        if name not in self.network.hosts:
+            self.network.host(name, peer_id=signer_of(name).peer_id)
+        if self.network.hosts[name].dead:
+            self.network.hosts[name].restart()
+        self.network.hosts[name].run(program)
+
+    def crash(self, name):
+        self.inside.discard(name)
+        self.network.hosts[name].crash()
+
+    async def judge(self, name, *, passes):
+        peer = signer_of(name).peer_id
+        record = TrackRecord(peer, passed=1) if passes else TrackRecord(peer, failed=(FailedAudit(0, 1, "replay"),))
+        await self.network.hosts["auditor"].run(lambda transport: self.keepers["auditor"].publish([record]))
+        if not passes:
+            self.crash(name)
+        await asyncio.sleep(25)
+
+    @property
+    def strangers(self):
+        return {name for name in self.inside if not name.startswith("founder")}
+
+    def is_served(self, name, service="sync/1", by="founder0"):
+        return self.admissions[by].allows(signer_of(name).peer_id, service)
+
+
+def in_a_run(patches=None, **options):
+    """Make a test of a scenario that takes a :class:`Run`. ``patches`` shorten the times of the rules."""
+
+    def decorate(scenario):
+        def test(monkeypatch):
+            for name, value in (patches or {}).items():
+                monkeypatch.setattr(newcomers, name, value)
+            run = Run(**options)
+            run.network.run(scenario(run))
+
+        return test
+
+    return decorate
+
+
+async def line_up(run, *names, origins=()):
+    for number, name in enumerate(names):
+        run.start(name, origin=origins[number] if origins else f"10.0.{number}.1")
+        await asyncio.sleep(1)
+    await asyncio.sleep(35)
+
+
+@in_a_run()
+async def test_strangers_enter_one_by_one_and_a_removed_members_network_waits(run):
+    await line_up(run, "a", "twin", "b", origins=["10.0.0.1", "10.0.0.2", "10.0.1.1"])
+    assert run.strangers == {"a"}
+    assert (run.places["b"]["place"], run.places["twin"]["place"]) == (1, 2)
+    assert run.is_served("a")
+    assert not run.is_served("b")
+    assert not run.is_served("b", by="server0")
+    await run.judge("a", passes=False)
+    assert run.strangers == {"b"}
+    assert run.keepers["auditor"].waiting
+    await run.judge("b", passes=True)
+    assert run.strangers == {"b"}
+    assert run.places["twin"]["reason"] == Wait.NETWORK.value
+    assert run.places["twin"]["seconds"] > 3000
+    assert len(run.admissions["server0"].book.pages[run.public.ticket.id].badges) == 2
+
+
+@in_a_run({"ABSENT_AFTER": 30.0})
+async def test_an_absent_newcomer_loses_its_seat_and_its_old_badge_opens_nothing(run):
+    await line_up(run, "a", "b")
+    run.crash("a")
+    await asyncio.sleep(55)
+    assert run.strangers == {"b"}
+    assert not run.is_served("a")
+    run.start("a")
+    await asyncio.sleep(15)
+    assert run.strangers == {"b"}
+    assert run.places["a"]["reason"] == Wait.QUARTER.value
+
+    own = run.admissions["a"]
+    forged = make_tenure(run.manifest.run_id, signer_of("a"), own.own_badge.claim, 2)
+    assert not run.admissions["founder0"].book.add(forged)
+
+    await run.judge("b", passes=True)
+    assert run.strangers == {"a", "b"}
+    assert run.is_served("a")
+
+
+@in_a_run({"STALLED_AFTER": 40.0})
+async def test_an_idle_newcomer_is_told_why_it_has_lost_its_seat(run):
+    await line_up(run, "a", "b")
+    await asyncio.sleep(55)
+    assert run.errors["a"].reason == "lapsed"
+    assert run.strangers == {"b"}
+
+
+@in_a_run()
+async def test_members_return_without_waiting_also_by_the_public_invitation_or_without_a_server(run):
+    await line_up(run, "a", "b", "c")
+    await run.judge("a", passes=True)
+    for name in "a", "founder1":
+        run.crash(name)
+        run.start(name)
+    await asyncio.sleep(5)
+    assert run.inside == {"founder0", "founder1", "a", "b"}
+    assert run.admissions["founder1"].own_badge.claim.ticket == run.private.ticket
+    run.crash("server0")
+    run.crash("a")
+    run.start("a")
+    await asyncio.sleep(70)
+    assert run.strangers == {"a", "b"}
+    assert not run.errors
+
+
+@in_a_run(founders=0, has_auditor=False)
+async def test_without_an_auditor_strangers_only_fill_the_quorum(run):
+    await line_up(run, "a", "b", "c")
+    assert run.strangers == {"a", "b"}
+    assert run.places["c"]["reason"] == Wait.NO_AUDITOR.value
+    seats = run.gates["server0"].seats
+    assert (seats.is_protected, seats.has_auditor, seats.waiting) == (False, False, 1)
+
+
+@in_a_run(servers=(BOOTSTRAP, SECOND))
+async def test_two_servers_give_one_seat_and_either_can_go_on_alone(run):
+    await line_up(run, "a", "b", "c")
+    assert run.strangers == {"a"}
+    first, second = sorted(run.gates, key=lambda name: run.network.hosts[name].peer_id)
+    assert run.admissions["a"].own_badge.granter == run.network.hosts[first].peer_id
+    run.crash(first)
+    await run.judge("a", passes=True)
+    await asyncio.sleep(70)
+    assert run.strangers == {"a", "b"}
+    assert run.admissions["b"].own_badge.granter == run.network.hosts[second].peer_id
+
+
+@in_a_run()
+async def test_the_public_ticket_lets_a_guest_only_read_and_admits_no_observer(run):
+    run.start("reader", role="guest")
+    run.start("watcher", role="observer")
+    await asyncio.sleep(5)
+    assert run.is_served("reader", by="server0")
+    assert not run.admissions["server0"].admits(signer_of("reader").peer_id)
+    assert "needs an invitation" in str(run.errors["watcher"])
+
+
+def test_a_page_publishes_no_invitation_that_passes_the_gate():
+    manifest = earned_manifest()
+    server = [f"/ip4/127.0.0.1/tcp/1/p2p/{BOOTSTRAP.peer_id}"]
+    private, public = (RunAddress(manifest.run_id, server, one).with_secret() for one in invitations(manifest))
+    Recruiting(invitation=public).check(manifest)
+    with pytest.raises(UsageError, match="--public"):
+        Recruiting(invitation=private).check(manifest)
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        ({"round": {"check": False}}, '"earned" needs audits, and a run with round.check = false'),
+        ({"round": {"allowance": 2}}, "needs round.allowance = 1"),
+        ({"audit": {"remove": False}}, "needs audit.remove"),
+    ],
+)
+def test_a_run_that_cannot_protect_its_seats_is_refused(change, words):
+    with pytest.raises(ManifestError, match=words):
+        earned_manifest().replace(**change)
