@@ -134,6 +134,7 @@ def in_a_run(patches=None, **options):
 
 
 async def line_up(run, *names, origins=()):
+    await asyncio.sleep(3)  # The servers start.
     for number, name in enumerate(names):
         run.start(name, origin=origins[number] if origins else f"10.0.{number}.1")
         await asyncio.sleep(1)
