@@ -185,9 +185,8 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
     if kind == "queued":
         return _describe_place(event)
     if kind == "seat":
-        return (
-            f"{short(event.get('from'))} {'gets a' if event.get('held') else 'loses its'} seat: {event.get('reason')}"
-        )
+        change = "gets a" if event.get("held") else "loses its"
+        return f"{short(event.get('from'))} {change} seat: {event.get('reason')}"
     if kind == "ticket":
         if float(event.get("expires") or 0) >= LATEST:
             return f"admitted with ticket {event.get('ticket')}"

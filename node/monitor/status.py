@@ -80,7 +80,7 @@ NARROW = ("version", "tokens since start", "step time", "down", "up", "seen", "c
 BRIEF_COLUMNS = ("name", "peer", "state", "step time", "up", "down", "connection", "seen", "audits passed")
 LOCAL_EVENTS = (
     "looking", "unreached", "start", "state", "progress", "commit", "digest", "exit", "unreachable", "phase",
-    "announcement", "link", "offline", "rest",
+    "announcement", "link", "offline", "rest", "queued",
 )  # fmt: skip
 
 
@@ -455,6 +455,7 @@ def _local_lines(fields: dict[str, dict[str, Any] | None], now: float, *, is_ver
     hidden_before = {"looking": started, "unreached": max(looked, started), "exit": max(looked, started)}
     hidden_before["unreachable"] = max(started, committed)
     entered = max(started, float((fields.get("phase") or {}).get("t") or 0))
+    hidden_before["queued"] = max(looked, started)
     hidden_before |= {"rest": looked, "link": entered, "offline": entered}
     rest = fields.get("rest") or {}
     is_resting = rest.get("state") and float(rest.get("t") or 0) >= looked

@@ -167,6 +167,9 @@ def tables_using(feature):
     if feature.key == "server":
         tuning = {"server": Ed25519Signer.from_seed(bytes(32)).peer_id}
         return {"round": rules, "inner": {"batch": 1}, "access": {"steerable": True}, "tuning": tuning}
+    if feature.value == "earned":
+        checked = {"robust": True, "check": True, "allowance": 1}
+        return {"round": checked, "access": {"admit": "earned", "steerable": True}, "audit": {"remove": True}}
     if feature.section == "audit":
         peer = Ed25519Signer.from_seed(bytes(32)).peer_id
         value = {"auditor": peer, "remove": True, "pardoned": [f"{peer}@1"]}[feature.key]
