@@ -57,9 +57,7 @@ class TicketOffice:
             NetworkError: No bootstrap peer stored the ticket.
         """
         if is_public and self.manifest.access.admit != "earned":
-            raise UsageError(
-                "only a run with --admit earned has public tickets; give --uses in place of --public"
-            )
+            raise UsageError("only a run with --admit earned has public tickets; give --uses in place of --public")
         # A steerable run may get allowances in a later phase, and all its nodes can read such a ticket.
         if speed > 1 and not (self.manifest.round.is_guarded or self.manifest.access.steerable):
             raise UsageError(

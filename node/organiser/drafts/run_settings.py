@@ -206,6 +206,7 @@ class RunSettings:
         if self.allows("access.steerable"):
             raw.setdefault("access", {}).setdefault("steerable", True)
         if self.values.get("access.admit") == "earned":
+            self.limit.require("audit.remove", "--admit earned")
             raw.setdefault("audit", {}).setdefault("remove", True)
         if has_density(self.values.get("codec.name")) and self.allows("codec.density"):
             raw["codec"].setdefault("density", NEW_DENSITY)

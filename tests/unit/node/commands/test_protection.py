@@ -8,9 +8,11 @@ from atoll.__main__ import run
 @pytest.mark.parametrize(
     ("options", "gaps"),
     [
-        ("", ["quorum of 2", "--admit ticket"]),
+        ("", ["quorum of 2", "--admit earned"]),
         ("--admit ticket --peers 3", ["--nodes 4"]),
-        ("--peers 4", ["--admit ticket"]),
+        ("--peers 4", ["--admit earned"]),
+        ("--peers 4 --protocol 9", ["--admit ticket"]),
+        ("--admit earned --peers 4", []),
         ("--admit ticket --peers 4", []),
         ("--admit ticket --nodes 64", ["--quorum 17"]),
         ("--no-robust", []),
