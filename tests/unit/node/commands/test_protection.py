@@ -8,11 +8,9 @@ from atoll.__main__ import run
 @pytest.mark.parametrize(
     ("options", "gaps"),
     [
-        ("", ["quorum of 2", "--admit earned"]),
+        ("", ["quorum of 2", "--admit ticket"]),
         ("--admit ticket --peers 3", ["--nodes 4"]),
-        ("--peers 4", ["--admit earned"]),
-        ("--peers 4 --protocol 9", ["--admit ticket"]),
-        ("--admit earned --peers 4", []),
+        ("--peers 4", ["--admit ticket"]),
         ("--admit ticket --peers 4", []),
         ("--admit ticket --nodes 64", ["--quorum 17"]),
         ("--no-robust", []),
@@ -48,3 +46,17 @@ def test_new_names_a_setting_that_makes_nodes_pause(options, causes, tmp_path, m
     assert run(["manifest", "new", "--data", "private", "--nodes", "4", *options.split()]) == 0
     lines = [line for line in capsys.readouterr().out.splitlines() if line.startswith("rounds: with ")]
     assert all(cause in line for cause, line in zip(causes, lines, strict=True))
+
+
+def test_earned_seats_are_recommended_and_accepted_only_where_audits_are_possible(tmp_path, capsys):
+    def new(words):
+        code = run(["manifest", "new", "--preset", "demo", "--nodes", "8", "-o", str(tmp_path / "run.toml"), *words])
+        (tmp_path / "run.toml").unlink(missing_ok=True)
+        return code, " ".join(" ".join(capsys.readouterr()).split())
+
+    assert "also as a majority; use --admit earned" in new([])[1]
+    code, said = new(["--admit", "earned"])
+    assert code == 0
+    assert "as a majority" not in said
+    assert "a run with private data cannot be audited" in new(["--admit", "earned", "--data", "private"])[1]
+    assert "--admit earned needs protocol 10" in new(["--admit", "earned", "--protocol", "9"])[1]

@@ -191,5 +191,6 @@ def test_a_manifest_gets_the_version_of_its_feature_and_no_older_one(feature):
     tables, plain = tables_using(feature), make()
     assert plain.protocol == 1
     assert make(**tables).protocol == plain.replace(**tables).protocol == feature.version
-    with pytest.raises(ManifestError, match=f"{feature} needs protocol = {feature.version}"):
+    named = "audit.remove" if feature.value == "earned" else feature  # It needs that, which is checked first.
+    with pytest.raises(ManifestError, match=f"{named} needs protocol = {feature.version}"):
         make(**tables).replace(protocol=feature.version - 1)
