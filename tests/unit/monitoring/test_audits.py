@@ -12,6 +12,7 @@ from atoll.monitoring.metrics import RunCollector
 from atoll.monitoring.view.sentences import describe_audits
 from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.audit.records import Activity, TrackRecord
+from atoll.protocol.membership.newcomers import Seats
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.identity import Ed25519Signer
 from tests.simulated.swarm import manifest
@@ -146,6 +147,14 @@ def test_a_silent_auditor_is_an_alert_only_while_the_run_trains(run):
 def test_an_auditor_that_never_starts_is_an_alert(run):
     assert run.go(20 * MINUTE, audits=audits()) == [STOPPED]
     assert "has not reported" in run.messages[-1].body
+
+
+def test_the_page_and_an_alert_say_that_strangers_cannot_enter(run):
+    seats = Seats(trusted=1, newcomers=1, waiting=4, is_protected=False, has_auditor=False)
+    assert run.go(15 * MINUTE, audits=replace(alive(run, Activity()), seats=seats)) == ["Volunteers cannot enter"]
+    shown = run.board.view()["audits"]["seats"]
+    assert (shown["waiting"], shown["protected"]) == (4, False)
+    assert "unprotected" in shown["summary"]
 
 
 def test_an_obstacle_is_told_without_addresses_or_markup(run):
