@@ -44,6 +44,7 @@ class Network(Protocol):
     validator: Validator | None
     dht_delay: float
     offload_seconds: Callable[[Callable[..., Any], tuple[Any, ...], dict[str, Any]], float] | None
+    origins: dict[str, str]
 
     def circuit_addresses(self) -> list[str]: ...
     def relayed_share(self, host: SimHost) -> float | None: ...

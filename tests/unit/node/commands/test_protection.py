@@ -48,15 +48,20 @@ def test_new_names_a_setting_that_makes_nodes_pause(options, causes, tmp_path, m
     assert all(cause in line for cause, line in zip(causes, lines, strict=True))
 
 
-def test_earned_seats_are_recommended_and_accepted_only_where_audits_are_possible(tmp_path, capsys):
-    def new(words):
-        code = run(["manifest", "new", "--preset", "demo", "--nodes", "8", "-o", str(tmp_path / "run.toml"), *words])
-        (tmp_path / "run.toml").unlink(missing_ok=True)
-        return code, " ".join(" ".join(capsys.readouterr()).split())
+def test_earned_seats_are_recommended_and_accepted_only_where_audits_are_possible(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "text").mkdir()
+    for number in range(8):
+        (tmp_path / "text" / f"{number}.txt").write_text(" ".join(map(str, range(number, 20_000, 7))))
 
-    assert "also as a majority; use --admit earned" in new([])[1]
-    code, said = new(["--admit", "earned"])
-    assert code == 0
-    assert "as a majority" not in said
-    assert "a run with private data cannot be audited" in new(["--admit", "earned", "--data", "private"])[1]
-    assert "--admit earned needs protocol 10" in new(["--admit", "earned", "--protocol", "9"])[1]
+    def said(options):
+        if run(["manifest", "new", "--nodes", "8", "--force", *options.split()]) == 0:
+            assert run(["manifest", "sign", "run.toml", "--key", "owner.key"]) == 0
+        return " ".join(" ".join(capsys.readouterr()).split())
+
+    assert "also as a majority; use --admit earned" in said("--data text")
+    earned = said("--data text --admit earned")
+    assert "error" not in earned
+    assert "as a majority" not in earned
+    assert "a run with private data cannot be audited" in said("--data private --admit earned")
+    assert "--admit earned needs protocol 10" in said("--data text --admit earned --protocol 9")
