@@ -128,13 +128,12 @@ class Auditor:
     def _read(self, manifest: Manifest, position: Position, bodies: list[tuple[bytes, Body]]) -> None:
         assert self._samples is not None
         for commit_id, body in bodies:
-            following = position_of(body, commit_id)
-            faults = self._samples.add(body, following.cursor)
+            faults = self._samples.add(body)
             if body.chunks:
                 self._rounds.append(_Round(body, position.head, faults))
                 has_waiting = manifest.access.admit == "earned" and self._keeper.waiting > 0
                 self._allowance.earn(manifest, body, has_waiting=has_waiting)
-            position = following
+            position = position_of(body, commit_id)
 
     # --- auditing
 
