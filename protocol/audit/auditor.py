@@ -131,7 +131,8 @@ class Auditor:
             faults = self._samples.add(body)
             if body.chunks:
                 self._rounds.append(_Round(body, position.head, faults))
-                self._allowance.earn(manifest, body)
+                has_waiting = manifest.access.admit == "earned" and self._keeper.waiting > 0
+                self._allowance.earn(manifest, body, has_waiting=has_waiting)
             position = position_of(body, commit_id)
 
     # --- auditing

@@ -44,6 +44,7 @@ class Network(Protocol):
     validator: Validator | None
     dht_delay: float
     offload_seconds: Callable[[Callable[..., Any], tuple[Any, ...], dict[str, Any]], float] | None
+    origins: dict[str, str]
 
     def circuit_addresses(self) -> list[str]: ...
     def relayed_share(self, host: SimHost) -> float | None: ...
@@ -224,7 +225,8 @@ class SimTransport(Transport):
             answer = "the peer takes no more streams"
         else:
             wire = network.connect(caller, self, dial.protocol)
-            handler = partial(self.admission.handle, protocol=dial.protocol, handler=handler)
+            origin = network.origins.get(caller.host.name, "")
+            handler = partial(self.admission.handle, protocol=dial.protocol, handler=handler, origin=origin)
             answer = wire.near
             task = self.process.create_task(self._handle(handler, wire.far), name=f"{dial.protocol}<{caller.host.name}")
             self._tasks[task] = None

@@ -167,6 +167,9 @@ def tables_using(feature):
     if feature.key == "server":
         tuning = {"server": Ed25519Signer.from_seed(bytes(32)).peer_id}
         return {"round": rules, "inner": {"batch": 1}, "access": {"steerable": True}, "tuning": tuning}
+    if feature.value == "earned":
+        checked = {"robust": True, "check": True, "allowance": 1}
+        return {"round": checked, "access": {"admit": "earned", "steerable": True}, "audit": {"remove": True}}
     if feature.section == "audit":
         peer = Ed25519Signer.from_seed(bytes(32)).peer_id
         value = {"auditor": peer, "remove": True, "pardoned": [f"{peer}@1"]}[feature.key]
@@ -188,5 +191,6 @@ def test_a_manifest_gets_the_version_of_its_feature_and_no_older_one(feature):
     tables, plain = tables_using(feature), make()
     assert plain.protocol == 1
     assert make(**tables).protocol == plain.replace(**tables).protocol == feature.version
-    with pytest.raises(ManifestError, match=f"{feature} needs protocol = {feature.version}"):
+    named = "audit.remove" if feature.value == "earned" else feature  # It needs that, which is checked first.
+    with pytest.raises(ManifestError, match=f"{named} needs protocol = {feature.version}"):
         make(**tables).replace(protocol=feature.version - 1)
