@@ -100,6 +100,7 @@ def test_the_first_versions():
         *(Feature(9, "data", key, is_any_value=True) for key in ("rehearsal", "fill", "hold_out")),
         Feature(7, "round", "reclaim"),
         Feature(10, "round", "strict"),
+        *(Feature(10, "data", key, is_any_value=True) for key in ("system_prompt", "too_small")),
         *(Feature(10, "audit", key) for key in ("auditor", "remove", "pardoned")),
         Feature(7, "state", "exact"),
         *(Feature(7, "tuning", key) for key in ("server", "expires", "changes", "max_tokens", "keep")),
