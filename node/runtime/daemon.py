@@ -263,7 +263,8 @@ async def _fetch_and_observe(session: Session, options: ObserverOptions, *jobs: 
     evaluated: object = None  # The [data] table that the evaluator scores on.
     is_first = True
     rest = Rest(session)
-    duty = session.duty = ObserverDuty(session, options)
+    duty = ObserverDuty(session, options)
+    session.auditing = duty.attending
 
     def waiting_for(fetching: Lack) -> AbstractContextManager[None]:
         return outlasting(session, fetching, has_worked=not is_first and session.steering is not None)

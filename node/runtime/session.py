@@ -77,8 +77,6 @@ if TYPE_CHECKING:
     from atoll.protocol.wire.cursor import Cursor
     from atoll.protocol.wire.transport import PeerId
 
-    from .auditing.duty import AuditDuty
-
     HostCheck = Callable[[Manifest, Store, EventLog], Awaitable[HostSettings]]
 
 IDENTITY_FILE = "identity.key"
@@ -143,8 +141,8 @@ class Session:
     """Stores the proofs of lies that this session's peers find, and exchanges news of liars with bootstrap peers."""
     audits: AuditKeeper | None = None
     """Keeps the auditor's records, and shuts out the members that were removed."""
-    duty: AuditDuty | None = None
-    """Audits the members in the phases that name this peer."""
+    auditing: Callable[[Peer], contextlib.AbstractAsyncContextManager[None]] | None = None
+    """Wraps a peer's run, and audits the members meanwhile if the phase names this peer."""
     follows_page: bool = False
     """Whether the peer knows the run's page, at which it finds a server that has moved."""
     _peer: weakref.ref[Peer] | None = None
@@ -187,8 +185,8 @@ class Session:
                 await stack.enter_async_context(self.proofs.attending(peer))
             if self.audits is not None:
                 await stack.enter_async_context(self.audits.attending(peer))
-            if self.duty is not None:
-                await stack.enter_async_context(self.duty.attending(peer))
+            if self.auditing is not None:
+                await stack.enter_async_context(self.auditing(peer))
             if self.steering is not None:
                 await stack.enter_async_context(self.steering.follower.attending(peer))
             yield

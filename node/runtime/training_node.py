@@ -85,7 +85,8 @@ class TrainingNode:
         self._trained_in: bytes | None = None
         """The id of the last phase in which a peer of this process ran."""
         self.rest = Rest(session)
-        self._duty = session.duty = NodeDuty(session, self.rest, self._keeper, self._data)
+        self._duty = NodeDuty(session, self.rest, self._keeper, self._data)
+        session.auditing = self._duty.attending
         self._check_options()
 
     def _check_options(self) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import json
 import os
 import secrets
 import signal
@@ -79,6 +80,16 @@ def text_folder(folder: Path) -> Path:
     for index in range(4):
         lines = (f"line {i} of part {index}: {i * 7919 % 1009} and {i * 104729 % 8191}\n" for i in range(12_000))
         (folder / f"part-{index}.txt").write_text("".join(lines))
+    return folder
+
+
+def rows_folder(folder: Path) -> Path:
+    """The text of :func:`text_folder` as rows, which makes a sharded source that a feed prepares."""
+    for path in sorted(text_folder(folder).iterdir()):
+        lines = path.read_text().splitlines()
+        rows = (json.dumps({"text": "\n".join(lines[at : at + 20])}) + "\n" for at in range(0, len(lines), 20))
+        path.with_suffix(".jsonl").write_text("".join(rows))
+        path.unlink()
     return folder
 
 

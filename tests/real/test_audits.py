@@ -22,8 +22,8 @@ from .harness import (
     disagreements,
     lies_at,
     place,
+    rows_folder,
     small_manifest,
-    text_folder,
 )
 from .hosting.owner_commands import atoll, key
 
@@ -60,7 +60,7 @@ def identity(here, name):
 def audited_swarm(here, auditor, **rules):
     audit = {"auditor": auditor, "remove": True}
     rules = {"robust": True, "check": True, "quorum": 1, "inner_steps": 24} | rules
-    data = text_folder(here.folder / "text")
+    data = rows_folder(here.folder / "text")
     return Swarm(here, small_manifest(data, rounds=1000, round=rules, audit=audit, access={"steerable": True}))
 
 

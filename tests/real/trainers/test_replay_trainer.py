@@ -18,7 +18,7 @@ from atoll.protocol.base.errors import DataError, NetworkError
 from atoll.protocol.wire.messages import Span
 
 from ...support.fed_node import FedNode
-from ..harness import small_manifest, text_folder
+from ..harness import rows_folder, small_manifest
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
@@ -27,7 +27,7 @@ BATCHES = [500, 501, 502], [503, 20, 21], [22, 23, 24, 25]
 
 
 def replaying(tmp_path, body):
-    manifest = small_manifest(text_folder(tmp_path / "text"))
+    manifest = small_manifest(rows_folder(tmp_path / "text"))
     session = FedNode("auditor", tmp_path / "state", manifest, 1).session
     session.folder.mkdir()
 
