@@ -128,14 +128,14 @@ class Leases:
         self._begin_generation([])
         self._send(Revoke(self.epoch))
 
-    def restart(self, finished: int) -> None:
+    def restart(self, finished: int | None = None) -> None:
         """Start a new generation with the units that a dead child did not draw.
 
-        ``finished`` is the counter of that name for the weights that have survived the child.
+        ``finished`` is the counter of that name for the weights that have survived the child, if it has lost steps.
         """
         undrawn = self.undrawn()
         self._settle_history()
-        self._history.cut(finished)
+        self._history.cut(self._memory.read().finished if finished is None else finished)
         self._history.add(undrawn)
         self._begin_generation(undrawn)
 
