@@ -36,10 +36,16 @@ class Allowance:
         return self._tokens is not None and self._tokens >= 0
 
     def begin(self, manifest: Manifest, outer_step: int) -> None:
-        """Grant the advance, unless this process has had it."""
-        if self._tokens is None:
-            rounds_left = (manifest.regular_steps - outer_step) / manifest.round.fragments
-            self._tokens = min(ADVANCE * max(rounds_left, 0), MOST_ROUNDS) * manifest.round_tokens
+        """Grant the advance, unless this process has had it.
+
+        A run for few nodes gets the most. It may have only 15 rounds, in which it would earn two audits.
+        """
+        if self._tokens is not None:
+            return
+        rounds_left = max(manifest.regular_steps - outer_step, 0) / manifest.round.fragments
+        is_small = manifest.round.nodes < FEWEST_NODES
+        rounds = MOST_ROUNDS if is_small else min(ADVANCE * rounds_left, MOST_ROUNDS)
+        self._tokens = rounds * manifest.round_tokens
 
     def earn(self, manifest: Manifest, body: Body, *, has_waiting: bool = False) -> None:
         """Add a commit's share."""

@@ -159,6 +159,12 @@ def test_honest_members_pass_through_restarts_and_splits_and_a_run_outlasts_its_
     assert sum(record.passed for record in swarm.records().values()) >= 5
 
 
+def test_a_short_run_of_few_nodes_has_the_audits_to_name_a_cheat():
+    swarm = swarm_of({"p3": "noise"}, toy=ArithmeticToy(nodes=4, rounds=15))
+    play(swarm, swarm.until(swarm.failing, 600))
+    assert swarm.failing() == {"p3"}
+
+
 @pytest.mark.long
 def test_audits_keep_to_their_share_and_leave_the_rounds_as_they_are():
     audited_run, plain = (
@@ -168,7 +174,7 @@ def test_audits_keep_to_their_share_and_leave_the_rounds_as_they_are():
     plain.crash("auditor")
     for swarm in audited_run, plain:
         play(swarm, swarm.until(lambda: False, 600))
-    earned = allowance.replays_per_round(4) * 30
+    earned = allowance.replays_per_round(4) * 30 + 4 * allowance.MOST_ROUNDS
     assert earned / 3 <= len(audited_run.audits)
     assert audited_run.trainer.units / 80 <= earned + 4  # An audit may overdraw, and a member's round has 80 units.
     assert audited_run.commit_times()[-1] <= 1.02 * plain.commit_times()[-1]
