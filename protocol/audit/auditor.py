@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
 from statistics import median_low
 from typing import NamedTuple
 
@@ -16,7 +17,6 @@ import numpy as np
 from msgspec.structs import replace
 
 from atoll.protocol.base.aio import Tasks, Wakeup
-from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.rules.commits import position_of
@@ -29,7 +29,7 @@ from atoll.protocol.wire.messages import Body, Head
 from .allowance import Allowance
 from .collection import Collector, Delivery, Start, copy_start
 from .keeper import AuditKeeper
-from .records import Activity, Cause, FailedAudit, TrackRecord
+from .records import WITHHELD_LIMIT, Activity, Cause, FailedAudit, TrackRecord
 from .replay import Calibration, Replay, Verdict, can_judge, thinned
 from .samples import SampleBook
 from .trainer import OpenTrainer
@@ -38,6 +38,10 @@ FAILURES = 3
 """The failed audits for which a member is named. They are of different rounds."""
 REMEMBERED = 5
 """The number of a member's last verdicts among which those are counted."""
+REPEATS = 5
+"""The attempts without a verdict after which a member that has failed must be drawn like any other."""
+ANOTHER_CHANCE = 16
+"""The fetches after which the reducers that have withheld their evidence may get a partition again."""
 LARGEST_SCREEN = 0.4
 """A claim is screened first if the usual member's samples are at most this share of its own."""
 SMALLEST_SCREEN = 0.125
@@ -60,6 +64,18 @@ class _Round(NamedTuple):
     """The head that it was applied to."""
     faults: dict[str, Cause]
     """What is false in each contributor's statement, if anything."""
+    counted: dict[int, int]
+    """The counted tokens of the members that have any, by roster index."""
+
+
+@dataclass
+class _Doubt:
+    """What is remembered of a member that has failed one of its last audits."""
+
+    verdicts: deque[FailedAudit | None] = field(default_factory=lambda: deque(maxlen=REMEMBERED))
+    """None stands for a pass."""
+    repeats: int = 0
+    """How often it will still be chosen before the others."""
 
 
 class Auditor:
@@ -82,8 +98,8 @@ class Auditor:
         self._random = np.random.default_rng(list(self._transport.nonce()))
         self._allowance = Allowance()
         self._calibration = Calibration()
-        self._doubted: dict[str, deque[FailedAudit | None]] = {}
-        """The last verdicts of each member that has failed one of them. None stands for a pass."""
+        self._doubted: dict[str, _Doubt] = {}
+        self._fetches = 0
         self._rounds: deque[_Round] = deque(maxlen=1)
         self._samples: SampleBook | None = None
         self._changed = Wakeup()
@@ -130,7 +146,8 @@ class Auditor:
         for commit_id, body in bodies:
             faults = self._samples.add(body)
             if body.chunks:
-                self._rounds.append(_Round(body, position.head, faults))
+                counted = {number: work.counted for number, work in enumerate(work_of(body, manifest)) if work.counted}
+                self._rounds.append(_Round(body, position.head, faults, counted))
                 self._allowance.earn(manifest, body)
             position = position_of(body, commit_id)
 
@@ -144,7 +161,7 @@ class Auditor:
                 continue
             try:
                 await self._audit_next_round(peer)
-            except (AtollError, OSError, MemoryError) as error:
+            except Exception as error:  # Members choose the input, so none of it may end the audits for good.
                 obstacle = printable(str(error) or type(error).__name__)[:300]
                 if obstacle != self._keeper.book.activity.obstacle:
                     self._events("warning", message=f"an audit could not be done, and is tried again: {obstacle}")
@@ -161,11 +178,10 @@ class Auditor:
 
     def _needs_repeat(self, last: _Round) -> bool:
         """Return whether a member of a round has made a false statement or failed its last audit, and is not named."""
-        return any(self._is_doubted(member.peer, last) for member in last.body.seal.members if member.weight)
+        return any(self._is_doubted(last.body.seal.members[number].peer, last) for number in last.counted)
 
     def _is_doubted(self, peer: str, last: _Round) -> bool:
-        verdicts = self._doubted.get(peer)
-        has_just_failed = verdicts is not None and verdicts[-1] is not None
+        has_just_failed = peer in self._doubted and self._doubted[peer].repeats > 0
         return self._may_audit(peer) and (has_just_failed or peer in last.faults)
 
     def _may_audit(self, peer: str) -> bool:
@@ -187,19 +203,27 @@ class Auditor:
         began = self._transport.now()
         delivery = await Collector(peer, audited.body, start.windows).collect()
         await self._note_delivery(delivery)
-        number = self._choose(peer.manifest, audited, start)
-        if number is None:
-            self._allowance.spend_on_fetch(peer.manifest, audited.body)
-        else:
+        number = self._choose(audited, start)
+        self._use_repeats(audited, start, number)
+        if number is not None:
             await self._audit(peer.manifest, audited, start, number, began)
+        elif self._allowance.is_left:  # Otherwise a doubted member could run up a debt that ends all audits.
+            self._allowance.spend_on_fetch(peer.manifest, audited.body)
 
-    def _choose(self, manifest: Manifest, audited: _Round, start: Start) -> int | None:
+    def _use_repeats(self, audited: _Round, start: Start, chosen: int | None) -> None:
+        """Count an attempt, so that a doubted member that cannot be judged does not keep the auditor to itself."""
+        for number in audited.counted:
+            doubt = self._doubted.get(audited.body.seal.members[number].peer)
+            if doubt is not None and (number == chosen or not can_judge(number, start)):
+                doubt.repeats -= 1
+
+    def _choose(self, audited: _Round, start: Start) -> int | None:
         """Return the member to audit: a doubted one, or else any, by its tokens divided by 1 + its passed audits."""
         members = audited.body.seal.members
         weights = {
-            number: work.counted / (1 + self._record_of(members[number].peer).passed)
-            for number, work in enumerate(work_of(audited.body, manifest))
-            if work.counted and self._may_audit(members[number].peer) and can_judge(number, start)
+            number: tokens / (1 + self._record_of(members[number].peer).passed)
+            for number, tokens in audited.counted.items()
+            if self._may_audit(members[number].peer) and can_judge(number, start)
         }
         doubted = {n: weight for n, weight in weights.items() if self._is_doubted(members[n].peer, audited)}
         weights = doubted or (weights if self._allowance.is_left else {})
@@ -246,7 +270,7 @@ class Auditor:
         """Repeat a member's round, and return the verdict and the tokens that this took."""
         member = body.seal.members[number]
         assert member.trained is not None
-        failures = sum(earlier is not None for earlier in self._doubted.get(member.peer, ()))
+        failures = sum(earlier is not None for earlier in self._doubted.get(member.peer, _Doubt()).verdicts)
         is_decisive = failures >= FAILURES - 1
         usual = median_low(other.weight for other in body.seal.members if other.weight)
         part = thinned(member.trained, min(max(usual / member.weight, SMALLEST_SCREEN), 1.0), self._random)
@@ -274,13 +298,13 @@ class Auditor:
 
     def _note_verdict(self, peer: str, failure: FailedAudit | None) -> tuple[FailedAudit, ...]:
         """Remember a member's failure or pass, and return the failures for which it is now named, if any."""
-        verdicts = self._doubted.pop(peer, deque(maxlen=REMEMBERED))
+        verdicts = self._doubted.pop(peer, _Doubt()).verdicts
         verdicts.append(failure)
         failures = tuple(verdict for verdict in verdicts if verdict is not None)
         if len(failures) >= FAILURES:
             return failures
         if failures:
-            self._doubted[peer] = verdicts
+            self._doubted[peer] = _Doubt(verdicts, repeats=0 if failure is None else REPEATS)
         if len(self._doubted) > MAX_DOUBTED:
             del self._doubted[next(iter(self._doubted))]
         return ()
@@ -294,6 +318,11 @@ class Auditor:
         ]
         if changed:
             await self._keeper.publish(changed)
+        self._fetches += 1
+        if self._fetches % ANOTHER_CHANCE == 0:
+            # Without a partition they are never asked again, and the fault may have been the auditor's own link.
+            barred = [record for record in self._keeper.records().values() if record.is_withholding]
+            await self._keeper.publish([replace(record, withheld=WITHHELD_LIMIT - 1) for record in barred])
 
     async def _keep_reporting(self) -> None:
         """Sign the records of earlier auditors, so that newcomers get them too. Then show that this one is alive."""

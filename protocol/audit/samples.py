@@ -48,6 +48,8 @@ class SampleBook:
         self._manifest = manifest
         self._earlier = _leased_units(position.cursor)
         """The units that were leased before the position."""
+        self._end = _end_of(position.cursor)
+        """No unit from here on has been leased to anybody."""
         self._members: dict[str, _Member] = {}
 
     def joined_at(self, peer: str) -> int:
@@ -70,6 +72,7 @@ class SampleBook:
         for lease in body.leases:
             known = self._members[body.seal.members[lease.member].peer]
             known.leased = joined([*known.leased, lease.span])[-MAX_SPANS:]
+        self._end = max(self._end, _end_of(cursor_after(body)))
         while len(self._members) > MAX_PEERS:
             del self._members[next(iter(self._members))]
             self._earlier = _leased_units(cursor_after(body))
@@ -91,7 +94,9 @@ class SampleBook:
         known.unknown[fragment] = min(unknown, self._most_held)
         known.used[fragment] = joined([*used, *first_units(trained.spans, int(arrived * units))])[-MAX_SPANS:]
         slack = TOLERATED * units + 1
-        if foreign > slack or unknown > self._most_held + slack:
+        # No rounding explains such a unit, and the auditor's trainer may be unable to read it.
+        is_far = any(span.start + span.count > self._end + self._most_held for span in trained.spans)
+        if is_far or foreign > slack or unknown > self._most_held + slack:
             return "foreign"
         return "repeated" if units - units_in(new) > slack else None
 
@@ -99,6 +104,10 @@ class SampleBook:
     def _most_held(self) -> int:
         """The most units that a member holds, trained or not, with a margin for the leases of an earlier phase."""
         return 4 * LEASES_HELD * self._manifest.round.max_lease
+
+
+def _end_of(cursor: int | Cursor) -> int:
+    return cursor.end if isinstance(cursor, Cursor) else cursor
 
 
 def _leased_units(cursor: int | Cursor) -> list[Span]:

@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from atoll.protocol.audit import allowance
+from atoll.protocol.audit import allowance, auditor
+from atoll.protocol.audit.replay import Replay, Verdict
 from atoll.protocol.averaging.evidence import Shelf
 from atoll.protocol.engine.training.island_control import IslandControl
 from atoll.protocol.wire.messages import Span, Trained
@@ -109,12 +110,44 @@ def test_a_member_that_states_the_samples_of_another_is_named_without_a_replay(m
     assert swarm.failing() == {"p0"}
 
 
-def test_withheld_evidence_costs_its_reducer_the_partition_and_no_member_anything(eager):
+@pytest.mark.parametrize("evasion", ["no verdict", "no evidence", "an error"])
+def test_a_member_that_fails_once_and_then_evades_does_not_end_the_audits_of_the_others(monkeypatch, evasion):
+    swarm = swarm_of()
+    evader = []
+
+    async def judge(replay, trainer, calibration, *, is_decisive):
+        replay.units = 80
+        if not evader:
+            evader.append(replay._member)
+            return Verdict("failed")
+        if replay._member not in evader:
+            return Verdict("passed")
+        if evasion == "an error":
+            raise ValueError("an input that nobody has thought of")
+        return Verdict("skipped")
+
+    monkeypatch.setattr(Replay, "judge", judge)
+    monkeypatch.setattr(auditor, "RETRY", (0.1, 0.1))
+    if evasion == "no evidence":
+        monkeypatch.setattr(auditor, "can_judge", lambda number, start: number not in evader)
+        monkeypatch.setattr(allowance, "MOST_ROUNDS", 0.01)
+
+    def have_others_passed():
+        return any(audit["outcome"] == "passed" for audit in swarm.audits)
+
+    play(swarm, swarm.until(have_others_passed, 150))
+
+
+def test_withheld_evidence_costs_its_reducer_the_partition_for_a_while_and_no_member_anything(eager):
     swarm = swarm_of()
 
     class Withholding(Shelf):
         def take(self, peer, digest):
             return [] if peer == peer_id("auditor") else super().take(peer, digest)
+
+    def reducers():
+        roster = swarm.commits[swarm.best.id].body.seal
+        return {swarm.name_of(roster.peers[part.reducer]) for part in roster.parts}
 
     async def main():
         await asyncio.sleep(1)
@@ -129,13 +162,14 @@ def test_withheld_evidence_costs_its_reducer_the_partition_and_no_member_anythin
         evidence.shelf = withholding
         await swarm.until(lambda: any(record.is_withholding for record in swarm.records().values()), 600)
         await rounds(swarm, 4)
+        assert [name for name, record in swarm.records().items() if record.withheld] == ["p0"]
+        assert "p0" in members_now(swarm) - reducers()
+
+        evidence.shelf = shelf
+        await swarm.until(lambda: not swarm.records()["p0"].withheld, 150)
 
     play(swarm, main())
-    assert [name for name, record in swarm.records().items() if record.withheld] == ["p0"]
     assert {audit["outcome"] for audit in swarm.audits} == {"passed"}
-    roster = swarm.commits[swarm.best.id].body.seal
-    assert peer_id("p0") in roster.peers
-    assert peer_id("p0") not in {roster.peers[part.reducer] for part in roster.parts}
 
 
 def test_honest_members_pass_through_restarts_and_splits_and_a_run_outlasts_its_auditor(eager):

@@ -65,6 +65,7 @@ def book():
         (member("a", Span(100, 5), steps=6), "tokens"),
         (member("a", tokens=1000), "tokens"),
         (member("a", Span(2**62, 2**62), tokens=1), "foreign"),
+        (member("a", Span(100, 99), Span(2**63 - 1, 1)), "foreign"),
     ],
 )
 def test_samples_must_be_the_members_own_be_new_and_match_its_tokens(book, stated, fault):
