@@ -130,12 +130,12 @@ def test_a_member_that_fails_once_and_then_evades_does_not_end_the_audits_of_the
     monkeypatch.setattr(auditor, "RETRY", (0.1, 0.1))
     if evasion == "no evidence":
         monkeypatch.setattr(auditor, "can_judge", lambda number, start: number not in evader)
-        monkeypatch.setattr(allowance, "MOST_ROUNDS", 0.01)
+        monkeypatch.setattr(allowance, "MOST_ROUNDS", 0.1)  # What a failure grants then pays for one more audit.
 
     def have_others_passed():
-        return any(audit["outcome"] == "passed" for audit in swarm.audits)
+        return [audit["outcome"] for audit in swarm.audits].count("passed") >= 2
 
-    play(swarm, swarm.until(have_others_passed, 150))
+    play(swarm, swarm.until(have_others_passed, 60))
 
 
 def test_withheld_evidence_costs_its_reducer_the_partition_for_a_while_and_no_member_anything(eager):

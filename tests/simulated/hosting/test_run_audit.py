@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from atoll.monitoring.phase_rows import phase_row
-from atoll.node.organiser.steering.audits import audits_of, describe_audits, propose_audits
+from atoll.node.organiser.steering.audits import _explain, audits_of, describe_audits, propose_audits
 from atoll.node.organiser.steering.bans import propose_ban, propose_unban
 from atoll.node.organiser.steering.changes import Change
 from atoll.protocol.audit.keeper import AuditKeeper
@@ -15,6 +15,8 @@ from atoll.protocol.audit.records import Activity, FailedAudit, TrackRecord, sig
 from atoll.protocol.base.errors import ManifestError, UsageError
 from atoll.protocol.wire.identity import FastSigner
 
+from ..arithmetic import ArithmeticToy
+from ..audited import audited, peer_id
 from ..support.paused_run import LIES, PausedRun
 from ..support.served_run import simulated_signatures  # noqa: F401
 from ..support.terminal import NOTHING, nothing_aside  # noqa: F401
@@ -110,6 +112,18 @@ def test_the_owner_names_an_auditor_pardons_a_member_and_withdraws_the_permissio
             await terminal.do(propose_audits, remove=False)
 
     run.act(scenario)
+
+
+@pytest.mark.parametrize(("nodes", "is_warned"), [(2, True), (3, False)])
+def test_the_preview_warns_of_an_auditor_that_the_quorum_needs(nodes, is_warned):
+    before = ArithmeticToy().manifest
+    after = audited(before, "p0")
+    records = [SimpleNamespace(peer=peer_id(f"p{number}"), state="training") for number in range(nodes)]
+    steering = SimpleNamespace(records=records, audit_book=partial(asyncio.sleep, 0))
+    phase = SimpleNamespace(manifest=before)
+    proposal = SimpleNamespace(phase=phase, settings=after, fields={}, notes=[], warnings=[])
+    asyncio.run(_explain(steering, proposal, {}))
+    assert any("quorum of 2" in warning for warning in proposal.warnings) == is_warned
 
 
 @pytest.mark.slow
