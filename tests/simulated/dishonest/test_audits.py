@@ -115,12 +115,15 @@ def test_a_member_that_fails_once_and_then_evades_does_not_end_the_audits_of_the
     swarm = swarm_of()
     evader = []
 
+    def peer_of(number):
+        return swarm.auditors["auditor"]._rounds[-1].body.seal.peers[number]
+
     async def judge(replay, trainer, calibration, *, is_decisive):
         replay.units = 80
         if not evader:
-            evader.append(replay._member)
+            evader.append(peer_of(replay._member))
             return Verdict("failed")
-        if replay._member not in evader:
+        if peer_of(replay._member) not in evader:
             return Verdict("passed")
         if evasion == "an error":
             raise ValueError("an input that nobody has thought of")
@@ -129,8 +132,8 @@ def test_a_member_that_fails_once_and_then_evades_does_not_end_the_audits_of_the
     monkeypatch.setattr(Replay, "judge", judge)
     monkeypatch.setattr(auditor, "RETRY", (0.1, 0.1))
     if evasion == "no evidence":
-        monkeypatch.setattr(auditor, "can_judge", lambda number, start: number not in evader)
-        monkeypatch.setattr(allowance, "MOST_ROUNDS", 0.1)  # What a failure grants then pays for one more audit.
+        monkeypatch.setattr(auditor, "can_judge", lambda number, start: peer_of(number) not in evader)
+        monkeypatch.setattr(allowance, "MOST_ROUNDS", 0.01)  # A failure then pays for only one more audit.
 
     def have_others_passed():
         return [audit["outcome"] for audit in swarm.audits].count("passed") >= 2
