@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.membership.newcomers import (
+    ABSENT_AFTER,
     Admit,
     Newcomer,
     Seats,
@@ -89,6 +90,8 @@ class Gate:
         self._phase: Phase | None = None
         self._phase_since = math.inf
         self._attendance = Attendance((), None)
+        self._seen_at: dict[str, float] = {}
+        """When each node was last there, unless it has left. Pauses do not count as an absence."""
         self._round = 0.0
         """The rounds that this server has seen. Unlike the outer step, a rewind does not lower it."""
         self._committed_at: float | None = None
@@ -173,6 +176,10 @@ class Gate:
     def _note(self, attendance: Attendance) -> None:
         now = self._transport.now()
         phase = self._keeper.gossip.log.newest
+        if phase is not self._phase or phase.state != "running":
+            self._seen_at = dict.fromkeys(self._seen_at, now)
+        recent = {peer: at for peer, at in self._seen_at.items() if now - at < ABSENT_AFTER}
+        self._seen_at = recent | dict.fromkeys(filter(self._admission.admits, attendance.nodes), now)
         if phase is not self._phase:
             self._phase, self._phase_since = phase, now
             self._committed_at = None
@@ -236,12 +243,16 @@ class Gate:
 
     def _situation(self) -> Situation:
         phase = self._keeper.gossip.log.newest
-        trusted = [peer for peer in self._attendance.nodes if peer not in self._seats and self._admission.admits(peer)]
+        expected = [peer for peer in self._seen_at if peer not in self._seats and self._admission.admits(peer)]
+        there = set(self._attendance.nodes)
+        trusted = [peer for peer in expected if peer in there]
         return Situation(
             quorum=phase.manifest.round.quorum,
             trusted=[self._tokens_of(peer) for peer in trusted],
             newcomers=[self._newcomer(peer) for peer in self._seats],
+            returning=len(expected) - len(trusted),
             has_auditor=self._has_auditor,
             is_running=phase.state == "running",
+            is_stopped=phase.state == "stopped",
             is_settled=phase is self._phase and self._transport.now() - self._phase_since >= SETTLES_IN,
         )

@@ -14,7 +14,7 @@ from statistics import median_high
 TRUSTED_PER_NEWCOMER = 3
 """This keeps the newcomers within a quarter of those who train."""
 ABSENT_AFTER = 300.0
-"""The seconds without a word from a newcomer after which it has left. A restart takes less."""
+"""The seconds without a word from a node after which it has left. A restart takes less."""
 IDLE_AFTER = 3600.0
 """The seconds that a newcomer gets to download the run and contribute, if :data:`IDLE_ROUNDS` have passed too."""
 IDLE_ROUNDS = 3
@@ -39,6 +39,7 @@ class Wait(Enum):
 
     STARTING = "the server is finding out who trains"
     PAUSED = "the run is not training now"
+    STOPPED = "the organiser has stopped the run, so you can stop this node"
     NO_AUDITOR = "the run's auditor is not working, and only the organiser can change that"
     QUARTER = "earlier newcomers have to pass an audit first"
     TURN = "others come first"
@@ -76,8 +77,11 @@ class Situation:
     trusted: Sequence[int]
     """The latest tokens of each trusted node that is there. They are 0 if it has not contributed lately."""
     newcomers: Sequence[Newcomer]
+    returning: int = 0
+    """The trusted nodes that were there a moment ago, and may only be restarting or entering a new phase."""
     has_auditor: bool = True
     is_running: bool = True
+    is_stopped: bool = False
     is_settled: bool = True
     """Whether the server has had the time to hear of the members and of the other servers' badges."""
 
@@ -99,10 +103,10 @@ def may_enter(situation: Situation) -> Admit | Wait:
     Three trusted nodes allow one newcomer, six allow two, and nine allow three.
     """
     if not situation.is_running:
-        return Wait.PAUSED
+        return Wait.STOPPED if situation.is_stopped else Wait.PAUSED
     if not situation.is_settled:
         return Wait.STARTING
-    if len(situation.trusted) + len(situation.newcomers) < situation.quorum:
+    if len(situation.trusted) + situation.returning + len(situation.newcomers) < situation.quorum:
         return Admit.QUORUM  # Without a round, nobody could ever pass an audit.
     if not situation.has_auditor:
         return Wait.NO_AUDITOR

@@ -181,7 +181,8 @@ class TicketBook:
             if page.ticket is not None and self.is_public(page.ticket):
                 for badge in page.badges:
                     tickets = self._admitting(badge.claim.peer, now)
-                    if page.ticket in tickets and all(map(self.is_public, tickets)):
+                    # Not the page's ticket: a public one that is signed again for other servers has the same id.
+                    if badge.claim.ticket in tickets and all(map(self.is_public, tickets)):
                         strangers[badge.claim.peer] = badge
         return strangers
 

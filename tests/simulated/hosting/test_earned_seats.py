@@ -215,6 +215,26 @@ async def test_without_an_auditor_strangers_only_fill_the_quorum(run):
     assert (seats.is_protected, seats.has_auditor, seats.waiting) == (False, False, 1)
 
 
+@in_a_run()
+async def test_strangers_replace_trusted_nodes_that_have_left_but_not_those_that_restart(run):
+    await line_up(run, "a", "b")
+    run.crash("founder0")
+    run.crash("founder1")
+    await asyncio.sleep(60)
+    assert run.strangers == {"a"}
+    await asyncio.sleep(newcomers.ABSENT_AFTER - 40)
+    assert run.strangers == {"a", "b"}
+
+
+@in_a_run()
+async def test_a_public_ticket_that_is_signed_again_for_other_servers_does_not_pass_the_gate(run):
+    await line_up(run, "a")
+    await run.judge("a", passes=True)
+    run.public = invitations(run.manifest, (BOOTSTRAP, SECOND))[1]
+    await line_up(run, "b", "c")
+    assert run.strangers == {"a", "b"}
+
+
 @in_a_run(servers=(BOOTSTRAP, SECOND))
 async def test_two_servers_give_one_seat_and_either_can_go_on_alone(run):
     await line_up(run, "a", "b", "c")

@@ -40,6 +40,8 @@ def situation(trusted, claims, **more):
         ([], [], {"has_auditor": False}, Admit.QUORUM),
         ([], [], {"is_settled": False}, Wait.STARTING),
         ([], [], {"is_running": False}, Wait.PAUSED),
+        ([], [], {"is_running": False, "is_stopped": True}, Wait.STOPPED),
+        ([], [0], {"returning": 2}, Wait.QUARTER),
     ],
 )
 def test_who_may_enter(trusted, claims, more, verdict):
