@@ -323,10 +323,16 @@ def _auditor(facts: Facts) -> Judgement:
 
 def _locked_out(facts: Facts) -> Judgement:
     seats = None if facts.view.audits is None else facts.view.audits.seats
-    if seats is None or seats.has_auditor or not seats.waiting:
+    if seats is None or seats.has_auditor or (seats.is_protected and not seats.waiting):
         return None
-    text = f"No auditor is working, so no stranger gets a seat, and the line holds {seats.waiting}."
-    return Finding(f"{text} The members train on. Start the auditor, or name another.", NAME_AUDITOR)
+    if not is_running(facts.view):  # An auditor reports only while the run goes on.
+        return None if is_over(facts.view) else UNKNOWN
+    sentences = ["No auditor is working, so strangers get only the seats that the quorum needs."]
+    if not seats.is_protected:
+        sentences.append("The run is unprotected, because it depends on strangers whose work nobody checks.")
+    if seats.waiting:
+        sentences.append(f"The line holds {several(seats.waiting, 'node')}.")
+    return Finding(" ".join([*sentences, "Start the auditor, or name another."]), NAME_AUDITOR)
 
 
 def _suspects(facts: Facts) -> Judgement:

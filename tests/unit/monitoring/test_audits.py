@@ -157,6 +157,12 @@ def test_the_page_and_an_alert_say_that_strangers_cannot_enter(run):
     assert "unprotected" in shown["summary"]
 
 
+def test_strangers_that_fill_the_quorum_without_an_auditor_are_an_alert_though_nobody_waits(run):
+    seats = Seats(trusted=0, newcomers=2, waiting=0, is_protected=False, has_auditor=False)
+    assert run.go(15 * MINUTE, audits=replace(alive(run, Activity()), seats=seats)) == ["Volunteers cannot enter"]
+    assert "the seats that the quorum needs. The run is unprotected" in run.messages[-1].body
+
+
 def test_an_obstacle_is_told_without_addresses_or_markup(run):
     blocked = alive(run, Activity(obstacle=f"no data from 192.0.2.7 {MARKUP}"))
     assert run.go(20 * MINUTE, audits=blocked) == [STOPPED]
