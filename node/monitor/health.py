@@ -12,11 +12,13 @@ from atoll.protocol.base.errors import Lack, StateError, why_unreadable
 from atoll.protocol.base.printable import printable
 
 from .divergence import describe_divergence
-from .event_lines import OFFLINE, below_quorum
+from .event_lines import OFFLINE, below_quorum, describe
 from .events import EVENT_FILE, Alone, events_backwards, last_event, last_head_time, last_step_time, lone_commits
 
 FOLLOWERS = ("observing", "serving")
 """The states of peers that follow the run without training."""
+QUEUED_WITHIN = 660.0
+"""The seconds within which a stranger in line logs its place again, as long as a server answers it."""
 
 
 def in_a_row(commits: int) -> str:
@@ -65,7 +67,8 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
     and it has not committed alone for longer than that while others are in the run. For a peer that does not train, any
     outer step counts, but every stage needs one. After the run, a peer that has not diverged is healthy while it lives,
     and during a pause any peer is. A new phase or the end of a pause counts as an outer step. In a box, the work of
-    any node counts. A peer that waits for something that it lacks is unhealthy.
+    any node counts. A peer that waits for something that it lacks is unhealthy. A stranger that waits for a seat is
+    healthy while a server keeps it in line.
     """
     path, now = event_log_of(state), time.time()
     newest = last_event(path, ["state", "progress"])
@@ -98,6 +101,10 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
         alive = max(0.0, now - max(_time_of(newest), _time_of(phase)))
         healthy = alive <= max_age
     healthy = healthy and (is_paused or not divergence) and rest.get("state") not in tuple(Lack)
+    entry = last_event(path, ["queued", "looking", "ticket", "exit", "progress"])
+    is_queued = entry.get("event") == "queued"
+    if is_queued:  # All other events are those of an earlier start.
+        healthy = now - _time_of(entry) <= max(max_age, QUEUED_WITHIN)
     lacking = below_quorum(told)
     offline = "" if over else offline_reason(path)
     if as_json:
@@ -105,6 +112,10 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
         fields |= {"finished": is_finished, "step_age": step_age, "diverged": bool(divergence), "paused": is_paused}
         fields["offline"] = bool(offline)
         print(json.dumps({**fields, "lone_commits": alone.commits, "apart": apart}))
+        return 0 if healthy else 1
+    if is_queued:
+        text = f"{max(0.0, now - _time_of(entry)):.0f} s ago, the node was {describe(entry)}"
+        print(f"{'healthy' if healthy else 'unhealthy'}: {printable(text)}")
         return 0 if healthy else 1
     if rest.get("state"):
         text = printable(f"the node is {rest['state']}, and was alive {alive:.0f} s ago: {rest.get('reason')}")

@@ -31,9 +31,9 @@ from atoll.node.monitor.console import ConsoleEcho, several
 from atoll.node.monitor.watch import NodeWatch
 from atoll.node.training.fallbacks import NO_PEER_TO_PEER
 from atoll.protocol.archive.results import VALIDATION
-from atoll.protocol.base.errors import AtollError, Lack, ResourceError, UsageError
+from atoll.protocol.base.errors import AtollError, Lack, ResourceError, TicketRefused, UsageError
 from atoll.protocol.base.event_log import EventLog
-from atoll.protocol.base.shutdown import aside, ending
+from atoll.protocol.base.shutdown import aside, ending, on_signals
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.base.vectors import Floats
 from atoll.protocol.pipeline.whole import WholeModel
@@ -106,6 +106,7 @@ async def run_node(options: NodeOptions) -> int:
             return await check_resources(checked, manifest, store, log, processes=processes, machines=machines, **more)
 
         async def train(session: Session, name: str) -> None:
+            at_exit.pop_all()  # A node that has queued again says farewell only once.
             at_exit.enter_context(saying_farewell(session, options.address, echo))
             is_box = session.manifest.has_boxes and machines == 1
             if is_box and left_out:
@@ -132,7 +133,24 @@ async def run_node(options: NodeOptions) -> int:
             return await run_member(options, ranks(), echo)
         machines, run = options.world.machines, RunAddress.parse(options.address).run_id.hex()
         async with open_world(options.world, run, ranks()) if machines > 1 else nullcontext() as world:
-            return await take_part(options, echo, train, check=check)
+            attempt = partial(take_part, options, echo, train, check=check)
+            return await (attempt() if machines > 1 else _queueing_again(attempt, echo))
+
+
+async def _queueing_again(attempt: Callable[[], Awaitable[int]], echo: ConsoleEcho) -> int:
+    """Return the exit code of ``attempt``, which starts again whenever the node has lost a stranger's seat."""
+    task = asyncio.current_task()
+    assert task is not None
+    signals: AbstractContextManager[None] = nullcontext()
+    while True:
+        try:
+            with signals:
+                return await attempt()
+        except TicketRefused as error:
+            if error.reason != "lapsed" or ending().signal is not None:
+                raise
+            echo({"t": time.time(), "event": "warning", "message": f"{error}. Starting again"})
+        signals = on_signals(task.cancel)  # type: ignore[arg-type]  # The first attempt has left signals ignored.
 
 
 async def _arranged(manifest: Manifest, options: NodeOptions, log: EventLog) -> Sequence[str]:

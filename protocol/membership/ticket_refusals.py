@@ -22,7 +22,7 @@ def lapse_of(manifest: Manifest) -> TicketRefused:
     """Return the error with which a newcomer ends that has lost its seat."""
     error = TicketRefused(
         f"this node has lost its seat in the run {manifest.name} to somebody who waited, because it was away, "
-        "contributed nothing or could not be audited; start it again, and it waits for another seat"
+        "contributed nothing or could not be audited; its next start waits in line for another seat"
     )
     error.reason = "lapsed"
     return error

@@ -9,6 +9,7 @@ import pytest
 from atoll.node.monitor.events import EVENT_FILE
 from atoll.node.monitor.health import check_health
 from atoll.node.monitor.status import shortcomings
+from atoll.protocol.membership.admission import ASK_EVERY, REMIND_EVERY
 
 from .snapshots import PEER, snapshot
 
@@ -39,3 +40,14 @@ def test_a_node_that_lacks_something_is_unhealthy_and_its_cause_is_shown(tmp_pat
     assert check_health(tmp_path, 60, as_json=True) == code
     lines = shortcomings(replace(snapshot(), rests={PEER: state}, reasons={PEER: "gated"}), 103.0)
     assert lines == [f"{state}: 1 peer (reef: gated)"] * code
+
+
+@pytest.mark.parametrize(
+    ("age", "later", "code"), [(REMIND_EVERY + ASK_EVERY, [], 0), (2 * REMIND_EVERY, [], 1), (5, ["exit"], 1)]
+)
+def test_a_stranger_is_healthy_while_a_server_keeps_it_in_line(tmp_path, capsys, age, later, code):
+    queued = {"event": "queued", "place": 2, "length": 3, "seconds": None, "reason": "others come first"}
+    events = [{"event": "looking"}, queued, *({"event": kind} for kind in later)]
+    (tmp_path / EVENT_FILE).write_text("".join(json.dumps(event | {"t": time.time() - age}) + "\n" for event in events))
+    assert check_health(tmp_path, 60, as_json=True) == check_health(tmp_path, 60, as_json=False) == code
+    assert ("place 2 of 3" in capsys.readouterr().out) == (not later)

@@ -5,6 +5,7 @@ import contextlib
 import io
 import json
 import shlex
+import signal
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -18,8 +19,10 @@ from atoll.node.monitor.status import render
 from atoll.node.monitor.wording.farewell import farewell
 from atoll.node.runtime import daemon
 from atoll.node.runtime.options import NodeOptions
-from atoll.protocol.base.errors import StateError
+from atoll.protocol.base.errors import StateError, TicketRefused
+from atoll.protocol.base.shutdown import on_signals, run_to_end
 from atoll.protocol.base.units import format_progress
+from atoll.protocol.membership.ticket_refusals import lapse_of, refusal_of
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.credits import CREDITS_FILE, Place, Tally
 from atoll.protocol.watch.links import Link
@@ -147,6 +150,33 @@ def test_a_node_says_farewell_after_its_session_has_closed_unless_it_fails(tmp_p
     said = capsys.readouterr().out
     assert said.endswith(f"\n  atoll export '{folder}' -o my-model\n") == (error is not StateError)
     assert ("joins the run again" in said) == (error is asyncio.CancelledError)
+
+
+def test_a_node_that_loses_its_seat_queues_again_and_still_hears_a_signal(tmp_path, monkeypatch, capsys):
+    phase = phase_of()
+    session = SimpleNamespace(
+        manifest=phase.manifest, phase=phase, folder=tmp_path, signer=SimpleNamespace(peer_id=PEER)
+    )
+    errors = [lapse_of(phase.manifest)]
+
+    async def take_part(options, echo, train, check):
+        await train(session, "reef")
+        if errors:
+            with on_signals(lambda: None):  # As a node that trains does.
+                raise errors.pop()
+        signal.raise_signal(signal.SIGINT)
+        await asyncio.sleep(30)
+
+    monkeypatch.setattr(daemon, "take_part", take_part)
+    monkeypatch.setattr(daemon, "_train", lambda *_, **__: asyncio.sleep(0))
+    options = NodeOptions(str(ADDRESS), device="cpu", log=LogStyle.plain)
+    assert run_to_end(daemon.run_node(options)) == 130
+    said = capsys.readouterr().out
+    assert (said.count("lost its seat"), said.count("joins the run again")) == (1, 1)
+
+    errors.append(refusal_of("missing", phase.manifest, None))
+    with pytest.raises(TicketRefused):
+        run_to_end(daemon.run_node(options))
 
 
 @pytest.mark.parametrize(("key", "text"), [("round.every", "round length: 1 -> 2"), ("round.max_lease", None)])
