@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from statistics import median_high
 
+import numpy as np
+
 from atoll.protocol.rules.counting.work import work_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Body
@@ -26,14 +28,20 @@ def replays_per_round(nodes: int) -> float:
 
 
 class Allowance:
-    """The tokens that an auditor has left. An audit may overdraw them, and the next one then waits."""
+    """The tokens that an auditor has left. An audit may overdraw them, and the next one is then less likely.
 
-    def __init__(self) -> None:
+    Members can calculate the debt. If the auditor waited until it is repaid, they would know which rounds are safe.
+    """
+
+    def __init__(self, random: np.random.Generator) -> None:
+        self._random = random
         self._tokens: float | None = None
+        self._has_drawn = False
+        """Whether chance has allowed an audit in spite of a debt."""
 
     @property
-    def is_left(self) -> bool:
-        return self._tokens is not None and self._tokens >= 0
+    def allows_audit(self) -> bool:
+        return self._has_drawn or (self._tokens is not None and self._tokens >= 0)
 
     def begin(self, manifest: Manifest, outer_step: int) -> None:
         """Grant the advance, unless this process has had it.
@@ -48,17 +56,21 @@ class Allowance:
         self._tokens = rounds * manifest.round_tokens
 
     def earn(self, manifest: Manifest, body: Body, *, has_waiting: bool = False) -> None:
-        """Add a commit's share."""
+        """Add a commit's share. A debt of ``n`` such shares then allows an audit with a chance of 1 in ``n + 1``."""
         share = WAITING_SHARE if has_waiting else SHARE
         tokens = _round_tokens(manifest, body)
-        earned = (self._tokens or 0) + share * tokens / manifest.round.fragments
-        self._tokens = min(earned, max(MOST_ROUNDS * tokens, self._tokens or 0))
+        earned = share * tokens / manifest.round.fragments
+        before = self._tokens or 0
+        self._tokens = min(before + earned, max(MOST_ROUNDS * tokens, before))
+        if self._tokens < 0 and self._random.random() < earned / (earned - self._tokens):
+            self._has_drawn = True
 
     def grant_after_failure(self, manifest: Manifest, body: Body) -> None:
         self._tokens = max(MOST_ROUNDS * _round_tokens(manifest, body), self._tokens or 0)
 
     def spend(self, tokens: float) -> None:
         self._tokens = (self._tokens or 0) - tokens
+        self._has_drawn = False
 
     def spend_on_fetch(self, manifest: Manifest, body: Body) -> None:
         """Charge for a round in which nobody could be audited, or its evidence would be fetched in every round."""

@@ -96,7 +96,7 @@ class Auditor:
         self._transport = keeper.gossip.transport
         self._events = keeper.gossip.events
         self._random = np.random.default_rng(list(self._transport.nonce()))
-        self._allowance = Allowance()
+        self._allowance = Allowance(self._random)
         self._calibration = Calibration()
         self._doubted: dict[str, _Doubt] = {}
         self._fetches = 0
@@ -175,7 +175,7 @@ class Auditor:
     def _is_due(self, peer: Peer) -> bool:
         if self._samples is None or peer.replica is None or peer.is_applying or peer.is_behind:
             return False
-        return self._allowance.is_left or any(self._needs_repeat(last) for last in self._rounds)
+        return self._allowance.allows_audit or any(self._needs_repeat(last) for last in self._rounds)
 
     def _needs_repeat(self, last: _Round) -> bool:
         """Return whether a member of a round has made a false statement or failed its last audit, and is not named."""
@@ -208,7 +208,7 @@ class Auditor:
         self._use_repeats(audited, start, number)
         if number is not None:
             await self._audit(peer.manifest, audited, start, number, began)
-        elif self._allowance.is_left:  # Otherwise a doubted member could run up a debt that ends all audits.
+        elif self._allowance.allows_audit:  # Otherwise a doubted member could run up a debt that ends all audits.
             self._allowance.spend_on_fetch(peer.manifest, audited.body)
 
     def _use_repeats(self, audited: _Round, start: Start, chosen: int | None) -> None:
@@ -227,7 +227,7 @@ class Auditor:
             if self._may_audit(members[number].peer) and can_judge(number, start)
         }
         doubted = {n: weight for n, weight in weights.items() if self._is_doubted(members[n].peer, audited)}
-        weights = doubted or (weights if self._allowance.is_left else {})
+        weights = doubted or (weights if self._allowance.allows_audit else {})
         if not weights:
             return None
         chances = np.array(list(weights.values()))
@@ -273,9 +273,10 @@ class Auditor:
         assert member.trained is not None
         failures = sum(earlier is not None for earlier in self._doubted.get(member.peer, _Doubt()).verdicts)
         is_decisive = failures >= FAILURES - 1
-        usual = median_low(other.weight for other in body.seal.members if other.weight)
-        part = thinned(member.trained, min(max(usual / member.weight, SMALLEST_SCREEN), 1.0), self._random)
-        share = units_in(part.spans) / units_in(member.trained.spans)
+        units = units_in(member.trained.spans)
+        usual = median_low(units_in(one.trained.spans) for one in body.seal.members if one.weight and one.trained)
+        part = thinned(member.trained, min(max(usual / units, SMALLEST_SCREEN), 1.0), self._random)
+        share = units_in(part.spans) / units
         screen = Replay(manifest, self._transport, start, number, part, self._random)
         whole = Replay(manifest, self._transport, start, number, member.trained, self._random)
         verdict = None
