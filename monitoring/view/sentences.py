@@ -178,7 +178,7 @@ def _aborted_in_a_row(view: MonitorView) -> list[AbortedRound]:
 
 
 def describe_protection(view: MonitorView) -> str | None:
-    """Return a warning if the present nodes withstand fewer dishonest ones than the planned nodes would.
+    """Return a note if the present nodes withstand fewer dishonest ones than the planned nodes would.
 
     A run withstands a quarter of its nodes, rounded down: 2 of 8, 1 of 7, and none of 3.
     """
@@ -187,5 +187,7 @@ def describe_protection(view: MonitorView) -> str | None:
     withstood = present // 4
     if withstood >= planned // 4:
         return None
-    protection = f"is protected against only {withstood}" if withstood else "is not protected against"
-    return f"Only {present} of the {planned} planned nodes train, so the model {protection} dishonest ones."
+    nodes = several(present, "node")
+    if not withstood:
+        return f"With {nodes}, the averaging trusts everybody. It withstands a dishonest node when at least 4 train."
+    return f"With {nodes}, the averaging withstands {several(withstood, 'dishonest one')}."

@@ -351,7 +351,7 @@ def test_the_page_says_what_limits_a_node_and_when_too_few_train_to_protect_the_
         (1.0, None),
         (0.2, "it is faster than the run allows"),
     ]
-    assert view["protection"].startswith("Only 2 of the 8 planned nodes train")
+    assert view["protection"].startswith("With 2 nodes, the averaging trusts everybody.")
     board.apply(Update(PEERS, run=replace(RUN, planned=3)))
     assert board.view()["protection"] is None
 
