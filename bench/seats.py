@@ -18,11 +18,17 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import multiprocessing
+import os
 import time
+import traceback
+from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import dataclass
 from functools import partial
 from statistics import fmean
 from typing import Any
+
+os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 from tests.simulated.audited import STEP_TIME, AuditedSwarm, audited, peer_id
 from tests.simulated.earned import EarnedSwarm, earned
@@ -35,6 +41,8 @@ from .support.options import rows_file
 
 FOUNDERS = 3
 VOLUNTEERS = 9
+ROUNDS = 80
+"""They give about 40 audits. An identity may need nearly that many to pass three, and only then sends noise."""
 AT_ONCE = 13
 """One more than the honest nodes."""
 RUNS = {
@@ -100,7 +108,8 @@ class Attack:
             await asyncio.sleep(1.0)
 
 
-def measure(seed: int, rounds: int, is_earned: bool, patience: int | None) -> Row:
+def measure(seed: int, rounds: int, name: str) -> Row:
+    is_earned, patience = RUNS[name]
     began = time.process_time()
     with scratch() as folder:
         toy = Toy(folder, nodes=FOUNDERS + VOLUNTEERS, rounds=rounds, seed=seed, words=["round.quorum=3"])
@@ -112,11 +121,12 @@ def measure(seed: int, rounds: int, is_earned: bool, patience: int | None) -> Ro
             swarm.add(f"f{number}")
         swarm.add("auditor", trains=False)
         finish(swarm, attack.run())
-        shares, entered = [], {}
+        shares, entered, contributors = [], {}, set()
         for commit in swarm.chain(swarm.best.id):
             body = commit.body
             works = zip(body.seal.members, work_of(body, manifest), strict=True) if body.chunks else ()
             names = [swarm.name_of(member.peer) for member, work in works if work.arrived]
+            contributors.update(names)
             if names:
                 shares.append(fmean(name in swarm.conducts for name in names))
             entered |= {name: body.outer_step for name in names if name.startswith("v") and name not in entered}
@@ -130,6 +140,8 @@ def measure(seed: int, rounds: int, is_earned: bool, patience: int | None) -> Ro
             "audits_until_then": sum(audit["outer_step"] < last for audit in swarm.audits),
             "rounds": swarm.best.outer_step,
             "audits": len(swarm.audits),
+            "identities": attack.identities,
+            "turned": sum(not attack.is_honest(name) for name in swarm.conducts.keys() & contributors),
             "removed": len(swarm.failing() & swarm.conducts.keys()),
             "wrongly_removed": len(swarm.failing() - swarm.conducts.keys()),
             "cpu_seconds": time.process_time() - began,
@@ -143,26 +155,40 @@ def report(rows: dict[str, Row]) -> None:
         print(
             f"{name:20} seats {row['mean_share']:.0%} on average, {row['largest_share']:.0%} at most; "
             f"loss {row['loss']:.3f}{change}; {row['volunteers']} volunteers after {row['audits_until_then']} audits "
-            f"and {row['last_entered_at']} of {row['rounds']} rounds; {row['removed']} removed, "
-            f"{row['wrongly_removed']} wrongly; {row['cpu_seconds']:.0f} s"
+            f"and {row['last_entered_at']} of {row['rounds']} rounds; {row['audits']} audits in all; "
+            f"{row['turned']} of {row['identities']} identities turned to noise, {row['removed']} removed, "
+            f"{row['wrongly_removed']} others wrongly; {row['cpu_seconds']:.0f} s"
         )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--rounds", type=int, default=80, help="the budget, in rounds of twelve nodes")
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help="the budget, in rounds of twelve nodes")
     parser.add_argument("--run", action="append", choices=RUNS, help="only these runs")
+    parser.add_argument("--jobs", type=int, default=2, help="the number of runs at a time")
     parser.add_argument("--json", type=rows_file, help="keep each run in this file, and skip those that it has")
     args = parser.parse_args()
     stored = json.loads(args.json.read_text()) if args.json and args.json.exists() else []
-    rows = {row["run"]: row for row in stored}
-    for name in args.run or RUNS:
-        if name not in rows:
-            rows[name] = measure(args.seed, args.rounds, *RUNS[name]) | {"run": name}
+    rows = {tuple(row["run"]): row for row in stored}
+    runs = {name: (args.seed, args.rounds, name) for name in RUNS}
+    missing = [runs[name] for name in dict.fromkeys(args.run or RUNS) if runs[name] not in rows]
+    failed = []
+    with ProcessPoolExecutor(args.jobs, multiprocessing.get_context("spawn")) as pool:
+        futures = {pool.submit(measure, *run): run for run in missing}
+        for future in as_completed(futures):
+            run = futures[future]
+            if future.exception() is not None:  # The other runs take minutes each, so they are still kept.
+                traceback.print_exception(future.exception())
+                failed.append(run)
+                continue
+            rows[run] = future.result() | {"run": run}
+            print(f"done: {run}", flush=True)
             if args.json:
                 args.json.write_text(json.dumps(list(rows.values())))
-    report(rows)
+    report({name: rows[run] for name, run in runs.items() if run in rows})
+    if failed:
+        raise SystemExit(f"failed: {failed}")
 
 
 if __name__ == "__main__":
